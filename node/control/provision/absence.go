@@ -11,8 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// awaySince is silentSince, but only a renewal ends an absence. Otherwise a stolen disk that merely reports
-// would neither leave nor be seen to return.
+// awaySince is like silentSince, but ignores the reports of an absent node, because only a certificate
+// renewal ends an absence. Otherwise a node started from a stolen disk could stay in the mesh just by sending
+// reports, and its return would never be recorded.
 func (s *Service) awaySince(v *state.View, n *keyring.Node, leadingSince time.Time) time.Time {
 	if v.Keyring.Absent(n) {
 		return s.AsConfirmed(leadingSince)
@@ -20,8 +21,8 @@ func (s *Service) awaySince(v *state.View, n *keyring.Node, leadingSince time.Ti
 	return s.silentSince(n, leadingSince)
 }
 
-// stopKeysOfAbsentNodes ends the session keys of absent nodes, so that a stolen disk signs nothing unless its
-// node returns in the open. The node then announces a new key.
+// stopKeysOfAbsentNodes stops the session keys of absent nodes, so that a stolen disk cannot sign sessions
+// until the node's return has been recorded. A node that returns announces a new key.
 func (s *Service) stopKeysOfAbsentNodes(ctx context.Context, v *state.View) error {
 	var errs []error
 	for _, k := range v.Keyring.SigningKeys {
@@ -31,6 +32,7 @@ func (s *Service) stopKeysOfAbsentNodes(ctx context.Context, v *state.View) erro
 		if n := v.Keyring.Nodes[k.Node]; n == nil || !v.Keyring.Absent(n) {
 			continue
 		}
+
 		_, err := s.Act(ctx, "stop the session keys of absent node "+k.Node, func(t *txn.Tx) error {
 			t.Upkeep(action.Expiry)
 			n, err := t.Node(k.Node)
@@ -39,7 +41,9 @@ func (s *Service) stopKeysOfAbsentNodes(ctx context.Context, v *state.View) erro
 			}
 			return s.stopSigning(t, n.ID)
 		})
+
 		errs = append(errs, err)
 	}
+
 	return errors.Join(errs...)
 }

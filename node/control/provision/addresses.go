@@ -16,29 +16,32 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How often the record of one node may get other addresses, or more features: each change is a commit.
+// changeEvery and changeBurst limit how often one node's record may be updated with new addresses or
+// features, because each update is a commit.
 const (
 	moveEvery = time.Minute
 	moveBurst = 5
 )
 
-// heardAddresses are the addresses that nodes reported when they last called this control node, leader or
-// not. While there is no leader, no record can be updated, and control nodes that have all moved find each
-// other by these.
+// heardAddresses holds the addresses that nodes reported when they last called this control node, whether or
+// not it is the leader. Node records cannot be updated without a leader, so control nodes that have all
+// changed addresses use the reported addresses to find each other.
 type heardAddresses struct {
 	mu    sync.Mutex
 	nodes map[string]keyring.Addresses // guarded by mu
 }
 
-// Hear keeps what a node, which has proved who it is, says of itself.
+// Hear stores the addresses that an authenticated node reports for itself.
 func (h *heardAddresses) Hear(node string, reported *iapmeshv1.Addresses) error {
 	if reported == nil {
 		return nil
 	}
+
 	a := state.AddressesOf(reported)
 	if err := a.Validate(); err != nil {
 		return fmt.Errorf("report: %w", err)
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.nodes == nil {
@@ -48,27 +51,32 @@ func (h *heardAddresses) Hear(node string, reported *iapmeshv1.Addresses) error 
 	return nil
 }
 
-// HeardAddresses is where a node said it is when it last called this control node; empty if it has not.
+// HeardAddresses returns the addresses that a node reported when it last called this control node. The result
+// is empty if the node has not called.
 func (s *Service) HeardAddresses(node string) keyring.Addresses {
 	s.Heard.mu.Lock()
 	defer s.Heard.mu.Unlock()
 	return s.Heard.nodes[node]
 }
 
-// FollowAddresses writes the addresses that nodes report into their records. A node reports only its own.
+// FollowAddresses updates node records with the addresses that the nodes report. A node can report only its
+// own addresses.
 func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 	_, since := s.Leading()
 	var errs []error
+
 	for _, n := range v.Keyring.TrustedNodes() {
 		report, _ := s.Reports.Get(n.ID)
-		// Another leader may have heard of a later address.
+		// Skip reports from before this term, because another leader may have received a newer address.
 		if report.GetAddresses() == nil || report.At.Before(since) {
 			continue
 		}
+
 		to := state.AddressesOf(report.GetAddresses())
 		if to == n.Addresses || !s.mayChange(n.ID+" addresses") {
 			continue
 		}
+
 		_, err := s.ActConcurrently(ctx, "change the addresses of node "+n.ID, func(t *txn.Tx) error {
 			fresh, err := t.Node(n.ID)
 			if err != nil {
@@ -87,12 +95,14 @@ func (s *Service) FollowAddresses(ctx context.Context, v *state.View) error {
 			errs = append(errs, err)
 			continue
 		}
+
 		s.Logger.Info("node has other addresses", "peer", n.ID, "name", n.Name, "from", n.Addresses, "to", to)
 	}
+
 	return errors.Join(errs...)
 }
 
-// mayChange limits how often a part of a node's record follows what the node reports.
+// mayChange reports whether the rate limit allows another update to the named part of a node's record.
 func (s *Service) mayChange(part string) bool {
 	return s.moves.Of(part, rate.Every(moveEvery), moveBurst).AllowN(s.Now(), 1)
 }

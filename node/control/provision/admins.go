@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RenewAdmin extends the certificate of the caller, for the key that they already have.
+// RenewAdmin renews the calling administrator's certificate for their existing key.
 func (s *Service) RenewAdmin(
 	ctx context.Context, req *iapmeshv1.RenewAdminRequest,
 ) (*iapmeshv1.RenewAdminResponse, error) {
@@ -28,7 +28,8 @@ func (s *Service) RenewAdmin(
 	if err != nil {
 		return nil, err
 	}
-	public := request.PublicKey.(ed25519.PublicKey) // ParseCSR takes no other
+	public := request.PublicKey.(ed25519.PublicKey) // ParseCSR accepts only Ed25519 keys
+
 	var admin keyring.Admin
 	_, err = s.Act(ctx, "renew administrator", func(t *txn.Tx) error {
 		a, err := t.Admin(keyring.AdminID(public))
@@ -38,12 +39,14 @@ func (s *Service) RenewAdmin(
 		if "admin/"+a.Name != by {
 			return fault.New(fault.Denied, "the request is for another administrator's key")
 		}
+
 		if admin, err = keyring.RenewAdmin(*a, t.Now); err != nil {
 			return err
 		}
-		if _, done := receipt.Earlier(ctx, nil); done { // only the certificate was lost
+		if _, done := receipt.Earlier(ctx, nil); done { // a retry only needs a new certificate
 			return nil
 		}
+
 		t.Put(state.PutAdmin(&admin))
 		t.Record(action.RenewAdmin, by, map[string]string{"name": admin.Name})
 		receipt.Checkpoint(ctx)
@@ -52,6 +55,7 @@ func (s *Service) RenewAdmin(
 	if err != nil {
 		return nil, err
 	}
+
 	v, err := s.View()
 	if err != nil {
 		return nil, err
@@ -60,16 +64,17 @@ func (s *Service) RenewAdmin(
 	if err != nil {
 		return nil, err
 	}
+
 	cert, err := keyring.IssueAdmin(*authority, key, request,
 		keyring.AdminTemplate{TrustDomain: v.Keyring.Mesh.TrustDomain, Name: admin.Name, Now: s.WriteTime()})
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.RenewAdminResponse{Certificate: cert.Raw, Bundle: v.Keyring.RootsDER()}, nil
 }
 
-// IssueAdmin makes another administrator, for the key of the request. The same request again gets the same
-// answer.
+// IssueAdmin creates an administrator for the public key in the certificate request. It is idempotent.
 func (s *Service) IssueAdmin(
 	ctx context.Context, req *iapmeshv1.IssueAdminRequest,
 ) (*iapmeshv1.IssueAdminResponse, error) {
@@ -85,8 +90,9 @@ func (s *Service) IssueAdmin(
 		Bundle: made.roots, Rollout: s.Rollout(made.at)}, nil
 }
 
-// RecoverOwner makes an owner for somebody who has proved the key of a control node. That gives them no more
-// than they have: a control node holds the CA's key, and writes the state when it leads.
+// RecoverOwner creates an owner for a caller that has authenticated with a control node's key. This is not a
+// privilege escalation, because a control node already holds the CA key and writes the state when it is the
+// leader.
 func (s *Service) RecoverOwner(
 	ctx context.Context, nodeID string, req *iapmeshv1.RecoverOwnerRequest,
 ) (*iapmeshv1.RecoverOwnerResponse, error) {
@@ -94,6 +100,7 @@ func (s *Service) RecoverOwner(
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
 			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
+
 	order := adminOrder{csr: req.Csr, action: action.RecoverOwner, by: "node/" + nodeID,
 		detail: map[string]string{"node": nodeID, "reason": req.Reason}}
 	made, err := s.issueAdmin(ctx, order, func(t *txn.Tx, key ed25519.PublicKey) (keyring.Admin, error) {
@@ -106,29 +113,31 @@ func (s *Service) RecoverOwner(
 	if err != nil {
 		return nil, err
 	}
+
 	admin := &made.admin
 	return &iapmeshv1.RecoverOwnerResponse{Admin: state.AdminProto(admin), Certificate: made.cert.Raw,
 		Bundle: made.roots}, nil
 }
 
-// adminOrder asks for an administrator.
+// adminRequest describes a request to create an administrator.
 type adminOrder struct {
 	csr    []byte
 	action action.Action
 	by     string
-	detail map[string]string // of the record, beside the administrator
+	detail map[string]string // extra details for the audit record
 }
 
-// issuedAdmin is an administrator with their certificate.
+// issuedAdmin holds an administrator's record and newly issued certificate.
 type issuedAdmin struct {
 	admin keyring.Admin
 	cert  *x509.Certificate
 	roots [][]byte
-	fresh bool // false: the request was made before
+	fresh bool // false if an earlier request already created the administrator
 	at    revision.Revision
 }
 
-// issueAdmin commits the record that rule makes for the key of a certificate request, and certifies the key.
+// issueAdmin calls rule to build an administrator record for the key in a certificate request, commits the
+// record and issues a certificate for the key.
 func (s *Service) issueAdmin(
 	ctx context.Context, order adminOrder, rule func(*txn.Tx, ed25519.PublicKey) (keyring.Admin, error),
 ) (out issuedAdmin, err error) {
@@ -136,15 +145,18 @@ func (s *Service) issueAdmin(
 	if err != nil {
 		return out, err
 	}
+
 	out.at, err = s.Act(ctx, "issue administrator", func(t *txn.Tx) error {
-		wanted, err := rule(t, csr.PublicKey.(ed25519.PublicKey)) // ParseCSR takes no other key
+		wanted, err := rule(t, csr.PublicKey.(ed25519.PublicKey)) // ParseCSR accepts only Ed25519 keys
 		if err != nil {
 			return err
 		}
 		if out.admin, out.fresh, err = newAdmin(t, wanted); err != nil {
 			return err
 		}
-		// Before the commit: an administrator without a certificate would hold the name for nothing.
+
+		// Issue the certificate before committing, so that a failure does not leave the name taken by an
+		// administrator who has no certificate.
 		authority, key, err := s.Secrets.Authority(t.View)
 		if err != nil {
 			return err
@@ -154,6 +166,7 @@ func (s *Service) issueAdmin(
 		if err != nil {
 			return err
 		}
+
 		out.roots, t.Certain = t.View.Keyring.RootsDER(), true
 		if out.fresh {
 			t.Put(state.PutAdmin(&out.admin))
@@ -165,11 +178,12 @@ func (s *Service) issueAdmin(
 		}
 		return nil
 	})
+
 	return out, err
 }
 
-// newAdmin is the record of a new administrator, or the one that the key has already under this name and with
-// this role.
+// newAdmin checks that admin can be created and returns the record to use. If the key is already registered
+// with the same name and role, newAdmin returns the existing record and fresh is false.
 func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err error) {
 	have, err := t.Admin(admin.ID)
 	switch {
@@ -182,6 +196,7 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 	case !fault.Is(err, fault.NotFound):
 		return admin, false, err
 	}
+
 	for _, other := range t.View.Keyring.Admins {
 		if other.Name == admin.Name && other.RevokedAt.IsZero() {
 			return admin, false, fault.WithCode(fault.New(fault.Conflict,
@@ -189,19 +204,21 @@ func newAdmin(t *txn.Tx, admin keyring.Admin) (_ keyring.Admin, fresh bool, err 
 				admin.Name, other.ID), diag.ErrorAlreadyExists, diag.Admin.Ref(other.Name))
 		}
 	}
+
 	return admin, true, nil
 }
 
-// RevokeAdmin revokes an administrator, by id or name. Nobody can revoke their own access, because their
-// connection would end before the answer, and one valid administrator always stays.
+// RevokeAdmin revokes an administrator by ID or name. The last valid owner cannot be revoked. Administrators
+// also cannot revoke themselves, because their connection would close before the response arrived.
 func (s *Service) RevokeAdmin(
 	ctx context.Context, req *iapmeshv1.RevokeAdminRequest,
 ) (*iapmeshv1.RevokeAdminResponse, error) {
 	return s.revokeAdmin(ctx, req, false)
 }
 
-// revokeAdmin revokes even the last owner if the mesh had lost the revocation. That owner's successor was
-// lost with it, and the revoked profile may have leaked. "iapmesh recover admin" then creates a new owner.
+// revokeAdmin implements RevokeAdmin. If lost is true, it is reapplying a revocation that the mesh lost, and
+// revokes even the last owner: the owner's successor was lost too, and the revoked profile may have leaked.
+// "iapmesh recover admin" can then create a new owner.
 func (s *Service) revokeAdmin(
 	ctx context.Context, req *iapmeshv1.RevokeAdminRequest, lost bool,
 ) (*iapmeshv1.RevokeAdminResponse, error) {
@@ -215,10 +232,12 @@ func (s *Service) revokeAdmin(
 		if err != nil {
 			return err
 		}
+
 		admin = *have
 		if !have.RevokedAt.IsZero() {
 			return nil
 		}
+
 		if err := leavesAnAdmin(t, have); err != nil && !(lost && fault.Is(err, fault.Denied)) {
 			return err
 		}
@@ -226,9 +245,11 @@ func (s *Service) revokeAdmin(
 			return fault.New(fault.Denied,
 				"administrator %s: you cannot revoke your own access; ask another administrator", have.Name)
 		}
+
 		if admin, err = keyring.RevokeAdmin(*have, req.Reason, t.Now); err != nil {
 			return err
 		}
+
 		t.Put(state.PutAdmin(&admin))
 		t.Record(action.RevokeAdmin, txn.Caller(ctx),
 			map[string]string{"name": admin.Name, "id": admin.ID, "reason": req.Reason})
@@ -238,10 +259,12 @@ func (s *Service) revokeAdmin(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.RevokeAdminResponse{Admin: state.AdminProto(&admin), Rollout: s.Rollout(at)}, nil
 }
 
-// findAdmin resolves an id, or the name of one that is not revoked.
+// findAdmin resolves ref to an administrator ID. ref is either an ID or the name of an administrator who has
+// not been revoked.
 func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 	if t.View.Keyring.Admins[ref] != nil {
 		return ref, nil
@@ -262,7 +285,8 @@ func findAdmin(t *txn.Tx, ref string) (id string, err error) {
 		diag.Admin.Ref(ref))
 }
 
-// leavesAnAdmin refuses to revoke the last valid owner: there would be no way back in.
+// checkOwnerRemains returns Denied if gone is the last valid owner, because revoking that owner would lock
+// everyone out.
 func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
 	if gone.Check(t.Now) != nil || gone.Role != keyring.Owner {
 		return nil
@@ -283,8 +307,8 @@ func leavesAnAdmin(t *txn.Tx, gone *keyring.Admin) error {
 		gone.Name)
 }
 
-// ListAdmins lists all stored profiles, revoked ones last, and the valid sessions. An editor sees only the
-// session that makes the call.
+// ListAdmins lists all stored profiles, with revoked profiles last, and all valid administrator sessions.
+// Editors see only their own current session.
 func (s *Service) ListAdmins(
 	ctx context.Context, _ *iapmeshv1.ListAdminsRequest,
 ) (*iapmeshv1.ListAdminsResponse, error) {

@@ -22,15 +22,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxAdminSessions limits the stored sessions of one person or Service. Ended sessions count until they
-// expire, because their records detect replays.
+// maxAdminSessions limits the number of stored sessions per user or service. Sessions that have been ended
+// count toward the limit until they expire, because their records are needed to detect replays.
 const maxAdminSessions = 250
 
-// zonesRecorded limits the zones that a login's audit record names.
+// zonesRecorded is the maximum number of zones listed in a login's audit record.
 const zonesRecorded = 10
 
-// BeginAdminSession stores a session that a control node's console has authenticated, and certifies its key.
-// Repeating a request returns the same session.
+// BeginAdminSession stores a session that a control node's console has authenticated, and issues a
+// certificate for the session's key. Repeating a request returns the same session.
 func (s *Service) BeginAdminSession(
 	ctx context.Context, nodeID string, req *iapmeshv1.BeginAdminSessionRequest,
 ) (*iapmeshv1.BeginAdminSessionResponse, error) {
@@ -43,7 +43,7 @@ func (s *Service) BeginAdminSession(
 	}
 
 	wanted := proto.CloneOf(req.Session)
-	wanted.PublicKey = csr.PublicKey.(ed25519.PublicKey) // ParseCSR accepts no other key
+	wanted.PublicKey = csr.PublicKey.(ed25519.PublicKey) // ParseCSR accepts only Ed25519 keys
 	wanted.Id, wanted.NodeId = keyring.AdminID(wanted.PublicKey), nodeID
 
 	resp := new(iapmeshv1.BeginAdminSessionResponse)
@@ -89,7 +89,7 @@ func (s *Service) BeginAdminSession(
 	return resp, nil
 }
 
-// checkLogin applies the rules that hold only at the beginning of a session.
+// checkLogin performs the checks that apply only when an administrator session is created.
 func checkLogin(t *txn.Tx, nodeID string, req *iapmeshv1.BeginAdminSessionRequest) error {
 	keys, settings := t.View.Keyring, t.View.Config.Settings
 	if n := keys.Nodes[nodeID]; n == nil || !n.Trusted() || !n.HasRole(keyring.RoleControl) {
@@ -102,7 +102,8 @@ func checkLogin(t *txn.Tx, nodeID string, req *iapmeshv1.BeginAdminSessionReques
 		return err
 	}
 
-	// The leader's clock decides, because it also decides when the record of a used proof is deleted.
+	// Check expiry against the leader's clock, because the same clock decides when the record of a used code or
+	// token is deleted.
 	if !t.Now.Before(state.Time(req.Session.ProofExpiresAt)) ||
 		state.Time(req.Session.ExpiresAt).Sub(t.Now) > adminsession.MaxLife+keyring.Skew {
 		return fault.New(fault.Denied, "the code or token has expired, or the control nodes' clocks differ")
@@ -179,7 +180,7 @@ func withRole(v *state.View, s *iapmeshv1.AdminSession, role keyring.AdminRole) 
 	return s
 }
 
-// validAdminSessions returns the sessions that work now, oldest first.
+// validAdminSessions returns the currently valid administrator sessions, oldest first.
 func validAdminSessions(v *state.View, now time.Time) (valid []*iapmeshv1.AdminSession) {
 	for _, session := range v.AdminSessions() {
 		if role, err := adminsession.Check(v, session, now); err == nil {

@@ -19,10 +19,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Deny denies on this node, and on those that its gossip reaches, what an administrator has signed.
+// Deny applies a denial signed by an administrator on this node, and gossips it to all reachable nodes.
 type Deny func(denial []byte) (*iapmeshv1.DenyResponse, error)
 
-// Register serves what administrators ask about keys, nodes, users and each other.
+// Register registers the administrative gRPC services for keys, nodes, revocations and administrators.
 func (s *Service) Register(r grpc.ServiceRegistrar, deny Deny) {
 	iapmeshv1.RegisterKeyServiceServer(r, &keyServer{Service: s})
 	iapmeshv1.RegisterRotationServiceServer(r, s)
@@ -125,7 +125,8 @@ func (s *keyServer) RevokeKey(
 	return &iapmeshv1.RevokeKeyResponse{Key: keys[0], Keys: keys, Rollout: s.Rollout(at), Blast: blast}, nil
 }
 
-// keyProtos leaves out the recent uses of all keys but the first, so that a long chain fits into a response.
+// keyProtos converts keys to protobuf messages. It omits the recent uses of all keys but the first, so that a
+// long rotation chain fits in one response.
 func keyProtos(keys []*keyring.Key) []*iapmeshv1.ProvisioningKey {
 	out := make([]*iapmeshv1.ProvisioningKey, len(keys))
 	for i, k := range keys {
@@ -174,7 +175,7 @@ func (s *keyServer) ApproveKey(
 	return out, nil
 }
 
-// ListSigningKeys implements KeyService: each key with who holds it in its view.
+// ListSigningKeys implements KeyService. It returns each signing key with its rollout status.
 func (s *keyServer) ListSigningKeys(
 	ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 ) (*iapmeshv1.ListSigningKeysResponse, error) {
@@ -235,7 +236,7 @@ func (s *revocationServer) Revoke(
 
 	resolved := out.Resolved
 	out.Rollout, out.Findings = s.Rollout(at), findings
-	if namesDevice(req) && !retried { // a retry comes too late to count the sessions
+	if namesDevice(req) && !retried { // a retry is too late to count the revoked sessions
 		s.addEndedSessions(ctx, before, out)
 	}
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {
@@ -245,7 +246,7 @@ func (s *revocationServer) Revoke(
 
 	if req.EndApproved && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER {
 		r := s.Source.Load().Keyring.Revocations[keyring.RevokeSubject][resolved]
-		if r != nil && !retried { // a retry has them from its receipt
+		if r != nil && !retried { // a retry reads the memberships from its receipt
 			out.EndedMemberships = approvedBy(before, r, s.Now())
 		}
 		out.EndedMemberships, at = s.awaitEndOfApprovals(ctx, out.EndedMemberships)
@@ -273,8 +274,8 @@ func affectedSSHRoutes(before *state.View, target iapmeshv1.RevokeTarget, id str
 	return nil
 }
 
-// ListRevocations implements RevocationService. What an administrator has signed and the mesh has not
-// committed yet has no revision.
+// ListRevocations implements RevocationService. Signed denials that have not been committed yet are listed
+// without a revision.
 func (s *revocationServer) ListRevocations(
 	ctx context.Context, _ *iapmeshv1.ListRevocationsRequest,
 ) (*iapmeshv1.ListRevocationsResponse, error) {
@@ -282,6 +283,7 @@ func (s *revocationServer) ListRevocations(
 	if err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.ListRevocationsResponse{}
 	committed := s.Source.Followed().Keyring.Revocations
 	for name, kind := range v.Keyring.Revocations {
@@ -294,6 +296,7 @@ func (s *revocationServer) ListRevocations(
 			out.Revocations = append(out.Revocations, status)
 		}
 	}
+
 	slices.SortFunc(out.Revocations, func(a, b *iapmeshv1.RevocationStatus) int {
 		return cmp.Or(state.RevisionOf(b.Revision).Compare(state.RevisionOf(a.Revision)),
 			cmp.Compare(a.Revocation.Value, b.Revocation.Value))
@@ -312,7 +315,8 @@ func (s *revocationServer) LiftRevocation(
 	return &iapmeshv1.LiftRevocationResponse{Rollout: s.Rollout(at)}, nil
 }
 
-// Deny implements RevocationService. Every node takes it: the signature counts, not the connection.
+// Deny implements RevocationService. Any node accepts this call, because the denial is authenticated by its
+// signature rather than by the connection.
 func (s *revocationServer) Deny(
 	_ context.Context, req *iapmeshv1.DenyRequest,
 ) (*iapmeshv1.DenyResponse, error) {

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// approvedBy returns the IDs of the memberships in force that were approved or extended by a revoked user,
-// or by an account with a blocked address of that user.
+// approvedBy returns the IDs of the active memberships that were approved or extended by a revoked user, or
+// by an account that has one of the user's blocked email addresses.
 func approvedBy(v *state.View, r *keyring.Revocation, now time.Time) (ids []string) {
 	isUser := func(p *iapmeshv1.AccessPerson) bool {
 		who := &identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail()}
@@ -29,7 +29,8 @@ func approvedBy(v *state.View, r *keyring.Revocation, now time.Time) (ids []stri
 	return ids
 }
 
-// orderEndOfApprovals adds an operation to the revocation of a user. Package grants carries it out.
+// scheduleEndOfApprovals adds an operation to t that ends the memberships approved by a revoked user. Package
+// grants executes the operation.
 func orderEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
 	ids := approvedBy(t.View, r, t.Now)
 	if len(ids) == 0 {
@@ -42,12 +43,12 @@ func orderEndOfApprovals(t *txn.Tx, r *keyring.Revocation, by string) error {
 	return operation.Put(t, op)
 }
 
-// approvalsWait bounds how long the answer to a revocation waits for memberships to end. The revocation is
-// committed by then, so it must not look failed.
+// approvalsWait limits how long a revocation request waits for memberships to end. The revocation is already
+// committed by then, so the request must not time out and appear to have failed.
 const approvalsWait = 5 * time.Second
 
-// awaitEndOfApprovals returns which of the memberships that a revoked user approved have ended, and a
-// revision that includes their end and the revocation.
+// awaitEndOfApprovals waits up to approvalsWait for the given memberships to end. It returns the IDs of the
+// memberships that have ended, and a revision that includes both their end and the user's revocation.
 func (s *Service) awaitEndOfApprovals(ctx context.Context, ids []string) ([]string, revision.Revision) {
 	endedIn := func(v *state.View) []string {
 		return slices.DeleteFunc(slices.Clone(ids), func(id string) bool {

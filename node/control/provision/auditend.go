@@ -19,19 +19,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepEndAfter is how long a node must have stopped before the end of its audit log is written. So a node
-// that only restarts causes no commit.
+// auditEndDelay is how long a node must have been stopped before the leader commits the end position of its
+// audit log. The delay avoids a commit when a node merely restarts.
 const keepEndAfter = 5 * time.Second
 
-// manyLate is how many nodes may be late at the same time before the leader suspects an overload. See
-// docs/decisions/0142.
+// maxLateNodes is the number of nodes that may be late at the same time before the leader suspects an
+// overload. See docs/decisions/0142.
 const manyLate = 20
 
-// KeepAuditLogEnds is the leader's task to write into the records of silent nodes how far their audit logs
-// reach. The next leader cannot ask these nodes.
+// KeepAuditLogEnds is a leader task that saves the end position of each silent node's audit log in the node's
+// record, because the next leader cannot get the position from the node.
 //
-// While many nodes are late, their ends wait for MarkSilentNodes, which writes them together with the hint.
-// A node that reports again before then causes no commit.
+// While many nodes are late, their positions are left to MarkSilentNodes, which writes them together with the
+// Silent hint. A node that reports again before then causes no commit.
 func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 	var due []string
 	var late []*keyring.Node
@@ -63,8 +63,8 @@ func (s *Service) KeepAuditLogEnds(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
-// isLate reports whether a node has stopped reporting without a shutdown, and is not marked silent yet. A
-// node whose record says that it has shut down is never late, because its restart must be recorded at once.
+// isLate reports whether a node has stopped reporting without shutting down, and is not yet marked silent. A
+// node whose record shows a shutdown is never late, because its restart must be recorded immediately.
 func (s *Service) isLate(n *keyring.Node) bool {
 	return n.Trusted() && !n.Silent && !s.Reports.Live(n.ID) && !n.AuditLogEnd.Closed && !s.AuditLogEnd(n).Closed
 }
@@ -90,29 +90,33 @@ func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 	switch {
 	case end.Run == kept.Run && end.Size == kept.Size && end.Stored == kept.Stored && end.Closed == kept.Closed:
 		return false
-	case kept.Closed && !end.Closed: // it runs again: the next leader must not take the old end for the last
+	case kept.Closed && !end.Closed: // restarted, so the next leader must not treat the old end as final
 		return true
 	case !end.Closed && s.Reports.Live(n.ID): // an idle node reports only every few seconds
 		return false
-	case end.Closed && v.Keyring.LeaveAfter(n) != 0: // the next leader must not take this for a partition
+	case end.Closed && v.Keyring.LeaveAfter(n) != 0: // record the shutdown, or it looks like a partition
 		return s.mayChange(n.ID + " audit log")
 	}
 	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
 }
 
-// CloseAuditLog keeps where the audit log of a stopped node ends that has left before, for example because it
-// was deleted. The end never moves back, so nobody can take back records that the node has reported.
+// CloseAuditLog records the final end position of the audit log of a stopped node that has already left the
+// mesh, for example because it was deleted. The position never moves backward, so records that the node has
+// reported cannot be retracted.
 func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.AuditLogEnd) error {
 	_, err := audit.ParseRun(end.GetRun())
 	if err != nil || end.Run == audit.EndOfLog || end.Stored > end.Size || !end.Closed {
 		return fault.New(fault.Invalid, "node %s: invalid audit log end position", id)
 	}
-	allowed := sync.OnceValue(func() bool { return s.mayChange(id + " audit log") }) // Act may try again
+
+	// Act may retry the transaction.
+	allowed := sync.OnceValue(func() bool { return s.mayChange(id + " audit log") })
 	_, err = s.Act(ctx, "close the audit log of node "+id, func(t *txn.Tx) error {
 		n, err := t.Node(id)
 		if err != nil {
 			return err
 		}
+
 		known, kept := s.AuditLogEnd(n), n.AuditLogEnd
 		switch {
 		case n.State != keyring.NodeLeft:
@@ -124,18 +128,22 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 		case !allowed():
 			return fault.New(fault.Unavailable, "node %s changes the end of its audit log too often", id)
 		}
-		left, err := keyring.MarkNodeLeft(*n, "left", t.Now) // one that left by its key's rule is now confirmed
+
+		// Also confirms the departure of a node removed by leave_after.
+		left, err := keyring.MarkNodeLeft(*n, "left", t.Now)
 		if err != nil {
 			return err
 		}
 
-		// Otherwise records that an aggregator has lost would look as if the node had never sent them.
+		// Never lower the stored count. Otherwise records that an aggregator has lost would look as if the node
+		// had never sent them.
 		final := proto.CloneOf(end)
 		if end.Run == known.Run {
 			final.Stored = max(end.Stored, known.Stored)
 		}
 		s.Reports.HearAuditLogEnd(id, final)
 		left.AuditLogEnd = s.AuditLogEnd(n)
+
 		t.Put(state.PutNode(&left))
 		recordLeave(t, &left)
 		return nil
@@ -143,8 +151,8 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 	return err
 }
 
-// recordLeave records an orderly departure. It names the end of the node's audit log, so that the end is
-// still known after a restore that forgets the node.
+// recordLeave writes the audit record for a node's graceful departure. The record includes the end position
+// of the node's audit log, so that the position is still known after a restore that loses the node.
 func recordLeave(t *txn.Tx, n *keyring.Node) {
 	detail := map[string]string{"node": n.ID, "name": n.Name}
 	if end := n.AuditLogEnd; end.Closed {

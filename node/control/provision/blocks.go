@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// blocksUser reports whether a request blocks a person, who can have an address.
+// blocksUser reports whether req blocks a human user. Unlike services, users can have email addresses.
 func blocksUser(req *iapmeshv1.RevokeRequest) bool {
 	return req.Block && req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER &&
 		!strings.HasPrefix(req.Value, identity.ServiceProvider+"/")
@@ -34,6 +34,7 @@ func checkAddresses(req *iapmeshv1.RevokeRequest) error {
 		return fault.New(fault.Invalid, "addresses: got %d, expected at most %d", len(req.Addresses),
 			keyring.MaxBlockedAddresses)
 	}
+
 	for _, a := range req.Addresses {
 		if a.Email == "" {
 			continue
@@ -45,9 +46,10 @@ func checkAddresses(req *iapmeshv1.RevokeRequest) error {
 	return nil
 }
 
-// withAddresses returns the request with all addresses that its block gets: those that it names, that of the
-// account's last sign-in, and those of an earlier block. Each spares the other accounts that are known with
-// it. No failure keeps the account from being blocked: the warnings say which address is left out.
+// withAddresses returns req with every email address that the block should cover: the requested addresses,
+// the address from the account's last sign-in, and the addresses of any earlier block. Other accounts known
+// to share an address are exempted (spared). A problem with an address never prevents the account from being
+// blocked. Instead, the warnings report which addresses were left out.
 func (s *Service) withAddresses(
 	ctx context.Context, req *iapmeshv1.RevokeRequest,
 ) (_ *iapmeshv1.RevokeRequest, warnings finding.List, err error) {
@@ -59,7 +61,7 @@ func (s *Service) withAddresses(
 	}
 	req = proto.CloneOf(req)
 
-	// Not by a signed denial that this node holds: that one has not spared anybody yet.
+	// Use only committed state. A signed denial pending on this node does not list any spared accounts yet.
 	earlier := s.Source.Followed().Keyring.BlockOf(&identity.Identity{Subject: req.Value})
 	names := []string{req.Value}
 	for _, a := range wantedAddresses(req, nil, earlier) {
@@ -89,11 +91,12 @@ func (s *Service) withAddresses(
 		}
 		addresses = addresses.With(req.Value, a)
 	}
+
 	req.Addresses = state.BlockedAddressesProto(addresses)
 	return req, warnings, nil
 }
 
-// wantedAddresses has one entry for each e-mail address of a block. earlier may be nil.
+// wantedAddresses returns one entry for each email address that a block should cover. earlier may be nil.
 func wantedAddresses(
 	req *iapmeshv1.RevokeRequest, known []identity.Identity, earlier *keyring.Revocation,
 ) (wanted []keyring.BlockedAddress) {
@@ -108,6 +111,7 @@ func wantedAddresses(
 			wanted = append(wanted, keyring.BlockedAddress{Email: email, AllProviders: everywhere, Spared: spared})
 		}
 	}
+
 	for _, a := range req.Addresses {
 		add(a.Email, a.Spared)
 	}
@@ -118,14 +122,16 @@ func wantedAddresses(
 	}
 	if earlier != nil {
 		for _, a := range earlier.Addresses.List() {
-			add(a.Email, a.Spared) // they stay spared, also if they have not signed in for long
+			add(a.Email, a.Spared) // spared accounts stay spared, even without a recent sign-in
 		}
 	}
+
 	return wanted
 }
 
-// requestOf is the call that puts the denial of a session, user, device, node or signing key in force. A lost
-// block comes back as it was. A signed one is completed like that of an administrator who asks now.
+// revokeRequestFor builds the request that commits the denial of a session, user, device, node or signing
+// key. A block that the mesh lost is restored unchanged. A signed block is extended with the user's known
+// addresses, as if an administrator had just requested it.
 func (s *Service) requestOf(
 	ctx context.Context, target iapmeshv1.RevokeTarget, d *keyring.Denial, signed *keyring.SignedDenial,
 ) (*iapmeshv1.RevokeRequest, error) {
@@ -133,26 +139,32 @@ func (s *Service) requestOf(
 	if !blocksUser(req) {
 		return req, nil
 	}
+
 	req.Addresses = state.BlockedAddressesProto(d.Addresses)
 	if signed == nil || signed.AccountOnly {
 		return req, nil
 	}
+
 	req, _, err := s.withAddresses(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+
 	addresses := state.BlockedAddressesOf(d.Value, req.Addresses)
 	for _, a := range d.Addresses.List() {
-		if !addresses.Include(a) { // nodes refuse it already, and would hand the denial in again and again
+		// Nodes already block this address, and would keep resubmitting the denial if it were omitted.
+		if !addresses.Include(a) {
 			addresses = addresses.With(d.Value, a)
 		}
 	}
+
 	req.Addresses = state.BlockedAddressesProto(addresses)
 	return req, nil
 }
 
-// addressesDetail is how the audit log has the addresses of a block. A restore reads them from there.
+// addressesDetail encodes a block's email addresses for the audit log. A restore reads the addresses back
+// from the log.
 func addressesDetail(addresses keyring.BlockedAddresses) string {
-	text, _ := json.Marshal(addresses.List()) // strings and booleans
+	text, _ := json.Marshal(addresses.List()) // cannot fail for strings and booleans
 	return string(text)
 }

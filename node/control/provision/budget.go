@@ -6,9 +6,9 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// A budget limits how often the leader commits one kind of change that late reports cause. Every commit goes
-// to every node, so without a limit an overloaded mesh would add to its own load. Changes that have to wait
-// share a later commit, or are no longer needed by then. See docs/decisions/0142.
+// A budget rate-limits one kind of commit that the leader makes in response to late reports. Every commit is
+// sent to every node, so without a limit an overloaded mesh would add to its own load. Deferred changes share
+// a later commit, or are no longer needed by then. See docs/decisions/0142.
 type budget string
 
 const (
@@ -17,7 +17,7 @@ const (
 	budgetReturned budget = "returned nodes"
 )
 
-// Each budget allows budgetBurst uses at once, and then one in each budgetEvery.
+// Each budget allows a burst of budgetBurst uses, and then one use per budgetEvery.
 const (
 	budgetEvery = 5 * time.Second
 	budgetBurst = 4
@@ -28,7 +28,8 @@ func (s *Service) hasBudget(b budget) bool {
 	return s.limiterOf(b).TokensAt(s.Clock.Confirmed()) >= 1
 }
 
-// spendBudget uses a budget once. It returns false if the change has to wait.
+// spendBudget consumes one use of a budget. It returns false if the budget is exhausted and the change must
+// wait.
 func (s *Service) spendBudget(b budget) bool {
 	return s.limiterOf(b).AllowN(s.Clock.Confirmed(), 1)
 }

@@ -15,20 +15,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// cascadeStart is when a cascade began. It tells the nodes that the cascade has not reached from those that
-// an owner has released since.
+// cascadeStart records when a cascade started. It is used to distinguish nodes that the cascade has not
+// reached yet from nodes that an owner has since released from quarantine.
 //
-// No record says that a node was released, and a leader of 0.6 would not write one. Every release leaves two
-// traces, however. The node gets a new StateSince and no reason. And a proxy's session keys are revoked
-// before it can be released, and revoked session keys are never deleted.
+// Releases are not stored explicitly, and a leader running version 0.6 would not store them anyway. However,
+// every release leaves two traces. First, the node gets a new StateSince and an empty reason. Second, a
+// proxy's session keys are revoked before it can be released, and revoked session keys are never deleted.
 type cascadeStart struct {
 	at        time.Time
-	revision  revision.Revision // zero if it is not known
+	revision  revision.Revision // zero if unknown
 	unsettled []string          // see unsettledNodes
 }
 
-// storedStart is the start of the cascade with which a key is revoked. RevokedAt is too early if the key got
-// a stronger cascade later, so it prefers the time of a node that was stopped in the same commit.
+// storedStart reconstructs the start of a revoked key's cascade from the stored state. RevokedAt is too early
+// if the key was later given a stronger cascade, so storedStart prefers the timestamp of a node that was
+// stopped in the cascade's first commit.
 func storedStart(k *keyring.Key, under []*keyring.Node) cascadeStart {
 	start := cascadeStart{at: k.RevokedAt, revision: k.CascadeRevision}
 	for _, n := range under {
@@ -39,8 +40,8 @@ func storedStart(k *keyring.Key, under []*keyring.Node) cascadeStart {
 	return start
 }
 
-// unsettledNodes returns the nodes that could later look released although they were not: nodes that have yet
-// to confirm their join, and nodes whose record was dated by a clock that was ahead.
+// unsettledNodes returns the nodes that could later be mistaken for released nodes: nodes that have not
+// confirmed their join yet, and nodes whose record was timestamped by a clock that was ahead.
 func unsettledNodes(under map[string][]*keyring.Node, now time.Time) (ids []string) {
 	for _, nodes := range under {
 		for _, n := range nodes {
@@ -52,7 +53,8 @@ func unsettledNodes(under map[string][]*keyring.Node, now time.Time) (ids []stri
 	return ids
 }
 
-// notReleased reports whether it is certain that no release since the start is in force for a node.
+// notReleased reports whether n has definitely not been released since the cascade started, or is back in
+// quarantine.
 func (c cascadeStart) notReleased(s *keyring.Snapshot, n *keyring.Node) bool {
 	keys := s.SigningKeysOf(n.ID)
 	survived := func(k *keyring.SigningKey) bool {
@@ -64,13 +66,14 @@ func (c cascadeStart) notReleased(s *keyring.Snapshot, n *keyring.Node) bool {
 		slices.ContainsFunc(keys, survived) || n.HasRole(keyring.RoleProxy) && !slices.ContainsFunc(keys, revoked)
 }
 
-// released reports whether a node was released since the start. In doubt, it was not.
+// released reports whether n has been released since the cascade started. If in doubt, it returns false.
 func (c cascadeStart) released(s *keyring.Snapshot, n *keyring.Node) bool {
 	if c.notReleased(s, n) {
 		return false
 	}
 
-	// The quarantine lies between the start and the node's last change of state.
+	// A session key revoked between the start of the cascade and the node's last state change shows that the
+	// node was quarantined in between.
 	revokedSince := func(k *keyring.SigningKey) bool {
 		return k.State == keyring.SigningRevoked && c.revision.Before(k.Revision) &&
 			!k.StateSince.Before(c.at) && !k.StateSince.After(n.StateSince)
@@ -80,8 +83,9 @@ func (c cascadeStart) released(s *keyring.Snapshot, n *keyring.Node) bool {
 			!slices.Contains(c.unsettled, n.ID)
 }
 
-// missedNodes returns the nodes that a key's cascade has certainly not reached, and that still matter: they
-// are trusted, can be released, or have valid session keys. While a restore is unconfirmed, that is unknown.
+// missedNodes returns the nodes that a key's cascade has definitely not reached and that are still trusted,
+// can be released, or have valid session keys. It returns nil while a restore is unconfirmed, because missed
+// nodes cannot be identified then.
 func missedNodes(s *keyring.Snapshot, k *keyring.Key, under []*keyring.Node) (missed []*keyring.Node) {
 	if !hasCascade(k) || s.Unconfirmed() != nil {
 		return nil
@@ -103,7 +107,7 @@ func hasCascade(k *keyring.Key) bool {
 		(k.Cascade == keyring.CascadeQuarantine || k.Cascade == keyring.CascadeKill)
 }
 
-// unfinishedCascades returns the missed nodes by the ID of their key.
+// unfinishedCascades returns the nodes that cascades have missed, grouped by the ID of the revoked key.
 func unfinishedCascades(s *keyring.Snapshot) map[string][]*keyring.Node {
 	keys := slices.DeleteFunc(slices.Collect(maps.Values(s.Keys)),
 		func(k *keyring.Key) bool { return !hasCascade(k) })
@@ -111,7 +115,8 @@ func unfinishedCascades(s *keyring.Snapshot) map[string][]*keyring.Node {
 		return nil
 	}
 
-	// A node is under both of its keys, and either cascade can have missed it.
+	// A node belongs both to the key it joined with and to the key it is bound to, and either key's cascade may
+	// have missed it.
 	under := map[string][]*keyring.Node{}
 	for _, n := range s.Nodes {
 		for _, id := range slices.Compact([]string{n.BoundKey, n.ProvisioningKey}) {
@@ -143,7 +148,7 @@ func (s *Service) cascadeWarnings(ctx context.Context, v *state.View) (out []*ia
 		}
 	}
 
-	// An operation may have finished since v.
+	// Check the latest state again, because an operation may have finished after v was taken.
 	newest := s.Source.Followed().Keyring
 	for id, missed := range unfinishedCascades(newest) {
 		if suspects[id] != nil {

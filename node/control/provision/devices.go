@@ -23,15 +23,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// countFor bounds how long the answer to a revocation waits for the count of its sessions.
+// sessionCountTimeout limits how long a device revocation waits for the affected sessions to be counted.
 const countFor = 3 * time.Second
 
 func namesDevice(req *iapmeshv1.RevokeRequest) bool {
 	return req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE
 }
 
-// checkDeviceAuthority refuses to revoke a device whose authority is misspelt. It is not for denials that are
-// signed or were lost: these have been in force already.
+// checkDeviceAuthority rejects a device revocation that names an unknown device authority, which is probably
+// a typo. It is not applied to signed or lost denials, because they have already been in force.
 func checkDeviceAuthority(v *state.View, req *iapmeshv1.RevokeRequest) error {
 	if !namesDevice(req) {
 		return nil
@@ -79,7 +79,7 @@ func withCanonicalDevice(v *state.View, req *iapmeshv1.RevokeRequest) *iapmeshv1
 	return req
 }
 
-// liftDevice lifts the blocks of a device under every spelling of its name.
+// liftDevice lifts all blocks on a device, however its name was spelled in each block.
 func (s *Service) liftDevice(ctx context.Context, by, device string) (at revision.Revision, err error) {
 	v, err := s.View()
 	if err != nil {
@@ -94,7 +94,7 @@ func (s *Service) liftDevice(ctx context.Context, by, device string) (at revisio
 		}
 	}
 	if len(blocks) == 0 {
-		blocks = []string{name} // lift reports why there is nothing to do
+		blocks = []string{name} // let lift report why there is nothing to do
 	}
 
 	for i, value := range blocks {
@@ -105,7 +105,8 @@ func (s *Service) liftDevice(ctx context.Context, by, device string) (at revisio
 	return at, nil
 }
 
-// noSessionWarning helps to find a mistake in the id of a device that no session has.
+// noSessionWarning returns the warning for revoking a device that no session uses, with a hint for spotting a
+// mistake in the device ID.
 func noSessionWarning(v *state.View, device string) string {
 	const warning = "no current session uses this device. Check its ID: if it is misspelled, the device " +
 		"still has access"
@@ -116,12 +117,14 @@ func noSessionWarning(v *state.View, device string) string {
 	return warning + ". Its authority identifies devices by " + kind
 }
 
-// addEndedSessions says whose sessions the revocation of a device has ended, so that a misspelt id shows. It
-// counts after the commit, by the view before it: reading all sign-ins must not delay the revocation.
+// addEndedSessions adds to out the users whose sessions a device revocation has ended, so that a misspelled
+// device ID is noticed. It runs after the commit, using the view from before the commit, because reading all
+// sign-ins must not delay the revocation.
 func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out *iapmeshv1.RevokeResponse) {
 	if s.SignedInOn == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, countFor)
 	defer cancel()
 	users, err := s.SignedInOn(ctx, before, out.Resolved)
@@ -130,6 +133,7 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 			"cannot tell whether a session used this device: "+err.Error(), diag.Device.Ref(out.Resolved)))
 		return
 	}
+
 	for _, session := range validAdminSessions(before, s.Now()) {
 		if who := adminsession.IdentityOf(session); strings.ToLower(who.Device.Name()) == out.Resolved {
 			users = append(users, who)
@@ -139,6 +143,7 @@ func (s *Service) addEndedSessions(ctx context.Context, before *state.View, out 
 		out.Findings = append(out.Findings, finding.New(diag.FindingDeviceUnused,
 			noSessionWarning(before, out.Resolved), diag.Device.Ref(out.Resolved)))
 	}
+
 	named := map[string]bool{}
 	for _, who := range users {
 		named[cmp.Or(who.Email, who.Subject)] = true

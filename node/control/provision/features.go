@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CheckNodeFeatures returns an error if a node with these features lacks one that is in use.
+// CheckNodeFeatures returns an error if features lacks any feature that the mesh is using.
 func CheckNodeFeatures(v *state.View, features []string) error {
 	if lacks := feature.Missing(v.FeaturesInUse(), features); len(lacks) > 0 {
 		return state.LacksInUse(lacks)
@@ -34,6 +34,7 @@ func (s *Service) EnableFeature(
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
 			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
+
 	changed := false
 	at, err := s.Act(ctx, "enable feature "+req.Name, func(t *txn.Tx) error {
 		if changed = !slices.Contains(t.View.FeaturesInUse(), req.Name); changed {
@@ -47,44 +48,52 @@ func (s *Service) EnableFeature(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.EnableFeatureResponse{Changed: changed, Rollout: s.Rollout(at)}, nil
 }
 
-// FollowFeatures writes the features that nodes report into their records, and quarantines the nodes that
-// lack one that is in use.
+// FollowFeatures updates node records with the features that the nodes report, and quarantines any node that
+// lacks a feature the mesh is using.
 func (s *Service) FollowFeatures(ctx context.Context, v *state.View) error {
 	_, since := s.Leading()
 	var errs []error
-	var reported, features []string // of the node before: most nodes run the same program
+	var reported, features []string // cached from the previous node, since most run the same version
 	lacking := CheckNodeFeatures(v, features)
+
 	for _, n := range v.Keyring.TrustedNodes() {
 		report, ok := s.Reports.Get(n.ID)
-		if !ok || report.At.Before(since) { // another leader may have heard of a later program
+		if !ok || report.At.Before(since) { // another leader may have seen a newer version
 			continue
 		}
+
 		if !slices.Equal(report.GetFeatures(), reported) {
 			reported, features = report.GetFeatures(), feature.Union(report.GetFeatures())
 			lacking = CheckNodeFeatures(v, features)
 		}
-		// A loss is written at once. A gain may wait, which limits the commits that one node can cause.
+
+		// Record a lost feature immediately. Added features are rate-limited, which limits the commits that one
+		// node can cause.
 		if !slices.Equal(features, n.Features) &&
 			(len(feature.Missing(n.Features, features)) > 0 || s.mayChange(n.ID+" features")) {
 			errs = append(errs, s.recordFeatures(ctx, n.ID, features))
 		}
-		// A node that was released since this report may have been upgraded meanwhile.
+
+		// Ignore a report from before the node's release from quarantine, because the node may have been upgraded
+		// since.
 		if lacking != nil && report.At.After(n.StateSince) {
 			_, err := s.QuarantineNode(txn.WithCaller(ctx, "leader"),
 				&iapmeshv1.QuarantineNodeRequest{Node: n.ID, Reason: OutdatedReason(lacking)})
 			errs = append(errs, err)
 		}
 	}
+
 	return errors.Join(errs...)
 }
 
-// OutdatedReason is the reason of a quarantine for an error of CheckNodeFeatures.
+// OutdatedReason converts an error from CheckNodeFeatures into a quarantine reason.
 func OutdatedReason(lacking error) string {
 	text := lacking.Error() + ", then release it"
-	return text[:min(len(text), keyring.MaxReason)] // the names of features are ASCII
+	return text[:min(len(text), keyring.MaxReason)] // safe to truncate: feature names are ASCII
 }
 
 func (s *Service) recordFeatures(ctx context.Context, id string, features []string) error {

@@ -12,16 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// maxMoves bounds the commits of one round of MoveFormer, so that the other tasks do not wait while a mesh
-// moves the records of years.
+// maxMoves limits the commits in one run of MoveFormer, so that a backlog of several years does not delay the
+// other leader tasks.
 const maxMoves = 10
 
-// MoveFormer is the leader's task to take the records of proxies that left long ago away from the other
-// proxies, with all else that they left behind. It waits while a restore is unconfirmed.
+// MoveFormer is a leader task that moves the records of long-departed proxies out of the state that proxies
+// receive, and removes the other data they left behind. It does nothing while a restore is unconfirmed.
 func (s *Service) MoveFormer(ctx context.Context, v *state.View) error {
 	more := len(s.dueToMove(v)) > 0
 	for i := 0; more && i < maxMoves; i++ {
 		var moved []string
+
 		_, err := s.Act(ctx, "move the records of former nodes", func(t *txn.Tx) error {
 			t.Upkeep(action.Expiry)
 			moved, more = nil, false
@@ -39,6 +40,7 @@ func (s *Service) MoveFormer(ctx context.Context, v *state.View) error {
 		if err != nil {
 			return err
 		}
+
 		for _, id := range moved {
 			s.Forget(id)
 		}
@@ -53,8 +55,8 @@ func (s *Service) dueToMove(v *state.View) []*keyring.Node {
 	return v.DueToMove(s.Clock.Confirmed())
 }
 
-// What moveFormer adds to a commit at most: the node's two records, its provisioning key and its first
-// session key.
+// These are upper bounds on what moveFormer adds to a commit: the node's two records, its provisioning key
+// and its first session key.
 const (
 	recordsOfMove        = 4
 	maxRecordsOfMoveSize = 64 << 10
@@ -65,16 +67,20 @@ func (s *Service) moveFormer(t *txn.Tx, id string) error {
 	if err != nil || !n.MayBeFormer() {
 		return err
 	}
+
 	n.AuditLogEnd = s.AuditLogEnd(n)
 	t.Put(state.PutFormer(n))
-	// Other revoked keys stay: nodes report them after a restore. Nobody has revoked this one.
+
+	// Delete the first session key of a node that never confirmed its join, since that key was not revoked
+	// deliberately. Other revoked keys are kept, because nodes report them after a restore.
 	first := t.View.Keyring.SigningKeys[keyring.SigningKID(keyring.SigningSession, n.SessionPublicKey)]
 	if first != nil && n.Reason == keyring.ReasonUnconfirmed {
-		if _, err := t.SigningKey(first.KID); err != nil { // guards it
+		if _, err := t.SigningKey(first.KID); err != nil { // guards the commit against concurrent changes
 			return err
 		}
 		t.Delete(state.SigningKeyPath(first.KID))
 	}
+
 	key, err := t.Key(n.ProvisioningKey)
 	if fault.Is(err, fault.NotFound) {
 		return nil
@@ -82,6 +88,7 @@ func (s *Service) moveFormer(t *txn.Tx, id string) error {
 	if err != nil {
 		return err
 	}
+
 	if i := slices.IndexFunc(key.RecentUses, func(u keyring.Use) bool { return u.Node == id }); i >= 0 {
 		key.RecentUses = slices.Delete(key.RecentUses, i, i+1)
 		t.Put(state.PutKey(key))

@@ -28,44 +28,48 @@ import (
 
 const joinVersion = 1
 
-// errJoin is the whole answer until the provisioning key's signature has verified: whoever cannot sign learns
-// nothing, not even whether the key exists.
+// errJoin is the only error returned until the provisioning key's signature has been verified, so that an
+// unauthenticated client learns nothing, not even whether the key exists.
 var errJoin = fault.New(fault.Unauthenticated,
 	"join: unauthenticated: the key is unknown here, or the signature is not for this connection "+
 		"(a load balancer that terminates TLS between you and the mesh breaks it)")
 
-// JoinAttempt is a join as the control node that terminated TLS saw it.
+// JoinAttempt is a join request with details of its connection, as seen by the control node that terminated
+// TLS.
 type JoinAttempt struct {
 	Request *iapmeshv1.JoinRequest
 	EKM     [32]byte
 	Source  netip.Addr
 }
 
-// joiner is an attempt whose signatures have verified.
+// joiner is a join attempt whose signatures have been verified.
 type joiner struct {
 	body      *iapmeshv1.JoinBody
 	csr       *x509.CertificateRequest
-	nodeKey   ed25519.PublicKey // the request's
-	departure *departure        // of the node that it may replace
+	nodeKey   ed25519.PublicKey // public key from csr
+	departure *departure        // handles the departure of a replaced node
 	source    netip.Addr
-	token     *jointoken.Token // nil: its key demands none
+	token     *jointoken.Token // nil if the provisioning key requires no token
 
-	replaces *keyring.Node // that leaves by the commit that admits it; nil: none
+	replaces *keyring.Node // node removed by the commit that admits the joiner, or nil
 }
 
-// Join admits a node and certifies it, or says which rule refuses it. A refusal writes nothing to the
-// state. The same join id with the same keys gets the same node again, so a lost answer does no harm.
+// Join admits a node and issues its certificate, or returns an error naming the rule that refused it. A
+// refused join does not change the state. A retry with the same join ID and keys returns the same node, so a
+// lost response is harmless.
 func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinResponse, error) {
-	if err := s.CatchUp(ctx); err != nil { // else a key that was issued just now could be unknown here
+	if err := s.CatchUp(ctx); err != nil { // a newly issued key may not be in this node's view yet
 		return nil, err
 	}
+
 	key, j, err := s.authenticate(ctx, a)
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
-	if err := s.canCertify(); err != nil { // else a node would be written that gets no certificate
+	if err := s.canCertify(); err != nil { // avoid storing a node that cannot get a certificate
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
+
 	var node *keyring.Node
 	var at revision.Revision
 	err = s.departing(ctx, false, func(d *departure) (err error) {
@@ -82,6 +86,7 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
 	}
+
 	cert, err := s.certify(node, j.csr)
 	if err != nil {
 		return nil, s.refuseJoin(ctx, a, key, err)
@@ -90,6 +95,7 @@ func (s *Service) Join(ctx context.Context, a JoinAttempt) (*iapmeshv1.JoinRespo
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.JoinResponse{
 		NodeId: node.ID, Certificate: cert.Raw, Bundle: v.Keyring.Chain(cert), Revision: state.RevisionProto(at),
 		ControlNodes: ControlNodes(v, s.NodeID), MeshId: v.Keyring.Mesh.ID, TrustDomain: v.Keyring.Mesh.TrustDomain,
@@ -106,26 +112,26 @@ func recordJoin(t *txn.Tx, j *joiner, node *keyring.Node, resumed bool) {
 	}
 	t.Record(act, by, withVoucher(j.token, map[string]string{"decision": "admitted", "node": node.ID,
 		"name": node.Name, "region": node.Region, "source": j.source.String(), "resumed": txn.YesNo(resumed),
-		// With these, the node's audit log can be verified after a restore that forgets the node.
+		// The public key and roles allow the node's audit log to be verified after a restore that loses the node.
 		"public_key": hex.EncodeToString(node.PublicKey), "roles": joined(node.Roles)}))
 }
 
-// provenKey is a provisioning key whose holder is no stranger: they have signed with it and, if it demands a
-// token, shown one. The zero value is a stranger's.
+// provenKey identifies the provisioning key that a caller has authenticated with, by signing with the key and
+// presenting a token if the key requires one. The zero value means that the caller is unauthenticated.
 type provenKey struct {
 	id    string
 	token *jointoken.Token
 }
 
-// refuseJoin logs a refusal and returns its reason. Only a caller that has proved a provisioning key gets a
-// record: strangers must not be able to fill the audit log.
+// refuseJoin logs a refused join and returns err. It writes an audit record only if the caller authenticated
+// with a provisioning key, so that unauthenticated clients cannot fill the audit log.
 func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key provenKey, err error) error {
 	if refusal, ok := errors.AsType[*jointoken.Refusal](err); ok {
 		s.Logger.Warn("join refused", "source", a.Source.String(), "error", err, "token_problem", refusal.Detail)
 		return err
 	}
 	s.Logger.Warn("join refused", "source", a.Source.String(), "key", key.id, "error", err)
-	// Unavailable: nothing was decided.
+	// An Unavailable error is not audited, because no decision was made.
 	if key.id == "" || fault.Is(err, fault.Unavailable) {
 		return err
 	}
@@ -141,8 +147,9 @@ func (s *Service) refuseJoin(ctx context.Context, a JoinAttempt, key provenKey, 
 	return err
 }
 
-// authenticate verifies the three signatures over the exact bytes and this connection, and the token if the
-// key demands one. The key is returned once it is proved, also with an error.
+// authenticate verifies the request's three signatures, which cover the exact body bytes and this TLS
+// connection, and verifies the token if the key requires one. Once the provisioning key is authenticated, it
+// is returned even if a later check fails.
 func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven provenKey, _ *joiner, _ error) {
 	body := a.Request.GetBody()
 	if len(body) == 0 || len(body) > keyring.MaxJoinBody {
@@ -152,6 +159,7 @@ func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven prove
 	if err := proto.Unmarshal(body, b); err != nil || b.Version != joinVersion {
 		return proven, nil, errJoin
 	}
+
 	v, err := s.View()
 	if err != nil {
 		return proven, nil, err
@@ -160,6 +168,7 @@ func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven prove
 	if key == nil {
 		return proven, nil, errJoin
 	}
+
 	if err := keyring.VerifyJoin(keyring.SignerProvisioning, key.PublicKey, a.EKM,
 		body, a.Request.ProvisioningSignature); err != nil {
 		return proven, nil, errJoin
@@ -168,6 +177,7 @@ func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven prove
 	if err != nil {
 		return proven, nil, err
 	}
+
 	proven = provenKey{key.ID, token}
 	csr, err := keyring.ParseCSR(b.Csr)
 	if err != nil {
@@ -178,7 +188,8 @@ func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven prove
 			"join: join id of %d bytes, want 16; session key of %d, want %d", len(b.JoinId), len(b.SessionPublicKey),
 			ed25519.PublicKeySize)
 	}
-	nodeKey := csr.PublicKey.(ed25519.PublicKey) // ParseCSR takes no other
+
+	nodeKey := csr.PublicKey.(ed25519.PublicKey) // ParseCSR accepts only Ed25519 keys
 	if err := keyring.VerifyJoin(keyring.SignerNode, nodeKey, a.EKM, body, a.Request.NodeSignature); err != nil {
 		return proven, nil, err
 	}
@@ -186,10 +197,11 @@ func (s *Service) authenticate(ctx context.Context, a JoinAttempt) (proven prove
 		body, a.Request.SessionSignature); err != nil {
 		return proven, nil, err
 	}
+
 	return proven, &joiner{body: b, csr: csr, nodeKey: nodeKey, source: a.Source.Unmap(), token: token}, nil
 }
 
-// enrol writes a new node, or finds the one that an earlier attempt has written.
+// enrol stores a new node, or returns the node that an earlier attempt of the same join created.
 func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool, err error) {
 	if err := t.View.Keyring.Closed(); err != nil {
 		return nil, false, err
@@ -198,9 +210,11 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 		return nil, false, err
 	}
 	if err := CheckNodeFeatures(t.View, j.body.Features); err != nil {
-		// Not Denied: older releases then tell their user to ask for another key.
+		// Return Conflict rather than Denied, because on Denied older releases tell the user to request another
+		// key.
 		return nil, false, fault.Wrap(fault.Conflict, err)
 	}
+
 	key, err := t.Key(j.body.KeyId)
 	if err != nil {
 		return nil, false, err
@@ -208,21 +222,24 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	if err := checkUnusedToken(t, key, j); err != nil {
 		return nil, false, err
 	}
+
 	known, err := t.Node(keyring.NodeID(j.nodeKey))
 	if err != nil && !fault.Is(err, fault.NotFound) {
 		return nil, false, err
 	}
-	if known == nil { // another node's join id is refused by ResumeJoin
+	if known == nil { // ResumeJoin rejects a join ID that belongs to another node
 		known = t.View.Keyring.NodeByJoinID(hex.EncodeToString(j.body.JoinId))
 	}
 	if known != nil {
 		t.Certain = true
 		return known, true, resume(key, known, j)
 	}
+
 	if err := errors.Join(unusedKey(t, "join: node key", j.nodeKey),
 		unusedKey(t, "join: session key", j.body.SessionPublicKey)); err != nil {
 		return nil, false, err
 	}
+
 	admitted, err := s.admit(t, key, j)
 	if err != nil {
 		return nil, false, err
@@ -233,6 +250,7 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	if err := s.recordLostFormer(t, j, &admitted); err != nil {
 		return nil, false, err
 	}
+
 	admitted.Features = feature.Union(j.body.Features)
 	t.Put(state.PutNode(&admitted))
 	if err := FirstSessionKey(t, &admitted); err != nil {
@@ -241,7 +259,7 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	return &admitted, false, s.Secrets.AddToGroups(t, &admitted)
 }
 
-// resume checks that an attempt is the one that has made a node.
+// resume checks that j is a retry of the join attempt that created the node known.
 func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 	if err := keyring.ResumeJoin(*key, *known, keyring.JoinIdentity{
 		JoinID: hex.EncodeToString(j.body.JoinId), Key: key.ID, NodeKey: j.nodeKey,
@@ -249,7 +267,8 @@ func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 	}); err != nil {
 		return err
 	}
-	if j.body.Addresses.GetDialOut() && !known.Addresses.DialOut { // else it could join through the entrance
+	// Without this check, a node that is not dial_out could join through the tunnel endpoint.
+	if j.body.Addresses.GetDialOut() && !known.Addresses.DialOut {
 		return fault.New(fault.Conflict,
 			"join: the first attempt was without dial_out; join again with an empty data_dir")
 	}
@@ -263,7 +282,7 @@ func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, error) {
 	b := j.body
 	old, oldID := t.View.Keyring.NodeNamed(b.Name), ""
-	if old != nil { // it has to leave first, so its place under the key does not count
+	if old != nil { // the old node must leave first, so do not count it against the key's limit
 		oldID = old.ID
 	}
 	admitted, err := keyring.AdmitJoin(*key, keyring.JoinFacts{
@@ -274,6 +293,7 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 	if err != nil {
 		return keyring.Node{}, err
 	}
+
 	node, err := keyring.EnrolNode(admitted, keyring.EnrolRequest{
 		JoinID: hex.EncodeToString(b.JoinId), Name: b.Name, Region: b.Region, Roles: state.RolesOf(b.Roles),
 		Addresses: state.AddressesOf(b.Addresses),
@@ -286,17 +306,19 @@ func (s *Service) admit(t *txn.Tx, key *keyring.Key, j *joiner) (keyring.Node, e
 	if err != nil {
 		return keyring.Node{}, err
 	}
+
 	if old != nil {
 		if j.replaces, err = j.departure.replace(t, key, old.ID, &node); err != nil {
 			return keyring.Node{}, err
 		}
 	}
+
 	t.Put(state.PutKey(&admitted))
 	return node, nil
 }
 
-// replace makes a node leave whose name a new one has, if the key allows it. People type names, so no two
-// trusted nodes have the same.
+// replace removes the existing node that has the same name as a joining node, if the key allows it. Names
+// must be unique among trusted nodes, because operators refer to nodes by name.
 func (d *departure) replace(t *txn.Tx, key *keyring.Key, id string, by *keyring.Node) (*keyring.Node, error) {
 	old, err := t.Node(id)
 	if err != nil {
@@ -317,7 +339,7 @@ func (d *departure) replace(t *txn.Tx, key *keyring.Key, id string, by *keyring.
 	return &left, nil
 }
 
-// FirstSessionKey announces the session key that a new proxy comes with.
+// FirstSessionKey announces the session key that a new proxy presented when it joined.
 func FirstSessionKey(t *txn.Tx, n *keyring.Node) error {
 	if !n.HasRole(keyring.RoleProxy) {
 		return nil
@@ -326,14 +348,14 @@ func FirstSessionKey(t *txn.Tx, n *keyring.Node) error {
 	if err != nil {
 		return err
 	}
-	if _, err := t.Get(state.SigningKeyPath(key.KID)); err != nil { // guards that it is not there yet
+	if _, err := t.Get(state.SigningKeyPath(key.KID)); err != nil { // ensures the key is still absent at commit
 		return err
 	}
 	t.Put(state.PutSigningKey(&key))
 	return nil
 }
 
-// ControlNodes lists where control nodes are reached, the first one first.
+// ControlNodes returns the control nodes and their addresses. The node whose ID is first is listed first.
 func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 	var out []*iapmeshv1.ControlNode
 	for _, n := range slices.SortedFunc(slices.Values(v.Keyring.ControlNodes()), keyring.CompareNodes) {
@@ -349,7 +371,7 @@ func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 	return out
 }
 
-// Admit decides on a join that a control node terminated.
+// Admit handles a join request relayed by the control node that terminated its TLS connection.
 func (s *Service) Admit(
 	ctx context.Context, req *iapmeshv1.RelayJoinRequest,
 ) (*iapmeshv1.JoinResponse, error) {

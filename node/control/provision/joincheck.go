@@ -16,9 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CheckJoin holds a node against the rules of a join, by this node's view, and says what its key allows. The
-// caller has verified the key's signature. It writes nothing. For what the body leaves out, it assumes
-// something that the key allows.
+// CheckJoin performs a dry run of a join against this node's view, and returns what the provisioning key
+// allows. The caller must have verified the key's signature. Fields omitted from body are assumed to have
+// values that the key allows.
 func (s *Service) CheckJoin(
 	ctx context.Context, body *iapmeshv1.CheckJoinBody, source netip.Addr,
 ) (*iapmeshv1.CheckJoinResponse, error) {
@@ -30,6 +30,7 @@ func (s *Service) CheckJoin(
 	if key == nil {
 		return nil, errJoin
 	}
+
 	token, err := s.verifyToken(ctx, key, body.Token)
 	if refusal, ok := errors.AsType[*jointoken.Refusal](err); ok {
 		s.Logger.Warn("dry run of a join refused", "source", source.String(), "token_problem", refusal.Detail)
@@ -37,6 +38,7 @@ func (s *Service) CheckJoin(
 	if err != nil {
 		return nil, err
 	}
+
 	facts := keyring.JoinFacts{Now: s.Now(), Name: body.Name, Roles: state.RolesOf(body.Roles),
 		Region: body.Region, SourceIP: source}
 	if token != nil {
@@ -46,31 +48,36 @@ func (s *Service) CheckJoin(
 				key.ID)
 		}
 	}
+
 	if err := cmp.Or(v.Keyring.Closed(), wouldAdmit(v.Keyring, key, facts)); err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.CheckJoinResponse{KeyName: key.Name, Grants: state.RolesProto(key.Grants),
 		KeyRegions: key.Regions, Private: key.Private, ControlNodes: ControlNodes(v, s.NodeID)}, nil
 }
 
 func wouldAdmit(s *keyring.Snapshot, key *keyring.Key, facts keyring.JoinFacts) error {
 	node := &keyring.Node{Name: facts.Name, Region: facts.Region, Private: key.Private, EnrolledAt: facts.Now}
-	if len(facts.Roles) == 0 { // the key of a service has no grants, and is refused for that
+	if len(facts.Roles) == 0 { // service keys have no grants, so AdmitJoin rejects them
 		facts.Roles = append(slices.Clone(key.Grants), keyring.RoleProxy)[:1]
 	}
 	if facts.Region == "" {
 		facts.Region = append(slices.Clone(key.Regions), "any")[0]
 	}
+
 	old, oldID := s.NodeNamed(node.Name), ""
 	if old != nil {
 		oldID = old.ID
 	}
-	if node.Name != "" || key.ReplaceAfter == 0 { // else it may replace a node, and take its place
+	if node.Name != "" || key.ReplaceAfter == 0 { // an unnamed node might replace another and take its slot
 		facts.ActiveNodes = s.CountActive(key.ID, oldID)
 	}
+
 	if _, err := keyring.AdmitJoin(*key, facts); err != nil {
 		return err
 	}
+
 	if err := s.CheckPrivateRegion(node); err != nil || node.Name == "" {
 		return err
 	}
@@ -80,5 +87,5 @@ func wouldAdmit(s *keyring.Snapshot, key *keyring.Key, facts keyring.JoinFacts) 
 	if _, err := s.ReplaceNode(key, *old, node, time.Time{}); !errors.Is(err, keyring.ErrNotYetSilent) {
 		return err
 	}
-	return nil // the join waits for the silence
+	return nil // a real join would wait until the old node has been silent long enough
 }

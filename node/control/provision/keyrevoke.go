@@ -21,20 +21,21 @@ import (
 )
 
 const (
-	// keyBatch bounds how many provisioning keys one commit changes.
+	// keyBatch is the maximum number of provisioning keys changed in one commit.
 	keyBatch = 20
-	// cascadeBatch bounds how many nodes, each with its signing keys, go with one commit.
+	// cascadeBatch is the maximum number of nodes that a cascade stops in one commit, along with their signing
+	// keys.
 	cascadeBatch = 20
 )
 
-// coveredKeys returns the keys that an id or a name covers, as they are committed: the transaction's view
-// would also show signed denials.
+// coveredKeys returns the committed keys that a key ID or name refers to. It does not use the transaction's
+// view, which also reflects uncommitted signed denials.
 func (s *Service) coveredKeys(t *txn.Tx, idOrName string) ([]*keyring.Key, error) {
 	return keyname.Covered(s.Source.Followed().Keyring.Keys, idOrName, t.Now)
 }
 
-// committedKeys returns the keys of an operation. It goes by ids, because after the first commit their name
-// can be given to a new key.
+// committedKeys returns the committed keys with the given IDs. Operations refer to keys by ID, because after
+// their first commit the name can be reused for a new key.
 func (s *Service) committedKeys(ids []string) (keys []*keyring.Key, _ error) {
 	all := s.Source.Followed().Keyring.Keys
 	for _, id := range ids {
@@ -53,12 +54,12 @@ func keyIDs(keys []*keyring.Key) (ids []string) {
 	return ids
 }
 
-// keyRevocation is what the revocation of one key changes.
+// keyRevocation describes the changes made by revoking one key.
 type keyRevocation struct {
-	key         keyring.Key // as it is afterwards
+	key         keyring.Key // the key after the revocation
 	keyChanges  bool
 	nodes       []keyring.Node
-	sessionKeys []*keyring.SigningKey // of nodes that have left: see keyring.Snapshot.LeftBehind
+	sessionKeys []*keyring.SigningKey // keys of nodes that have left; see keyring.Snapshot.LeftBehind
 }
 
 func (r *keyRevocation) empty() bool { return !r.keyChanges && len(r.nodes)+len(r.sessionKeys) == 0 }
@@ -87,7 +88,7 @@ func (all keyRevocations) sessionKeys() (keys []*keyring.SigningKey) {
 	return keys
 }
 
-// with returns all with the changes of a later commit. all may be nil.
+// with returns all merged with the changes of a later commit. The receiver may be nil.
 func (all keyRevocations) with(later keyRevocations) keyRevocations {
 	sum := slices.Clone(later)
 	for i, r := range all {
@@ -98,13 +99,13 @@ func (all keyRevocations) with(later keyRevocations) keyRevocations {
 	return sum
 }
 
-// RevokeKey revokes the key with an id, or all keys that a name covers, and returns the current one. As the
-// cascade says, it also stops the nodes that joined with them, and revokes the session keys of nodes that
-// have left. Many keys or nodes need several commits: if the call ends after the first, the leader makes the
-// others. If everything is revoked already, nothing changes and nothing is recorded.
+// RevokeKey revokes the key with the given ID, or all keys with the given name, and returns the current key.
+// Depending on the cascade, it also stops the nodes that joined with those keys and revokes the session keys
+// of nodes that have left. A large revocation takes several commits, and the leader finishes it if the call
+// is interrupted after the first commit. If everything is already revoked, nothing is changed or recorded.
 //
-// While a cascade is unfinished, the same call completes it, and skips the nodes that were released since.
-// Afterwards, the same call stops those nodes again.
+// Repeating the call while a cascade is unfinished completes the cascade, skipping nodes that have been
+// released since it started. Repeating the call after the cascade has finished stops those nodes again.
 func (s *Service) RevokeKey(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (*keyring.Key, []keyring.Node, revision.Revision, error) {
@@ -115,7 +116,7 @@ func (s *Service) RevokeKey(
 	return &done[0].key, done.nodes(), at, nil
 }
 
-// revokeKeys is RevokeKey, and returns what has happened to each key.
+// revokeKeys implements RevokeKey and returns the changes made for each key.
 func (s *Service) revokeKeys(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (keyRevocations, revision.Revision, error) {
@@ -129,9 +130,9 @@ func (s *Service) revokeKeys(
 		return r.done, run.At, err
 	}
 
-	// This is a retry, and the revocation was finished without it.
+	// This is a retry of a revocation that has already finished.
 	keys, err := s.committedKeys(run.Op.Items)
-	if err == nil && len(keys) == 0 { // too many for the receipt
+	if err == nil && len(keys) == 0 { // there were too many keys to store in the receipt
 		keys, err = keyname.Covered(s.Source.Followed().Keyring.Keys, req.Key, s.WriteTime())
 	}
 	for _, k := range keys {
@@ -144,7 +145,7 @@ func (s *Service) continueRevocation(ctx context.Context, run *operation.Run) er
 	return (&keyRevoker{Service: s, run: run}).revoke(ctx)
 }
 
-// orderRevocation checks a request, and returns its operation.
+// newRevocationOp validates a key revocation request and returns the operation that executes it.
 func (s *Service) orderRevocation(
 	t *txn.Tx, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (*iapmeshv1.Operation, error) {
@@ -154,7 +155,7 @@ func (s *Service) orderRevocation(
 	}
 
 	cascade := cmp.Or(state.CascadeOf(req.Cascade), keyring.CascadeKeep)
-	if keys[0].ID == req.Key { // a key that is named by its id must not have a stronger cascade
+	if keys[0].ID == req.Key { // a key specified by ID must not already have a stronger cascade
 		_, _, err := keyring.RevokeKey(*keys[0], nil, keyring.RevokeRequest{Cascade: cascade, Reason: req.Reason})
 		if err != nil {
 			return nil, err
@@ -176,11 +177,11 @@ func cascadeOf(op *iapmeshv1.Operation) keyring.Cascade {
 	return cmp.Or(state.CascadeOf(op.Cascade), keyring.CascadeKeep)
 }
 
-// keyRevoker makes the commits of a revocation, for a request or for the leader's task.
+// keyRevoker executes a key revocation, on behalf of either a request or the leader's background task.
 type keyRevoker struct {
 	*Service
 	run  *operation.Run
-	done keyRevocations // what it has committed; nil before the first commit
+	done keyRevocations // changes committed so far; nil before the first commit
 }
 
 func (r *keyRevoker) revoke(ctx context.Context) error {
@@ -192,8 +193,8 @@ func (r *keyRevoker) revoke(ctx context.Context) error {
 	return nil
 }
 
-// revokeBatch revokes the next keyBatch keys with their nodes. Each key gets one audit record for all these
-// commits.
+// revokeBatch revokes the next keyBatch keys and stops their nodes. Each key gets a single audit record, even
+// if the batch takes several commits.
 func (r *keyRevoker) revokeBatch(ctx context.Context) error {
 	series := r.Series()
 	defer series.End(ctx)
@@ -217,20 +218,20 @@ func (r *keyRevoker) revokeBatch(ctx context.Context) error {
 			return err
 		}
 
-		if written != nil { // else another run has finished the operation
+		if written != nil { // nil means that another run finished the operation
 			recorded, r.done = recorded.with(written), r.done.with(written)
 		}
 	}
 	return nil
 }
 
-// revocationStep is what one commit of a revocation does.
+// revocationStep describes one commit of a key revocation.
 type revocationStep struct {
 	written         keyRevocations
 	batchDone, more bool
 }
 
-// writeNext adds as much of what is left as the commit has room for.
+// writeNext adds as much of the remaining work to t as fits in one commit.
 func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocationStep, _ error) {
 	plan, err := r.planRevocation(t, op)
 	if err != nil {
@@ -238,7 +239,8 @@ func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocat
 	}
 	op.Command = []string{"revoke", "key", plan.lastToFinish(), "--cascade", string(cascadeOf(op))}
 
-	// A guard refuses a request as a whole. If it comes up later, only the control nodes wait for it.
+	// If the leader or quorum check fails before the first commit, refuse the whole request. If it fails later,
+	// postpone only the control nodes.
 	refusal := r.guardCascade(t, plan)
 	if refusal != nil {
 		for i := range plan {
@@ -270,8 +272,8 @@ func (r *keyRevoker) writeNext(t *txn.Tx, op *iapmeshv1.Operation) (step revocat
 	return step, err
 }
 
-// attachBlast keeps the blast radius for a retry, which cannot compute it once the nodes are stopped. A large
-// one loses the details of its nodes and keys, and then the nodes.
+// attachBlast stores the blast radius in the receipt, because a retry cannot recompute it once the nodes are
+// stopped. If it is too large, node and key details are dropped first, and then the node list.
 func attachBlast(ctx context.Context, full *iapmeshv1.BlastRadius) {
 	bare := &iapmeshv1.BlastRadius{Sessions: full.Sessions, Routes: full.Routes,
 		RegionSecrets: full.RegionSecrets, SshRoutes: full.SshRoutes, Findings: full.Findings}
@@ -296,8 +298,8 @@ func (all keyRevocations) firstDue() int {
 	return len(all)
 }
 
-// lastToFinish returns the id of the key to name if the revocation gets stuck: a key with control nodes, for
-// which the guards can make it wait, or else the last key with work left.
+// lastToFinish returns the ID of the key to report if the revocation gets stuck. It prefers a key with
+// control nodes, because guardCascade can postpone them, and otherwise returns the last key with work left.
 func (all keyRevocations) lastToFinish() (id string) {
 	for i := range all {
 		if slices.ContainsFunc(all[i].nodes, isControl) {
@@ -310,19 +312,19 @@ func (all keyRevocations) lastToFinish() (id string) {
 	return id
 }
 
-// guardCascade refuses to stop the leader, or nodes whose votes the mesh needs.
+// guardCascade returns an error if plan would stop the leader, or nodes that are needed for quorum.
 func (s *Service) guardCascade(t *txn.Tx, plan keyRevocations) error {
 	ids := nodeIDs(plan.nodes())
 	switch {
 	case plan[0].keyChanges:
 		return s.mayCascade(t, ids)
-	case slices.Contains(ids, s.NodeID): // it is too late for the advice to choose cascade keep
+	case slices.Contains(ids, s.NodeID): // the key is already revoked, so do not suggest cascade keep
 		return s.mayRemove(t, s.NodeID)
 	}
 	return s.keepsQuorum(t, ids...)
 }
 
-// planRevocation returns what is left to do.
+// planRevocation returns the changes that op has yet to make.
 func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocations, error) {
 	keys, err := s.committedKeys(op.Items)
 	if err != nil {
@@ -347,7 +349,8 @@ func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocat
 		p := &plan[i]
 		p.key, p.nodes, err = keyring.RevokeKey(*k, nodes, request)
 		if fault.Is(err, fault.Conflict) {
-			// The key keeps its stronger cascade. That may have been interrupted, so this one applies, too.
+			// The key already has a stronger cascade and keeps it. That cascade may have been interrupted, so apply
+			// the requested cascade to the nodes anyway.
 			_, p.nodes, err = keyring.RevokeKey(keyring.Key{ID: k.ID}, nodes, request)
 		}
 		if err != nil {
@@ -362,8 +365,8 @@ func (s *Service) planRevocation(t *txn.Tx, op *iapmeshv1.Operation) (keyRevocat
 	return plan, nil
 }
 
-// nodesByKey is keyring.Snapshot.NodesUnder for many keys, and lists each node once. It prefers the key to
-// which a node is bound, so running nodes are stopped with the first batch of keys.
+// nodesByKey is like keyring.Snapshot.NodesUnder for several keys, but lists each node only once. It prefers
+// the key that a node is bound to, so that running nodes are stopped with the first batch of keys.
 func nodesByKey(s *keyring.Snapshot, keys []*keyring.Key) map[string][]*keyring.Node {
 	covered := map[string]bool{}
 	for _, k := range keys {
@@ -382,7 +385,8 @@ func nodesByKey(s *keyring.Snapshot, keys []*keyring.Key) map[string][]*keyring.
 	return under
 }
 
-// sessionKeysOfDeparted returns the valid session keys of those nodes that have left, sorted by node.
+// sessionKeysOfDeparted returns the valid session keys of any of the given nodes that have left, sorted by
+// node.
 func sessionKeysOfDeparted(s *keyring.Snapshot, nodes []*keyring.Node) (keys []*keyring.SigningKey) {
 	for _, n := range nodes {
 		if n.State == keyring.NodeLeft {
@@ -395,14 +399,14 @@ func sessionKeysOfDeparted(s *keyring.Snapshot, nodes []*keyring.Node) (keys []*
 	return keys
 }
 
-// writeRevocations writes all keys of a plan and as much of their cascade as the commit has room for, and
-// adds what it writes to done.
+// writeRevocations writes all keys in plan, and as much of their cascade as fits in the commit. It adds what
+// it writes to done.
 func writeRevocations(t *txn.Tx, plan, done keyRevocations) (more bool, err error) {
 	for i, p := range plan {
 		if p.empty() {
 			continue
 		}
-		if _, err := t.Key(p.key.ID); err != nil { // guards it
+		if _, err := t.Key(p.key.ID); err != nil { // guards the commit against concurrent changes
 			return false, err
 		}
 		t.Put(state.PutKey(&p.key))
@@ -439,7 +443,7 @@ func stopNode(t *txn.Tx, n *keyring.Node) (fits bool, err error) {
 		return false, nil
 	}
 
-	was, err := t.Node(n.ID) // guards what the cascade was decided on
+	was, err := t.Node(n.ID) // fails the commit if the node changes concurrently
 	if err != nil {
 		return false, err
 	}
@@ -453,7 +457,8 @@ func stopNode(t *txn.Tx, n *keyring.Node) (fits bool, err error) {
 	return true, revokeSigningKeysOf(t, n.ID, n.Reason)
 }
 
-// record gives each key its own audit record, which is the form that a restore of any release reads.
+// record writes a separate audit record for each key, because every release can read that format during a
+// restore.
 func (r *keyRevoker) record(t *txn.Tx, op *iapmeshv1.Operation, done keyRevocations) {
 	for _, d := range done {
 		if d.empty() {
@@ -473,8 +478,8 @@ func (r *keyRevoker) record(t *txn.Tx, op *iapmeshv1.Operation, done keyRevocati
 	}
 }
 
-// runningFirst orders the nodes of a cascade: those that can still serve must not wait for thousands that
-// have left.
+// runningFirst moves the nodes that can still serve traffic to the front of a cascade, so that stopping them
+// is not delayed by thousands of nodes that have left.
 func runningFirst(v *state.View, changed []keyring.Node) []keyring.Node {
 	next := 0
 	for i := range changed {
@@ -486,25 +491,27 @@ func runningFirst(v *state.View, changed []keyring.Node) []keyring.Node {
 	return changed
 }
 
-// revokeSigningKeys revokes as many of these session keys as the commit has room for, and says whether some
-// are left.
+// revokeSigningKeys revokes as many of the given session keys as fit in the commit, and reports whether any
+// remain.
 func revokeSigningKeys(
 	t *txn.Tx, keys []*keyring.SigningKey, reason string,
 ) (done []*keyring.SigningKey, more bool, err error) {
 	for _, k := range keys {
-		if !k.Verifies() { // ended keys accumulate, and reading them would fill the commit with guards
+		if !k.Verifies() { // invalid keys accumulate, and reading each one would add a guard to the commit
 			continue
 		}
 		if isFull(t) {
 			return done, true, nil
 		}
+
 		fresh, err := t.SigningKey(k.KID)
 		if err != nil {
 			return nil, false, err
 		}
-		if !fresh.Verifies() { // it is over meanwhile
+		if !fresh.Verifies() { // the key became invalid in the meantime
 			continue
 		}
+
 		revoked, err := keyring.RevokeSigningKey(*fresh, reason, t.Now)
 		if err != nil {
 			return nil, false, err
@@ -512,5 +519,6 @@ func revokeSigningKeys(
 		t.Put(state.PutSigningKey(&revoked))
 		done = append(done, k)
 	}
+
 	return done, false, nil
 }

@@ -23,7 +23,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// knownService refuses the name of a service that is not in the configuration.
+// checkServiceExists returns NotFound if the configuration has no service with the given name.
 func knownService(t *txn.Tx, name string) error {
 	services := t.View.Config.Services
 	if services[name] != nil {
@@ -33,7 +33,7 @@ func knownService(t *txn.Tx, name string) error {
 		names.Suggest(name, slices.Sorted(maps.Keys(services)))), diag.Resource("Service").Ref(name))
 }
 
-// IssueKey registers the public half of a new provisioning key.
+// IssueKey registers a new provisioning key. Only the public key is stored.
 func (s *Service) IssueKey(
 	ctx context.Context, by string, req *iapmeshv1.IssueKeyRequest,
 ) (*keyring.Key, revision.Revision, error) {
@@ -45,13 +45,15 @@ func (s *Service) IssueKey(
 	if err != nil {
 		return nil, revision.Revision{}, err
 	}
+
 	grants := state.RolesOf(req.Grants)
 	if req.Private {
-		if len(grants) > 0 { // with them, a leader of 0.2 would issue an ordinary key
+		if len(grants) > 0 { // a leader running 0.2 would use the grants to issue a non-private key
 			return nil, revision.Revision{}, fault.New(fault.Invalid, "private: cannot be combined with grants")
 		}
 		grants = []keyring.Role{keyring.RoleProxy}
 	}
+
 	var issued keyring.Key
 	at, err := s.Act(ctx, "issue key "+cmp.Or(req.Name, req.Service), func(t *txn.Tx) error {
 		approval, err := needsApproval(t, grants)
@@ -63,6 +65,7 @@ func (s *Service) IssueKey(
 				return err
 			}
 		}
+
 		issued, err = keyring.IssueKey(keyring.KeyRequest{
 			PublicKey: public, Name: req.Name, Grants: grants, Private: req.Private,
 			Service: req.Service, Regions: req.Regions, RouteSelector: req.RouteSelector,
@@ -77,6 +80,7 @@ func (s *Service) IssueKey(
 		if err != nil {
 			return err
 		}
+
 		if err := unusedKey(t, "key "+issued.ID, issued.PublicKey); err != nil {
 			return err
 		}
@@ -88,6 +92,7 @@ func (s *Service) IssueKey(
 				"key %s already has the name %q and is %s: rotate or revoke that key, or choose another name", has.ID,
 				has.Name, has.State), diag.ErrorAlreadyExists, diag.Key.Ref(has.ID))
 		}
+
 		if issued.AllowsAbsence() {
 			t.Enables = []string{feature.LongAbsence}
 		}
@@ -99,6 +104,7 @@ func (s *Service) IssueKey(
 	if err != nil {
 		return nil, at, err
 	}
+
 	return &issued, at, nil
 }
 
@@ -117,7 +123,9 @@ func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
 	if issued.LeaveAfter != 0 {
 		detail["leave_after"] = issued.LeaveAfter.String()
 	}
+
 	addRule(detail, issued.Token)
+
 	act := action.IssueKey
 	if onlyAggregator(issued.Grants) {
 		act = action.IssueAggregatorKey
@@ -125,13 +133,14 @@ func recordIssue(t *txn.Tx, by string, issued *keyring.Key) {
 	t.Record(act, by, detail)
 }
 
-// onlyAggregator reports whether a node with these roles is the way out of full spools, and nothing else.
+// onlyAggregator reports whether aggregator is the only role in roles. Such nodes are treated specially,
+// because adding one is the way to recover from full audit spools.
 func onlyAggregator(roles []keyring.Role) bool {
 	return slices.Equal(roles, []keyring.Role{keyring.RoleAggregator})
 }
 
-// RotateKey replaces a key by a successor. If the successor needs an approval, the old key stays until
-// then.
+// RotateKey replaces a key with a successor. If the successor requires approval, the old key stays active
+// until the successor is approved.
 func (s *Service) RotateKey(
 	ctx context.Context, by string, req *iapmeshv1.RotateKeyRequest,
 ) (before, after *keyring.Key, at revision.Revision, err error) {
@@ -144,6 +153,7 @@ func (s *Service) RotateKey(
 			return fault.New(fault.Conflict,
 				"key %s: rotate: its successor %s awaits approval: approve or revoke the successor first", k.ID, waits.ID)
 		}
+
 		approval, err := needsApproval(t, k.Grants)
 		if err != nil {
 			return err
@@ -155,9 +165,11 @@ func (s *Service) RotateKey(
 		if err != nil {
 			return err
 		}
+
 		if err := unusedKey(t, "key "+successor.ID, successor.PublicKey); err != nil {
 			return err
 		}
+
 		t.Put(state.PutKey(&predecessor))
 		t.Put(state.PutKey(&successor))
 		before, after = &predecessor, &successor
@@ -170,6 +182,7 @@ func (s *Service) RotateKey(
 	if err != nil {
 		return nil, nil, at, err
 	}
+
 	return before, after, at, nil
 }
 
@@ -208,8 +221,8 @@ func Keys(v *state.View) []*keyring.Key {
 	})
 }
 
-// ApproveKey activates a key that needs a second administrator. If it is a successor, it takes over now,
-// and the grace period of its predecessor, which is returned too, begins.
+// ApproveKey activates a key that requires a second administrator's approval. If the key is a successor, it
+// takes over immediately and its predecessor's grace period starts. The predecessor is then returned as well.
 func (s *Service) ApproveKey(
 	ctx context.Context, by, ref string,
 ) (approved, predecessor *keyring.Key, at revision.Revision, err error) {
@@ -222,6 +235,7 @@ func (s *Service) ApproveKey(
 		if err != nil {
 			return err
 		}
+
 		r := keyring.ApproveRequest{By: by, Now: t.Now}
 		if k.Predecessor != "" {
 			if r.Predecessor, err = t.Key(k.Predecessor); err != nil {
@@ -232,6 +246,7 @@ func (s *Service) ApproveKey(
 		if err != nil {
 			return err
 		}
+
 		t.Put(state.PutKey(&active))
 		detail := map[string]string{"key": active.ID, "name": active.Name, "grants": joined(active.Grants),
 			"issued_by": active.CreatedBy}
@@ -240,11 +255,13 @@ func (s *Service) ApproveKey(
 			detail["predecessor"] = retired.ID
 		}
 		addRule(detail, active.Token)
+
 		act := action.ApproveKey
 		if onlyAggregator(active.Grants) {
 			act = action.ApproveAggregatorKey
 		}
 		t.Record(act, by, detail)
+
 		approved, predecessor = &active, retired
 		receipt.Complete(ctx, approvalResponse(approved, predecessor))
 		return nil
@@ -252,6 +269,7 @@ func (s *Service) ApproveKey(
 	if err != nil {
 		return nil, nil, at, err
 	}
+
 	return approved, predecessor, at, nil
 }
 
@@ -264,16 +282,19 @@ func approvalResponse(approved, predecessor *keyring.Key) *iapmeshv1.ApproveKeyR
 	return out
 }
 
-// needsApproval reports whether a key with these grants needs a second administrator. The manifest guards
-// the commit. A node that cannot read the configuration answers Unavailable.
+// needsApproval reports whether a key with these grants requires a second administrator's approval. It reads
+// the manifest through t, so a concurrent configuration change fails the commit. It returns Unavailable if
+// the current configuration is not in force on this node.
 func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 	if !slices.Contains(grants, keyring.RoleControl) {
 		return false, nil
 	}
+
 	m, err := t.Manifest()
 	if err != nil {
 		return false, err
 	}
+
 	hashes := map[resource.Ref][32]byte{}
 	for _, e := range m.Entries {
 		if len(e.Hash) != 32 {
@@ -281,16 +302,18 @@ func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 		}
 		hashes[resource.Ref{Kind: e.Kind, Name: e.Name}] = [32]byte(e.Hash)
 	}
+
 	if t.View.Config.Digest != resource.Digest(hashes) {
 		return false, fault.New(fault.Unavailable,
 			"cannot tell whether a key that grants control requires approval: the configuration is not in force on "+
 				"this node; check its log")
 	}
+
 	return t.View.Config.Settings != nil && t.View.Config.Settings.ControlKeyApproval, nil
 }
 
-// unusedKey refuses a public key that the mesh already uses: a signature that was made for one use could be
-// taken for one of the other. what names the key in the error.
+// checkKeyUnused returns Conflict if the mesh already uses a public key for any purpose, because a signature
+// made for one purpose could be accepted for another. what describes the key in the error message.
 func unusedKey(t *txn.Tx, what string, public ed25519.PublicKey) error {
 	for _, known := range []struct{ path, as string }{
 		{state.KeyPath(keyring.KeyID(public)), "a provisioning key"},

@@ -18,15 +18,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// SuspendKey stops the use of the key with an id, or of all keys that a name covers, until they are resumed.
-// It returns the first key that has changed.
+// SuspendKey suspends the key with the given ID, or all keys with the given name, until they are resumed. It
+// returns the first key that it changed.
 func (s *Service) SuspendKey(
 	ctx context.Context, by, ref, reason string,
 ) (*keyring.Key, revision.Revision, error) {
 	return firstKey(s.suspendKeys(ctx, by, ref, reason))
 }
 
-// ResumeKey undoes SuspendKey. Each key returns to its place in the rotation.
+// ResumeKey undoes SuspendKey. Each key returns to its previous state in the rotation.
 func (s *Service) ResumeKey(ctx context.Context, by, ref string) (*keyring.Key, revision.Revision, error) {
 	return firstKey(s.resumeKeys(ctx, by, ref))
 }
@@ -48,11 +48,11 @@ func (s *Service) resumeKeys(ctx context.Context, by, ref string) ([]*keyring.Ke
 	return s.moveKeys(ctx, resumption(), by, ref)
 }
 
-// keyMove is a change of state that an administrator asks for.
+// keyMove is a key state transition requested by an administrator: a suspension or a resumption.
 type keyMove struct {
 	action             action.Action
 	kind, verb, reason string
-	// to returns a Conflict error for a key to which the change does not apply.
+	// apply returns k after the transition, or a Conflict error if the transition does not apply to k.
 	to func(t *txn.Tx, k keyring.Key, current bool) (keyring.Key, error)
 }
 
@@ -60,7 +60,8 @@ func suspension(reason string) keyMove {
 	suspend := func(t *txn.Tx, k keyring.Key, _ bool) (keyring.Key, error) {
 		restore := t.View.Keyring.Unconfirmed()
 		if restore != nil && k.State == keyring.KeySuspended && k.Reason == restore.Reason() {
-			k.State = keyring.KeyActive // the confirmation would release it, unless it gets another reason
+			// Suspend the key again with a new reason, or confirming the restore would resume it.
+			k.State = keyring.KeyActive
 		}
 		return keyname.Suspend(k, reason, t.Now)
 	}
@@ -91,8 +92,8 @@ func resumption() keyMove {
 	return keyMove{action.ResumeKey, operation.ResumeKey, "resume", "", resume}
 }
 
-// due returns the keys to which the change applies, as they are afterwards, and why it does not apply to the
-// first of the others. current is the id of the key that the request names, if that is among keys.
+// due applies the transition to keys and returns the changed keys. conflict explains why the first skipped
+// key was skipped. current is the ID of the key that the request refers to, if that key is among keys.
 func (m keyMove) due(t *txn.Tx, keys []*keyring.Key, current string) (due []*keyring.Key, conflict, _ error) {
 	for _, k := range keys {
 		after, err := m.to(t, *k, k.ID == current)
@@ -108,7 +109,8 @@ func (m keyMove) due(t *txn.Tx, keys []*keyring.Key, current string) (due []*key
 	return due, conflict, nil
 }
 
-// moveKeys returns the keys that have changed, at least one.
+// moveKeys applies m to the keys that ref refers to, and returns the changed keys. On success, there is at
+// least one.
 func (s *Service) moveKeys(
 	ctx context.Context, m keyMove, by, ref string,
 ) ([]*keyring.Key, revision.Revision, error) {
@@ -137,7 +139,7 @@ func (s *Service) moveKeys(
 	defer run.End()
 
 	step := func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
-		if run.Op == nil { // a repeat starts over, because keys may have been added or changed back since
+		if run.Op == nil { // a repeated request starts over, since keys may have been added or changed back
 			proto.Reset(op)
 			proto.Merge(op, ordered)
 		}
@@ -150,17 +152,17 @@ func (s *Service) moveKeys(
 	}
 
 	moved, err := s.committedKeys(run.Op.Items)
-	if err == nil && len(moved) == 0 { // a retry, with too many keys for its receipt
+	if err == nil && len(moved) == 0 { // a retry whose keys did not fit in the receipt
 		moved, err = keyname.Covered(s.Source.Followed().Keyring.Keys, ref, s.WriteTime())
 	}
 	return moved, run.At, err
 }
 
-// continueSuspension is the leader's task for an interrupted suspension.
+// continueSuspension finishes an interrupted suspension in the leader's background task.
 func (s *Service) continueSuspension(ctx context.Context, run *operation.Run) error {
 	for run.More() {
 		err := run.Next(ctx, "suspend key", s.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
-			if !anyKey(t, op.Items[:op.Done], isSuspended) { // the suspension was undone meanwhile
+			if !anyKey(t, op.Items[:op.Done], isSuspended) { // the suspension has since been undone
 				return false, nil
 			}
 			return s.moveBatch(t, run, op, "")
@@ -172,8 +174,9 @@ func (s *Service) continueSuspension(ctx context.Context, run *operation.Run) er
 	return nil
 }
 
-// reportResumption is the leader's task for an interrupted resumption. It resumes no key, because the order
-// to grant access may be outdated, and only keeps the warning up until the keys agree again.
+// reportResumption handles an interrupted resumption in the leader's background task. It does not resume any
+// keys, because the request to grant access may be outdated. It only keeps the warning active while some keys
+// are resumed and others are still suspended.
 func (s *Service) reportResumption(ctx context.Context, run *operation.Run) error {
 	return run.Next(ctx, "resume key", s.Act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
 		resumed := func(k *keyring.Key) bool { return !isSuspended(k) && keyname.Usable(k, t.Now) }
@@ -214,7 +217,7 @@ func (s *Service) moveBatch(
 	}
 
 	for _, k := range due {
-		if _, err := t.Key(k.ID); err != nil { // guards it
+		if _, err := t.Key(k.ID); err != nil { // guards the commit against concurrent changes
 			return false, err
 		}
 		t.Put(state.PutKey(k))

@@ -15,13 +15,15 @@ import (
 )
 
 const (
-	// dismissEvery is how often proxies leave by their key's rule, so that many share a commit.
+	// dismissEvery is how often proxies are removed under their key's leave_after rule, so that many removals
+	// share a commit.
 	dismissEvery = 10 * time.Second
-	// dismissBatch is how many leave with one commit: each writes its record and up to two session keys.
+	// dismissBatch is the maximum number of proxies removed in one commit. Each removal writes the node's
+	// record and up to two session keys.
 	dismissBatch = txn.BatchSize / 2
 )
 
-// DismissSilentProxies is the leader's task to let the nodes of keyring.Snapshot.DueToLeave leave.
+// DismissSilentProxies is a leader task that removes the nodes returned by keyring.Snapshot.DueToLeave.
 func (s *Service) DismissSilentProxies(ctx context.Context, v *state.View) error {
 	trusted := v.Keyring.TrustedNodes()
 	mayLeave := func(n *keyring.Node) bool { return n.Silent && v.Keyring.LeaveAfter(n) != 0 }
@@ -40,22 +42,25 @@ func (s *Service) DismissSilentProxies(ctx context.Context, v *state.View) error
 	return nil
 }
 
-// contacts says what this leader has heard of each node since its term began.
+// contacts returns how long each node has been reporting or silent during this leader's term.
 func (s *Service) contacts(nodes []*keyring.Node) []keyring.Contact {
 	_, leadingSince := s.Leading()
 	now := s.Clock.Confirmed()
+
 	out := make([]keyring.Contact, len(nodes))
 	for i, n := range nodes {
-		if end := s.AuditLogEnd(n); end.Closed != n.AuditLogEnd.Closed { // its record is not updated yet
+		if end := s.AuditLogEnd(n); end.Closed != n.AuditLogEnd.Closed { // the node's record is not updated yet
 			current := *n
 			current.AuditLogEnd = end
 			n = &current
 		}
+
 		out[i] = keyring.Contact{Node: n, Live: s.Reports.Live(n.ID)}
 		if !out[i].Live {
 			out[i].For = now.Sub(s.silentSince(n, leadingSince))
 			continue
 		}
+
 		report, _ := s.Reports.Get(n.ID)
 		out[i].For = min(report.At.Sub(report.Since), report.At.Sub(leadingSince))
 	}
@@ -70,13 +75,15 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 				return err
 			}
 			if !n.Trusted() || n.BoundKey != was.BoundKey || !n.OnlyProxy() || s.Reports.Live(n.ID) {
-				continue // it has changed meanwhile
+				continue // the node has changed in the meantime
 			}
+
 			n.AuditLogEnd = s.AuditLogEnd(n)
 			left, err := keyring.LeaveByRule(*n, s.mayServeFor(t.View, n), t.Now)
 			if err != nil {
 				return err
 			}
+
 			t.Put(state.PutNode(&left))
 			t.Record(action.NodeLeft, "leader",
 				map[string]string{"node": n.ID, "name": n.Name, "reason": left.Reason, "key": n.BoundKey})
@@ -89,18 +96,23 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 	return err
 }
 
-// mayServeFor is how long a node that leaves now counts as unconfirmed: until max_staleness has closed all
-// its routes, and at most as long as --wait waits for another silent node. 0: it has said that it stopped.
-// That is not enough if its whole region is silent, because it may have restarted behind a partition.
+// mayServeFor returns how long a node that is removed now might keep serving, during which its departure
+// counts as unconfirmed. That is until max_staleness has closed all its routes, but no longer than --wait
+// waits for any other silent node.
+//
+// The result is 0 if the node reported a shutdown, unless its whole region is silent, in which case it may
+// have restarted behind a partition.
 func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 	running := func(p *keyring.Node) bool { return p.HasRole(keyring.RoleProxy) && s.Reports.Live(p.ID) }
 	if n.AuditLogEnd.Closed && slices.ContainsFunc(v.Keyring.NodesIn(n.Region), running) {
 		return 0
 	}
+
 	report, heard := s.Reports.Get(n.ID)
 	if !heard || state.RevisionOf(report.GetRevision()).Before(v.ConfigRevision) || len(v.Config.Routes) == 0 {
-		return keyring.LeftAfter // it may have other routes
+		return keyring.LeftAfter // the node may be serving different routes
 	}
+
 	var longest time.Duration
 	for _, r := range v.Config.Routes {
 		switch {
@@ -114,9 +126,10 @@ func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 	return longest
 }
 
-// confirmFormer is for a node that joins anew after it has left by its key's rule: its former record gets the
-// end of its audit log, and is no longer unconfirmed. A proof that does not hold refuses no join, because the
-// provisioning key alone decides that.
+// confirmFormer updates the former record of a node that rejoins after being removed by its key's leave_after
+// rule. It stores the end position of the old audit log and marks the departure as confirmed. An invalid
+// proof of the former identity does not fail the join, because admission depends only on the provisioning
+// key.
 func (s *Service) confirmFormer(t *txn.Tx, body *iapmeshv1.JoinBody, successor *keyring.Node) error {
 	if n := t.View.Keyring.Node(body.FormerNode); n == nil || !n.SignedFor(successor.ID, body.FormerSignature) {
 		return nil

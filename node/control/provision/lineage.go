@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// GetLineage shows what descends from a key: its successors, the nodes that joined with each key, and the
-// live sessions that these nodes have signed, as all nodes report them.
+// GetLineage returns everything that descends from a key: its successors, the nodes that joined with each
+// key, and the active sessions that those nodes signed. Session counts come from the reports of all nodes.
 func (s *Service) GetLineage(
 	_ context.Context, req *iapmeshv1.GetLineageRequest,
 ) (*iapmeshv1.GetLineageResponse, error) {
@@ -30,10 +30,12 @@ func (s *Service) GetLineage(
 	if err != nil {
 		return nil, err
 	}
+
 	covered, err := keyname.Covered(v.Keyring.Keys, req.Key, s.Now())
 	if err != nil {
 		return nil, err
 	}
+
 	key := covered[0]
 	live := s.Reports.Sessions(v)
 	out := &iapmeshv1.Lineage{
@@ -41,12 +43,14 @@ func (s *Service) GetLineage(
 		At: timestamppb.New(s.Now()), AnsweredBy: s.NodeID,
 	}
 	out.Sessions = live.Count()
+
 	branches := v.Keyring.Lineage(key.ID)
 	keys := make([]*keyring.Key, len(branches))
 	for i, branch := range branches {
 		keys[i] = branch.Key
 	}
 	keys = v.Keyring.WithFormerUses(keys...)
+
 	for i, branch := range branches {
 		k := &iapmeshv1.KeyLineage{Key: state.KeyProto(keys[i])}
 		var joined []string
@@ -60,11 +64,13 @@ func (s *Service) GetLineage(
 				joined = append(joined, n.ID)
 			}
 		}
+
 		k.Sessions = live.Count(joined...)
 		out.Sessions.AtLeast += k.Sessions.AtLeast
 		out.Sessions.AtMost += k.Sessions.AtMost
 		out.Keys = append(out.Keys, k)
 	}
+
 	if !req.Summary {
 		for _, n := range v.Keyring.AllNodesByRegion() {
 			out.Nodes = append(out.Nodes, state.NodeProto(n))
@@ -77,7 +83,7 @@ func (s *Service) nodeLineage(
 	v *state.View, n *keyring.Node, live *rollout.LiveSessions,
 ) *iapmeshv1.NodeLineage {
 	out := &iapmeshv1.NodeLineage{Node: state.NodeProto(n), Sessions: live.Count(n.ID)}
-	seen := certifiedAt(n) // another leader may have heard it later than this one
+	seen := certifiedAt(n) // an earlier leader may have seen the node more recently
 	if report, ok := s.Reports.Get(n.ID); ok {
 		if report.At.After(seen) {
 			seen = report.At
@@ -93,7 +99,8 @@ func (s *Service) nodeLineage(
 	return out
 }
 
-// PreviewKeyRevocation shows what the revocation of a key would end now, and whether it would be refused.
+// PreviewKeyRevocation returns the blast radius of revoking a key now, including whether the revocation would
+// be refused.
 func (s *Service) PreviewKeyRevocation(
 	ctx context.Context, by string, req *iapmeshv1.RevokeKeyRequest,
 ) (revoked keyring.Key, blast *iapmeshv1.BlastRadius, err error) {
@@ -121,7 +128,8 @@ func (s *Service) previewKeyRevocations(
 	return plan, blast, err
 }
 
-// PreviewNodeRevocation shows the same for a node.
+// PreviewNodeRevocation returns the blast radius of revoking or quarantining a node now, including whether
+// the request would be refused.
 func (s *Service) PreviewNodeRevocation(
 	ctx context.Context, req *iapmeshv1.PreviewNodeRevocationRequest,
 ) (*iapmeshv1.PreviewNodeRevocationResponse, error) {
@@ -131,6 +139,7 @@ func (s *Service) PreviewNodeRevocation(
 		if err != nil {
 			return err
 		}
+
 		stop := keyring.RevokeNode
 		if req.Quarantine {
 			stop = keyring.QuarantineNode
@@ -139,17 +148,20 @@ func (s *Service) PreviewNodeRevocation(
 		if err != nil {
 			return err
 		}
-		if after.State == n.State { // nothing is left to lose
+
+		if after.State == n.State { // the node is already in that state
 			out.Blast = s.snapshotOf(t.View).Blast(nil)
 			return nil
 		}
+
 		out.Blast = s.snapshotOf(t.View).Blast([]keyring.Node{after})
 		return refusal(out.Blast, s.mayRemove(t, n.ID))
 	})
 	return out, err
 }
 
-// refusal writes into blast why a revocation would be refused. It returns any other error.
+// noteRefusal stores a Denied error in blast as the reason that the revocation would be refused. Any other
+// error is returned unchanged.
 func refusal(blast *iapmeshv1.BlastRadius, err error) error {
 	if fault.Is(err, fault.Denied) {
 		blast.Refusal = err.Error()
@@ -158,14 +170,15 @@ func refusal(blast *iapmeshv1.BlastRadius, err error) error {
 	return err
 }
 
-// Snapshot is the mesh at one moment. What a revocation ends can only be said by the state before it.
+// Snapshot captures the mesh at one point in time. A revocation's blast radius can only be computed from the
+// state before the revocation.
 type Snapshot struct {
 	view    *state.View
 	live    *rollout.LiveSessions
 	tracker *rollout.Tracker
 }
 
-// Snapshot takes one now.
+// Snapshot captures the current view and the active sessions.
 func (s *Service) Snapshot() (*Snapshot, error) {
 	v, err := s.View()
 	if err != nil {
@@ -178,18 +191,20 @@ func (s *Service) snapshotOf(v *state.View) *Snapshot {
 	return &Snapshot{view: v, live: s.Reports.Sessions(v), tracker: s.Tracker}
 }
 
-// KeyBlast says what ends when a key is revoked and these nodes change with it, including the sessions of
-// nodes that have left.
+// KeyBlast returns the blast radius of a key revocation that also changes the given nodes. It includes the
+// sessions signed by nodes that have left.
 func (s *Snapshot) KeyBlast(revoked *keyring.Key, changed []keyring.Node) *iapmeshv1.BlastRadius {
 	return s.blast(changed, s.view.Keyring.LeftBehind(revoked.ID, revoked.Cascade))
 }
 
-// Blast says what ends when these nodes are quarantined or revoked.
+// Blast returns the blast radius of quarantining or revoking the given nodes.
 func (s *Snapshot) Blast(changed []keyring.Node) *iapmeshv1.BlastRadius { return s.blast(changed, nil) }
 
-// blast is both. behind are session keys that end although their nodes stay as they are.
+// blast implements Blast and KeyBlast. behind lists the session keys that are revoked even though their nodes
+// are unchanged.
 func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *iapmeshv1.BlastRadius {
 	v, live := s.view, s.live
+
 	after := map[string]*keyring.Node{}
 	out := &iapmeshv1.BlastRadius{}
 	var present []*keyring.Node
@@ -200,6 +215,7 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 		}
 	}
 	slices.SortFunc(present, keyring.CompareNodes)
+
 	var minters, revokedIDs []string
 	var revoked []*keyring.Node
 	var sshKeys []*keyring.SigningKey
@@ -208,11 +224,13 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 		before := state.NodeProto(was).GetState()
 		out.Nodes = append(out.Nodes, &iapmeshv1.NodeChange{Node: state.NodeProto(n), Before: before})
 		minters = append(minters, n.ID)
+
 		for _, k := range v.Keyring.SigningKeysOf(n.ID) {
 			if k.Verifies() {
 				out.SigningKeys = append(out.SigningKeys, state.SigningKeyProto(k))
 			}
 		}
+
 		if n.State != keyring.NodeRevoked {
 			continue
 		}
@@ -226,12 +244,14 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 			}
 		}
 	}
+
 	for i, k := range behind {
 		out.SigningKeys = append(out.SigningKeys, state.SigningKeyProto(k))
 		if i == 0 || behind[i-1].Node != k.Node {
 			minters = append(minters, k.Node)
 		}
 	}
+
 	out.Sessions = live.Count(minters...)
 	out.SigningKeys = append(out.SigningKeys, assertionKeysOf(v, after, out.SigningKeys)...)
 	out.Routes = routesLost(v, after)
@@ -241,8 +261,9 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	return out
 }
 
-// assertionKeysOf are the assertion keys whose private half a node could open that is revoked: they are not
-// trusted for a moment longer. A quarantined node's get a successor in the ordinary way.
+// assertionKeysOf returns the assertion keys whose private key a revoked node could decrypt, except those
+// already in listed. These keys are revoked immediately, whereas a quarantined node's assertion keys are
+// rotated normally.
 func assertionKeysOf(
 	v *state.View, after map[string]*keyring.Node, listed []*iapmeshv1.SigningKey,
 ) []*iapmeshv1.SigningKey {
@@ -258,8 +279,8 @@ func assertionKeysOf(
 	return out
 }
 
-// routesLost lists the routes that an active proxy of a region serves now, and that none would serve
-// afterwards.
+// routesLost returns the routes that an active proxy currently serves in a region, and that no proxy in that
+// region would serve once the nodes in after are stopped.
 func routesLost(v *state.View, after map[string]*keyring.Node) []*iapmeshv1.RouteLoss {
 	regions := map[string][]*keyring.Node{}
 	var order []string
@@ -271,6 +292,7 @@ func routesLost(v *state.View, after map[string]*keyring.Node) []*iapmeshv1.Rout
 			regions[n.Region] = append(regions[n.Region], n)
 		}
 	}
+
 	var out []*iapmeshv1.RouteLoss
 	for _, r := range v.Config.Routes {
 		for _, region := range order {
@@ -282,7 +304,7 @@ func routesLost(v *state.View, after map[string]*keyring.Node) []*iapmeshv1.Rout
 	return out
 }
 
-// servedBy reports whether one of the proxies serves the route, without those in gone.
+// servedBy reports whether any of the proxies serves the route, ignoring the proxies in gone.
 func servedBy(v *state.View, r *resource.Route, proxies []*keyring.Node, gone map[string]*keyring.Node) bool {
 	return slices.ContainsFunc(proxies, func(n *keyring.Node) bool {
 		return gone[n.ID] == nil &&

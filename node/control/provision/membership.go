@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Confirm makes an enrolled node active, once it calls with its new certificate.
+// Confirm activates an enrolled node. The node calls it with its new certificate.
 func (s *Service) Confirm(ctx context.Context, nodeID string) (revision.Revision, error) {
 	return s.ActConcurrently(ctx, "confirm", func(t *txn.Tx) error {
 		t.Upkeep(action.OfNodes)
@@ -34,12 +34,14 @@ func (s *Service) Confirm(ctx context.Context, nodeID string) (revision.Revision
 	})
 }
 
-// Renew issues the next certificate for an enrolled node's own key, and brings an expired node back.
+// Renew issues a new certificate for an enrolled node's existing key, and reactivates the node if it has
+// expired.
 func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmeshv1.RenewResponse, error) {
 	request, err := keyring.ParseCSR(csr)
 	if err != nil {
 		return nil, err
 	}
+
 	var node keyring.Node
 	decide := func(t *txn.Tx) error {
 		t.Upkeep(action.OfNodes)
@@ -53,6 +55,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		if !n.Trusted() {
 			return fault.New(fault.Denied, "node %s is %s and cannot be issued a certificate", nodeID, n.State)
 		}
+
 		recovered, away, returned := t.View.Keyring.RecoverNode(*n, t.Now)
 		node = recovered
 		node.CertExpiresAt = s.latest(t).Add(keyring.NodeCertLife)
@@ -64,6 +67,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 		}
 		return nil
 	}
+
 	if s.renewalMayWait(nodeID) {
 		_, err = s.ActInBatch(ctx,
 			txn.Routine{What: "renew the certificate of " + nodeID, Records: 1, Decide: decide})
@@ -73,6 +77,7 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 	if err != nil {
 		return nil, err
 	}
+
 	cert, err := s.certify(&node, request)
 	if err != nil {
 		return nil, err
@@ -81,10 +86,12 @@ func (s *Service) Renew(ctx context.Context, nodeID string, csr []byte) (*iapmes
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.RenewResponse{Certificate: cert.Raw, Bundle: v.Keyring.Chain(cert)}, nil
 }
 
-// renewalMayWait is false for a node that needs a certificate to work, or soon will.
+// renewalMayWait reports whether a node's renewal can be delayed and batched with others. It is false if the
+// node needs the certificate now or very soon.
 func (s *Service) renewalMayWait(nodeID string) bool {
 	v := s.Source.Load()
 	if v == nil || v.Keyring.CountTrusted() < txn.LargeMesh {
@@ -94,7 +101,7 @@ func (s *Service) renewalMayWait(nodeID string) bool {
 	return n != nil && n.State == keyring.NodeActive && n.CertExpiresAt.Sub(s.Now()) > time.Minute
 }
 
-// Leave removes a node that asks for it, unless it may have the only copy of audit records.
+// Leave removes a node at its own request, unless the node may hold the only copy of some audit records.
 func (s *Service) Leave(ctx context.Context, nodeID string) (at revision.Revision, err error) {
 	err = s.departing(ctx, false, func(d *departure) (err error) {
 		at, err = s.leave(ctx, nodeID, d)
@@ -112,6 +119,7 @@ func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revis
 		if err := s.keepsQuorum(t, nodeID); err != nil {
 			return err
 		}
+
 		gone, err := keyring.MarkNodeLeft(*n, "left", t.Now)
 		if err == nil && gone.State != n.State {
 			err = d.complete(t, &gone)
@@ -119,7 +127,8 @@ func (s *Service) leave(ctx context.Context, nodeID string, d *departure) (revis
 		if err != nil {
 			return err
 		}
-		if gone.State == n.State { // it had left before
+
+		if gone.State == n.State { // the node had already left
 			t.Upkeep(action.OfNodes)
 		} else {
 			recordLeave(t, &gone)
@@ -166,7 +175,8 @@ func (s *Service) certify(n *keyring.Node, csr *x509.CertificateRequest) (*x509.
 	if err != nil {
 		return nil, err
 	}
-	// After a jump of the clock, it is valid by the old time and by the new one: commands work by either.
+	// After a clock jump, make the certificate valid at both the old and the new time, so that commands work
+	// whichever time is right.
 	now := s.Clock.Read()
 	return keyring.IssueNode(*authority, key, csr, keyring.NodeTemplate{
 		TrustDomain: v.Keyring.Mesh.TrustDomain, Region: n.Region, NodeID: n.ID,

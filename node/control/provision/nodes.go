@@ -17,8 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// QuarantineNode cuts a node off until it is released. What it has signed counts no more: it signs by a new
-// key once it is back.
+// QuarantineNode isolates a node until it is released. The node's signing keys are revoked, so it uses a new
+// key once it returns.
 func (s *Service) QuarantineNode(
 	ctx context.Context, req *iapmeshv1.QuarantineNodeRequest,
 ) (*iapmeshv1.QuarantineNodeResponse, error) {
@@ -36,7 +36,7 @@ func (s *Service) QuarantineNode(
 	return &iapmeshv1.QuarantineNodeResponse{Node: node, Rollout: rollout}, err
 }
 
-// ReleaseNode lets a quarantined node come back.
+// ReleaseNode releases a node from quarantine.
 func (s *Service) ReleaseNode(
 	ctx context.Context, req *iapmeshv1.ReleaseNodeRequest,
 ) (*iapmeshv1.ReleaseNodeResponse, error) {
@@ -45,6 +45,7 @@ func (s *Service) ReleaseNode(
 		if err := mayRelease(ctx, t, n); err != nil {
 			return *n, err
 		}
+
 		after, err := t.View.Keyring.ReleaseNode(*n, t.Now)
 		switch other := t.View.Keyring.NodeNamed(n.Name); {
 		case err != nil:
@@ -60,7 +61,8 @@ func (s *Service) ReleaseNode(
 	return &iapmeshv1.ReleaseNodeResponse{Node: node, Rollout: rollout}, err
 }
 
-// mayRelease keeps an operator from giving a node the CA key, and from undoing the revocation of a key.
+// mayRelease requires the owner role for a release that would give a node the CA key, or undo the effect of a
+// key revocation.
 func mayRelease(ctx context.Context, t *txn.Tx, n *keyring.Node) error {
 	if n.HasRole(keyring.RoleControl) {
 		return txn.RequireOwner(ctx, "release a control node")
@@ -72,8 +74,8 @@ func mayRelease(ctx context.Context, t *txn.Tx, n *keyring.Node) error {
 	return err
 }
 
-// RemoveNode makes a node leave because an administrator asks for it. It refuses an aggregator that may have
-// the only copy of audit records, unless the request accepts their loss.
+// RemoveNode removes a node at an administrator's request. It refuses to remove an aggregator that may hold
+// the only copy of some audit records, unless the request accepts their loss.
 func (s *Service) RemoveNode(
 	ctx context.Context, req *iapmeshv1.RemoveNodeRequest,
 ) (resp *iapmeshv1.RemoveNodeResponse, err error) {
@@ -114,7 +116,7 @@ func (s *Service) removeNode(
 	return &iapmeshv1.RemoveNodeResponse{Node: node, Rollout: rollout}, err
 }
 
-// RebindNode binds a node to another key, by id or name.
+// RebindNode binds a node to another provisioning key, specified by ID or name.
 func (s *Service) RebindNode(
 	ctx context.Context, req *iapmeshv1.RebindNodeRequest,
 ) (*iapmeshv1.RebindNodeResponse, error) {
@@ -141,6 +143,7 @@ func (s *Service) AddNodeRole(
 		return nil, fault.New(fault.Invalid, "reason: %d bytes, "+
 			"expected at most %d", len(req.Reason), keyring.MaxReason)
 	}
+
 	act := nodeAct{"add a role to node", action.AddNodeRole, req.Reason}
 	node, rollout, err := s.setNode(ctx, act, req.Node, func(_ *txn.Tx, n *keyring.Node) (keyring.Node, error) {
 		after, err := keyring.AddNodeRole(*n, role)
@@ -152,14 +155,15 @@ func (s *Service) AddNodeRole(
 	return &iapmeshv1.AddNodeRoleResponse{Node: node, Rollout: rollout}, err
 }
 
-// nodeAct is what an administrator does to a node, for the record.
+// nodeAct describes an administrator's action on a node, for error messages and the audit record.
 type nodeAct struct {
 	what   string
 	action action.Action
 	reason string
 }
 
-// setNode commits what a rule makes of a node, and records it if something changed.
+// setNode applies rule to the node that ref names. If the node changed, setNode commits it and writes an
+// audit record.
 func (s *Service) setNode(
 	ctx context.Context, act nodeAct, ref string, rule func(*txn.Tx, *keyring.Node) (keyring.Node, error),
 ) (*iapmeshv1.Node, *iapmeshv1.Rollout, error) {
@@ -177,10 +181,12 @@ func (s *Service) setNode(
 		if after, err = rule(t, n); err != nil {
 			return err
 		}
+
 		newRole := len(after.Roles) > len(n.Roles)
 		if !newRole && after.State == n.State && after.BoundKey == n.BoundKey && after.Reason == n.Reason {
 			return nil
 		}
+
 		t.Put(state.PutNode(&after))
 		detail := map[string]string{"node": after.ID, "name": after.Name, "state": string(after.State),
 			"key": after.BoundKey, "reason": act.reason}
@@ -194,16 +200,18 @@ func (s *Service) setNode(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	return state.NodeProto(&after), s.Rollout(at), nil
 }
 
-// FollowRotations is the leader's task to bind the nodes of rotated keys to the successors, a batch with each
-// commit. After a restore it waits until an administrator has confirmed who may come back.
+// FollowRotations is a leader task that rebinds the nodes of rotated keys to the successor keys, one batch
+// per commit. After a restore, it waits until an administrator has confirmed which nodes may return.
 func (s *Service) FollowRotations(ctx context.Context, v *state.View) error {
 	if v.Keyring.Unconfirmed() != nil {
 		return nil
 	}
-	due := map[string][]string{} // rotated key → its nodes
+
+	due := map[string][]string{} // node IDs by rotated key ID
 	for id, n := range v.Keyring.Nodes {
 		if from := v.Keyring.Keys[n.BoundKey]; from != nil {
 			if _, moves := keyring.FollowRotation(*n, from, v.Keyring.Keys[from.Successor]); moves {
@@ -211,6 +219,7 @@ func (s *Service) FollowRotations(ctx context.Context, v *state.View) error {
 			}
 		}
 	}
+
 	var errs []error
 	for from, nodes := range due {
 		for batch := range slices.Chunk(nodes, txn.BatchSize) {
@@ -231,6 +240,7 @@ func (s *Service) followRotation(ctx context.Context, key string, nodes []string
 		if err != nil {
 			return err
 		}
+
 		for _, id := range nodes {
 			n, err := t.Node(id)
 			if err != nil {
@@ -241,6 +251,7 @@ func (s *Service) followRotation(ctx context.Context, key string, nodes []string
 				moved = append(moved, id)
 			}
 		}
+
 		if len(moved) > 0 {
 			t.Record(action.FollowRotation, "leader",
 				map[string]string{"from": key, "to": to.ID, "nodes": strings.Join(moved, " ")})
@@ -250,7 +261,7 @@ func (s *Service) followRotation(ctx context.Context, key string, nodes []string
 	return err
 }
 
-// ListNodes lists all nodes, with what the leader has heard of each.
+// ListNodes lists all nodes with the status that each last reported to the leader.
 func (s *Service) ListNodes(
 	ctx context.Context, req *iapmeshv1.ListNodesRequest,
 ) (*iapmeshv1.ListNodesResponse, error) {
@@ -258,7 +269,8 @@ func (s *Service) ListNodes(
 	return &iapmeshv1.ListNodesResponse{Nodes: status.GetNodes()}, err
 }
 
-// GetNode returns one node, by id or name, with its parent and the key that it is bound to.
+// GetNode looks up a node by ID or name, and returns it with the key it joined with and the key it is bound
+// to.
 func (s *Service) GetNode(
 	ctx context.Context, req *iapmeshv1.GetNodeRequest,
 ) (*iapmeshv1.GetNodeResponse, error) {
@@ -270,10 +282,12 @@ func (s *Service) GetNode(
 	if err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.GetNodeResponse{}
 	if out.Node, err = s.NodeStatus(ctx, n); err != nil {
 		return nil, err
 	}
+
 	for _, key := range []struct {
 		id   string
 		into **iapmeshv1.ProvisioningKey

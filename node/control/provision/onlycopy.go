@@ -13,29 +13,32 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Departure is an aggregator that is about to leave the mesh, with what the leader knows of the audit log.
+// Departure describes an aggregator that is about to leave the mesh, and what the leader knows about the
+// audit logs.
 type Departure struct {
-	Leaving  string            // its id
-	Running  []string          // the ids of the aggregators that can be asked; Leaving may be one
-	Nodes    []*iapmeshv1.Node // all, with the newest ends of their logs
+	Leaving  string            // ID of the departing aggregator
+	Running  []string          // IDs of the running aggregators; may include Leaving
+	Nodes    []*iapmeshv1.Node // all nodes, with their latest audit log end positions
 	Accepted []*iapmeshv1.AcceptedLoss
 }
 
-// departure lets a node leave the mesh in order. An aggregator leaves only if the others have its records.
-// Asking them takes time in which nothing else could be committed, not even a revocation. So the first
-// attempt to commit ends with errCopiesUnchecked, checkCopies asks, and the second one relies on the answer.
+// departure coordinates a node's graceful departure. An aggregator may leave only if other aggregators hold
+// its records. Querying them inside the transaction would block all other commits, even revocations. So the
+// first commit attempt fails with errCopiesUnchecked, checkCopies queries the aggregators, and the second
+// attempt uses the result.
 type departure struct {
 	*Service
-	acceptLoss bool     // nobody is asked
-	leaving    string   // the id of the aggregator
-	checked    bool     // the holders have its records
-	holders    []string // ids
+	acceptLoss bool     // skip the check for copies
+	leaving    string   // ID of the departing aggregator
+	checked    bool     // whether the holders are known to have its records
+	holders    []string // IDs of the other running aggregators
 }
 
 var errCopiesUnchecked = fault.New(fault.Unavailable, "the aggregators changed during the "+
 	"operation: try again")
 
-// departing runs a commit that may call departure.complete.
+// withDeparture calls commit, which may call departure.complete. If commit fails with errCopiesUnchecked,
+// withDeparture checks the copies and calls commit again.
 func (s *Service) departing(ctx context.Context, acceptLoss bool, commit func(*departure) error) error {
 	d := &departure{Service: s, acceptLoss: acceptLoss}
 	if err := commit(d); !errors.Is(err, errCopiesUnchecked) {
@@ -47,15 +50,16 @@ func (s *Service) departing(ctx context.Context, acceptLoss bool, commit func(*d
 	return commit(d)
 }
 
-// complete is for a node that leaves with this commit. It notes in left where the audit log ends, and stops
-// the node's signing keys.
+// complete finishes the departure of a node that leaves in this commit. It stores the end position of the
+// node's audit log in left, and stops the node's signing keys.
 func (d *departure) complete(t *txn.Tx, left *keyring.Node) error {
 	if left.HasRole(keyring.RoleAggregator) && !d.acceptLoss && d.copies != nil {
 		if !d.checked || d.leaving != left.ID {
 			d.leaving = left.ID
 			return errCopiesUnchecked
 		}
-		for _, id := range d.holders { // else two aggregators could each leave because the other one stays
+		// Recheck the holders, or two aggregators could both leave, each relying on the other's copy.
+		for _, id := range d.holders {
 			holder, err := t.Node(id)
 			if err != nil {
 				return err
@@ -74,6 +78,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	asked := Departure{Leaving: d.leaving}
 	for _, n := range v.Keyring.AllNodesByRegion() {
 		if n.ID != d.leaving && d.awaitsReport(n) {
@@ -81,6 +86,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 				"yet: try again",
 				n.Name)
 		}
+
 		asked.Nodes = append(asked.Nodes, d.NodeWithEnd(n))
 		if !n.Trusted() || !n.HasRole(keyring.RoleAggregator) || !d.mayRun(n) {
 			continue
@@ -90,6 +96,7 @@ func (d *departure) checkCopies(ctx context.Context) error {
 			d.holders = append(d.holders, n.ID)
 		}
 	}
+
 	entries, _, err := d.Store.List(ctx, state.PrefixAuditLoss)
 	if err != nil {
 		return err
@@ -101,18 +108,21 @@ func (d *departure) checkCopies(ctx context.Context) error {
 		}
 		asked.Accepted = append(asked.Accepted, loss)
 	}
+
 	err = d.copies(ctx, asked)
 	d.checked = err == nil
 	return err
 }
 
-// mayRun reports whether a node has not stopped, and is live or has had no time to report to this leader.
+// mayBeRunning reports whether a node has not shut down, and either is live or has not had time to report to
+// this leader.
 func (s *Service) mayRun(n *keyring.Node) bool {
 	_, since := s.Leading()
 	return !s.AuditLogEnd(n).Closed && (s.Reports.Live(n.ID) || s.Now().Sub(since) < keyring.LiveWithin)
 }
 
-// awaitsReport reports whether a new leader may still hear how far the audit log of a node reaches.
+// awaitsReport reports whether a newly elected leader should still wait for a node to report the end position
+// of its audit log.
 func (s *Service) awaitsReport(n *keyring.Node) bool {
 	_, since := s.Leading()
 	end := s.AuditLogEnd(n)

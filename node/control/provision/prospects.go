@@ -9,12 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// newLeaderFor is how long a leader cannot tell whether a silence looks like a partition: the nodes need some
-// seconds to find it, and must then report for a minute.
+// newLeaderPeriod is how long a new leader cannot tell whether a node's silence is due to a partition. Nodes
+// need a few seconds to find the leader, and must then report for a minute.
 const newLeaderFor = keyring.LiveWithin + time.Minute
 
-// ExplainLeaving says of each silent node whose key has leave_after when DismissSilentProxies lets it leave,
-// or why it does not. The map is by id.
+// ExplainLeaving returns a message for each silent node whose key has leave_after, keyed by node ID. The
+// message says when DismissSilentProxies will remove the node, or why it will not.
 func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 	const paused = "its key's --leave-after is paused "
 	out, trusted := map[string]string{}, v.Keyring.TrustedNodes()
@@ -23,6 +23,7 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 			out[n.ID] = "its key's --leave-after applies only to proxy-only nodes"
 		}
 	}
+
 	_, leadingSince := s.Leading()
 	now := s.Now()
 	newLeader, restored := now.Sub(leadingSince) < newLeaderFor, v.Keyring.Unconfirmed() != nil
@@ -30,6 +31,7 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 		count, unit, _ := phrase.LargestUnit(p.DueIn)
 		text := fmt.Sprintf("its key's --leave-after will remove it in %s, at %s", phrase.Count(count, unit),
 			phrase.Time(now.Add(p.DueIn)))
+
 		report, _ := s.Reports.Get(p.Node.ID)
 		switch {
 		case restored:
@@ -46,6 +48,7 @@ func (s *Service) ExplainLeaving(v *state.View) map[string]string {
 		case report.At.Before(leadingSince) && !p.Node.EnrolledAt.After(leadingSince):
 			text += " (a new leader restarts the timer)"
 		}
+
 		if end := p.Node.AuditLogEnd; end.Closed {
 			text = "it shut down at " + phrase.Time(end.At) + " and has not reported since; " + text
 		}

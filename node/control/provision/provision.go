@@ -1,6 +1,6 @@
-// Package provision decides who takes part in the mesh. It admits nodes by provisioning keys, certifies
-// them and removes them; it issues, rotates and revokes those keys; it revokes users, sessions and
-// administrators; and it shows what descends from a key. The rules are in package keyring.
+// Package provision manages mesh membership. It admits nodes that present a provisioning key, issues their
+// certificates and removes them. It also issues, rotates and revokes provisioning keys, revokes users,
+// sessions and administrators, and reports the lineage of a key. The lifecycle rules are in package keyring.
 package provision
 
 import (
@@ -19,19 +19,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Config is what a Service needs beside the tracker and the secrets.
+// Config holds the optional dependencies of a Service.
 type Config struct {
-	// Reads the token of a session that is to be ended; nil: no token proves anything.
+	// Session verifies the token of a session that is being signed out. If nil, no token is accepted as proof.
 	Session    ReadToken
-	Registerer prometheus.Registerer // nil: no metrics
-	// KnownUsers lists who has signed in lately, so that a block gets the address of its user; nil: nobody.
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	// KnownUsers lists the users who have signed in recently, so that a block can include the user's email
+	// address. If nil, no users are known.
 	KnownUsers func(context.Context) ([]identity.Identity, error)
-	// CheckCopies returns an error if an aggregator that is to leave may have the only copy of audit records;
-	// nil: every aggregator may leave.
+	// CheckCopies returns an error if a departing aggregator may hold the only copy of some audit records. If
+	// nil, any aggregator may leave.
 	CheckCopies func(context.Context, Departure) error
 }
 
-// Service admits and revokes.
+// Service admits nodes, manages provisioning keys and administrators, and handles revocations.
 type Service struct {
 	iapmeshv1.UnimplementedAdminServiceServer
 	iapmeshv1.UnimplementedFeatureServiceServer
@@ -40,32 +41,32 @@ type Service struct {
 	iapmeshv1.UnimplementedNodeServiceServer
 	iapmeshv1.UnimplementedRotationServiceServer
 
-	// SignedInOn lists the user of each sign-in that counts by a view and has a device, which is named by its
-	// keyring.DeviceValue; nil: it is not known.
+	// SignedInOn returns the user of each sign-in on a device that is still valid in v. The device is
+	// identified by its keyring.DeviceValue. If nil, sign-ins are not counted.
 	SignedInOn func(ctx context.Context, v *state.View, device string) ([]identity.Identity, error)
-	// RelatedUsers returns at least the known users who have one of these subjects or e-mail addresses, and
-	// those who share an address with them. New sets it to return all of Config.KnownUsers.
+	// RelatedUsers returns at least the known users who have one of the given subjects or email addresses, and
+	// the users who share an address with them. New sets it to return all of Config.KnownUsers.
 	RelatedUsers func(ctx context.Context, names ...string) ([]identity.Identity, error)
-	// UserOfSession returns who has signed in with a session, for the audit log. It may be nil.
+	// UserOfSession returns the user that a session belongs to, for the audit log. It may be nil.
 	UserOfSession func(ctx context.Context, id string) (identity.Identity, error)
 
 	*rollout.Tracker
 	Secrets      *secrets.Service
 	Heard        heardAddresses
-	RefusedCalls *prometheus.CounterVec // by call
+	RefusedCalls *prometheus.CounterVec // labeled by RPC name
 
 	operations *operation.Runner
 
 	session  ReadToken
 	copies   func(context.Context, Departure) error
-	signOuts signOuts                  // how many sessions each node has ended
-	moves    ratelimit.Buckets[string] // see mayChange
+	signOuts signOuts                  // counts the sessions that each node has ended
+	moves    ratelimit.Buckets[string] // rate limits for commits; see mayChange
 
 	tokens   jointoken.Verifier
-	refusals ratelimit.Limiter // records of refused joins, by token
+	refusals ratelimit.Limiter // limits audit records of refused joins, per token
 }
 
-// New makes a Service.
+// New returns a Service that commits its changes through t.
 func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 	if cfg.KnownUsers == nil {
 		cfg.KnownUsers = func(context.Context) ([]identity.Identity, error) { return nil, nil }
@@ -91,8 +92,8 @@ func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 	return s
 }
 
-// FinishOperations is the leader's task to finish the revocations and suspensions of keys whose requests
-// have ended.
+// FinishOperations is a leader task that finishes key revocations and suspensions whose requests were
+// interrupted.
 func (s *Service) FinishOperations(ctx context.Context, _ *state.View) error {
 	return s.operations.Finish(ctx)
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
-// mayCascade refuses to take the nodes under a key away if one of them leads, or if the mesh needs their
-// votes. More control nodes help only if they are not under it, too.
+// mayCascade returns an error if the nodes that a cascade would stop include the leader or are needed for
+// quorum. Adding control nodes helps only if they join with another key.
 func (s *Service) mayCascade(t *txn.Tx, ids []string) error {
 	err := s.keepsQuorum(t, ids...)
 	switch leads := slices.Contains(ids, s.NodeID); {
@@ -31,7 +31,7 @@ func (s *Service) mayCascade(t *txn.Tx, ids []string) error {
 	return err
 }
 
-// keepsQuorum refuses to take nodes away whose votes the mesh needs.
+// keepsQuorum returns an error if removing the given nodes would cause a loss of quorum.
 func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 	_, since := s.Leading()
 	facts := keyring.QuorumFacts{Nodes: t.View.Keyring.Nodes, Leader: s.NodeID, Heard: map[string]time.Time{},
@@ -44,6 +44,7 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 			facts.Heard[id] = report.At
 		}
 	}
+
 	if s.Voters != nil {
 		servers, err := s.Voters.Servers(t.Ctx)
 		if err != nil {
@@ -53,11 +54,12 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 			if s.Voter {
 				facts.Voters = append(facts.Voters, s.ID)
 			}
-			if !s.Reached() { // it may report and be out of reach: it cannot vote
+			if !s.Reached() { // an unreachable server cannot vote, even if it still sends reports
 				delete(facts.Heard, s.ID)
 			}
 		}
 	}
+
 	err := keyring.QuorumAfter(facts, removing)
 	if err != nil && !slices.Contains(removing, s.NodeID) && s.demotesSoon(facts) {
 		return fault.New(fault.Unavailable, "the control plane has two voters until one is demoted or a third "+
@@ -66,7 +68,8 @@ func (s *Service) keepsQuorum(t *txn.Tx, removing ...string) error {
 	return err
 }
 
-// demotesSoon reports whether two voters are left. That does not last: a moment later the answer is another.
+// demotesSoon reports whether exactly two voters remain and one of them will be demoted. This state is
+// temporary, so a quorum check may give a different result a moment later.
 func (s *Service) demotesSoon(facts keyring.QuorumFacts) bool {
 	_, canDemote := s.Voters.(rollout.Demoter)
 	left := slices.DeleteFunc(slices.Clone(facts.Voters), func(id string) bool {
@@ -75,13 +78,13 @@ func (s *Service) demotesSoon(facts keyring.QuorumFacts) bool {
 	return canDemote && len(left) == 2
 }
 
-// mayRemove refuses to take a node away that leads, or whose vote the mesh needs.
+// mayRemove returns an error if the node is the leader or is needed for quorum.
 func (s *Service) mayRemove(t *txn.Tx, id string) error {
 	err := s.keepsQuorum(t, id)
 	switch {
 	case id != s.NodeID:
 		return err
-	case fault.Is(err, fault.Denied) && !s.leadsTwo(t): // another leader would not help
+	case fault.Is(err, fault.Denied) && !s.leadsTwo(t): // transferring leadership would not help
 		return fmt.Errorf("node %s leads; %w", id, err)
 	}
 	return fault.WithCode(fault.New(fault.Denied,
@@ -89,7 +92,8 @@ func (s *Service) mayRemove(t *txn.Tx, id string) error {
 		diag.Node.Ref(id))
 }
 
-// leadsTwo reports whether the mesh has one other control node, which is live. The vote can move to it.
+// hasOneLivePeer reports whether the mesh has exactly one other control node and that node is live, so that
+// the leader's vote can be transferred to it.
 func (s *Service) leadsTwo(t *txn.Tx) bool {
 	controls := t.View.Keyring.ControlNodes()
 	return len(controls) == 2 && !slices.ContainsFunc(controls, func(n *keyring.Node) bool {

@@ -10,9 +10,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordLostFormer writes a record for the former identity of a rejoining proxy whose record the mesh has
-// lost. Aggregators need it to accept the rest of that identity's audit log. The record says "left", so it
-// grants nothing else. As with confirmFormer, an invalid proof does not fail the join.
+// recordLostFormer recreates the record of a rejoining proxy's former identity if the mesh has lost that
+// record. Aggregators need the record to accept the rest of that identity's audit log. The record is in the
+// "left" state, so it grants nothing else. As with confirmFormer, an invalid proof does not fail the join.
 func (s *Service) recordLostFormer(t *txn.Tx, j *joiner, successor *keyring.Node) error {
 	claimed := j.body.FormerRecord
 	former := keyring.Node{
@@ -23,6 +23,7 @@ func (s *Service) recordLostFormer(t *txn.Tx, j *joiner, successor *keyring.Node
 		State: keyring.NodeLeft, Reason: "rejoined after the mesh had lost its record",
 		EnrolledAt: t.Now, StateSince: t.Now, CertExpiresAt: successor.CertExpiresAt,
 	}
+
 	if !successor.OnlyProxy() || former.ID == successor.ID ||
 		former.PublicKey.Equal(successor.SessionPublicKey) ||
 		!former.SignedFor(successor.ID, j.body.FormerSignature) || !mayClaimKey(t.View, claimed, successor) {
@@ -48,8 +49,9 @@ func (s *Service) recordLostFormer(t *txn.Tx, j *joiner, successor *keyring.Node
 	return nil
 }
 
-// mayClaimKey keeps a joiner from adding records to the lineage of somebody else's provisioning key. It
-// accepts a key with the name of the joiner's key, and a key that the mesh has lost, too.
+// mayClaimKey reports whether a joining node may attribute its former identity to the claimed provisioning
+// key. This prevents it from adding records to an unrelated key's lineage. The claimed key must have the same
+// name as the node's own key, or be a key that the mesh has lost.
 func mayClaimKey(v *state.View, claimed *iapmeshv1.Node, successor *keyring.Node) bool {
 	id := claimed.ProvisioningKey
 	key, own := v.Keyring.Keys[id], v.Keyring.Keys[successor.ProvisioningKey]

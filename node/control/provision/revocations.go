@@ -20,17 +20,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// knownAssertionKeys lists the assertion keys that are still valid and that a node could read before it was
-// quarantined or left: a proxy those of its region and routes, a control node all. They got successors
-// then, but they were not revoked, and the node is no longer a member of the groups from which a revocation
-// would remove it.
+// knownAssertionKeys returns the still-valid assertion keys that a node could read before it was quarantined
+// or left. A proxy could read the keys for its region and routes, and a control node could read all of them.
+// These keys were rotated at the time, but not revoked. Revoking the node would not affect them either,
+// because it is no longer in their recipient groups.
 func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey {
 	if was.State != keyring.NodeQuarantined && was.State != keyring.NodeLeft {
 		return nil
 	}
+
 	own := keyring.AssertionGroup(was.Region, was.RouteSelector)
 	var known, announced []*keyring.SigningKey
-	signs := map[string]bool{} // by recipient group
+	signs := map[string]bool{} // recipient groups whose active key the node could read
 	for _, k := range v.Keyring.VerifyingKeys(keyring.SigningAssertion) {
 		slot := keyring.AssertionGroup(k.Region, k.RouteSelector)
 		switch {
@@ -41,7 +42,9 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 			announced = append(announced, k)
 		}
 	}
-	// Else the slot would wait for it; once it is empty, the leader makes one that signs at once.
+
+	// Include the announced successor of each such active key. Otherwise signing would wait for the successor
+	// to activate, whereas the leader fills an empty slot with a key that signs immediately.
 	for _, k := range announced {
 		if signs[keyring.AssertionGroup(k.Region, k.RouteSelector)] {
 			known = append(known, k)
@@ -53,16 +56,18 @@ func knownAssertionKeys(v *state.View, was *keyring.Node) []*keyring.SigningKey 
 // isFull reports whether a commit lacks room to read and write one more revoked node with its session keys.
 func isFull(t *txn.Tx) bool { return !t.HasRoom(10, 0) }
 
-// revokeKnownKeys revokes the assertion keys and SSH CAs that a revoked node could read. If the commit has no
-// room for all of them, the node must wait for the next one.
+// revokeKnownKeys revokes the assertion keys and SSH CAs that a revoked node could read. It returns false if
+// the commit runs out of room, in which case the node's revocation must wait for the next commit.
 func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 	if isFull(t) {
 		return false, nil
 	}
+
 	known := knownAssertionKeys(t.View, was)
-	if !was.Trusted() { // else they go with the key of its recipient group
+	if !was.Trusted() { // a trusted node's SSH CAs are replaced with its recipient group's key
 		known = append(known, sshca.KnownTo(t.View.Keyring, was)...)
 	}
+
 	for _, k := range known {
 		fresh, err := t.SigningKey(k.KID)
 		if err != nil {
@@ -77,6 +82,7 @@ func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 			return false, nil
 		}
 	}
+
 	return true, nil
 }
 
@@ -90,18 +96,21 @@ func (s *Service) Revoke(
 	return s.revoke(ctx, by, req, nil)
 }
 
-// revoke is Revoke. signed is the denial that asks for it; nil if an administrator asks now.
+// revoke implements Revoke. signed is the signed denial being committed, or nil for a direct request from an
+// administrator.
 func (s *Service) revoke(
 	ctx context.Context, by string, req *iapmeshv1.RevokeRequest, signed *keyring.SignedDenial,
 ) (resolved string, at revision.Revision, err error) {
 	if req.Block && req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !namesDevice(req) {
 		return "", at, fault.New(fault.Invalid, "block: only a user or a device can be blocked")
 	}
+
 	detail := map[string]string{"value": req.Value, "reason": req.Reason, "block": txn.YesNo(req.Block)}
 	if signed != nil {
-		// From when on it was refused where no leader could be reached.
+		// Record when the denial took effect on the nodes that could not reach a leader.
 		detail["signed_at"] = signed.At.UTC().Format(time.RFC3339)
 	}
+
 	recordAs := func(a action.Action) revoking { return revoking{action: a, by: by, detail: detail} }
 	resolved = req.Value
 	switch req.Target {
@@ -140,20 +149,22 @@ func (s *Service) revoke(
 	default:
 		return "", at, fault.New(fault.Invalid, "target: expected session, user, device, node or signing-key")
 	}
+
 	return resolved, at, err
 }
 
-// revoking is the audit record of a revocation.
+// auditInfo holds the contents of a revocation's audit record.
 type revoking struct {
 	action action.Action
 	by     string
 	detail map[string]string
 
-	endApproved bool // the revocation of a user also ends the memberships that the user approved
+	endApproved bool // also end the memberships that the revoked user approved
 }
 
-// latest dates what must not end early. By a clock that was set back, a revocation would be over once the
-// clock is right.
+// latest returns the timestamp for records that must not expire early: the transaction's time or, if the
+// clock has been set back, the later time. Otherwise a revocation could expire as soon as the clock is
+// corrected.
 func (s *Service) latest(t *txn.Tx) time.Time {
 	if now := s.Clock.Read(); now.Jump() < 0 {
 		return now.Latest.Truncate(time.Millisecond)
@@ -161,20 +172,23 @@ func (s *Service) latest(t *txn.Tx) time.Time {
 	return t.Now
 }
 
-// writeRevocation writes a revocation, unless it comes from a signed denial and was lifted since: an old
-// denial must not block a user again.
+// writeRevocation commits a revocation, unless it comes from a signed denial that has since been lifted. An
+// old denial must not block a user again.
 func (s *Service) writeRevocation(
 	ctx context.Context, req keyring.RevocationRequest, signed *keyring.SignedDenial, record revoking,
 ) (revision.Revision, error) {
 	return s.ActConcurrently(ctx, "revoke "+string(req.Kind)+" "+req.Value, func(t *txn.Tx) error {
 		req.Now = s.latest(t)
-		// A block may come before the service. A signed denial is in force in its region already.
+
+		// Check that the service exists, except for a block, which may precede the service's creation, and a
+		// signed denial, which is already in force in its region.
 		service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/")
 		if ok && req.Kind == keyring.RevokeSubject && !req.Block && signed == nil {
 			if err := knownService(t, service); err != nil {
 				return err
 			}
 		}
+
 		if signed != nil {
 			lifted, err := t.Lifted(req.Kind, req.Value)
 			if err != nil {
@@ -184,10 +198,12 @@ func (s *Service) writeRevocation(
 				return fault.New(fault.Conflict, "denial signed at %s: %w", signed.At.UTC().Format(time.RFC3339),
 					keyring.ErrLifted)
 			}
-			if req.Now.Before(signed.At) { // by a clock that is ahead: else the denial would pass for a later one
+			// The signer's clock is ahead. Use its time, or the denial would look newer than this revocation.
+			if req.Now.Before(signed.At) {
 				req.Now = signed.At
 			}
 		}
+
 		r, err := keyring.NewRevocation(req)
 		if err != nil {
 			return err
@@ -199,7 +215,9 @@ func (s *Service) writeRevocation(
 		if old != nil {
 			r = keyring.MergeRevocation(*old, r)
 		}
-		// Again, at a later revision, if it stands already: sessions since then are refused, too.
+
+		// Rewrite an existing revocation at the new revision, so that sessions created in the meantime are
+		// refused too.
 		t.Put(state.PutRevocation(&r))
 		t.Record(record.action, record.by, record.detail)
 		result := &iapmeshv1.RevokeResponse{Resolved: req.Value}
@@ -212,8 +230,8 @@ func (s *Service) writeRevocation(
 	})
 }
 
-// Lift lets a blocked user, service or device in again. In the same commit, sessions and tokens from before
-// stay ended (keyring.LiftRevocation). The revocation of a single session cannot be lifted.
+// Lift unblocks a user, service or device. Sessions and tokens issued before the lift remain revoked (see
+// keyring.LiftRevocation). The revocation of a single session cannot be lifted.
 func (s *Service) Lift(
 	ctx context.Context, by string, kind keyring.RevocationKind, value string,
 ) (revision.Revision, error) {
@@ -223,7 +241,8 @@ func (s *Service) Lift(
 	return s.lift(ctx, by, kind, value, true)
 }
 
-// lift lifts the revocation that has exactly this value. last says that this completes the call.
+// lift lifts the revocation with exactly the given value. last indicates that this is the request's final
+// commit.
 func (s *Service) lift(
 	ctx context.Context, by string, kind keyring.RevocationKind, value string, last bool,
 ) (revision.Revision, error) {
@@ -258,12 +277,13 @@ func (s *Service) lift(
 	})
 }
 
-// revokeNode revokes a node. If it is revoked already, nothing changes.
+// revokeNode revokes a node. It does nothing if the node is already revoked.
 func (s *Service) revokeNode(
 	ctx context.Context, ref, reason string, record revoking,
 ) (id string, at revision.Revision, err error) {
 	series := s.Series()
 	defer series.End(ctx)
+
 	for all := false; !all; {
 		at, err = series.Act(ctx, "revoke node "+ref, func(t *txn.Tx) error {
 			n, err := t.FindNode(ref)
@@ -274,6 +294,7 @@ func (s *Service) revokeNode(
 			if n.State == keyring.NodeRevoked {
 				return nil
 			}
+
 			if err := s.mayRemove(t, n.ID); err != nil {
 				return err
 			}
@@ -286,6 +307,7 @@ func (s *Service) revokeNode(
 				t.Record(action.RevokeKnownKeys, record.by, record.detail)
 				return err
 			}
+
 			t.Put(state.PutNode(&revoked))
 			t.Record(record.action, record.by, record.detail)
 			receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: id,
@@ -299,19 +321,19 @@ func (s *Service) revokeNode(
 	return id, at, nil
 }
 
-// revokeSigningKeysOf revokes a node's own session keys. They are invalid already because of the node's new
-// state, so the leader can revoke later what this commit has no room for (sweepSigningKeys).
+// revokeSigningKeysOf revokes a node's own session keys. The node's new state already invalidates them, so
+// any that do not fit in this commit can be left to sweepSigningKeys.
 func revokeSigningKeysOf(t *txn.Tx, nodeID, reason string) error {
 	_, _, err := revokeSigningKeys(t, t.View.Keyring.SigningKeysOf(nodeID), reason)
 	return err
 }
 
-// verifying reports whether a session key of a node still verifies.
+// hasValidSessionKey reports whether any of a node's session keys is still valid for verification.
 func verifying(v *state.View, nodeID string) bool {
 	return slices.ContainsFunc(v.Keyring.SigningKeysOf(nodeID), (*keyring.SigningKey).Verifies)
 }
 
-// revokeSigningKey is revokeNode for a signing key.
+// revokeSigningKey revokes a signing key. It does nothing if the key is already revoked.
 func (s *Service) revokeSigningKey(
 	ctx context.Context, kid, reason string, record revoking,
 ) (revision.Revision, error) {
@@ -323,34 +345,39 @@ func (s *Service) revokeSigningKey(
 		if k.State == keyring.SigningRevoked {
 			return nil
 		}
+
 		revoked, err := keyring.RevokeSigningKey(*k, reason, t.Now)
 		if err != nil {
 			return err
 		}
 		t.Put(state.PutSigningKey(&revoked))
 		if k.Kind == keyring.SigningSession && !t.View.Keyring.IsPrivate(k.Node) {
-			// The key's thief may have invented a sign-in, and had another proxy sign a token for it.
+			// An attacker who stole the key may have forged a sign-in and had another proxy sign a token for it.
 			t.Put(state.PutSignInCutoffs(offline.IncompleteUntil(t.View.Revision)))
 		}
+
 		t.Record(record.action, record.by, record.detail)
 		receipt.Checkpoint(ctx, &iapmeshv1.RevokeResponse{Resolved: kid,
 			SshRoutes: affectedSSHRoutes(t.View, iapmeshv1.RevokeTarget_REVOKE_TARGET_SIGNING_KEY, kid)})
-		return nil // its holder, or the leader for an assertion key, sees the slot empty and announces the next
+		// The key's holder (the leader, for an assertion key) sees the empty slot and announces a new key.
+		return nil
 	})
 }
 
-// CommitDenial commits a denial that an administrator has signed while no leader could be reached. The same
-// rules apply as if they asked now: the mesh keeps its quorum and one administrator. A denial that is in
-// force already, or was lifted since, changes nothing.
+// CommitDenial commits a denial that an administrator signed while no leader was reachable. The same rules
+// apply as for a direct request: the mesh must keep its quorum and at least one administrator. A denial that
+// is already in force, or has since been lifted, changes nothing.
 func (s *Service) CommitDenial(ctx context.Context, raw []byte) error {
 	if _, err := s.RequireLeader(); err != nil {
 		return err
 	}
+
 	d, err := state.ParseDenial(raw)
 	if err != nil {
 		return err
 	}
-	v := s.Source.Followed() // not by what this node refuses on the strength of the same denial
+
+	v := s.Source.Followed() // committed state only; the local view may already reflect this denial
 	if v == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
@@ -361,21 +388,22 @@ func (s *Service) CommitDenial(ctx context.Context, raw []byte) error {
 	if err != nil {
 		return err
 	}
+
 	err = s.Deny(ctx, "admin/"+v.Keyring.Admins[d.By].Name, &d.Denial, d)
-	if errors.Is(err, keyring.ErrLifted) { // while it was decided
+	if errors.Is(err, keyring.ErrLifted) { // lifted after the check above
 		return nil
 	}
 	return err
 }
 
-// Deny puts a denial in force by the call that an administrator would make, so the same rules apply. signed
-// is the same denial if an administrator has signed it; nil if the mesh had lost it.
+// Deny commits a denial through the same call that an administrator would make, so the same rules apply.
+// signed is the signed form of d, or nil if d is a denial that the mesh lost.
 func (s *Service) Deny(
 	ctx context.Context, by string, d *keyring.Denial, signed *keyring.SignedDenial,
 ) (err error) {
 	ctx = txn.WithCaller(ctx, by)
 	switch {
-	case d.Kind == keyring.DenyKey && d.State == "": // its nodes have denials of their own
+	case d.Kind == keyring.DenyKey && d.State == "": // the key's nodes have their own denials
 		_, _, _, err = s.RevokeKey(ctx, by,
 			&iapmeshv1.RevokeKeyRequest{Key: d.Value, Cascade: iapmeshv1.Cascade_CASCADE_KEEP, Reason: d.Reason})
 	case d.Kind == keyring.DenyKey:
@@ -384,7 +412,7 @@ func (s *Service) Deny(
 		_, err = s.revokeAdmin(ctx, &iapmeshv1.RevokeAdminRequest{Admin: d.Value, Reason: d.Reason}, signed == nil)
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeLeft):
 		_, err = s.removeNode(ctx, &iapmeshv1.RemoveNodeRequest{Node: d.Value, Reason: d.Reason},
-			&departure{Service: s, acceptLoss: true}) // the mesh has decided this before
+			&departure{Service: s, acceptLoss: true}) // the removal was already accepted once
 	case d.Kind == keyring.DenyNode && d.State == string(keyring.NodeQuarantined):
 		_, err = s.QuarantineNode(ctx, &iapmeshv1.QuarantineNodeRequest{Node: d.Value, Reason: d.Reason})
 	default:

@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// schedule sets a key's schedule; its rotator is a node's id or name. No period and no rotator: no schedule.
+// schedule sets a key's rotation schedule. s.Rotator is a node ID or name. A schedule with no period and no
+// rotator removes the key's schedule.
 func schedule(t *txn.Tx, k keyring.Key, by string, s keyring.Schedule) (keyring.Key, error) {
 	s.By = by
 	var node *keyring.Node
@@ -48,6 +49,7 @@ func (s *Service) ScheduleKey(
 			scheduleOf(req.RotateEvery, req.RotateGrace, req.Rotator)); err != nil {
 			return err
 		}
+
 		t.Put(state.PutKey(&scheduled))
 		t.Record(action.ScheduleKey, txn.Caller(ctx), map[string]string{
 			"key": scheduled.ID, "name": scheduled.Name, "every": scheduled.RotateEvery.String(),
@@ -59,10 +61,11 @@ func (s *Service) ScheduleKey(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.ScheduleKeyResponse{Key: state.KeyProto(&scheduled), Rollout: s.Rollout(at)}, nil
 }
 
-// RequestKeyRotation asks a key's rotator for a successor now.
+// RequestKeyRotation asks a key's rotator to create a successor immediately.
 func (s *Service) RequestKeyRotation(
 	ctx context.Context, req *iapmeshv1.RequestKeyRotationRequest,
 ) (*iapmeshv1.RequestKeyRotationResponse, error) {
@@ -75,23 +78,27 @@ func (s *Service) RequestKeyRotation(
 		if asked, err = keyring.RequestKeyRotation(*k); err != nil {
 			return err
 		}
+
 		if !k.RotateRequested {
 			t.Put(state.PutKey(&asked))
 		}
 		t.Record(action.RequestKeyRotation, txn.Caller(ctx),
 			map[string]string{"key": asked.ID, "rotator": asked.Rotator})
-		t.Certain = receipt.From(ctx) != nil // even if it was requested before: a retry must not request another
+		// Commit the receipt even if a rotation was already requested, so that a retry cannot request a second
+		// rotation.
+		t.Certain = receipt.From(ctx) != nil
 		receipt.Complete(ctx, &iapmeshv1.RequestKeyRotationResponse{Key: state.KeyProto(&asked)})
 		return nil
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.RequestKeyRotationResponse{Key: state.KeyProto(&asked), Rollout: s.Rollout(at)}, nil
 }
 
-// ProposeSuccessor registers the successor that a key's rotator has made. nodeID is the caller, by its
-// certificate.
+// ProposeSuccessor registers the successor key that a key's rotator has generated. nodeID is the caller's ID,
+// taken from its certificate.
 func (s *Service) ProposeSuccessor(
 	ctx context.Context, nodeID string, req *iapmeshv1.ProposeSuccessorRequest,
 ) (revision.Revision, error) {
@@ -100,6 +107,7 @@ func (s *Service) ProposeSuccessor(
 		if err := rotates(t); err != nil {
 			return err
 		}
+
 		k, err := t.Key(req.KeyId)
 		if err != nil {
 			return err
@@ -108,6 +116,7 @@ func (s *Service) ProposeSuccessor(
 		if err != nil {
 			return err
 		}
+
 		var open *keyring.Key
 		if known := t.View.Keyring.OpenProposal(k.ID); known != nil {
 			if open, err = t.Key(known.ID); err != nil {
@@ -118,6 +127,7 @@ func (s *Service) ProposeSuccessor(
 		if err != nil {
 			return err
 		}
+
 		var replaced *keyring.Key
 		proposed, replaced, err = keyring.ProposeSuccessor(*k, keyring.ProposalRequest{
 			SuccessorPublicKey: req.SuccessorPublicKey, By: *node, Open: open,
@@ -126,12 +136,14 @@ func (s *Service) ProposeSuccessor(
 		if err != nil {
 			return err
 		}
-		if open != nil && replaced == nil { // it was proposed before
+		if open != nil && replaced == nil { // this successor was already proposed
 			return nil
 		}
+
 		if err := unusedKey(t, "key "+proposed.ID, proposed.PublicKey); err != nil {
 			return err
 		}
+
 		t.Put(state.PutKey(&proposed))
 		detail := map[string]string{"key": k.ID, "successor": proposed.ID}
 		if replaced != nil {
@@ -144,8 +156,8 @@ func (s *Service) ProposeSuccessor(
 	return at, errors.Join(err, awaited(&proposed))
 }
 
-// awaited returns an error while a proposal needs an approval, so that its rotator does not store a secret
-// that may never be approved.
+// checkApproved returns Denied while a proposed key awaits approval, so that its rotator does not store a
+// secret that may never be approved.
 func awaited(proposed *keyring.Key) error {
 	if !proposed.AwaitsApproval() {
 		return nil
@@ -163,6 +175,7 @@ func (s *Service) CompleteRotation(
 		if err := rotates(t); err != nil {
 			return err
 		}
+
 		k, err := t.Key(req.KeyId)
 		if err != nil {
 			return err
@@ -175,11 +188,13 @@ func (s *Service) CompleteRotation(
 		if err != nil {
 			return err
 		}
+
 		before, after, err := keyring.CompleteRotation(*k, *successor,
 			keyring.CompletionRequest{By: *node, Now: t.Now})
 		if err != nil || successor.State == after.State {
 			return err
 		}
+
 		t.Put(state.PutKey(&before))
 		t.Put(state.PutKey(&after))
 		t.Record(action.CompleteRotation, "node/"+nodeID,
@@ -188,8 +203,8 @@ func (s *Service) CompleteRotation(
 	})
 }
 
-// rotates refuses rotators while a restore is unconfirmed: a successor that comes now would be in no list
-// that an administrator reads.
+// checkMayRotate rejects calls from rotators while a restore is unconfirmed, because a successor created then
+// would be missing from the list that an administrator reviews.
 func rotates(t *txn.Tx) error {
 	if err := t.View.Keyring.Closed(); err != nil {
 		return fault.New(fault.Conflict, "%w", err)
@@ -197,7 +212,7 @@ func rotates(t *txn.Tx) error {
 	return nil
 }
 
-// CloseProposals revokes the proposals that nobody can complete any more.
+// CloseProposals revokes proposed successor keys whose rotation can no longer be completed.
 func (s *Service) CloseProposals(ctx context.Context, v *state.View) error {
 	var errs []error
 	now := s.Clock.Confirmed()

@@ -17,32 +17,34 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ReadToken returns the session and the user of a token that a node of the mesh has signed and that has not
-// expired.
+// ReadToken verifies that a session token was signed by a node of the mesh and has not expired. It returns
+// the session ID and the user.
 type ReadToken func(v *state.View, token string) (id, subject string, err error)
 
-// The bounds of the sessions that one node may end. Every node holds each of them until SignedOutFor is over.
+// Limits on the sessions that one node may end. They are needed because every node stores each revocation for
+// keyring.SignedOutFor.
 const (
-	MaxSignOuts       = 60_000 // of which the node has shown the token: a busy proxy in the evening
+	MaxSignOuts       = 60_000 // with the session's token; sized for a busy proxy's evening peak
 	signOutsPerSecond = 100
 	signOutBurst      = 1000
-	// Of which it has not: the cookie of the sign-in host may be over while other hosts' are not.
+	// MaxUnprovedEnds limits sign-outs without the session's token. They occur because the sign-in host's
+	// cookie can expire before the cookies of other hosts.
 	MaxUnprovedEnds    = 20_000
 	unprovedPerSecond  = 5
 	unprovedBurst      = 1000
 	countSignOutsAfter = 10 * time.Second
 )
 
-// The reasons that revocations by sign-outs bear. They tell which bound they count for.
+// Reasons stored in sign-out revocations. The reason determines which limit a revocation counts toward.
 const (
 	reasonSignedOut = "signed out"
 	reasonUnproved  = "signed out, without the session's token"
 	reasonConsent   = "MCP client disconnected"
 )
 
-// EndSession revokes one session when its user signs out, at the request of the node where they did. A node
-// that was taken over could fill the replicated state with invented sessions. So it has to show the
-// session's token, and there is a limit with and without it.
+// EndSession revokes a session when its user signs out, at the request of the node that handled the sign-out.
+// A compromised node could fill the replicated state with fake sessions, so nodes are expected to present the
+// session's token. Separate limits apply to requests with and without a token.
 func (s *Service) EndSession(
 	ctx context.Context, node string, req *iapmeshv1.EndSessionRequest,
 ) (revision.Revision, error) {
@@ -50,25 +52,28 @@ func (s *Service) EndSession(
 	if err != nil {
 		return revision.Revision{}, err
 	}
+
 	if n := v.Keyring.Nodes[node]; n == nil || !n.Trusted() || !n.HasRole(keyring.RoleProxy) {
 		return revision.Revision{}, fault.New(fault.Denied,
 			"node %s is not a proxy and cannot sign users out", node)
 	}
+
 	detail := map[string]string{"value": req.SessionId, "reason": reasonUnproved}
 	if s.session != nil && req.Token != "" {
 		if id, subject, err := s.session(v, req.Token); err == nil && id == req.SessionId {
 			detail["reason"], detail["user"] = reasonSignedOut, subject
 		}
 	}
+
 	if r := v.Keyring.Revocations[keyring.RevokeSession][req.SessionId]; r != nil &&
 		r.Reason == reasonUnproved && detail["reason"] == reasonUnproved {
-		return v.Revision, nil // a browser names sessions that have ended with its newest one
+		return v.Revision, nil // a browser also lists already ended sessions when it signs out
 	}
 	return s.signOut(ctx, v, node, "EndSession", detail)
 }
 
-// EndConsent refuses the access tokens of one MCP client, whose grant the caller ends. They last no longer
-// than the tokens of a session that is signed out.
+// EndConsent revokes the access tokens of an MCP client whose grant the caller is ending. The tokens expire
+// no later than the tokens of a signed-out session, so the same revocation lifetime applies.
 func (s *Service) EndConsent(ctx context.Context, node, id, subject string) error {
 	v, err := s.View()
 	if err == nil {
@@ -78,7 +83,7 @@ func (s *Service) EndConsent(ctx context.Context, node, id, subject string) erro
 	return err
 }
 
-// signOut revokes the value in detail, within the node's limit for its reason.
+// signOut revokes the session in detail["value"], subject to the node's limit for detail["reason"].
 func (s *Service) signOut(
 	ctx context.Context, v *state.View, node, call string, detail map[string]string,
 ) (revision.Revision, error) {
@@ -92,23 +97,24 @@ func (s *Service) signOut(
 	}, nil, revoking{action: action.SignOut, by: "node/" + node, detail: detail})
 }
 
-// signOuts limits the sessions that nodes end. It counts them in the state, so a new leader counts the
-// same.
+// signOuts limits how many sessions each node may end. The counts come from the replicated state, so they
+// survive a change of leader.
 type signOuts struct {
 	rates   ratelimit.Buckets[signOutKey]
 	mu      sync.Mutex
-	live    map[signOutKey]int // revocations that stand; guarded by mu
-	counted time.Time          // when live was last counted in a view; guarded by mu
+	live    map[signOutKey]int // current revocations; guarded by mu
+	counted time.Time          // when live was last rebuilt from a view; guarded by mu
 }
 
 type signOutKey struct{ node, reason string }
 
-// admit counts one more, or refuses it.
+// admit counts one sign-out by a node. It returns Exhausted if the node has reached a limit.
 func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) error {
 	limit, perSecond, burst := MaxSignOuts, rate.Limit(signOutsPerSecond), signOutBurst
 	if reason != reasonSignedOut {
 		limit, perSecond, burst = MaxUnprovedEnds, unprovedPerSecond, unprovedBurst
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.live == nil || now.Sub(s.counted) >= countSignOutsAfter || now.Before(s.counted) {
@@ -119,6 +125,7 @@ func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) erro
 			}
 		}
 	}
+
 	k := signOutKey{node, reason}
 	if s.live[k] >= limit {
 		return fault.New(fault.Exhausted,
@@ -130,6 +137,7 @@ func (s *signOuts) admit(v *state.View, node, reason string, now time.Time) erro
 			"%g per second",
 			node, reason, float64(perSecond))
 	}
+
 	s.live[k]++
 	return nil
 }

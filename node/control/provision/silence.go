@@ -9,7 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// SilenceWarnings count down for the nodes that have been silent for a day, until Sweep lets them leave.
+// SilenceWarnings returns a warning for each node that has been silent for a day, with the time left until
+// Sweep removes the node.
 func (s *Service) SilenceWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	_, leadingSince := s.Leading()
 	for _, n := range v.Keyring.Nodes {

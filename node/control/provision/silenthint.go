@@ -13,17 +13,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// markEarlier is how much earlier a node is marked if a commit is made anyway. So nodes that fall silent one
-// after another cause one round of commits in this time, not one each.
+// markEarlier is how much earlier than usual a node may be marked silent if a commit is being made anyway.
+// Nodes that go silent within this interval then share one round of commits.
 const markEarlier = 10 * time.Second
 
-// MarkSilentNodes is the leader's task to set Node.Silent, and to take it away from nodes that report. A new
-// leader keeps the hints that it finds.
+// MarkSilentNodes is a leader task that sets the Node.Silent hint on nodes that have stopped reporting, and
+// clears it when they report again. A new leader keeps the existing hints.
 func (s *Service) MarkSilentNodes(ctx context.Context, v *state.View) error {
 	silent, returned := s.outdatedHints(v)
 	var errs []error
 
-	// All nodes that have returned are cleared together, because other proxies avoid them until then. Their
+	// Clear the hints of all returned nodes together, because other proxies avoid these nodes until then. Their
 	// number is limited by the rate at which they were marked.
 	if len(returned) > 0 && s.spendBudget(budgetReturned) {
 		for batch := range slices.Chunk(returned, txn.BatchSize) {
@@ -40,8 +40,8 @@ func (s *Service) MarkSilentNodes(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
-// outdatedHints returns the nodes to mark as silent, and the marked nodes that report again. The longest
-// silence comes first, so that nodes that are merely slow cannot delay the nodes that are gone.
+// outdatedHints returns the nodes to mark as silent, and the marked nodes that are reporting again. Silent
+// nodes are sorted by longest silence first, so that slow nodes cannot delay the marking of dead nodes.
 func (s *Service) outdatedHints(v *state.View) (silent, returned []string) {
 	_, leadingSince := s.Leading()
 	now := s.Clock.Confirmed()

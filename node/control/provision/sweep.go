@@ -13,22 +13,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Sweep changes what time changes: it expires keys and nodes, and deletes revocations that are over.
+// Sweep applies time-based changes: it expires keys and nodes, and deletes expired revocations.
 func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 	var errs []error
 	now := s.Clock.Confirmed()
 	_, leadingSince := s.Leading()
+
 	for _, k := range v.Keyring.Keys {
 		if _, changed := keyring.SweepKey(*k, now); changed {
 			errs = append(errs, s.sweepKey(ctx, k.ID))
 		}
 	}
+
 	for _, n := range v.Keyring.Nodes {
 		if _, changed, _ := v.Keyring.SweepNode(*n, s.awaySince(v, n, leadingSince), now); changed {
 			errs = append(errs, s.sweepNode(ctx, n.ID, leadingSince))
 		}
 	}
 	errs = append(errs, s.sweepSigningKeys(ctx, v), s.stopKeysOfAbsentNodes(ctx, v))
+
 	var over []*keyring.Revocation
 	for _, kind := range v.Keyring.Revocations {
 		for _, r := range kind {
@@ -40,11 +43,11 @@ func (s *Service) Sweep(ctx context.Context, v *state.View) error {
 	for batch := range slices.Chunk(over, txn.BatchSize) {
 		errs = append(errs, s.prune(ctx, batch))
 	}
+
 	return errors.Join(append(errs, s.pruneLifted(ctx, v), s.pruneAdminSessions(ctx, v))...)
 }
 
-// pruneLifted deletes the records of lifted revocations that are older than any denial that is still
-// accepted.
+// pruneLifted deletes the records of lifted revocations once every denial that predates them has expired.
 func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	var over []string
 	now := s.Clock.Confirmed()
@@ -56,13 +59,14 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	if len(over) == 0 {
 		return nil
 	}
+
 	_, err := s.Act(ctx, "prune lifts", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
 		for _, key := range over {
 			kind, value, _ := strings.Cut(key, "/")
 			if at, err := t.Lifted(keyring.RevocationKind(kind), value); err != nil ||
 				now.Sub(at) <= keyring.DenialLife {
-				return err // lifted again meanwhile: the next sweep takes the others
+				return err // lifted again in the meantime; the next sweep handles the rest
 			}
 			t.Delete(state.PrefixLifted + key)
 		}
@@ -71,8 +75,9 @@ func (s *Service) pruneLifted(ctx context.Context, v *state.View) error {
 	return err
 }
 
-// silentSince is when a node was last heard, by the confirmed time: its last report, or its last certificate.
-// A leader counts silence only since its own term began, and only while its machine runs.
+// silentSince returns the time of a node's last report or last certificate, whichever is later, in confirmed
+// time (see Clock.Confirmed). A leader counts silence only from the start of its own term, and only while its
+// machine is running.
 func (s *Service) silentSince(n *keyring.Node, leadingSince time.Time) time.Time {
 	heard := leadingSince
 	if report, ok := s.Reports.Get(n.ID); ok && report.At.After(heard) {
@@ -85,7 +90,7 @@ func (s *Service) silentSince(n *keyring.Node, leadingSince time.Time) time.Time
 	return silent
 }
 
-// certifiedAt is when a node got its last certificate; zero: never.
+// certifiedAt returns when a node's latest certificate was issued, or the zero time if it never had one.
 func certifiedAt(n *keyring.Node) time.Time {
 	if n.CertExpiresAt.IsZero() {
 		return time.Time{}
@@ -120,13 +125,14 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 		if !changed {
 			return nil
 		}
-		swept.StateSince = t.Now // what the node has signed and recorded until now counts
+
+		swept.StateSince = t.Now // everything the node has signed and logged so far stays valid
 		t.Put(state.PutNode(&swept))
 		if swept.State == keyring.NodeLeft {
 			t.Record(action.NodeLeft, "leader",
 				map[string]string{"node": id, "name": swept.Name, "reason": swept.Reason})
 			end := s.stopSigning
-			// It never said that it is there: what it signed does not count.
+			// The node never confirmed its join, so do not trust anything it signed.
 			if swept.Reason == keyring.ReasonUnconfirmed {
 				end = func(t *txn.Tx, id string) error { return revokeSigningKeysOf(t, id, "its node never confirmed") }
 			}
@@ -134,6 +140,7 @@ func (s *Service) sweepNode(ctx context.Context, id string, leadingSince time.Ti
 				return err
 			}
 		}
+
 		if !returnUse {
 			return nil
 		}
@@ -156,7 +163,7 @@ func (s *Service) prune(ctx context.Context, over []*keyring.Revocation) error {
 			if err != nil {
 				return err
 			}
-			if now != nil && now.Over(s.Clock.Confirmed()) { // somebody may have revoked it again meanwhile
+			if now != nil && now.Over(s.Clock.Confirmed()) { // it may have been revoked again in the meantime
 				t.Delete(state.RevocationPath(r.Kind, r.Value))
 			}
 		}
@@ -165,12 +172,13 @@ func (s *Service) prune(ctx context.Context, over []*keyring.Revocation) error {
 	return err
 }
 
-// sweepSigningKeys revokes the session keys that a node's own commit had no room for. It waits while a
-// restore is unconfirmed: quarantined nodes may come back as they were.
+// sweepSigningKeys revokes the session keys that did not fit in the commit that stopped their node. It does
+// nothing while a restore is unconfirmed, because quarantined nodes may then return unchanged.
 func (s *Service) sweepSigningKeys(ctx context.Context, v *state.View) error {
 	if v.Keyring.Unconfirmed() != nil {
 		return nil
 	}
+
 	left := map[string]*keyring.Node{}
 	for _, k := range v.Keyring.SigningKeys {
 		n := v.Keyring.Nodes[k.Node]
@@ -182,6 +190,7 @@ func (s *Service) sweepSigningKeys(ctx context.Context, v *state.View) error {
 			left[n.ID] = n
 		}
 	}
+
 	var errs []error
 	for id, n := range left {
 		_, err := s.Act(ctx, "revoke signing keys of "+id, func(t *txn.Tx) error {

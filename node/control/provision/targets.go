@@ -7,19 +7,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
-// lookUpTargetWithin keeps a slow directory of users from delaying a revocation.
+// userLookupTimeout keeps a slow user directory from delaying a revocation.
 const lookUpTargetWithin = time.Second
 
-// addEmail adds a user's email address to the details of an administrator's change, if the address is known.
-// Investigators search by address, and the request has only the subject.
+// addEmail adds a user's email address, if known, to the audit details of an administrator's change.
+// Investigators search by email address, but the request contains only the subject.
 func (s *Service) addEmail(ctx context.Context, subject string, detail map[string]string) {
-	if txn.Caller(ctx) == "" { // identity providers report users in bulk
+	if txn.Caller(ctx) == "" { // skip the lookup for bulk reports from identity providers
 		return
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, lookUpTargetWithin)
 	defer cancel()
-	known, _ := s.RelatedUsers(ctx, subject) // without the address, the record still names the subject
+	known, _ := s.RelatedUsers(ctx, subject) // best effort: the record still names the subject
 	for _, who := range known {
 		if who.Subject == subject && who.Email != "" {
 			detail["email"] = who.Email
@@ -27,7 +27,7 @@ func (s *Service) addEmail(ctx context.Context, subject string, detail map[strin
 	}
 }
 
-// addSessionUser adds the user of a session to the details of its revocation, if the session is known.
+// addSessionUser adds a session's user, if known, to the audit details of the session's revocation.
 func (s *Service) addSessionUser(ctx context.Context, id string, detail map[string]string) {
 	var subject, email string
 	if v := s.Source.Load(); v != nil && v.AdminSessions()[id] != nil {
@@ -35,7 +35,7 @@ func (s *Service) addSessionUser(ctx context.Context, id string, detail map[stri
 	} else if s.UserOfSession != nil {
 		ctx, cancel := context.WithTimeout(ctx, lookUpTargetWithin)
 		defer cancel()
-		who, _ := s.UserOfSession(ctx, id) // without the user, the record still names the session
+		who, _ := s.UserOfSession(ctx, id) // best effort: the record still names the session
 		subject, email = who.Subject, who.Email
 	}
 

@@ -13,19 +13,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How many refusals of one token get an audit record. A token that was used is still valid, and its thief
-// must not be able to fill the audit log.
+// Rate limit for audit records of refused joins, per token. A used token still authenticates, and an attacker
+// who steals it must not be able to fill the audit log.
 const (
-	refusalsOfToken = 1.0 / 600 // a second
+	refusalsOfToken = 1.0 / 600 // per second
 	refusalBurst    = 3
 )
 
-// requestedRule returns the public key that a request names, and its rule for tokens; nil if it has none.
+// requestedRule returns the public key and token rule from an IssueKey request. The rule is nil if the key
+// requires no token.
 func requestedRule(req *iapmeshv1.IssueKeyRequest) ([]byte, *keyring.TokenRule, error) {
 	if req.TokenRule == nil && len(req.TokenPublicKey) == 0 {
 		return req.PublicKey, nil, nil
 	}
-	if req.TokenRule == nil || len(req.PublicKey) > 0 { // with it, a leader of 0.3 would issue an ordinary key
+	// A leader running 0.3 would use public_key to issue a key that requires no token.
+	if req.TokenRule == nil || len(req.PublicKey) > 0 {
 		return nil, nil, fault.New(fault.Invalid, "token_rule and token_public_key: set both, and omit public_key")
 	}
 	rule := state.TokenRuleOf(req.TokenRule)
@@ -35,14 +37,14 @@ func requestedRule(req *iapmeshv1.IssueKeyRequest) ([]byte, *keyring.TokenRule, 
 	return req.TokenPublicKey, rule, jointoken.CheckRule(rule)
 }
 
-// addRule adds what a key demands to the details of an audit record.
+// addRule adds a key's token requirements to the details of an audit record.
 func addRule(detail map[string]string, rule *keyring.TokenRule) {
 	if rule != nil {
 		detail["issuer"], detail["claims"] = rule.Issuer, rule.ClaimsText()
 	}
 }
 
-// withVoucher adds who has vouched for a node to the details of an audit record.
+// withVoucher adds the issuer and subject of a node's join token to the details of an audit record.
 func withVoucher(token *jointoken.Token, detail map[string]string) map[string]string {
 	if token != nil {
 		detail["issuer"], detail["vouched_for"] = token.Issuer, token.Subject
@@ -50,7 +52,8 @@ func withVoucher(token *jointoken.Token, detail map[string]string) map[string]st
 	return detail
 }
 
-// verifyToken returns nil and no error only for a key that demands no token.
+// verifyToken verifies a join token against the key's token rule. It returns nil, nil only if the key
+// requires no token.
 func (s *Service) verifyToken(ctx context.Context, key *keyring.Key, text string) (*jointoken.Token, error) {
 	if key.Token == nil {
 		return nil, nil
@@ -62,14 +65,14 @@ func (s *Service) verifyToken(ctx context.Context, key *keyring.Key, text string
 	return token, nil
 }
 
-// TokenID returns an id of a token that fulfils the rule of a key; otherwise nothing. It is for rate limits,
-// and needs no leader.
+// TokenID returns an ID for a token that satisfies the key's token rule, and "" for any other token. It is
+// used for rate limiting and does not need a leader.
 func (s *Service) TokenID(ctx context.Context, keyID, text string) string {
 	v, err := s.View()
 	if err != nil || v.Keyring.Keys[keyID] == nil {
 		return ""
 	}
-	token, _ := s.verifyToken(ctx, v.Keyring.Keys[keyID], text) // the leader says why not
+	token, _ := s.verifyToken(ctx, v.Keyring.Keys[keyID], text) // the leader reports the error
 	if token == nil {
 		return ""
 	}
@@ -87,13 +90,14 @@ func (j *joiner) voucher() *keyring.Voucher {
 	return &j.token.Voucher
 }
 
-// checkUnusedToken refuses a token that has admitted another node, or may have.
+// checkUnusedToken rejects a token that has, or may have, already admitted another node.
 func checkUnusedToken(t *txn.Tx, key *keyring.Key, j *joiner) error {
 	if j.token == nil {
 		return nil
 	}
-	// The token fits these keys, too, and each join writes its key. Once they are read, the view is not older
-	// than their last joins.
+
+	// The token is also valid for the predecessor and successor keys. Every join writes its key, so reading
+	// both keys ensures that the view includes their latest joins.
 	for _, id := range []string{key.Predecessor, key.Successor} {
 		if id == "" {
 			continue
@@ -102,10 +106,11 @@ func checkUnusedToken(t *txn.Tx, key *keyring.Key, j *joiner) error {
 			return err
 		}
 	}
+
 	id, user := keyring.NodeID(j.nodeKey), t.View.Keyring.VouchedNode(j.voucher())
 	const waits = "the node waits for the next one. On Kubernetes, a new pod gets one at once"
 	switch {
-	case user != nil && user.ID == id: // it asks again
+	case user != nil && user.ID == id: // the same node is retrying
 		return nil
 	case user != nil && user.SignedFor(id, j.body.FormerSignature):
 		return fault.New(fault.Unavailable, "key %s: this node has used the token before it left: %s", key.ID,

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Register serves SnapshotService.
+// Register registers the SnapshotService gRPC service.
 func (s *Service) Register(r grpc.ServiceRegistrar) {
 	iapmeshv1.RegisterSnapshotServiceServer(r, &server{Service: s})
 }
@@ -34,23 +34,26 @@ func (s *server) Save(
 	if err != nil {
 		return err
 	}
+
 	if err := stream.Send(
 		&iapmeshv1.SaveResponse{Part: &iapmeshv1.SaveResponse_Header{Header: header}}); err != nil {
 		return err
 	}
+
 	err = state.SendEntries(entries, func(part *iapmeshv1.SnapshotEntries) error {
 		return stream.Send(&iapmeshv1.SaveResponse{Part: &iapmeshv1.SaveResponse_Entries{Entries: part}})
 	})
 	if err != nil {
 		return err
 	}
+
 	sum := snapshotfile.NewSum(entries...)
 	digest := sum.Digest()
 	err = stream.Send(
 		&iapmeshv1.SaveResponse{Part: &iapmeshv1.SaveResponse_Trailer{
 			Trailer: &iapmeshv1.SnapshotTrailer{Count: sum.Count(), Digest: digest[:]},
 		}})
-	if err == nil && len(req.OpeningKey) > 0 { // without that key, the copy is not a backup
+	if err == nil && len(req.OpeningKey) > 0 { // without an opening key, the snapshot is not a backup
 		activity.RecordSnapshot(s.Writer)
 	}
 	return err
@@ -75,7 +78,8 @@ func (s *server) Restore(
 	return stream.SendAndClose(out)
 }
 
-// receiveSnapshot reads a whole snapshot, proves it against its trailer, and bounds what it holds.
+// receiveSnapshot reads a complete snapshot from stream, enforces its size limits and verifies it against its
+// trailer.
 func receiveSnapshot(
 	stream grpc.ClientStreamingServer[iapmeshv1.RestoreRequest, iapmeshv1.RestoreResponse],
 ) (*Input, error) {
@@ -87,16 +91,18 @@ func receiveSnapshot(
 	if begin == nil {
 		return nil, fault.New(fault.Invalid, "restore: the first message must be a begin message")
 	}
-	if len(begin.ProtoReflect().GetUnknown()) > 0 { // 0.1 asks for a dry run by a field that is gone
+	if len(begin.ProtoReflect().GetUnknown()) > 0 { // 0.1 requests a dry run with a since-removed field
 		return nil, fault.New(fault.Invalid, "restore: the request has a field that this node does not "+
 			"recognize, so nothing was changed: use the same iapmesh version as this node")
 	}
+
 	in := &Input{
 		Statement: *state.StatementOf(begin.Statement), Signature: begin.Signature,
 		Revision: state.RevisionOf(begin.Header.GetRevision()),
 		Groups:   begin.Header.GetRecipientGroups(), OpeningKey: begin.OpeningKey,
 		Reported: state.DenialsOf(begin.Reported),
 	}
+
 	sum, size, last := snapshotfile.NewSum(), 0, ""
 	for {
 		part, err := stream.Recv()
@@ -106,6 +112,7 @@ func receiveSnapshot(
 		if err != nil {
 			return nil, err
 		}
+
 		if end := part.GetEnd(); end != nil {
 			if digest := sum.Digest(); end.Trailer.GetCount() != sum.Count() ||
 				string(end.Trailer.GetDigest()) != string(digest[:]) {
@@ -114,6 +121,7 @@ func receiveSnapshot(
 			}
 			return in, nil
 		}
+
 		for _, e := range part.GetEntries().GetEntries() {
 			entry := store.Entry{Key: e.GetKey(), Value: e.GetValue(), Revision: state.RevisionOf(e.GetRevision())}
 			size += len(entry.Key) + len(entry.Value)
@@ -132,7 +140,7 @@ func receiveSnapshot(
 	}
 }
 
-// GetRestoration implements SnapshotService: the leader answers, so that the list is the one of now.
+// GetRestoration implements SnapshotService. The leader handles the call, so that the list is up to date.
 func (s *server) GetRestoration(
 	ctx context.Context, _ *iapmeshv1.GetRestorationRequest,
 ) (*iapmeshv1.GetRestorationResponse, error) {

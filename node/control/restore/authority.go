@@ -64,8 +64,9 @@ func (r *Rebootstrap) openAuthority(k *keyring.Snapshot) (_ issuer, groupKey sea
 	return issuer{a, key}, groupKey, nil
 }
 
-// usableAuthority returns the CA that the new engine begins with. If the active CA expires before a new
-// node certificate would, nobody could connect to rotate it, so a new CA replaces all CAs in entries.
+// usableAuthority returns the CA that the new storage engine starts with. If the active CA would expire
+// before a new node certificate, no client could connect to rotate it, so a new CA replaces all CAs in
+// entries.
 func (r *Rebootstrap) usableAuthority(k *keyring.Snapshot, entries map[string]store.Entry) (issuer, error) {
 	old, groupKey, err := r.openAuthority(k)
 	if err != nil || old.authority.Certificate.NotAfter.After(r.Now.Add(keyring.NodeCertLife)) {

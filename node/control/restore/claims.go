@@ -18,10 +18,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// claims holds the revocations that nodes without a record have reported and the mesh has not applied, so
-// that the owner can review them. It is in the leader's memory: nodes repeat their reports to a new leader.
+// claims holds unapplied revocations that were reported by nodes missing from the restored state, so that the
+// owner can review them. Claims are kept only in the leader's memory, because nodes repeat their reports to a
+// new leader.
 //
-// Anybody can send an unverified claim. So those have their own limits, and never delay a confirmation.
+// Anyone can send an unverified claim, so unverified claims have separate limits and never delay a
+// confirmation.
 type claims struct {
 	mu                   sync.Mutex
 	epoch                uint64
@@ -29,10 +31,10 @@ type claims struct {
 }
 
 type claimSet struct {
-	reporters map[string]reporter // by node id
-	items     map[claim]string    // the name of the first node that reported each
-	overflow  bool                // some were dropped
-	added     time.Time           // when the last item was
+	reporters map[string]reporter // by node ID
+	items     map[claim]string    // maps each claim to the name of its first reporter
+	overflow  bool                // whether claims were dropped at maxClaims
+	added     time.Time           // when the last item was added
 }
 
 type claim struct {
@@ -42,32 +44,35 @@ type claim struct {
 
 type reporter struct {
 	name     string
-	received uint32 // how many of its denials have arrived
+	received uint32 // number of denials received from this node
 	done     bool
 	heard    time.Time
 }
 
 const (
-	maxClaims    = 1000 // in each set
-	maxClaimText = 520  // bytes of an escaped value
+	maxClaims    = 1000 // per claimSet
+	maxClaimText = 520  // maximum length of an escaped value, in bytes
 	maxReporters = 10_000
-	// claimsLast is how long status warns of claims once the restore is confirmed.
+	// claimWarningTTL is how long status keeps warning about claims once the restore is confirmed, measured
+	// from the latest claim.
 	claimsLast = time.Hour
 )
 
-// stopsNodes reports whether a denial can take other nodes out of service. A certificate alone is not enough
-// for that: the restored CA may have been retired since the snapshot, or the reporter revoked.
+// stopsNodes reports whether a denial can take other nodes out of service. A certificate alone does not
+// authorize such a denial, because the restored CA may have been retired, or the reporter revoked, since the
+// snapshot.
 func stopsNodes(d keyring.Denial) bool {
 	return d.Kind == keyring.DenyNode || d.Kind == keyring.DenySigningKey
 }
 
-// open reports whether a state still accepts what the claim says is revoked.
+// open reports whether the claim is still unapplied, meaning that s accepts the object that the claim says is
+// revoked.
 func (c claim) open(s *keyring.Contents) bool {
 	switch c.kind {
 	case keyring.DenyKey:
 		k := s.Keys[c.value]
 		if k != nil && string(k.State) == c.state {
-			return k.Reason == s.Restoration.Reason() // the confirmation would resume it
+			return k.Reason == s.Restoration.Reason() // confirming the restore would resume the key
 		}
 		return k != nil && k.State != keyring.KeyRevoked
 	case keyring.DenyAdmin:
@@ -90,7 +95,8 @@ func (c claim) open(s *keyring.Contents) bool {
 	return ok && (r == nil || !r.Block)
 }
 
-// describe escapes even spaces, so that a stranger's value cannot imitate the lines that scripts look for.
+// describe formats a claim for display. It escapes even spaces, so that an attacker-controlled value cannot
+// imitate the output that scripts look for.
 func (c claim) describe(s *keyring.Contents) string {
 	value := strings.ReplaceAll(strconv.Quote(c.value), " ", `\x20`)
 	text := fmt.Sprintf("%s %s %s", c.state, c.kind, phrase.Clip(value, maxClaimText))
@@ -102,8 +108,8 @@ func (c claim) describe(s *keyring.Contents) string {
 	return text
 }
 
-// claimOf returns false for a denial that only ends sessions, because a restore ends all of them, and for
-// the hold of an earlier restore.
+// claimOf converts a denial to a claim. It returns false for a denial that only ends sessions, because a
+// restore ends all sessions anyway, and for a temporary hold placed by an earlier restore.
 func claimOf(d *keyring.Denial) (claim, bool) {
 	if _, ok := d.Kind.RevocationKind(); ok {
 		return claim{d.Kind, d.Value, "blocked"}, d.Block
@@ -114,11 +120,12 @@ func claimOf(d *keyring.Denial) (claim, bool) {
 	return claim{d.Kind, d.Value, "revoked"}, true
 }
 
-// isHold reports whether a reason only says that some restore was waiting for its confirmation.
+// isHold reports whether reason marks a temporary hold placed by a restore that was awaiting confirmation.
 func isHold(reason string) bool { return reason == restorationIn(reason).Reason() }
 
-// restorationIn returns a restore with the epoch that a stored reason names, so that the caller can compare
-// the reason with the ones that this restore writes. The epoch is 0 if the reason names none.
+// restorationIn returns a placeholder Restoration with the epoch mentioned in a stored reason, so that the
+// caller can compare the reason with the reasons that such a restore writes. The epoch is 0 if the reason
+// mentions none.
 func restorationIn(reason string) *keyring.Restoration {
 	return &keyring.Restoration{Statement: keyring.RestorationStatement{NewEpoch: legacy.RestoreEpoch(reason)}}
 }
@@ -130,7 +137,7 @@ func refusesNode(r *keyring.Restoration, id string) bool {
 	})
 }
 
-// lock locks the claims, and drops those about an earlier restore.
+// lock locks c and discards any claims that belong to an earlier restore.
 func (c *claims) lock(s *keyring.Contents) (unlock func()) {
 	c.mu.Lock()
 	if epoch := s.Restoration.Statement.NewEpoch; c.epoch < epoch {
@@ -142,7 +149,8 @@ func (c *claims) lock(s *keyring.Contents) (unlock func()) {
 	return c.mu.Unlock
 }
 
-// noteClaims keeps the denials of a report that the state lacks. NotFound asks the node to start over.
+// noteClaims stores the reported denials that the state lacks as claims. It returns NotFound to make the node
+// restart its report.
 func (s *Service) noteClaims(body *iapmeshv1.DenialReport, denials []keyring.Denial, verified bool) error {
 	contents, now := &s.Source.Load().Keyring.Contents, s.Now()
 	defer s.claims.lock(contents)()
@@ -161,7 +169,7 @@ func (s *Service) noteClaims(body *iapmeshv1.DenialReport, denials []keyring.Den
 			"denials: start over")
 	}
 	if !known && len(set.reporters) == maxReporters {
-		clear(set.reporters) // they start over
+		clear(set.reporters) // the forgotten nodes restart their reports
 	}
 	set.reporters[body.NodeId] = reporter{name, body.Offset + uint32(len(denials)), body.Last, now}
 
@@ -180,7 +188,8 @@ func (s *Service) noteClaims(body *iapmeshv1.DenialReport, denials []keyring.Den
 	return nil
 }
 
-// openClaims describes the claims that a state lacks, in a stable order, and names their reporters.
+// openClaims returns a sorted description of the claims that are not applied in s, and the names of the nodes
+// that reported them.
 func (set *claimSet) openClaims(s *keyring.Contents) (list, reporters string) {
 	var items []string
 	by := map[string]bool{}
@@ -197,7 +206,8 @@ func (set *claimSet) openClaims(s *keyring.Contents) (list, reporters string) {
 	return strings.Join(items, ", "), strings.Join(slices.Sorted(maps.Keys(by)), ", ")
 }
 
-// verifiedProblem describes the open claims of certified nodes; empty if there are none.
+// verifiedProblem describes the unapplied claims from nodes with a verified certificate. It returns "" if
+// there are none.
 func (c *claims) verifiedProblem(s *keyring.Contents, now time.Time) string {
 	defer c.lock(s)()
 
@@ -209,7 +219,7 @@ func (c *claims) verifiedProblem(s *keyring.Contents, now time.Time) string {
 		"revocations that are legitimate", list, by)
 }
 
-// unverifiedProblem describes the open claims of all other callers; empty if there are none.
+// unverifiedProblem describes the unapplied claims from unverified callers. It returns "" if there are none.
 func (c *claims) unverifiedProblem(s *keyring.Contents) string {
 	defer c.lock(s)()
 
@@ -221,8 +231,8 @@ func (c *claims) unverifiedProblem(s *keyring.Contents) string {
 		"in this mesh. Check your own records, and repeat the revocations that are legitimate", list, by)
 }
 
-// digest extends the digest of a list by the verified claims, so that the owner cannot confirm without having
-// seen them. Without claims, it is unchanged.
+// digest combines the digest of the restore list with the verified claims, so that the owner cannot confirm
+// the restore without having seen them. If there are no such claims, it returns listDigest unchanged.
 func (c *claims) digest(s *keyring.Contents, listDigest []byte) []byte {
 	defer c.lock(s)()
 
@@ -234,7 +244,7 @@ func (c *claims) digest(s *keyring.Contents, listDigest []byte) []byte {
 	return sum[:]
 }
 
-// stillReporting names the certified nodes that are in the middle of their reports.
+// stillReporting returns the names of the verified nodes that have not finished sending their reports.
 func (c *claims) stillReporting(s *keyring.Contents, now time.Time) (out []string) {
 	defer c.lock(s)()
 

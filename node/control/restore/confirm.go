@@ -20,7 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Restoration is the last restore with the nodes that have not reported yet, which only the leader knows.
+// Restoration returns the status of the last restore, including details that only the leader has, such as
+// which nodes have not reported yet.
 func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	out := Status(v)
 	contents := &v.Keyring.Contents
@@ -28,7 +29,7 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 		return out
 	}
 
-	// The digest comes first, so that it never covers a claim that the problems omit.
+	// Compute the digest first, so that it never covers a claim that is missing from Problems.
 	if len(contents.Restoration.Confirmed) == 0 {
 		out.ListDigest = s.claims.digest(contents, out.ListDigest)
 	}
@@ -48,7 +49,7 @@ func (s *Service) Restoration(v *state.View) *iapmeshv1.RestorationStatus {
 	return out
 }
 
-// Status is the last restore as the state describes it.
+// Status returns the status of the last restore, based only on the replicated state.
 func Status(v *state.View) *iapmeshv1.RestorationStatus {
 	out := statusOf(&v.Keyring.Contents, v.Revision)
 	if text := deviceCRLProblem(v); text != "" {
@@ -57,8 +58,9 @@ func Status(v *state.View) *iapmeshv1.RestorationStatus {
 	return out
 }
 
-// deviceCRLProblem warns that a restore into a new engine has brought back old device CRLs, whose entries
-// nodes do not report. It is empty if no authority has a CRL, and after the confirmation.
+// deviceCRLProblem returns a warning that a restore into a new storage engine has brought back old device
+// CRLs, whose entries nodes do not report. It returns "" if no authority has a CRL, or once the restore is
+// confirmed.
 func deviceCRLProblem(v *state.View) string {
 	if r := v.Keyring.Unconfirmed(); r == nil || r.Statement.SeedNode == "" {
 		return ""
@@ -87,10 +89,12 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 	if r == nil {
 		return out
 	}
+
 	out.Restoration, out.Refused = state.RestorationProto(r), state.DenialsProto(r.Refused)
 	if r.Phase == keyring.RestorationConfirmed {
 		return out
 	}
+
 	out.Revoked = revokedCount(c)
 	if text := soleSurvivorProblem(c, r); text != "" {
 		out.Problems = append(out.Problems, text)
@@ -98,11 +102,12 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 
 	pending := r.Pending(c)
 	switch {
-	case len(r.Confirmed) > 0: // the list shrinks from now on, and only this digest is accepted
+	case len(r.Confirmed) > 0: // the list shrinks after confirmation, but only the confirmed digest is accepted
 		out.ListDigest = r.Confirmed
 	case r.Phase == keyring.RestorationAwaiting:
 		out.ListDigest = r.Digest(pending)
 	}
+
 	for _, h := range pending.Keys {
 		k := *c.Keys[h.ID]
 		k.State, k.Reason = h.State, ""
@@ -116,6 +121,7 @@ func statusOf(c *keyring.Contents, at revision.Revision) *iapmeshv1.RestorationS
 	for _, id := range pending.Admins {
 		out.Admins = append(out.Admins, state.AdminProto(c.Admins[id]))
 	}
+
 	slices.SortFunc(out.Admins, func(a, b *iapmeshv1.Admin) int { return cmp.Compare(a.Name, b.Name) })
 	return out
 }
@@ -127,16 +133,19 @@ func revokedCount(c *keyring.Contents) *iapmeshv1.RevokedCount {
 			out.Keys++
 		}
 	}
+
 	for _, n := range c.Nodes {
 		if n.State == keyring.NodeRevoked {
 			out.Nodes++
 		}
 	}
+
 	for _, a := range c.Admins {
 		if !a.RevokedAt.IsZero() {
 			out.Admins++
 		}
 	}
+
 	for _, r := range c.Revocations[keyring.RevokeSubject] {
 		if r.Block {
 			out.Users++
@@ -147,21 +156,23 @@ func revokedCount(c *keyring.Contents) *iapmeshv1.RevokedCount {
 			out.Devices++
 		}
 	}
+
 	return out
 }
 
-// confirmBatch bounds how many keys and nodes one commit of a confirmation gives back.
+// confirmBatch is the maximum number of keys and nodes that a confirmation releases in one commit.
 const confirmBatch = 80
 
-// ConfirmRestoration opens the mesh and accepts again what the list holds, except the keys and nodes in
-// except (ids or names). The digest is that of the list that the administrator has read; if the list has
-// changed, nothing happens. A node that has not reported its denials is released only if unreported is set:
-// it may be the only one that knows of a revocation.
+// ConfirmRestoration reopens the mesh and releases the keys and nodes on the restore list, apart from those
+// in except (IDs or names). digest identifies the list that the administrator reviewed. If the list has
+// changed since, nothing happens. A node that has not reported its denials is released only if unreported is
+// set, because it may be the only node that knows about a revocation.
 //
-// An exception can also quarantine a control node that the restore has kept, unless it leads or votes.
+// An exception can also quarantine a control node that the restore kept, unless that node is the leader or a
+// voter.
 //
-// The first commit accepts the list. If the call ends after that, FinishConfirmation does the rest. The same
-// call again waits for the result, and a call with other exceptions is a Conflict.
+// The first commit accepts the list. If the call is interrupted after that, FinishConfirmation does the rest.
+// Repeating the call waits for the result, and repeating it with different exceptions returns Conflict.
 func (s *Service) ConfirmRestoration(
 	ctx context.Context, by string, digest []byte, except []string, unreported bool,
 ) (revision.Revision, error) {
@@ -177,7 +188,7 @@ func (s *Service) ConfirmRestoration(
 	_, err := series.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := s.acceptList(t, by, confirmation{digest, except, unreported})
 		if err == nil && r.Phase != keyring.RestorationConfirmed {
-			t.Certain = true // also if the call is repeated, the last commit replaces this record
+			t.Certain = true // Commit even for a repeated call. The final commit replaces this audit record.
 			recordConfirmation(t, by, r)
 			receipt.Checkpoint(ctx)
 		}
@@ -189,8 +200,8 @@ func (s *Service) ConfirmRestoration(
 	return s.openMesh(ctx, series, by)
 }
 
-// FinishConfirmation is the leader's task to open the mesh if a confirmation was accepted and its request has
-// ended.
+// FinishConfirmation is a leader task that reopens the mesh if a confirmation was accepted but its request
+// was interrupted.
 func (s *Service) FinishConfirmation(ctx context.Context, v *state.View) error {
 	r := v.Keyring.Unconfirmed()
 	if r == nil || len(r.Confirmed) == 0 || s.confirming.Load() > 0 {
@@ -233,8 +244,8 @@ func (s *Service) openMesh(
 	return at, err
 }
 
-// acceptedRestoration reads the restoration. Another call may have finished the confirmation, and a new
-// restore may have begun since.
+// acceptedRestoration returns the restoration whose list was accepted. It returns Conflict if another call
+// finished the confirmation and a new restore has started since.
 func acceptedRestoration(t *txn.Tx) (*keyring.Restoration, error) {
 	r, err := t.Restoration()
 	if err == nil && len(r.Confirmed) == 0 {
@@ -247,8 +258,8 @@ func recordConfirmation(t *txn.Tx, by string, r *keyring.Restoration) {
 	detail := map[string]string{"list": hex.EncodeToString(r.Confirmed),
 		"except": strings.Join(r.Except, " "), "open": txn.YesNo(r.Phase == keyring.RestorationConfirmed)}
 
-	// The first node of a new mesh has no join record. With these details, its audit log can be verified
-	// after another restore has forgotten the node.
+	// The first node of a recreated mesh has no join record. These details allow its audit log to be verified
+	// if a later restore loses the node.
 	if n := t.View.Keyring.Nodes[r.Statement.SeedNode]; n != nil && r.Statement.Kind == keyring.RestoreSnapshot {
 		var roles []string
 		for _, role := range n.Roles {
@@ -263,15 +274,15 @@ func recordConfirmation(t *txn.Tx, by string, r *keyring.Restoration) {
 	t.Record(action.ConfirmRestore, by, detail)
 }
 
-// confirmation has the arguments of ConfirmRestoration.
+// confirmation holds the arguments of ConfirmRestoration.
 type confirmation struct {
 	digest     []byte
 	except     []string
 	unreported bool
 }
 
-// acceptList stores which list was confirmed, and with which exceptions. No other list can be confirmed
-// then.
+// acceptList stores the digest of the confirmed list and its exceptions. No other list can be confirmed
+// afterward.
 func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Restoration, error) {
 	r, err := t.Restoration()
 	switch {
@@ -280,7 +291,7 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	case err != nil:
 		return nil, err
 	case len(r.Confirmed) > 0 && bytes.Equal(r.Confirmed, c.digest):
-		return r, sameExceptions(&t.View.Keyring.Contents, r, c.except) // lost answers are asked for again
+		return r, sameExceptions(&t.View.Keyring.Contents, r, c.except) // a retry after a lost response
 	case r.Phase == keyring.RestorationConfirmed:
 		return nil, fault.New(fault.Conflict, "the restore was already confirmed by %s", r.ConfirmedBy)
 	case r.Phase != keyring.RestorationAwaiting:
@@ -289,26 +300,30 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 	case len(r.Confirmed) > 0:
 		return nil, fault.New(fault.Conflict, "another list is being confirmed by %s", r.ConfirmedBy)
 	}
+
 	pending := r.Pending(&t.View.Keyring.Contents)
 	if subtle.ConstantTimeCompare(s.claims.digest(&t.View.Keyring.Contents, r.Digest(pending)), c.digest) != 1 {
 		return nil, fault.New(fault.Conflict,
 			"the list has changed since you reviewed it: review it again (iapmesh get restore)")
 	}
+
 	if err := s.applyExceptions(t, r, pending, c.except); err != nil {
 		return nil, err
 	}
 	if err := s.awaitApproval(&t.View.Keyring.Contents, r, pending, c.unreported); err != nil {
 		return nil, err
 	}
+
 	r.Confirmed, r.ConfirmedBy = c.digest, by
 	t.Put(state.PutRestoration(r))
 	return r, nil
 }
 
-// sameExceptions refuses a repeated confirmation with other exceptions than the first. Keys and nodes may
-// have been released already, so it cannot take effect.
+// checkSameExceptions rejects a repeated confirmation whose exceptions differ from the original ones. New
+// exceptions cannot take effect, because keys and nodes may already have been released.
 func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
-	// A name also matches entries of the list that were stopped before the confirmation. They do not count.
+	// Leave out entries that were stopped before the confirmation, because a name in except could match them
+	// too.
 	var list keyring.RestoreList
 	for _, h := range r.List.Keys {
 		k := c.Keys[h.ID]
@@ -317,12 +332,14 @@ func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string
 			list.Keys = append(list.Keys, h)
 		}
 	}
+
 	for _, h := range r.List.Nodes {
 		n := c.Node(h.ID)
 		if n != nil && (slices.Contains(r.Except, h.ID) || n.Reason == r.Reason() || n.Trusted()) {
 			list.Nodes = append(list.Nodes, h)
 		}
 	}
+
 	for _, id := range r.Kept {
 		if slices.Contains(r.Except, id) && c.Node(id) != nil {
 			list.Nodes = append(list.Nodes, keyring.HeldNode{ID: id})
@@ -337,7 +354,8 @@ func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string
 		r.ConfirmedBy, cmp.Or(strings.Join(r.Except, " "), "none"))
 }
 
-// awaitApproval refuses to release nodes that have not reported their denials.
+// checkNodesReported returns Conflict if the confirmation would release nodes that have not reported their
+// denials, unless unreported is set.
 func (s *Service) awaitApproval(
 	contents *keyring.Contents, r *keyring.Restoration, pending keyring.RestoreList, unreported bool,
 ) error {
@@ -347,6 +365,7 @@ func (s *Service) awaitApproval(
 			return fault.New(fault.Conflict, "%s", w.Text)
 		}
 	}
+
 	silent := s.claims.stillReporting(contents, s.Now())
 	for _, id := range s.restoredDenials.unreported(r, pending.Nodes) {
 		if !slices.Contains(r.Except, id) {
@@ -356,6 +375,7 @@ func (s *Service) awaitApproval(
 	if len(silent) == 0 || unreported {
 		return nil
 	}
+
 	slices.Sort(silent)
 	names := strings.Join(silent[:min(len(silent), 5)], ", ")
 	if len(silent) > 5 {
@@ -369,7 +389,7 @@ func (s *Service) awaitApproval(
 		"%d nodes that would be released have not reported their denials yet: %s", len(silent), names)
 }
 
-// exceptions resolves ids and names of the list to ids.
+// resolveExceptions resolves the IDs and names in except to the sorted IDs of entries in pending.
 func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []string) ([]string, error) {
 	var out []string
 	for _, ref := range except {
@@ -388,22 +408,26 @@ func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []strin
 			return nil, unknownException(c, ref)
 		}
 	}
+
 	slices.Sort(out)
 	return slices.Compact(out), nil
 }
 
-// release writes one commit of what the confirmed list accepts again or refuses for good.
+// releaseBatch commits the next batch of the confirmed list. Each key or node is either released or, if it is
+// an exception, marked as excluded.
 func (s *Service) release(ctx context.Context) (more bool, err error) {
 	_, err = s.Act(ctx, "confirm the restoration", func(t *txn.Tx) error {
 		r, err := acceptedRestoration(t)
 		if err != nil {
 			return err
 		}
+
 		t.Listed = true
 		t.Upkeep(action.Step)
 		pending := r.Pending(&t.View.Keyring.Contents)
 		more = len(pending.Keys)+len(pending.Nodes) > confirmBatch
 		left := confirmBatch
+
 		for _, h := range pending.Keys[:min(left, len(pending.Keys))] {
 			left--
 			k, err := t.Key(h.ID)
@@ -418,6 +442,7 @@ func (s *Service) release(ctx context.Context) (more bool, err error) {
 			}
 			t.Put(state.PutKey(&after))
 		}
+
 		for _, h := range pending.Nodes[:min(left, len(pending.Nodes))] {
 			n, err := t.Node(h.ID)
 			if err != nil {

@@ -14,12 +14,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// suspendedAgain begins the stored reason of a key that was resumed after the snapshot. The snapshot's reason
-// follows.
+// suspendedAgain is the prefix of the reason stored for a key that was suspended in the snapshot and resumed
+// later. It is followed by the snapshot's reason.
 const suspendedAgain = "suspended again by a restore: "
 
-// markSuspendedAgain changes the reason of each active key that the plan suspends because the snapshot has it
-// as suspended. Otherwise, the key would look like one that an administrator still wants suspended.
+// markSuspendedAgain updates the reason of each active key that the plan suspends because it was suspended in
+// the snapshot. Otherwise it would look as if an administrator still wanted the key suspended.
 func markSuspendedAgain(present, snapshot, planned map[string]*keyring.Key) {
 	for id, old := range snapshot {
 		wasResumed := old.State == keyring.KeySuspended &&
@@ -30,9 +30,10 @@ func markSuspendedAgain(present, snapshot, planned map[string]*keyring.Key) {
 	}
 }
 
-// disabledKeyWarnings has one warning for each key name whose current key a restore has left suspended. The
-// warning outlasts later restores, and ends when the key is resumed, revoked or replaced. There is none for a
-// key that an administrator suspended or revoked, or while the restore awaits its confirmation.
+// disabledKeyWarnings returns a warning for each key name whose current key was left suspended by a restore.
+// The warning persists across later restores, and clears when the key is resumed, revoked or replaced. There
+// are no warnings for keys that an administrator suspended or revoked, or while the restore awaits
+// confirmation.
 func disabledKeyWarnings(v *state.View, now time.Time) (out []*iapmeshv1.Warning) {
 	if v.Keyring.Restoration == nil || v.Keyring.Unconfirmed() != nil {
 		return nil
@@ -79,7 +80,7 @@ func whyDisabled(k *keyring.Key, now time.Time) (cause string, resumable bool) {
 	}
 
 	switch restore := restorationIn(k.Reason); {
-	case legacy.IsRotatedOut(k.Reason): // even if it has expired, because its successor may not have
+	case legacy.IsRotatedOut(k.Reason): // warn even if the key has expired, since its successor may not have
 		return "it was rotated out, and the restored state lacks that rotation", false
 	case !keyname.Usable(k, now):
 		return "", false
@@ -95,7 +96,8 @@ func whyDisabled(k *keyring.Key, now time.Time) (cause string, resumable bool) {
 	return "", false
 }
 
-// keyRemedy names the key by ID, because resuming the name would also resume its rotated-out predecessors.
+// keyRemedy returns advice on how to fix a disabled key. It refers to the key by ID, because resuming by name
+// would also resume its rotated-out predecessors.
 func keyRemedy(k *keyring.Key, resumable bool) string {
 	revoke := "iapmesh revoke key " + k.ID
 	if k.Service == "" {

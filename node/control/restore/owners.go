@@ -7,8 +7,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// withoutOwners removes the owners from an encoded manifest. Terraform may have replaced a resource since the
-// snapshot, and could then not delete it any more: see docs/decisions/0111.
+// withoutOwners removes the resource owners from an encoded manifest. Terraform may have replaced a resource
+// since the snapshot, and would be unable to delete it if the old owner were restored. See
+// docs/decisions/0111.
 func withoutOwners(manifest []byte) []byte {
 	m, owned := new(iapmeshv1.Manifest), false
 	if proto.Unmarshal(manifest, m) != nil {

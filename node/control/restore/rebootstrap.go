@@ -20,39 +20,40 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Rebootstrap makes a mesh work again whose engine is lost. It begins a new engine with one member: from
-// the state of a surviving control node, or from a snapshot with a new control node. The other control
-// nodes leave, because their logs belong to another history.
+// Rebootstrap recovers a mesh that has lost its storage engine. It starts a new single-member engine, either
+// from the state of a surviving control node or from a snapshot with a new control node. The other control
+// nodes are removed, because their logs belong to a different history.
 type Rebootstrap struct {
-	Entries   []store.Entry // of the survivor or of the snapshot
+	Entries   []store.Entry // state from the survivor or the snapshot
 	Revision  revision.Revision
 	Statement keyring.RestorationStatement
 	Signature []byte
 	Reported  []keyring.Denial
 	Now       time.Time
 
-	Survivor  string     // node id; empty: from a snapshot
-	FirstNode *FirstNode // from a snapshot: the new control node
+	Survivor  string     // ID of the surviving node; empty when restoring a snapshot
+	FirstNode *FirstNode // the new control node when restoring a snapshot
 
-	// Member decrypts the CA's key for a survivor. Without it, the plan has no CA and no owner certificate.
+	// Member decrypts the CA key when recovering from a survivor. If it is unset, the plan has no CA and no
+	// owner certificate.
 	Member seal.Member
-	// NewOwner has the name and public key of a signer whom the state does not know, and who becomes an owner.
+	// NewOwner holds the name and public key of a signer who is not in the state and is added as an owner.
 	NewOwner *keyring.Admin
 }
 
 // FirstNode is a control node that did not exist when the snapshot was taken.
 type FirstNode struct {
-	Node       *keyring.Node // but for its provisioning key
+	Node       *keyring.Node // complete except for its provisioning key
 	OpeningKey seal.SealingKey
 	Groups     []*iapmeshv1.RecipientGroupWrap
 }
 
-// Rebootstrapped is the state that the new engine begins with.
+// Rebootstrapped is the initial state of the new storage engine.
 type Rebootstrapped struct {
 	Entries []store.Entry
 	Status  *iapmeshv1.RestorationStatus
 
-	ReplacedCA bool // the CA had expired, so no earlier certificate or provisioning key works
+	ReplacedCA bool // the CA had expired, so earlier certificates and provisioning keys no longer work
 
 	view   *state.View
 	issuer issuer
@@ -71,7 +72,7 @@ func (r *Rebootstrapped) IssueOwner() (certificate []byte, roots [][]byte, err e
 		return nil, nil, fault.New(fault.Invalid, "issue the owner's certificate: the CA's key is not available")
 	}
 
-	// The signed statement has proved possession of the key, as a signed request would.
+	// The request needs no signature, because the signed statement already proves possession of the key.
 	request := &x509.CertificateRequest{PublicKey: r.owner.PublicKey, SignatureAlgorithm: x509.PureEd25519}
 	cert, err := keyring.IssueAdmin(*r.issuer.authority, r.issuer.key, request,
 		keyring.AdminTemplate{TrustDomain: r.view.Keyring.Mesh.TrustDomain, Name: r.owner.Name, Now: r.now})
@@ -81,7 +82,7 @@ func (r *Rebootstrapped) IssueOwner() (certificate []byte, roots [][]byte, err e
 	return cert.Raw, r.view.Keyring.RootsDER(), nil
 }
 
-// Address is where a node is reached for the mesh; empty if the state does not say.
+// Address returns a node's mesh address, or "" if it is unknown.
 func (r *Rebootstrapped) Address(node string) string {
 	if n := r.view.Keyring.Nodes[node]; n != nil {
 		return n.Addresses.Mesh
@@ -92,11 +93,11 @@ func (r *Rebootstrapped) Address(node string) string {
 // FeaturesInUse lists the features that the state uses.
 func (r *Rebootstrapped) FeaturesInUse() []string { return r.view.FeaturesInUse() }
 
-// Chain is what a node presents behind its certificate, DER.
+// Chain returns the DER-encoded certificates that a node presents after its leaf certificate.
 func (r *Rebootstrapped) Chain(leaf *x509.Certificate) [][]byte { return r.view.Keyring.Chain(leaf) }
 
-// Plan makes the first state of the new engine. The signer must be NewOwner, or an owner of that state who
-// is not revoked. The signer is renewed, even if expired.
+// Plan builds the initial state of the new storage engine. The signer must be NewOwner or an unrevoked owner
+// in the recovered state. The signer's record is renewed, even if it has expired.
 func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	view, err := state.Build(r.Entries, r.Revision)
 	if err != nil {
@@ -109,6 +110,7 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 			"node %s is not a trusted control node according to its own state: recover the mesh from another "+
 				"control node", r.Survivor)
 	}
+
 	seedNode := r.Survivor
 	if r.FirstNode != nil {
 		seedNode = r.FirstNode.Node.ID
@@ -149,11 +151,14 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 	if e, ok := out[state.PathManifest]; ok {
 		out[e.Key] = store.Entry{Key: e.Key, Value: withoutOwners(e.Value)}
 	}
-	delete(out, state.PathLogReach) // it speaks of the old logs
-	if !view.HasNameIDDefaults() {  // the new control node has features, which would hide that 0.2 wrote this
+	delete(out, state.PathLogReach) // it refers to the old engine's logs
+	// Store the defaults now, because the new control node's features would hide that version 0.2 wrote this
+	// state.
+	if !view.HasNameIDDefaults() {
 		e := state.PutNameIDDefaults(view.NameIDDefaults(r.Now))
 		out[e.Key] = e
 	}
+
 	for _, e := range recordWrites(before, &plan) {
 		out[e.Key] = state.KeepUnknown(out[e.Key], e)
 		delete(out, state.ReplacedBy(e.Key))
@@ -166,6 +171,7 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 		}
 		result.ReplacedCA = before.Authorities[result.issuer.authority.Serial] == nil
 	}
+
 	if r.FirstNode != nil {
 		added, err := r.firstNode(before, &plan.Contents, record, result.issuer.authority)
 		if err != nil {
@@ -175,29 +181,33 @@ func (r *Rebootstrap) Plan() (*Rebootstrapped, error) {
 			out[e.Key] = state.KeepUnknown(out[e.Key], e)
 		}
 	}
+
 	e := state.PutRestoration(record)
 	out[e.Key] = e
+
 	made := slices.SortedFunc(maps.Values(out),
 		func(a, b store.Entry) int { return strings.Compare(a.Key, b.Key) })
 	after, err := state.Build(made, revision.Revision{Epoch: r.Statement.NewEpoch, Index: 1})
 	if err != nil {
 		return nil, err
 	}
+
 	result.Entries, result.Status, result.view = made, Status(after), after
 	return result, nil
 }
 
-// Question is what has to be asked of other nodes, because the state that is left may lack it.
+// Question describes where to look for denials that the recovered state may lack.
 type Question struct {
-	Aggregators map[string]string // mesh addresses by node id
-	// Where a survivor that was an aggregator has its audit logs; empty: it was none.
+	Aggregators map[string]string // mesh addresses by node ID
+	// Store is the location of the survivor's stored audit logs. It is empty if the survivor was not an
+	// aggregator.
 	Store    string
-	Since    time.Time         // the latest time that the state holds
-	Revision revision.Revision // of the state
-	Control  map[string]bool   // of each node that it knows, whether that is a control node
+	Since    time.Time         // latest timestamp in the recovered state
+	Revision revision.Revision // revision of the recovered state
+	Control  map[string]bool   // whether each known node is a control node
 }
 
-// Question says whom to ask.
+// Question returns which aggregators to query for denials that the recovered state may lack.
 func (r *Rebootstrap) Question() (q Question, err error) {
 	view, err := state.Build(r.Entries, r.Revision)
 	if err != nil {
@@ -206,7 +216,7 @@ func (r *Rebootstrap) Question() (q Question, err error) {
 	q.Revision = r.Revision
 	q.Since, q.Control, q.Aggregators = txn.LatestTime(view), Writers(view), map[string]string{}
 	for _, n := range view.Keyring.NodesByRegion() {
-		// Which is stopped.
+		// Skip the survivor, which is not running.
 		if n.Trusted() && n.HasRole(keyring.RoleAggregator) && n.Addresses.Mesh != "" && n.ID != r.Survivor {
 			q.Aggregators[n.ID] = n.Addresses.Mesh
 		}
@@ -214,11 +224,12 @@ func (r *Rebootstrap) Question() (q Question, err error) {
 	return q, nil
 }
 
-// Writers says of each node whether it is a control node. Control nodes that are no longer trusted are left
-// out, because they may have been taken over. A missing node can only make the mesh refuse more.
+// Writers returns a map from node ID to whether the node is a control node. Untrusted control nodes are
+// omitted, because they may be compromised. Omitting a node is safe, because it can only make the mesh deny
+// more.
 func Writers(v *state.View) map[string]bool {
 	out := make(map[string]bool, len(v.Keyring.Nodes))
-	for id := range v.Keyring.Former { // which are proxies
+	for id := range v.Keyring.Former { // former nodes are always proxies
 		out[id] = false
 	}
 	for id, n := range v.Keyring.Nodes {
@@ -229,9 +240,9 @@ func Writers(v *state.View) map[string]bool {
 	return out
 }
 
-// firstNode lists the records of the new control node: the node, its session key, its membership of every
-// recipient group, and a provisioning key that only its lineage needs. The old members stay: the leader
-// sees that they have gone, and rotates the keys.
+// firstNode returns the records for the new control node: the node, its session key, its membership in every
+// recipient group, and a provisioning key that exists only for its lineage. The old group members are kept,
+// so that the leader notices they are gone and rotates the group keys.
 func (r *Rebootstrap) firstNode(
 	before, plan *keyring.Contents, record *keyring.Restoration, authority *keyring.Authority,
 ) ([]store.Entry, error) {
@@ -246,10 +257,12 @@ func (r *Rebootstrap) firstNode(
 					"control node", n.Name, other.ID)
 		}
 	}
+
 	secret, err := keyring.GenerateKey(keyring.Pin(authority.Certificate), nil)
 	if err != nil {
 		return nil, err
 	}
+
 	uses := uint32(1)
 	key, err := keyring.IssueKey(keyring.KeyRequest{
 		PublicKey: secret.PublicKey(), Name: fmt.Sprintf("restored-%d", r.Statement.NewEpoch), Grants: n.Roles,
@@ -262,6 +275,7 @@ func (r *Rebootstrap) firstNode(
 		1, "lineage of the control node that the restore founded; nobody holds it"
 	n.ProvisioningKey, n.BoundKey = key.ID, key.ID
 	out := []store.Entry{state.PutNode(&n), state.PutKey(&key)}
+
 	if n.HasRole(keyring.RoleProxy) {
 		signing, err := keyring.AnnounceSessionKey(n, n.SessionPublicKey, plan.SigningKeys, r.Now)
 		if err != nil {
@@ -269,6 +283,7 @@ func (r *Rebootstrap) firstNode(
 		}
 		out = append(out, state.PutSigningKey(&signing))
 	}
+
 	for _, a := range before.Groups {
 		opened, err := openGroup(r.FirstNode.Groups, r.FirstNode.OpeningKey, a.Name, a.Version)
 		if err != nil {
@@ -280,9 +295,10 @@ func (r *Rebootstrap) firstNode(
 		}
 		out = append(out, state.PutRecipientGroup(&with))
 	}
+
 	record.Kept = []string{n.ID}
 	return out, nil
 }
 
-// Epoch is the one that the new engine begins with.
+// Epoch returns the epoch in which the new storage engine starts.
 func (r *Rebootstrapped) Epoch() uint64 { return r.Status.Restoration.Statement.NewEpoch }

@@ -14,20 +14,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// refusal is why a node does not follow the restored mesh, in its own words. It changes nothing in the state.
+// refusal is a node's own explanation of why it rejects a restore. It does not affect the state.
 type refusal struct {
-	of        uint64 // the epoch of the restore
-	nodeEpoch uint64 // 0: the epoch is not the reason
+	of        uint64 // epoch of the restore
+	nodeEpoch uint64 // the node's epoch if that is the reason, otherwise 0
 	text      string
 	heard     time.Time
 }
 
 const (
-	refusalLasts = time.Minute // a node repeats it every few seconds
-	maxRefusal   = 300         // bytes
+	refusalLasts = time.Minute // nodes repeat their refusal every few seconds
+	maxRefusal   = 300         // maximum text length in bytes
 )
 
-// noteRefusal keeps what a node says about the last restore, also after that was confirmed.
+// noteRefusal stores a node's reason for rejecting the last restore, even if the restore is already
+// confirmed.
 func (s *Service) noteRefusal(
 	c *keyring.Contents, body *iapmeshv1.DenialReport, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
@@ -41,6 +42,7 @@ func (s *Service) noteRefusal(
 		body.NodeEpoch != 0 && body.NodeEpoch < body.Epoch:
 		return fault.New(fault.Invalid, "report a refusal: the text is too long or the epoch is invalid")
 	}
+
 	r := &s.restoredDenials
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -52,8 +54,8 @@ func (s *Service) noteRefusal(
 	return nil
 }
 
-// RefusalWarnings has one for each node that runs and does not follow the restored mesh, one for each
-// key that a restore has disabled, and one for reported revocations that are not in force.
+// RefusalWarnings returns a warning for each running node that rejects the last restore and for each key that
+// a restore has disabled, plus one warning if reported revocations are not in force.
 func (s *Service) RefusalWarnings(v *state.View) []*iapmeshv1.Warning {
 	if v == nil || v.Keyring.Restoration == nil {
 		return nil
@@ -68,19 +70,21 @@ func (s *Service) RefusalWarnings(v *state.View) []*iapmeshv1.Warning {
 	return out
 }
 
-// refusalWarnings has one warning for each node that has refused the restore of a view.
+// refusalWarnings returns a warning for each node that has rejected the last restore in v.
 func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	nodes := map[string]*keyring.Node{}
 	statement := &v.Keyring.Restoration.Statement
 	s.restoredDenials.mu.Lock()
 	refusals := maps.Clone(s.restoredDenials.refusals)
 	s.restoredDenials.mu.Unlock()
+
 	maps.DeleteFunc(refusals, func(id string, r refusal) bool {
 		n := cmp.Or(v.Keyring.Nodes[id], s.UnknownNode(id))
 		nodes[id] = n
 		return n == nil || n.State == keyring.NodeRevoked || r.of != statement.NewEpoch ||
 			s.Now().Sub(r.heard) > refusalLasts
 	})
+
 	latest, command := uint64(0), "restore"
 	for _, r := range refusals {
 		latest = max(latest, r.nodeEpoch)
@@ -88,6 +92,7 @@ func (s *Service) refusalWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	if statement.Kind == keyring.RestoreSurvivor {
 		command = "recover"
 	}
+
 	for _, id := range slices.Sorted(maps.Keys(refusals)) {
 		r, name := refusals[id], nodes[id].Name
 		text := fmt.Sprintf("%s rejected the restore with %q: restart it, and if it still does, join it again "+

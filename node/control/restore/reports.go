@@ -18,14 +18,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ReportDenials takes denials that a node knows and the restored state lacks, until an administrator has
-// confirmed the restore. They can only refuse more. The node may be one that the restore has quarantined or
-// removed; it proves its node key on this connection. No report can deny the administrator who signed the
-// restore: they must be able to confirm it.
+// ReportDenials applies denials that a node knows about and the restored state lacks, until an administrator
+// confirms the restore. Denials can only restrict access. The node authenticates by signing with its node key
+// for this connection, so it can report even if the restore quarantined or removed it. A report cannot deny
+// the administrator who signed the restore, because they must be able to confirm it.
 //
 // A node that joined after the snapshot has no record. If the leader has verified its certificate, most of
-// its denials are applied. The others are shown to the owner, as are all that arrive after the confirmation,
-// or from a caller that cannot be verified.
+// its denials are applied. The rest are only shown to the owner, as are denials that arrive after the
+// confirmation or from an unverified caller.
 func (s *Service) ReportDenials(
 	ctx context.Context, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) (*iapmeshv1.ReportDenialsResponse, error) {
@@ -36,10 +36,12 @@ func (s *Service) ReportDenials(
 		return nil, fault.New(fault.Invalid, "report denials: %d bytes, expected at most %d", len(req.Body),
 			keyring.MaxReportedDenials)
 	}
+
 	body := &iapmeshv1.DenialReport{}
 	if err := proto.Unmarshal(req.Body, body); err != nil {
 		return nil, fault.New(fault.Invalid, "report denials: the message cannot be decoded")
 	}
+
 	v, err := s.View()
 	if err != nil {
 		return nil, err
@@ -73,14 +75,14 @@ func (s *Service) ReportDenials(
 	return &iapmeshv1.ReportDenialsResponse{Revision: state.RevisionProto(v.Revision)}, nil
 }
 
-// signedReport is a decoded report with its proof.
+// signedReport is a decoded denial report with the data needed to verify its signature.
 type signedReport struct {
 	body *iapmeshv1.DenialReport
 	req  *iapmeshv1.ReportDenialsRequest
 	ekm  [32]byte
 }
 
-// hearUnlisted takes the report of a caller that has no record.
+// handleUnlisted handles a report from a caller that has no node record.
 func (s *Service) hearUnlisted(
 	ctx context.Context, c *keyring.Contents, report *signedReport, denials []keyring.Denial,
 ) error {
@@ -103,7 +105,7 @@ func (s *Service) hearUnlisted(
 	return s.noteClaims(body, denials, unproved == nil)
 }
 
-// applyDenials writes what the denials of a report change.
+// applyDenials commits the changes that a report's denials require.
 func (s *Service) applyDenials(
 	ctx context.Context, c *keyring.Contents, report *signedReport, denials []keyring.Denial,
 ) error {
@@ -114,7 +116,8 @@ func (s *Service) applyDenials(
 	id := report.body.NodeId
 	budget := denialSource{id, report.body.Epoch}
 	if c.Node(id) == nil {
-		budget.node = "" // they share one, because the holder of a CA key can make any number of them
+		// Unknown nodes share one budget, because anyone with a CA key can create any number of them.
+		budget.node = ""
 	}
 	if s.restoredDenials.add(budget, 0) >= s.maxRestoredDenials {
 		s.Logger.Error("a node reports more denials than it may: check the node",
@@ -133,7 +136,7 @@ func (s *Service) applyDenials(
 	return nil
 }
 
-// denialReportBatch writes one commit of what the denials change.
+// denialReportBatch commits the next batch of changes that the denials require.
 func (s *Service) denialReportBatch(
 	ctx context.Context, report *signedReport, budget denialSource, denials []keyring.Denial,
 ) (more bool, err error) {
@@ -151,6 +154,7 @@ func (s *Service) denialReportBatch(
 		if err != nil {
 			return err
 		}
+
 		plan := keyring.PlanRestore(keyring.RestoreFacts{Present: contents, Snapshot: contents, Denials: denials,
 			Restoration: r, Standbys: standbys, DenyOnly: true, Now: t.Now})
 		all := recordWrites(contents, &plan)
@@ -168,6 +172,7 @@ func (s *Service) denialReportBatch(
 		if writes == 0 && len(r.Refused) == listed {
 			return nil
 		}
+
 		for _, e := range batch {
 			if _, err := t.Get(e.Key); err != nil {
 				return err
@@ -178,6 +183,7 @@ func (s *Service) denialReportBatch(
 		t.Record(action.ReportDenials, "node/"+body.NodeId, map[string]string{"records": strconv.Itoa(writes)})
 		return nil
 	})
+
 	if err == nil && writes > 0 {
 		s.restoredDenials.add(budget, writes)
 		s.Logger.Warn("a node reported denials that the restored state lacks", "peer", body.NodeId, "records",
@@ -186,8 +192,8 @@ func (s *Service) denialReportBatch(
 	return more, err
 }
 
-// mayReport refuses a caller that does not prove to be this node, or has nothing to report now. It is decided
-// again with the commit.
+// mayReport returns an error unless the report is authentic and its restore is awaiting confirmation. The
+// check is repeated inside each commit.
 func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) error {
 	body := report.body
 	if err := s.provesNode(contents, body.NodeId, report.req, report.ekm); err != nil {
@@ -200,7 +206,8 @@ func (s *Service) mayReport(contents *keyring.Contents, report *signedReport) er
 	return nil
 }
 
-// provesNode refuses a report that this node has not signed for this connection, and any of a revoked node.
+// verifyReporter checks that the node with the given ID signed the report for this connection, and that the
+// node is not revoked.
 func (s *Service) provesNode(
 	c *keyring.Contents, id string, req *iapmeshv1.ReportDenialsRequest, ekm [32]byte,
 ) error {
@@ -214,14 +221,14 @@ func (s *Service) provesNode(
 	return keyring.VerifyDenialReport(n.PublicKey, ekm, req.Body, req.Signature)
 }
 
-// restoredDenials counts, by node and epoch: a node that was stolen must not fill the state while the mesh
-// waits for an administrator. It also keeps which nodes have reported all: nodes repeat it to each new
-// leader.
+// restoredDenials counts the records that each node's reports have added in each epoch, so that a compromised
+// node cannot fill the state while a restore awaits confirmation. It also tracks which nodes have finished
+// reporting. Nodes repeat their reports to each new leader.
 type restoredDenials struct {
 	mu      sync.Mutex
 	records map[denialSource]int  // guarded by mu
 	all     map[denialSource]bool // guarded by mu
-	// By node: why it does not follow; guarded by mu.
+	// refusals holds each node's reason for rejecting the restore, by node ID. It is guarded by mu.
 	refusals map[string]refusal
 }
 
@@ -249,8 +256,9 @@ func (r *restoredDenials) heard(by *iapmeshv1.DenialReport) {
 	r.all[denialSource{by.NodeId, by.Epoch}] = true
 }
 
-// unreported are those nodes of a list that may know more denials than the state does, and have not
-// reported them: where the mesh runs on they have followed the state all along.
+// unreported returns the IDs of the given nodes that have not finished reporting their denials. It returns
+// nil for a restore into a running mesh, because those nodes have followed the state all along and know no
+// additional denials.
 func (r *restoredDenials) unreported(of *keyring.Restoration, nodes []keyring.HeldNode) []string {
 	if of.Statement.SeedNode == "" {
 		return nil
@@ -266,11 +274,13 @@ func (r *restoredDenials) unreported(of *keyring.Restoration, nodes []keyring.He
 	return out
 }
 
-// checkReportedDenials bounds what a node says; a record of it lies in the state afterwards.
+// checkReportedDenials validates a reported denial and limits its size, because it will be stored in the
+// replicated state.
 func checkReportedDenials(d *keyring.Denial) error {
 	if len(d.Value) == 0 || len(d.Value) > 512 {
 		return fault.New(fault.Invalid, "report denials: a value has %d bytes, expected 1 to 512", len(d.Value))
 	}
+
 	if kind, ok := d.Kind.RevocationKind(); ok {
 		at := d.At
 		if at.IsZero() {
@@ -281,6 +291,7 @@ func checkReportedDenials(d *keyring.Denial) error {
 			return fmt.Errorf("report denials: %w", err)
 		}
 	}
+
 	if len(d.Reason) > keyring.MaxReason || len(d.By) > keyring.MaxBy {
 		return fault.New(fault.Invalid, "report denials: a reason has %d bytes, expected at most %d", len(d.Reason),
 			keyring.MaxReason)

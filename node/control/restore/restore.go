@@ -1,7 +1,7 @@
-// Package restore brings the state of a snapshot back. Its rule is that no restore lets a revoked user,
-// node or key in again: whatever was refused stays refused, and what the snapshot would accept again is
-// held back until an administrator has confirmed the list. It also makes the first state of a mesh that
-// lost its control nodes.
+// Package restore saves and restores snapshots of the replicated state. Its invariant is that a restore never
+// readmits a revoked user, node or key: existing revocations stay in force, and anything that the snapshot
+// would trust again is held until an administrator confirms the restore list. The package also builds the
+// initial state for a mesh that has lost its control nodes.
 package restore
 
 import (
@@ -33,17 +33,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Epochs is what a restore needs of an engine.
+// Epochs is the part of a storage engine that a restore uses to start a new epoch.
 type Epochs interface {
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)
 }
 
-// Config is what a Service needs beside the tracker and the secrets.
+// Config configures a Service.
 type Config struct {
-	// Nil: the engine begins no later epoch, and no snapshot is restored into it.
+	// Epochs starts a new epoch in the storage engine. If nil, snapshots cannot be restored into this engine.
 	Epochs Epochs
-	// Records that one node may add by what it reports as denied, for one restore and to one leader; default
-	// 100,000.
+	// MaxRestoredDenials is the maximum number of records that one node's denial reports may add, per restore
+	// and per leader. The default is 100,000.
 	MaxRestoredDenials int
 }
 
@@ -51,49 +51,49 @@ type Config struct {
 type Service struct {
 	*rollout.Tracker
 	Secrets *secrets.Service
-	Writing sync.Mutex // held by the one restore that is written
+	Writing sync.Mutex // held while a restore is being written
 
 	epochs             Epochs
 	maxRestoredDenials int
-	restoredDenials    restoredDenials // how many records each node has added by its reports
+	restoredDenials    restoredDenials // tracks the denial reports of each node
 	claims             claims
-	confirming         atomic.Int32 // how many calls of ConfirmRestoration are running
+	confirming         atomic.Int32 // number of ConfirmRestoration calls in progress
 }
 
-// New makes a Service.
+// New returns a Service that commits its changes through t.
 func New(t *rollout.Tracker, keys *secrets.Service, cfg Config) *Service {
 	cfg.MaxRestoredDenials = cmp.Or(cfg.MaxRestoredDenials, 100_000)
 	return &Service{Tracker: t, Secrets: keys, epochs: cfg.Epochs, maxRestoredDenials: cfg.MaxRestoredDenials}
 }
 
-// Input is a snapshot that an administrator wants back, with their signature.
+// Input is a snapshot to restore, along with the administrator's signed statement.
 type Input struct {
 	Statement  keyring.RestorationStatement
 	Signature  []byte
-	Revision   revision.Revision // of the snapshot
+	Revision   revision.Revision // revision of the snapshot
 	Groups     []*iapmeshv1.RecipientGroupWrap
-	OpeningKey []byte // private; none for a dry run
+	OpeningKey []byte // private key; empty for a dry run
 	Entries    []store.Entry
-	Reported   []keyring.Denial // by the audit log
+	Reported   []keyring.Denial // denials found in the audit log
 }
 
-// maxReportedDenials bounds the denials of one request.
+// maxReportedDenials is the maximum number of denials in one restore request.
 const maxReportedDenials = 100_000
 
-// finishTimeout bounds how long one attempt to write a restoration takes.
+// finishTimeout limits how long one attempt to write a restore may take.
 const finishTimeout = 10 * time.Minute
 
-// restoring is a restoration while it is written.
+// restoreJob holds the decoded input of a restore in progress.
 type restoring struct {
 	Input
 	snapshot *state.View
 	opening  seal.SealingKey
 }
 
-// Restore brings a snapshot back into the mesh that it was taken from. It closes the mesh first, then
-// writes what differs with one commit after another, begins a new epoch, and waits for an administrator to
-// confirm it. The same snapshot again continues where the last attempt ended, or returns the result.
-// Another snapshot is a Conflict until the first is confirmed.
+// Restore restores a snapshot into the mesh that it was taken from. It closes the mesh, writes the
+// differences in a series of commits and starts a new epoch. The mesh then stays closed until an
+// administrator confirms the restore. Repeating the call with the same snapshot resumes the last attempt or
+// returns its result. Restoring a different snapshot returns Conflict until the first restore is confirmed.
 func (s *Service) Restore(
 	ctx context.Context, by string, in Input,
 ) (*iapmeshv1.RestorationStatus, revision.Revision, error) {
@@ -101,16 +101,19 @@ func (s *Service) Restore(
 	if _, err := s.RequireLeader(); err != nil {
 		return nil, none, err
 	}
+
 	if !s.Writing.TryLock() {
 		return nil, none, fault.New(fault.Unavailable, "restore: another restore is in progress")
 	}
 	defer s.Writing.Unlock()
+
 	if s.epochs == nil {
 		return nil, none, fault.New(fault.Unavailable, "restore: this engine cannot begin another epoch")
 	}
 	if err := s.CatchUp(ctx); err != nil {
 		return nil, none, err
 	}
+
 	r, err := newRestoring(in)
 	if err != nil {
 		return nil, none, err
@@ -119,6 +122,7 @@ func (s *Service) Restore(
 	if err != nil {
 		return nil, none, err
 	}
+
 	record, err := s.beginRestoration(ctx, by, r)
 	if err != nil {
 		return nil, none, err
@@ -127,14 +131,17 @@ func (s *Service) Restore(
 		status, err := s.dryRun(v, r, record)
 		return status, v.Revision, err
 	}
+
 	if record.Phase == keyring.RestorationRunning {
-		// The mesh is closed: as long as this node leads it goes on, whether or not somebody still waits.
+		// The mesh is already closed, so continue for as long as this node is the leader, even if the caller has
+		// disconnected.
 		finish, cancel := context.WithTimeout(context.WithoutCancel(ctx), finishTimeout)
 		defer cancel()
 		if err := s.finishRestoration(finish, r, record); err != nil {
 			return nil, none, err
 		}
 	}
+
 	if v, err = s.View(); err != nil {
 		return nil, none, err
 	}
@@ -150,11 +157,13 @@ func newRestoring(in Input) (*restoring, error) {
 		return nil, fault.New(fault.Invalid,
 			"restore: the snapshot is from iapmesh 0.1: restore it with a release newer than 0.2, which migrates it")
 	}
+
 	r := &restoring{Input: in}
 	var err error
 	if r.snapshot, err = state.Build(in.Entries, in.Revision); err != nil {
 		return nil, fault.New(fault.Invalid, "restore: the snapshot: %w", err)
 	}
+
 	if mesh := r.snapshot.Keyring.Mesh.ID; mesh == "" || mesh != in.Statement.Mesh ||
 		in.Revision != in.Statement.SnapshotRevision {
 		return nil, fault.New(fault.Conflict,
@@ -167,6 +176,7 @@ func newRestoring(in Input) (*restoring, error) {
 			"%s, new engine: %t)",
 			in.Statement.Kind, in.Statement.SeedNode != "")
 	}
+
 	if in.Statement.DryRun {
 		return r, nil
 	}
@@ -181,8 +191,8 @@ func (r *restoring) facts(v *state.View, record *keyring.Restoration, t *txn.Tx)
 		Denials: r.Reported, Restoration: record, Now: t.Now}
 }
 
-// beginRestoration commits the record that closes the mesh, unless there is one already. A dry run commits
-// nothing.
+// beginRestoration commits the restoration record that closes the mesh, unless an unconfirmed one already
+// exists. A dry run commits nothing.
 func (s *Service) beginRestoration(
 	ctx context.Context, by string, r *restoring,
 ) (*keyring.Restoration, error) {
@@ -191,9 +201,10 @@ func (s *Service) beginRestoration(
 	at, err := s.Act(ctx, "restore", func(t *txn.Tx) error {
 		contents := &t.View.Keyring.Contents
 		statement := &r.Statement
-		if _, err := t.Get(state.PathRestoration); err != nil { // guards it
+		if _, err := t.Get(state.PathRestoration); err != nil { // guards the commit against concurrent changes
 			return err
 		}
+
 		admin := signer(contents, by, statement, r.Signature)
 		begun = false
 		if record = contents.Unconfirmed(); record != nil {
@@ -202,7 +213,7 @@ func (s *Service) beginRestoration(
 					"restore: the restore of another snapshot (%s) is %s: finish it first",
 					hex.EncodeToString(record.Statement.Digest), strings.ReplaceAll(string(record.Phase), "_", " "))
 			}
-			// It goes on under the epochs that it began with, on the word of whoever signs now.
+			// A resumed restore keeps its original epochs, and is authorized by the signer of this request.
 			if statement.OldEpoch != record.Statement.OldEpoch || statement.NewEpoch != record.Statement.NewEpoch ||
 				statement.Mesh != contents.Mesh.ID {
 				return fault.New(fault.Conflict, "restore: the restore in progress goes from epoch %d to %d; sign the "+
@@ -214,6 +225,7 @@ func (s *Service) beginRestoration(
 			}
 			return statement.VerifySigner(admin, r.Signature, t.Now)
 		}
+
 		if err := statement.Verify(contents.Mesh.ID, t.View.Revision.Epoch, admin, r.Signature, t.Now); err != nil {
 			return err
 		}
@@ -221,6 +233,7 @@ func (s *Service) beginRestoration(
 			secrets.NewFeatures(t.View, r.missingSecrets(t.View)...))); err != nil {
 			return err
 		}
+
 		record = &keyring.Restoration{
 			Statement: *statement, By: admin.ID, ByName: admin.Name, Signature: r.Signature,
 			Phase: keyring.RestorationRunning, SessionsFrom: revision.Revision{Epoch: statement.NewEpoch},
@@ -240,6 +253,7 @@ func (s *Service) beginRestoration(
 		if statement.DryRun {
 			return nil
 		}
+
 		t.Put(state.PutRestoration(record))
 		recordRestore(t, by, r, false)
 		begun = true
@@ -248,6 +262,7 @@ func (s *Service) beginRestoration(
 	if err != nil {
 		return nil, err
 	}
+
 	if !r.Statement.DryRun && record.Phase == keyring.RestorationRunning {
 		s.Logger.Warn("mesh closed: a snapshot is being restored", "by", by, "resumed", !begun, "snapshot",
 			hex.EncodeToString(r.Statement.Digest), "of_revision", r.Revision.String(), "revision", at.String())
@@ -255,7 +270,8 @@ func (s *Service) beginRestoration(
 	return record, nil
 }
 
-// founding returns the last restore into a new engine, given the last restore of any kind. Either may be nil.
+// founding returns the most recent restore into a new storage engine, given the most recent restore of any
+// kind. Both the argument and the result may be nil.
 func founding(last *keyring.Restoration) *keyring.SignedRestoration {
 	switch {
 	case last == nil:
@@ -273,7 +289,7 @@ func recordRestore(t *txn.Tx, by string, r *restoring, resumed bool) {
 	})
 }
 
-// signer is the administrator who calls and has signed; nil if they have not.
+// signer returns the calling administrator if the statement has their valid signature, and nil otherwise.
 func signer(
 	c *keyring.Contents, by string, s *keyring.RestorationStatement, signature []byte,
 ) *keyring.Admin {
@@ -285,14 +301,15 @@ func signer(
 	return nil
 }
 
-// finishRestoration writes until nothing differs, and begins the new epoch. That comes last, so that every
-// follower still learns by ordinary changes that the mesh is closed and that it is quarantined itself.
+// finishRestoration writes the restored state and then starts the new epoch. The epoch comes last, so that
+// followers still learn through ordinary updates that the mesh is closed and that they are quarantined.
 //
-// The merge repeats until nothing differs, so crashes and concurrent revocations need no special handling.
+// The merge repeats until no differences remain, so crashes and concurrent revocations need no special
+// handling.
 func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *keyring.Restoration) error {
 	for _, step := range []func(context.Context, *restoring, *keyring.Restoration) (more bool, err error){
 		s.restoreRecords, s.restoreBlobs, s.restoreSecrets, s.restoreManifest,
-		s.restoreRecords, // what others wrote meanwhile
+		s.restoreRecords, // again, to pick up concurrent writes
 	} {
 		for more := true; more; {
 			var err error
@@ -301,6 +318,7 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 			}
 		}
 	}
+
 	v, err := s.View()
 	if err != nil {
 		return err
@@ -312,6 +330,7 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 		}
 		s.Show(ctx, "begin epoch", at)
 	}
+
 	_, err = s.Act(ctx, "restore", func(t *txn.Tx) error {
 		now, err := t.Restoration()
 		if err != nil {
@@ -330,8 +349,7 @@ func (s *Service) finishRestoration(ctx context.Context, r *restoring, record *k
 	return err
 }
 
-// restoreRecords writes one commit of the records that differ from what the restore makes of the present
-// state.
+// restoreRecords commits the next batch of records whose restored form differs from the current state.
 func (s *Service) restoreRecords(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
@@ -341,6 +359,7 @@ func (s *Service) restoreRecords(
 		if err != nil {
 			return err
 		}
+
 		contents := &t.View.Keyring.Contents
 		facts := r.facts(t.View, record, t)
 		if facts.Standbys, err = s.standbys(t, record); err != nil {
@@ -350,6 +369,7 @@ func (s *Service) restoreRecords(
 		markSuspendedAgain(facts.Present.Keys, facts.Snapshot.Keys, plan.Keys)
 		writes := recordWrites(contents, &plan)
 		batch := firstBatch(contents, writes)
+
 		for _, e := range batch {
 			have, err := t.Get(e.Key)
 			if err != nil {
@@ -364,13 +384,14 @@ func (s *Service) restoreRecords(
 			}
 			t.Put(e)
 		}
+
 		more = len(writes) > len(batch)
 		return nil
 	})
 	return more, err
 }
 
-// firstBatch is as many of the writes as one commit takes. A former node that is revoked needs two.
+// firstBatch returns as many of the writes as fit in one commit. Revoking a former node counts as two writes.
 func firstBatch(present *keyring.Contents, writes []store.Entry) []store.Entry {
 	batch := txn.FirstBatch(writes)
 	if slices.ContainsFunc(batch, func(e store.Entry) bool {
@@ -381,7 +402,8 @@ func firstBatch(present *keyring.Contents, writes []store.Entry) []store.Entry {
 	return batch
 }
 
-// understood reports whether an existing record could be read. If not, it is unknown what it refuses.
+// isDecoded reports whether the existing record at key was decoded successfully. A record that cannot be
+// decoded may contain a revocation.
 func understood(c *keyring.Contents, key string) bool {
 	kind, id, _ := strings.Cut(key, "/")
 	switch kind + "/" {
@@ -396,7 +418,7 @@ func understood(c *keyring.Contents, key string) bool {
 	case state.PrefixSigningKey:
 		return c.SigningKeys[id] != nil
 	}
-	return true // a revocation that cannot be read is one that blocks
+	return true // an undecodable revocation is treated as a block
 }
 
 // restoreBlobs writes the missing resources of the snapshot's configuration, each under its hash.
@@ -415,6 +437,7 @@ func (s *Service) restoreBlobs(
 		}
 		missing = append(missing, e)
 	}
+
 	batch := txn.FirstBatch(missing)
 	if len(batch) == 0 {
 		return false, nil
@@ -429,7 +452,7 @@ func (s *Service) restoreBlobs(
 	return len(missing) > len(batch), err
 }
 
-// restoreManifest puts the snapshot's configuration in force, all at once.
+// restoreManifest atomically activates the snapshot's configuration.
 func (s *Service) restoreManifest(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
@@ -438,6 +461,7 @@ func (s *Service) restoreManifest(
 		func(e store.Entry) bool { return e.Key == state.PathManifest }); i >= 0 {
 		value = withoutOwners(r.Entries[i].Value)
 	}
+
 	_, err = s.Act(ctx, "restore configuration", func(t *txn.Tx) error {
 		t.Upkeep(action.Step)
 		have, err := t.Get(state.PathManifest)
@@ -455,7 +479,7 @@ func (s *Service) restoreManifest(
 	return false, err
 }
 
-// dryRun says what restoring would do, and writes nothing.
+// dryRun returns the status that the restore would produce, without writing anything.
 func (s *Service) dryRun(
 	v *state.View, r *restoring, record *keyring.Restoration,
 ) (*iapmeshv1.RestorationStatus, error) {
@@ -469,11 +493,11 @@ func (s *Service) dryRun(
 	return proto.CloneOf(status), nil
 }
 
-// maxRefused bounds the denials that the record of a restore lists. All of them stay in force, listed or
-// not.
+// maxRefused is the maximum number of denials listed in a restoration record. Denials beyond the limit are
+// still enforced.
 const maxRefused = 1000
 
-// recordWrites lists the records that a restore has to write: those that differ from the present state.
+// recordWrites returns the restored records that differ from the current state and must be written.
 func recordWrites(present *keyring.Contents, restored *keyring.Restored) []store.Entry {
 	var out []store.Entry
 	add := func(now store.Entry, before *store.Entry) {
@@ -481,10 +505,11 @@ func recordWrites(present *keyring.Contents, restored *keyring.Restored) []store
 			out = append(out, now)
 		}
 	}
+
 	diff(restored.Admins, present.Admins, state.PutAdmin, add)
 	diff(restored.Nodes, present.Nodes, state.PutNode, add)
 	for id, n := range restored.Former {
-		if present.Former[id] == nil { // a restore changes none
+		if present.Former[id] == nil { // a restore never modifies an existing former node
 			add(state.PutFormer(n), nil)
 		}
 	}
@@ -493,7 +518,8 @@ func recordWrites(present *keyring.Contents, restored *keyring.Restored) []store
 	for kind, values := range restored.Revocations {
 		diff(values, present.Revocations[kind], state.PutRevocation, add)
 	}
-	// What refuses comes first: revocations, then keys, nodes and the rest.
+
+	// Write the records that deny access first: revocations, then keys, then nodes, then everything else.
 	rank := func(e store.Entry) int {
 		for i, prefix := range []string{state.PrefixRevocation, state.PrefixKey, state.PrefixNode} {
 			if strings.HasPrefix(e.Key, prefix) {
@@ -502,6 +528,7 @@ func recordWrites(present *keyring.Contents, restored *keyring.Restored) []store
 		}
 		return 9
 	}
+
 	slices.SortFunc(out, func(a, b store.Entry) int {
 		return cmp.Or(cmp.Compare(rank(a), rank(b)),
 			cmp.Compare(a.Key, b.Key))
@@ -522,5 +549,5 @@ func diff[V any](
 	}
 }
 
-// clip bounds a list of denials for the record.
+// capRefused truncates denials to at most maxRefused entries.
 func clip(denials []keyring.Denial) []keyring.Denial { return denials[:min(len(denials), maxRefused)] }

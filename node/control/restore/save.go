@@ -15,15 +15,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Save returns the whole state at one revision, no older than the call. The keys of the recipient groups
-// are also encrypted for the key opening, so that the snapshot can be restored when no node is left.
-// Without that key they stay as they are.
+// Save returns the complete state at a single revision that is at least as recent as the call. The recipient
+// groups' keys are also encrypted to the opening key, so that the snapshot can be restored even if no node
+// survives. If opening is empty, that step is skipped.
 func (s *Service) Save(
 	ctx context.Context, by string, opening []byte,
 ) (*iapmeshv1.SnapshotHeader, []store.Entry, error) {
 	if _, err := s.RequireLeader(); err != nil {
 		return nil, nil, err
 	}
+
 	at, err := s.Store.Sync(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -35,7 +36,8 @@ func (s *Service) Save(
 	if err != nil {
 		return nil, nil, err
 	}
-	// Receipts are of no use to a restore, and older releases would never delete them.
+
+	// Omit receipts: a restore does not need them, and older releases would never delete them.
 	entries = slices.DeleteFunc(entries, func(e store.Entry) bool {
 		return strings.HasPrefix(e.Key, state.PrefixReceipt)
 	})
@@ -43,6 +45,7 @@ func (s *Service) Save(
 	if err != nil {
 		s.Logger.Warn("snapshot of a state that is not understood as a whole", "error", err)
 	}
+
 	header := &iapmeshv1.SnapshotHeader{
 		MeshId: v.Keyring.Mesh.ID, TrustDomain: v.Keyring.Mesh.TrustDomain, Revision: state.RevisionProto(at),
 		Time: state.Stamp(s.WriteTime()), By: by,
@@ -50,6 +53,7 @@ func (s *Service) Save(
 	if header.MeshId == "" {
 		return nil, nil, fault.New(fault.Internal, "save: the state has no mesh ID")
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(v.Keyring.Groups)) {
 		if len(opening) == 0 {
 			break
@@ -67,6 +71,7 @@ func (s *Service) Save(
 		header.RecipientGroups = append(header.RecipientGroups,
 			&iapmeshv1.RecipientGroupWrap{Name: name, Version: a.Version, Wrapped: wrapped})
 	}
+
 	if _, err := s.Act(ctx, "save a snapshot", func(t *txn.Tx) error {
 		t.Record(action.SaveSnapshot, by, map[string]string{"revision": at.String()})
 		return nil

@@ -14,9 +14,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// restoreSecrets writes one commit for each recipient group of the administrators' secrets that are missing
-// now, such as an identity provider's client secret. It replaces none, because a secret that was changed
-// since was changed for a reason. The CA, the gossip key and the hand-off key stay as they are now.
+// restoreSecrets restores missing administrator-provided secrets, such as an identity provider's client
+// secret, with one commit per recipient group. It never overwrites a secret, because any change since the
+// snapshot was deliberate. The CA, the gossip key and the hand-off key keep their current values.
 func (s *Service) restoreSecrets(
 	ctx context.Context, r *restoring, _ *keyring.Restoration,
 ) (more bool, err error) {
@@ -24,10 +24,12 @@ func (s *Service) restoreSecrets(
 	if err != nil {
 		return false, err
 	}
+
 	groups := map[string]bool{}
 	for _, secret := range r.missingSecrets(v) {
 		groups[secret.RecipientGroup] = true
 	}
+
 	for group := range groups {
 		left, err := s.restoreSecretsOf(ctx, r, group)
 		if err != nil {
@@ -46,6 +48,7 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group stri
 		if more = false; len(missing) == 0 {
 			return nil
 		}
+
 		if saved == nil {
 			return fault.New(fault.Invalid, "the snapshot has no recipient group %s", group)
 		}
@@ -53,6 +56,7 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group stri
 		if err != nil {
 			return err
 		}
+
 		t.Enables = secrets.NewFeatures(t.View, missing...)
 		for _, secret := range missing {
 			if more = !t.HasRoom(1, len(secret.Ciphertext)); more {
@@ -69,14 +73,15 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group stri
 			}
 			t.Put(state.PutSecret(&resealed))
 		}
-		more = more && t.Writes() > 0 // else the records are there, and the view cannot read them
+
+		more = more && t.Writes() > 0 // with no writes, the records exist but the view cannot read them
 		return nil
 	})
 	return more, err
 }
 
-// missingSecrets lists the secrets of administrators that the snapshot has and a view lacks. A secret that
-// was limited to a region since is not given to all regions again.
+// missingSecrets returns the administrator-provided secrets that are in the snapshot but not in v. It omits
+// secrets that have since been limited to a region, so that they are not shared with all regions again.
 func (r *restoring) missingSecrets(v *state.View) []*keyring.Secret {
 	limited := map[string]bool{}
 	for _, s := range secrets.OfRegions(v.Keyring) {
@@ -93,7 +98,7 @@ func (r *restoring) missingSecrets(v *state.View) []*keyring.Secret {
 	return missing
 }
 
-// openGroup opens the key of a recipient group, which a snapshot holds for its opening key.
+// openGroup uses the opening key to decrypt a recipient group's key from a snapshot.
 func openGroup(
 	groups []*iapmeshv1.RecipientGroupWrap, opening seal.SealingKey, name string, version uint32,
 ) (seal.GroupKey, error) {

@@ -7,10 +7,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// owner returns the record that the signer has in the new engine, valid for 90 days from now.
+// owner returns the signer's administrator record for the new storage engine, valid for 90 days from now.
 //
-// The old record's expiry is ignored: it may have been renewed since, and nobody can renew it without a
-// leader. Whoever gets this far already has the CA's key. See docs/decisions/0129.
+// The old record's expiry is ignored, because the record may have been renewed since and cannot be renewed
+// without a leader. A caller who gets this far already has the CA key. See docs/decisions/0129.
 func (r *Rebootstrap) owner(c *keyring.Contents) (*keyring.Admin, error) {
 	if r.NewOwner != nil {
 		return r.newOwner(c)
@@ -26,7 +26,8 @@ func (r *Rebootstrap) owner(c *keyring.Contents) (*keyring.Admin, error) {
 	return nil, fault.New(fault.Denied, "restore: the mesh does not know the administrator who signed it")
 }
 
-// newOwner marks the new owner as recovered, so that the mesh warns about it as after "recover admin".
+// newOwner returns the record for NewOwner. The record is marked as recovered, so that the mesh shows the
+// same warning as after "recover admin".
 func (r *Rebootstrap) newOwner(c *keyring.Contents) (*keyring.Admin, error) {
 	seed := c.Nodes[r.Survivor]
 	if r.FirstNode != nil {
@@ -46,7 +47,7 @@ func (r *Rebootstrap) newOwner(c *keyring.Contents) (*keyring.Admin, error) {
 	return &owner, nil
 }
 
-// withAdmin returns a copy of c that has an administrator's record.
+// withAdmin returns a copy of c that includes the administrator a.
 func withAdmin(c *keyring.Contents, a *keyring.Admin) *keyring.Contents {
 	out := *c
 	out.Admins = map[string]*keyring.Admin{}

@@ -22,7 +22,7 @@ import (
 //
 // See docs/decisions/0132.
 
-// leaderAndVoters returns the IDs of the leader and of the trusted control nodes that vote now.
+// leaderAndVoters returns the IDs of the leader and of the trusted control nodes that are currently voters.
 func (s *Service) leaderAndVoters(ctx context.Context, v *state.View) ([]string, error) {
 	ids := []string{s.NodeID}
 	if s.Voters == nil { // with etcd, control nodes do not vote
@@ -41,15 +41,15 @@ func (s *Service) leaderAndVoters(ctx context.Context, v *state.View) ([]string,
 	return ids, nil
 }
 
-// keepControlNodes sets Kept in the record of a restore that is about to begin. It refuses a restore that
-// would leave no control node that can lead.
+// keepControlNodes sets Kept in the record of a restore that is about to start. It rejects the restore if no
+// remaining control node could be the leader.
 func (s *Service) keepControlNodes(t *txn.Tx, f keyring.RestoreFacts) (err error) {
 	record := f.Restoration
 	if record.Kept, err = s.leaderAndVoters(t.Ctx, t.View); err != nil {
 		return err
 	}
 
-	// A quarantine in the snapshot returns, even for a voter.
+	// A node that is quarantined in the snapshot is quarantined again, even if it is a voter.
 	plan := keyring.PlanRestore(f)
 	record.Kept = slices.DeleteFunc(record.Kept, func(id string) bool {
 		return plan.Nodes[id] == nil || !plan.Nodes[id].Trusted()
@@ -72,9 +72,10 @@ func (s *Service) keepControlNodes(t *txn.Tx, f keyring.RestoreFacts) (err error
 	return nil
 }
 
-// mayStandBy reports whether both states have the same control node, and no cascade covers it. A node can be
-// trusted despite a cascade that is unfinished, or after a release. Only the owner can tell whether that is
-// intended, so such a node goes through the review.
+// mayStandBy reports whether a node can stay trusted as a standby: it must be the same control node in both
+// states, and not be covered by a cascade. A covered node can still be trusted if the cascade is unfinished
+// or the node was released. Only the owner can tell whether that is intended, so such a node must be
+// reviewed.
 func mayStandBy(id string, present, snapshot *keyring.Contents) bool {
 	now, saved := present.Nodes[id], snapshot.Nodes[id]
 	if now == nil || saved == nil || !now.HasRole(keyring.RoleControl) || !saved.HasRole(keyring.RoleControl) {
@@ -93,8 +94,8 @@ func hasCascade(k *keyring.Key) bool {
 		(k.Cascade == keyring.CascadeQuarantine || k.Cascade == keyring.CascadeKill)
 }
 
-// standbys returns the kept control nodes that are still trusted, and neither lead nor vote now. A failover
-// changes the result.
+// standbys returns the kept control nodes that are still trusted and are currently neither the leader nor
+// voters. The result can change after a failover.
 func (s *Service) standbys(t *txn.Tx, r *keyring.Restoration) ([]string, error) {
 	needed, err := s.leaderAndVoters(t.Ctx, t.View)
 	if err != nil {
@@ -105,8 +106,8 @@ func (s *Service) standbys(t *txn.Tx, r *keyring.Restoration) ([]string, error) 
 	}), nil
 }
 
-// applyExceptions stores the exceptions of a confirmation in r. It quarantines the standbys among them in the
-// same commit, because the later commits only visit the list.
+// applyExceptions stores a confirmation's exceptions in r. Any standbys among them are quarantined in the
+// same commit, because later commits process only the restore list.
 func (s *Service) applyExceptions(
 	t *txn.Tx, r *keyring.Restoration, pending keyring.RestoreList, except []string,
 ) error {
@@ -141,7 +142,8 @@ func (s *Service) applyExceptions(
 	return nil
 }
 
-// unknownException is the error for an exception that names neither an entry of the list nor a standby.
+// unknownException returns the error for an exception that matches neither a restore list entry nor a
+// standby.
 func unknownException(c *keyring.Contents, ref string) error {
 	for _, n := range c.Nodes {
 		if (n.ID == ref || n.Name == ref) && n.Trusted() && n.HasRole(keyring.RoleControl) {
@@ -153,8 +155,8 @@ func unknownException(c *keyring.Contents, ref string) error {
 	return fault.New(fault.Invalid, "except %.80q: the list has no key or node with that ID or name", ref)
 }
 
-// soleSurvivorProblem warns that an unconfirmed restore has quarantined all control nodes but one. It is
-// empty otherwise.
+// soleSurvivorProblem returns a warning if an unconfirmed restore has quarantined all control nodes but one,
+// and "" otherwise.
 func soleSurvivorProblem(c *keyring.Contents, r *keyring.Restoration) string {
 	var trusted, quarantined []string
 	for _, n := range c.Nodes {
