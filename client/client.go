@@ -32,34 +32,37 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience covers the election of a new leader.
+// retryTimeout is how long a call retries while there is no leader. It is long enough for an election.
 const patience = time.Minute
 
-// leaderGrace is how long a distant leader has to answer after a partitioned node has sent a partial status.
+// leaderGrace is how long to wait for a distant leader after a partitioned node has returned a partial
+// status.
 const leaderGrace = 2 * time.Second
 
 // Client calls the API of a mesh as an administrator. It is safe for concurrent use.
 //
-// It finds the leader among the control nodes. If none answers, a call tries again until its context ends,
-// for a minute at most. A change whose response was lost is sent again with the same request ID, so the
-// leader applies it once and reports success, even after a failover. Leaders of 0.6 and earlier ignore the
-// ID, and may refuse or repeat the change. Before you treat a change as failed, check [OutcomeUnknown].
+// The client finds the leader among the control nodes. If no leader responds, a call retries until its
+// context is done, for at most a minute. If the response to a change is lost, the client resends the change
+// with the same request ID, so the leader applies it once and reports success, even after a failover. Leaders
+// running 0.6 or earlier ignore the ID, and may reject or repeat the change. Before you treat a change as
+// failed, check [OutcomeUnknown].
 //
-// The errors of Dial, DialJSON and all calls have a gRPC code: see [status.Code]. It is Unimplemented if the
-// mesh is too old for a call, and Canceled or DeadlineExceeded if the call's context has ended.
+// Errors from Dial, DialJSON and all calls carry a gRPC code; see [status.Code]. The code is Unimplemented if
+// the mesh is too old to support a call, and Canceled or DeadlineExceeded if the call's context is done.
 type Client struct {
 	profile *profile.Profile
 	expires time.Time
 	nodes   *profile.Client
 }
 
-// Dial returns a client for a profile: a name or a path, as for `iapmesh --profile`. If it is empty, the
-// profile is that of IAPMESH_PROFILE, or else "default". The client connects with its first call.
+// Dial returns a client for the profile with the given name or path, as accepted by `iapmesh --profile`. If
+// nameOrPath is empty, Dial uses IAPMESH_PROFILE, or "default" if that is unset. The client connects on its
+// first call.
 //
-// Like the command line, the client saves in the file which control nodes have moved or were revoked. It
-// reads the file only once: dial again after `iapmesh renew admin`.
+// Like the CLI, the client updates the profile file when control nodes move or are revoked. It reads the file
+// only once, so call Dial again after `iapmesh renew admin`.
 //
-// The code of an error is NotFound if there is no such profile, and Unauthenticated if it has expired.
+// The error code is NotFound if the profile does not exist, and Unauthenticated if it has expired.
 func Dial(nameOrPath string) (*Client, error) {
 	p, err := profile.Load(nameOrPath)
 	if err != nil {
@@ -69,13 +72,14 @@ func Dial(nameOrPath string) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	// What cannot be saved is learned again by the next client.
+	// Errors are ignored: if the file cannot be updated, the next client learns the same information again.
 	c.nodes.Revoked = func(r *profile.Revoked) { _ = p.KeepRevoked(nameOrPath, r) }
 	c.nodes.ControlNodes = func(addresses []string) { _ = p.KeepControlNodes(nameOrPath, addresses) }
 	return c, nil
 }
 
-// DialJSON is [Dial] for the content of a profile, such as a secret store gives it. It saves nothing.
+// DialJSON is like [Dial], but takes the contents of a profile, for example from a secret store. The client
+// never writes to disk.
 func DialJSON(content []byte) (*Client, error) {
 	p, err := profile.Parse(content)
 	if err != nil {
@@ -97,22 +101,22 @@ func dial(p *profile.Profile) (*Client, error) {
 	return &Client{profile: p, expires: cert.Leaf.NotAfter, nodes: nodes}, nil
 }
 
-// Close ends the client's connections. Do not use the client afterwards.
+// Close closes the client's connections. Do not use the client afterwards.
 func (c *Client) Close() error { return c.nodes.Close() }
 
-// Status returns the status of the mesh from the leader. Like any call, it waits for a leader and fails
-// without one. To get an answer even then, use [Client.StatusFromAnyNode].
+// Status returns the status of the mesh from the leader. Like any call, it waits for a leader and fails if
+// there is none. To get a status without a leader, use [Client.StatusFromAnyNode].
 func (c *Client) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	resp, err := iapmeshv1.NewClusterServiceClient(c.Conn()).GetStatus(ctx, &iapmeshv1.GetStatusRequest{})
 	return legacy.Status(resp.GetStatus()), err
 }
 
-// StatusFromAnyNode is like [Client.Status], but also works through followers, such as behind a load
-// balancer, and without a quorum.
+// StatusFromAnyNode is like [Client.Status], but also works without a quorum, and when the client can reach
+// only followers, for example behind a load balancer.
 //
-// If no control node reaches a leader, it returns within a few seconds with what one of them knows, and no
-// error. Such a status has WithoutLeader set, may be stale, and does not say which nodes are live. Control
-// nodes of 0.5 and earlier answer only as the leader.
+// If no control node can reach a leader, it returns one control node's local status within a few seconds, and
+// a nil error. Such a status has WithoutLeader set, may be stale, and does not report which nodes are live.
+// Control nodes running 0.5 or earlier respond only while they are the leader.
 func (c *Client) StatusFromAnyNode(ctx context.Context) (*iapmeshv1.Status, error) {
 	got, err := c.nodes.Status(ctx, &iapmeshv1.GetStatusRequest{}, leaderGrace)
 	if got != nil {
@@ -121,20 +125,22 @@ func (c *Client) StatusFromAnyNode(ctx context.Context) (*iapmeshv1.Status, erro
 	return nil, withCallCode(ctx, err)
 }
 
-// Conn is the connection for the generated clients of the leader's services, such as
-// [iapmeshv1.NewConfigServiceClient]. A stream stays with the node that led when it was opened: open it again
-// if it ends with Unavailable. The services of aggregators, such as AuditService, cannot be reached by it.
+// Conn returns a connection to the leader for use with generated clients, such as
+// [iapmeshv1.NewConfigServiceClient]. A stream stays on the node that was the leader when the stream was
+// opened, so reopen it if it fails with Unavailable. Aggregator services, such as AuditService, are not
+// reachable over this connection.
 func (c *Client) Conn() grpc.ClientConnInterface { return leaderConn{c.nodes} }
 
 // Admin returns the name of the profile's administrator, and when their certificate expires.
 func (c *Client) Admin() (name string, expires time.Time) { return c.profile.Name, c.expires }
 
-// ShortLived reports whether the profile is from `iapmesh admin login`. Such a profile cannot be renewed. When
-// its session ends, calls fail with Unauthenticated and the command that signs in again.
+// ShortLived reports whether the profile was created by `iapmesh admin login`. Such a profile cannot be
+// renewed. After its session ends, calls fail with an Unauthenticated error that includes the command to sign
+// in again.
 func (c *Client) ShortLived() bool { return c.profile.Session != nil }
 
-// CA returns the mesh's CA that issued the administrator's certificate. A new provisioning key pins it,
-// unless a restore has lost this CA: then pin the active CA from InternalKeyService.ListAuthorities.
+// CA returns the mesh CA that issued the administrator's certificate. New provisioning keys should pin this
+// CA. If the CA was lost in a restore, pin the active CA from InternalKeyService.ListAuthorities instead.
 func (c *Client) CA() (*x509.Certificate, error) { return c.profile.OwnRoot() }
 
 // leaderConn sends each call to the leader.
@@ -146,7 +152,8 @@ func (l leaderConn) Invoke(ctx context.Context, method string, req, resp any, op
 	})
 }
 
-// call runs f at the leader. Its error keeps the codes of gRPC for which internal/fault has no kind.
+// call runs f against the leader. The returned error preserves gRPC codes that have no matching kind in
+// internal/fault.
 func (l leaderConn) call(ctx context.Context, f profile.Func) error {
 	var last error
 	err := l.nodes.Call(ctx,
@@ -160,7 +167,7 @@ func (l leaderConn) call(ctx context.Context, f profile.Func) error {
 	return withCallCode(ctx, err)
 }
 
-// withCallCode is withCode for the error of a call, whose context may have ended.
+// withCallCode is like withCode, but turns Unavailable into Canceled or DeadlineExceeded if ctx is done.
 func withCallCode(ctx context.Context, err error) error {
 	if fault.Is(err, fault.Unavailable) && ctx.Err() != nil {
 		return codedError{err, status.FromContextError(ctx.Err()).Code()}
@@ -171,7 +178,8 @@ func withCallCode(ctx context.Context, err error) error {
 func (l leaderConn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (grpc.ClientStream, error) {
-	// A follower refuses a stream only when the caller reads it, so a call finds the leader first.
+	// A follower's refusal of a stream only shows when the caller reads from it, so find the leader with a
+	// unary call first.
 	var leader grpc.ClientConnInterface
 	err := l.call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
 		leader = conn
@@ -188,7 +196,7 @@ func (l leaderConn) NewStream(
 	return leader.NewStream(ctx, desc, method, opts...)
 }
 
-// codedError shows the kind of an error to programs that cannot import internal/fault.
+// codedError exposes an error's kind as a gRPC code, for programs that cannot import internal/fault.
 type codedError struct {
 	error
 	code codes.Code
@@ -196,23 +204,25 @@ type codedError struct {
 
 func (e codedError) Unwrap() error { return e.error }
 
-// GRPCStatus is what [status.Code] looks for.
+// GRPCStatus returns the error as a gRPC status, so that [status.Code] can extract its code.
 func (e codedError) GRPCStatus() *status.Status { return fault.Status(e.code, e.error) }
 
 // ErrorInfo is the machine-readable part of an error. docs/diagnostics.md lists the codes.
 type ErrorInfo struct {
-	Code       string   // such as "not_found" or "no_leader"
-	Objects    []string // what the error concerns, such as "route/wiki"
-	Incomplete bool     // objects may have been left out, to limit the size of the response
+	Code    string   // such as "not_found" or "no_leader"
+	Objects []string // the objects that the error refers to, such as "route/wiki"
+	// Incomplete is true if Objects may have been truncated to limit the size of the response.
+	Incomplete bool
 }
 
 // InfoOf returns the code and objects of an error from a [Client], or from a call or stream on [Client.Conn].
 // The error may be wrapped. The result is zero if err is nil.
 func InfoOf(err error) ErrorInfo { return ErrorInfo(fault.InfoOf(err)) }
 
-// OutcomeUnknown reports whether a unary call on [Client.Conn] may have changed the mesh although it returned
-// err, for example because the context ended before the response arrived. Keep any key that you generated for
-// the call, and read the current state before you call again: a new call is a new change.
+// OutcomeUnknown reports whether a unary call on [Client.Conn] may have changed the mesh even though it
+// returned err, for example because the context expired before the response arrived. If so, keep any key that
+// you generated for the call, and read the current state before you retry, because a new call is treated as a
+// new change.
 func OutcomeUnknown(err error) bool { return profile.OutcomeUnknown(err) }
 
 func withCode(err error) error {

@@ -20,34 +20,35 @@ import (
 )
 
 const (
-	fetchTimeout = 10 * time.Second // a region that is only slow must not refuse its users
-	// A key that was fetched before is good enough after waiting so long for a new one.
+	fetchTimeout = 10 * time.Second // generous, so that users in a slow region are not refused
+	// oldKeyAfter is how long a request waits for a refresh before it falls back to a stale cached key.
 	oldKeyAfter = time.Second
-	keysMaxAge  = time.Minute // or less, if the mesh's Cache-Control says so
-	keysMinAge  = time.Second // between fetches for unknown kids, which anybody can send
-	keysLimit   = time.Hour   // a set that could not be renewed is forgotten
+	keysMaxAge  = time.Minute // cache lifetime; the mesh's Cache-Control header can shorten it
+	keysMinAge  = time.Second // minimum interval between fetches, since anyone can send an unknown kid
+	keysLimit   = time.Hour   // how long a key set stays usable if it cannot be refreshed
 	maxKeySet   = 256 << 10
 )
 
-// keySet caches keys by kid. It fetches all URLs again when the key is old or unknown. The first answer that
-// has the key is enough, so that a URL which hangs delays nobody whose key another one knows. Old keys count
-// until any URL answers: a mesh that is out of reach does not sign everybody out of its applications.
+// keySet caches the mesh's public keys by key ID (kid). It refetches all URLs when a key is stale or unknown.
+// The first response that contains the key is used, so a hanging URL does not delay a request whose key
+// another URL serves. Stale keys remain valid until any URL responds, so that an unreachable mesh does not
+// sign all users out of their applications.
 //
-// internal/token/jwks is for other issuers. It keeps its keys if a set is empty, which here means: all are
-// revoked.
+// Package internal/token/jwks, which handles other issuers, is not suitable here. It keeps its cached keys
+// when it fetches an empty set, but an empty set from the mesh means that all keys are revoked.
 type keySet struct {
 	urls   []string
 	client *http.Client
 	log    *slog.Logger
 
-	mu       sync.Mutex    // guards all below
-	sets     []fetchedSet  // by index of urls
-	maxAge   time.Duration // of a set that needs no new fetch
-	newest   time.Time     // when the last fetch began that was answered
-	fetched  time.Time     // when the last fetch began
-	failure  error         // of the last URL that failed since then
-	pending  int           // fetches under way
-	progress chan struct{} // closed when the next URL has answered or failed; nil: no fetch is under way
+	mu       sync.Mutex    // guards the fields below
+	sets     []fetchedSet  // indexed like urls
+	maxAge   time.Duration // how long a fetched set stays fresh
+	newest   time.Time     // start time of the most recent successful fetch
+	fetched  time.Time     // start time of the most recent fetch
+	failure  error         // most recent error from any URL since that fetch started
+	pending  int           // number of fetches in progress
+	progress chan struct{} // closed when the next fetch completes; nil if none is in progress
 }
 
 type fetchedSet struct {
@@ -60,22 +61,24 @@ func newKeySet(c VerifierConfig) *keySet {
 	if c.HTTPClient != nil {
 		client = *c.HTTPClient
 	}
-	// A redirect could lead to plain HTTP, or to a host that nobody has configured.
+	// Do not follow redirects, which could lead to plain HTTP or to a host that was not configured.
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return &keySet{urls: slices.Clone(c.JWKSURLs), client: &client, log: c.Logger, maxAge: keysMaxAge,
 		sets: make([]fetchedSet, len(c.JWKSURLs))}
 }
 
-// find returns the key of that id. The error is ErrKeysUnavailable if no set could be fetched.
+// find returns the key with the given ID. It returns ErrKeysUnavailable if no key set could be fetched.
 func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error) {
 	key, progress, err := k.lookup(kid, true)
 	if progress == nil {
 		return key, err
 	}
+
 	enough := time.NewTimer(oldKeyAfter)
 	defer enough.Stop()
-	giveUp := time.NewTimer(fetchTimeout) // other requests may begin one fetch after another
+	giveUp := time.NewTimer(fetchTimeout) // limits the wait if other requests keep starting new fetches
 	defer giveUp.Stop()
+
 	for late := false; progress != nil && (key == nil || !late); key, progress, err = k.lookup(kid, false) {
 		select {
 		case <-progress:
@@ -90,25 +93,29 @@ func (k *keySet) find(ctx context.Context, kid string) (*ecdsa.PublicKey, error)
 	return key, err
 }
 
-// lookup returns the key as far as it is known, and what to wait for if a fetch may know better. It begins a
-// fetch if it may and the key needs one.
+// lookup returns the cached key, if any. If a fetch in progress could change the result, it also returns a
+// channel to wait on. If mayFetch is set and the key is stale or unknown, lookup starts a fetch when one is
+// due.
 func (k *keySet) lookup(
 	kid string, mayFetch bool,
 ) (key *ecdsa.PublicKey, progress <-chan struct{}, err error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	now := time.Now()
+
 	for _, set := range k.sets {
 		if found, age := set.keys[kid], now.Sub(set.at).Abs(); found != nil && age < k.maxAge {
 			return found, nil, nil
 		} else if found != nil && age < keysLimit && !set.at.Before(k.newest) {
-			key = found // a newer set without the key would mean that it is revoked
+			key = found // stale, but no newer set shows that the key was revoked
 		}
 	}
+
 	age := now.Sub(k.fetched).Abs()
 	if mayFetch && (age >= k.maxAge || key == nil && age >= keysMinAge) {
 		k.refresh(now)
 	}
+
 	switch {
 	case key != nil:
 	case !k.newest.Before(k.fetched):
@@ -121,13 +128,14 @@ func (k *keySet) lookup(
 	return key, k.progress, err
 }
 
-// refresh fetches every URL; k.mu is held. Each fetch ends by itself, whoever waits for it: it serves all
-// requests.
+// refresh starts a background fetch of every URL. The fetches are shared by all requests, so they have their
+// own timeout and ignore the callers' contexts. The caller must hold k.mu.
 func (k *keySet) refresh(now time.Time) {
 	k.fetched, k.failure = now, nil
 	if k.pending += len(k.urls); k.progress == nil {
 		k.progress = make(chan struct{})
 	}
+
 	for i, url := range k.urls {
 		go func() {
 			ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
@@ -136,6 +144,7 @@ func (k *keySet) refresh(now time.Time) {
 			if err != nil {
 				k.log.Warn("cannot fetch the keys of the mesh", "url", url, "error", err)
 			}
+
 			k.mu.Lock()
 			defer k.mu.Unlock()
 			if err != nil {
@@ -146,6 +155,7 @@ func (k *keySet) refresh(now time.Time) {
 					k.newest = now
 				}
 			}
+
 			close(k.progress)
 			k.progress = make(chan struct{})
 			if k.pending--; k.pending == 0 {
@@ -155,21 +165,24 @@ func (k *keySet) refresh(now time.Time) {
 	}
 }
 
-// fetch returns the keys at a URL, and how long they need no new fetch.
+// fetch downloads the key set at url, and returns its keys and how long they may be cached.
 func (k *keySet) fetch(ctx context.Context, url string) (map[string]*ecdsa.PublicKey, time.Duration, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return nil, 0, err
 	}
-	r.Header.Set("Cache-Control", "no-cache") // a cache on the way would hide a new or a revoked key
+	r.Header.Set("Cache-Control", "no-cache") // an HTTP cache could hide a new or revoked key
+
 	response, err := k.client.Do(r)
 	if err != nil {
 		return nil, 0, err
 	}
 	defer response.Body.Close()
+
 	if response.StatusCode != http.StatusOK {
 		return nil, 0, fmt.Errorf("%s responded with %d", url, response.StatusCode)
 	}
+
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxKeySet+1))
 	if err != nil {
 		return nil, 0, err
@@ -188,13 +201,13 @@ func maxAgeOf(h http.Header) time.Duration {
 	return keysMaxAge
 }
 
-// parseKeys reads a JWKS (RFC 7517) and keeps the keys that may sign assertions: P-256, named, public, for
-// ES256 signatures.
+// parseKeys parses a JWKS (RFC 7517) and returns the keys that can verify assertions: public P-256 keys that
+// have a key ID and allow ES256 signatures.
 func parseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 	if len(data) > maxKeySet {
 		return nil, fmt.Errorf("the key set has more than %d bytes", maxKeySet)
 	}
-	// One key that this program cannot read shall not hide the others.
+	// Decode each key separately, so that one unsupported key does not invalidate the others.
 	var raw struct {
 		Keys []json.RawMessage `json:"keys"`
 	}
@@ -204,17 +217,20 @@ func parseKeys(data []byte) (map[string]*ecdsa.PublicKey, error) {
 	if raw.Keys == nil {
 		return nil, errors.New("parse key set: the keys field is missing")
 	}
+
 	keys := map[string]*ecdsa.PublicKey{}
 	for _, member := range raw.Keys {
 		var jwk jose.JSONWebKey
 		if err := jwk.UnmarshalJSON(member); err != nil {
 			continue
 		}
+
 		key, ok := jwk.Key.(*ecdsa.PublicKey)
 		if !ok || key.Curve != elliptic.P256() || jwk.KeyID == "" || jwk.Use != "" && jwk.Use != "sig" ||
 			jwk.Algorithm != "" && jwk.Algorithm != string(jose.ES256) {
 			continue
 		}
+
 		if _, twice := keys[jwk.KeyID]; twice {
 			return nil, fmt.Errorf("parse key set: duplicate key %.80q", jwk.KeyID)
 		}

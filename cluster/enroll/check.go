@@ -23,21 +23,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Checks is how a control node answers the dry run of a join. See docs/decisions/0088.
+// Checks holds the callbacks that a control node needs to serve join dry runs. See docs/decisions/0088.
 type Checks struct {
-	// PublicKey is that of a provisioning key, also of one that strangers know; nil if there is none. The
-	// error says that this node's view may be old.
+	// PublicKey returns the public key of a provisioning key, including a key that is not secret, or nil if the
+	// key is unknown. It returns an error if this node's view may be stale.
 	PublicKey func(ctx context.Context, id string) (ed25519.PublicKey, error)
-	// Decide gets a body that the holder of its key has signed, and verifies its token. Its error is the one
-	// that the join would have.
+	// Decide evaluates a dry run whose signature has already been verified, and verifies its token. It returns
+	// the error that a real join would fail with.
 	Decide func(ctx context.Context, body *iapmeshv1.CheckJoinBody,
 		source netip.Addr) (*iapmeshv1.CheckJoinResponse, error)
 
-	NetDial    func(ctx context.Context, network, addr string) (net.Conn, error) // nil: the network
-	LookupHost func(ctx context.Context, host string) ([]string, error)          // nil: the resolver
+	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // defaults to net.Dialer
+	// LookupHost resolves a host name. If nil, net.DefaultResolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
 }
 
-// ServeChecks lets Run serve them, too.
+// ServeChecks enables join dry runs. Call it before Run.
 func (s *Server) ServeChecks(c Checks) {
 	if c.NetDial == nil {
 		c.NetDial = new(net.Dialer).DialContext
@@ -64,10 +65,12 @@ func (s checkServer) CheckJoin(
 	if err != nil {
 		return nil, err
 	}
+
 	body := &iapmeshv1.CheckJoinBody{}
 	if len(req.Body) > keyring.MaxJoinBody || proto.Unmarshal(req.Body, body) != nil {
 		return nil, errCheck
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	key, err := s.checks.PublicKey(ctx, body.KeyId)
@@ -77,21 +80,26 @@ func (s checkServer) CheckJoin(
 	if keyring.VerifyJoin(keyring.SignerCheck, key, ekm, req.Body, req.Signature) != nil {
 		return nil, errCheck
 	}
+
 	site := slices.Equal(body.Roles, []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}) &&
 		body.MeshAddress+body.GossipAddress == ""
 	if err := admitEntered(ctx, "check", &iapmeshv1.Addresses{DialOut: site}); err != nil {
 		return nil, err
 	}
+
 	resp, err := s.checks.Decide(ctx, body, source)
 	if err != nil {
 		s.logger.Info("dry run of a join refused", "source", source.String(), "key", body.KeyId, "error", err)
 		return nil, err
 	}
-	// Apart from the joins with this key, which must not wait for dry runs. This also bounds the open probes.
+
+	// Limit dry runs separately from joins with the same key, so that they cannot delay real joins. This also
+	// limits the number of concurrent port probes.
 	if !s.proved.Allow("check "+body.KeyId, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "check: too many attempts: wait a few seconds")
 	}
-	if meshpeer.Entered(ctx) { // as in Locate, and a site dials none of them
+
+	if meshpeer.Entered(ctx) { // hide addresses, as Locate does; dial-out proxies do not use them
 		resp.ControlNodes = nil
 	}
 	resp.SourceAddress = source.String()
@@ -99,14 +107,14 @@ func (s checkServer) CheckJoin(
 	return resp, nil
 }
 
-// Checked is the answer to a dry run.
+// Checked is the result of a join dry run.
 type Checked struct {
 	*iapmeshv1.CheckJoinResponse
-	Local netip.Addr // from which this machine has called. Behind NAT it is not the SourceAddress
+	Local netip.Addr // this machine's local address; differs from SourceAddress behind NAT
 }
 
-// Check makes a dry run of a join. Of the request it needs Addresses, Secret, Token and Pinned. After
-// Unavailable, it asks again for as long as patience allows.
+// Check performs a dry run of a join. It uses only the Addresses, Secret, Token and Pinned fields of r. It
+// retries Unavailable errors until patience has elapsed.
 func (r *Request) Check(
 	ctx context.Context, body *iapmeshv1.CheckJoinBody, patience time.Duration,
 ) (*Checked, error) {
@@ -114,13 +122,16 @@ func (r *Request) Check(
 	body.KeyId = r.Secret.ID()
 	if r.Token != nil {
 		if body.Token, err = r.Token(ctx); err != nil {
-			return nil, fault.New(fault.Invalid, "%s", err.Error()) // a node would wait for it, but a person is here
+			// Fail immediately: a node would wait for the token, but a dry run is interactive.
+			return nil, fault.New(fault.Invalid, "%s", err.Error())
 		}
 	}
+
 	raw, err := proto.Marshal(body)
 	if err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
+
 	var checked *Checked
 	began := time.Now()
 	err = leaderclient.Search[string]{
@@ -148,11 +159,13 @@ func (r *Request) Check(
 func (r *Request) checkAt(ctx context.Context, addr string, body []byte) (*Checked, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+
 	conn, err := r.pinned().Dial(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
 	defer conn.Close()
+
 	ekm, err := exportKeyingMaterial(conn.ConnectionState())
 	if err != nil {
 		return nil, err
@@ -161,11 +174,13 @@ func (r *Request) checkAt(ctx context.Context, addr string, body []byte) (*Check
 	if err != nil {
 		return nil, err
 	}
+
 	client, err := grpc.NewClient("passthrough:///"+addr, conn.DialOptions()...)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "check: %w", err)
 	}
 	defer client.Close()
+
 	resp, err := iapmeshv1.NewJoinCheckServiceClient(client).CheckJoin(ctx,
 		&iapmeshv1.CheckJoinRequest{Body: body, Signature: signature})
 	if status.Code(err) == codes.Unimplemented {
@@ -175,11 +190,12 @@ func (r *Request) checkAt(ctx context.Context, addr string, body []byte) (*Check
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", addr, legacy.Error(fault.FromStatus(err)))
 	}
-	local, _ := netip.ParseAddrPort(conn.LocalAddr().String()) // not valid: it is not known
+
+	local, _ := netip.ParseAddrPort(conn.LocalAddr().String()) // on error, Local is left invalid
 	return &Checked{resp, local.Addr().Unmap()}, nil
 }
 
-// Reach reports whether a control node of the key's mesh answers at an address.
+// Reach returns nil if a control node of the provisioning key's mesh responds at addr.
 func (r *Request) Reach(ctx context.Context, addr string) error {
 	conn, err := r.pinned().Dial(ctx, addr)
 	if err != nil {

@@ -1,13 +1,16 @@
-// Package enroll is the join protocol, client and server: a machine with a provisioning key becomes a node
-// with a certificate. The key contains the hash of the mesh's root certificate, so the machine can verify
-// the server before it sends anything. docs/protocols.md has the exact messages, and
-// docs/decisions/0002 says why the answer has no secrets.
+// Package enroll implements the client and server of the join protocol, in which a machine with a
+// provisioning key obtains a certificate and becomes a node. The key contains a hash of the mesh's root
+// certificate, so the machine can verify the server before it sends anything. docs/protocols.md specifies the
+// messages, and docs/decisions/0002 explains why the response contains no secrets.
 //
-// Invariants. The signatures are bound to the TLS connection (exported keying material), so nobody in
-// between can use them. The client talks only to a control node whose certificate comes from the pinned
-// root. The server decides nothing: it limits sizes, rates and time, and passes the request to the leader,
-// which verifies all of it. Until the signature of the provisioning key is verified, every refused request
-// gets the same answer.
+// The package maintains these invariants:
+//   - Signatures are bound to the TLS connection through exported keying material, so a man in the middle
+//     cannot replay them.
+//   - The client joins only through a control node whose certificate chains to the pinned root.
+//   - The server makes no admission decisions. It enforces size, rate and time limits, and forwards the
+//     request to the leader, which verifies all of it.
+//   - Until the provisioning key's signature has been verified, all refused requests receive the same
+//     response.
 package enroll
 
 import (
@@ -16,10 +19,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ExporterLabel is the TLS exporter's label (RFC 8446 §7.5; the channel binding follows RFC 9266).
+// ExporterLabel is the label used to export TLS keying material (RFC 8446 §7.5). The channel binding follows
+// RFC 9266.
 const ExporterLabel = "EXPORTER-iapmesh-join-v1"
 
-// exportKeyingMaterial binds to one connection: it is different on each, and for a man in the middle.
+// exportKeyingMaterial returns the channel binding of a TLS connection. The value is unique to the
+// connection, so it differs between the two sides of a man in the middle.
 func exportKeyingMaterial(state tls.ConnectionState) ([32]byte, error) {
 	if state.Version != tls.VersionTLS13 {
 		return [32]byte{}, fault.New(fault.Unauthenticated, "join: TLS 1.3 only")

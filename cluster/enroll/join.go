@@ -25,44 +25,47 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Request is what a node joins with. Its join id and private keys are on its disk before it asks, so that an
-// answer that was lost is asked for again and gets the same node.
+// Request holds the parameters of a join. The node must persist the join ID and private keys before it sends
+// the request, so that a retry after a lost response yields the same node.
 type Request struct {
-	Addresses  []string // control nodes, host:port; tried in turn
+	Addresses  []string // host:port of control nodes, tried in order
 	Secret     keyring.ProvisioningSecret
 	JoinID     [16]byte
 	NodeKey    ed25519.PrivateKey
 	SessionKey ed25519.PrivateKey
-	SealingKey []byte // public half, HPKE
+	SealingKey []byte // HPKE public key
 	Name       string
 	Region     string
 	Roles      []iapmeshv1.Role
 	Advertise  *iapmeshv1.Addresses
-	Pinned     func(pin [32]byte) meshpeer.Pinned // nil: the real network
+	Pinned     func(pin [32]byte) meshpeer.Pinned // if nil, control nodes are dialed directly
 	Logger     *slog.Logger
-	RetryEvery time.Duration // between rounds over the addresses; default 1 s
-	// FormerKey is the NodeKey that this node had until it left by its key's rule; nil: it had none.
+	RetryEvery time.Duration // pause after all addresses have failed; the default is 1s
+	// FormerKey is the NodeKey that this node used before it left the mesh under its provisioning key's
+	// leave_after rule. It is nil if the node has no previous identity.
 	FormerKey ed25519.PrivateKey
-	FormerEnd *iapmeshv1.AuditLogEnd // of the audit log that it wrote with that key; may be nil
-	// FormerRecord is JoinBody.FormerRecord, for a mesh that has lost the record of FormerKey; may be nil.
+	FormerEnd *iapmeshv1.AuditLogEnd // end of the audit log written with FormerKey; may be nil
+	// FormerRecord is sent as JoinBody.FormerRecord, in case the mesh has lost the node record for FormerKey.
+	// It may be nil.
 	FormerRecord *iapmeshv1.Node
-	// Token returns the platform's token, for each attempt anew; nil: the node has none.
+	// Token returns the platform's OIDC token, and is called for every attempt. If nil, no token is sent.
 	Token func(context.Context) (string, error)
 }
 
-// Enrollment is what a node needs to begin.
+// Enrollment is the result of a successful join. It holds everything that a new node needs to start.
 type Enrollment struct {
 	NodeID       string
 	Certificate  tls.Certificate     // leaf, then cross certificates, then roots
-	Bundle       []*x509.Certificate // the roots
+	Bundle       []*x509.Certificate // the root certificates
 	ControlNodes []*iapmeshv1.ControlNode
 	MeshID       string
 	TrustDomain  string
 	Revision     revision.Revision
 }
 
-// Join asks control nodes in turn until one accepts or refuses this node, or ctx ends. It asks again after
-// Unavailable: no control node answers, none leads, or too many nodes ask.
+// Join tries the control nodes in turn until one accepts or refuses this node, or until ctx is done. It
+// retries Unavailable errors, which occur if no control node responds, there is no leader, or too many nodes
+// are joining.
 func Join(ctx context.Context, r Request) (*Enrollment, error) {
 	body, err := r.body()
 	if err != nil {
@@ -71,6 +74,7 @@ func Join(ctx context.Context, r Request) (*Enrollment, error) {
 	if len(r.Addresses) == 0 {
 		return nil, fault.New(fault.Invalid, "join: no control node address: set join.addresses")
 	}
+
 	r.RetryEvery = cmp.Or(r.RetryEvery, time.Second)
 	var e *Enrollment
 	err = leaderclient.Search[string]{
@@ -99,7 +103,8 @@ func Join(ctx context.Context, r Request) (*Enrollment, error) {
 	return e, nil
 }
 
-// attemptError is a failure at one address, without the "join" that the layers there have put before it.
+// attemptError is the error from a join attempt at one address. Its message omits the redundant "join"
+// prefix.
 type attemptError struct {
 	address string
 	err     error
@@ -111,11 +116,12 @@ func (e attemptError) Error() string {
 	return e.address + ": " + legacy.WithoutJoinPrefix(e.err.Error())
 }
 
-// locate asks a node that is no control node where those are. It is believed for that alone: whoever answers
-// there has to prove itself under the pin.
+// locate asks a non-control node for the addresses of the control nodes. The addresses are only hints: the
+// servers at those addresses must still authenticate against the pinned root.
 func (r *Request) locate(ctx context.Context, addr string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+
 	pinned := r.pinned()
 	pinned.AnyNode = true
 	conn, err := pinned.Dial(ctx, addr)
@@ -123,15 +129,18 @@ func (r *Request) locate(ctx context.Context, addr string) ([]string, error) {
 		return nil, err
 	}
 	defer conn.Close()
+
 	client, err := grpc.NewClient("passthrough:///"+addr, conn.DialOptions()...)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "locate: %w", err)
 	}
 	defer client.Close()
+
 	resp, err := iapmeshv1.NewEnrollServiceClient(client).Locate(ctx, &iapmeshv1.LocateRequest{})
 	if err != nil {
 		return nil, legacy.Error(fault.FromStatus(err))
 	}
+
 	var found []string
 	for _, n := range resp.ControlNodes {
 		found = append(found, n.Address)
@@ -165,7 +174,7 @@ func (r *Request) body() ([]byte, error) {
 	return proto.MarshalOptions{Deterministic: true}.Marshal(body)
 }
 
-// withToken adds the present token to an encoded JoinBody.
+// withToken appends the current platform token to an encoded JoinBody.
 func (r *Request) withToken(ctx context.Context, body []byte) ([]byte, error) {
 	if r.Token == nil {
 		return body, nil
@@ -182,6 +191,7 @@ func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrol
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	conn, err := r.pinned().Dial(ctx, addr)
@@ -189,10 +199,12 @@ func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrol
 		return nil, err
 	}
 	defer conn.Close()
+
 	ekm, err := exportKeyingMaterial(conn.ConnectionState())
 	if err != nil {
 		return nil, err
 	}
+
 	req := &iapmeshv1.JoinRequest{Body: body}
 	for _, s := range []struct {
 		signer keyring.JoinSigner
@@ -207,11 +219,13 @@ func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrol
 			return nil, err
 		}
 	}
+
 	client, err := grpc.NewClient("passthrough:///"+addr, conn.DialOptions()...)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "join: %w", err)
 	}
 	defer client.Close()
+
 	resp, err := iapmeshv1.NewEnrollServiceClient(client).Join(ctx, req)
 	if err != nil {
 		return nil, legacy.Error(fault.FromStatus(err))
@@ -219,8 +233,8 @@ func (r *Request) attempt(ctx context.Context, addr string, body []byte) (*Enrol
 	return r.accept(resp)
 }
 
-// accept checks that the answer is for this node's key and under the pinned root: a certificate for another
-// key would be somebody else's node.
+// accept validates a join response and converts it to an Enrollment. The response must include the pinned
+// root, and the certificate must be for this node's key, since it would otherwise identify a different node.
 func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 	leaf, err := x509.ParseCertificate(resp.Certificate)
 	if err != nil {
@@ -229,17 +243,20 @@ func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 	if !r.NodeKey.Public().(ed25519.PublicKey).Equal(leaf.PublicKey) {
 		return nil, fault.New(fault.Internal, "join: the certificate in the response is for a different key")
 	}
+
 	e := &Enrollment{
 		NodeID: resp.NodeId, MeshID: resp.MeshId, TrustDomain: resp.TrustDomain, ControlNodes: resp.ControlNodes,
 		Revision: revision.Revision{Epoch: resp.Revision.GetEpoch(), Term: resp.Revision.GetTerm(),
 			Index: resp.Revision.GetIndex()},
 		Certificate: tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: r.NodeKey, Leaf: leaf},
 	}
+
 	if len(resp.Bundle) >= keyring.MaxChain {
 		return nil, fault.New(fault.Internal, "join: the response has %d certificates; the limit is %d",
 			len(resp.Bundle)+1,
 			keyring.MaxChain)
 	}
+
 	pinned := false
 	for _, der := range resp.Bundle {
 		cert, err := x509.ParseCertificate(der)
@@ -248,14 +265,16 @@ func (r *Request) accept(resp *iapmeshv1.JoinResponse) (*Enrollment, error) {
 		}
 		e.Certificate.Certificate = append(e.Certificate.Certificate, cert.Raw)
 		if !keyring.IsRoot(cert) {
-			continue // a cross certificate, to be presented
+			continue // cross certificates are presented in the chain, but are not roots
 		}
 		pinned = pinned || keyring.Pin(cert) == r.Secret.Pin()
 		e.Bundle = append(e.Bundle, cert)
 	}
+
 	if !pinned {
 		return nil, fault.New(fault.Internal, "join: the response lacks the root certificate that the key pins")
 	}
+
 	id, err := keyring.ParseID(leaf)
 	if err != nil {
 		return nil, err

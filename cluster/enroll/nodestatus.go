@@ -15,18 +15,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A node that was revoked is answered by nobody over the mesh's own protocols, and one that was away then
-// cannot learn why. Here it can: whoever proves to hold a node's key is told what became of that node. Only
-// one that has left in order also learns where to upload its audit log.
+// Other nodes refuse a revoked node on all authenticated mesh protocols, so a node that was offline when it
+// was revoked cannot find out why. MembershipStatus fills that gap: a caller that proves possession of a
+// node's key receives that node's status. Only a node that left cleanly also learns where to upload its audit
+// log.
 
-// maxNodeID bounds what a stranger may name as a node; an id has 18 bytes.
+// maxNodeID is the maximum length of a node ID in an unauthenticated request. Real IDs are 18 bytes long.
 const maxNodeID = 64
 
 var errMembership = fault.New(fault.Unauthenticated,
 	"node status: the node is unknown, or the signature is not for this connection")
 
-// AnswerMembership lets the server tell nodes their status; find returns a node's record, whatever its
-// state, or nil. Call it before Run.
+// AnswerMembership enables the MembershipStatus RPC. find must return a node's record regardless of the
+// node's state, or nil if there is no record. Call AnswerMembership before Run.
 func (s *Server) AnswerMembership(find func(node string) *iapmeshv1.Node) { s.find = find }
 
 // MembershipStatus implements EnrollService.
@@ -36,12 +37,13 @@ func (s *Server) MembershipStatus(
 	if s.find == nil {
 		return nil, fault.New(fault.Denied, "node status: this node is not a control node: ask a control node")
 	}
+
 	source, ekm, err := connection(ctx)
 	if err != nil {
 		return nil, err
 	}
 
-	// Many nodes can share an address, so a node that proves its key has a rate limit of its own.
+	// Many nodes can share an IP address, so an authenticated node gets its own rate limit.
 	n, key := s.nodeKey(req.NodeId)
 	proved := len(key) == ed25519.PublicKeySize &&
 		ed25519.Verify(key, keyring.MembershipMessage(ekm, req.NodeId), req.Signature)
@@ -68,14 +70,16 @@ func (s *Server) MembershipStatus(
 	if n == nil {
 		return nil, errMembership
 	}
+
 	if s.Outdated != nil {
 		if reason := s.Outdated(n.Id, req.Features); reason != "" {
-			// The leader will write the same. Told now, the node serves nobody until then. A node believes only a
-			// status that is newer than its record.
+			// The leader will record the same quarantine. Reporting it early stops the node from serving in the
+			// meantime. Since is advanced because a node accepts only a status that is newer than its record.
 			return &iapmeshv1.MembershipStatusResponse{State: iapmeshv1.NodeState_NODE_STATE_QUARANTINED,
 				Reason: reason, Since: timestamppb.New(n.StateSince.AsTime().Add(time.Nanosecond))}, nil
 		}
 	}
+
 	resp := &iapmeshv1.MembershipStatusResponse{State: n.State, Reason: n.Reason, Since: n.StateSince,
 		StateRevision: n.StateRevision}
 	if s.CloseLog != nil && req.AuditLogEnd != nil && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT {
@@ -84,7 +88,8 @@ func (s *Server) MembershipStatus(
 	return resp, nil
 }
 
-// nodeKey returns a node's record and public key. A certified node without a record has only a key.
+// nodeKey returns a node's record and public key. For a node that has a verified certificate but no record,
+// it returns only the key.
 func (s *Server) nodeKey(id string) (*iapmeshv1.Node, ed25519.PublicKey) {
 	if len(id) == 0 || len(id) > maxNodeID {
 		return nil, nil
@@ -98,15 +103,16 @@ func (s *Server) nodeKey(id string) (*iapmeshv1.Node, ed25519.PublicKey) {
 	return nil, nil
 }
 
-// MembershipStatus asks a control node, over a connection by ProtoJoin whose server has been verified, what
-// became of the node that holds key.
+// MembershipStatus asks a control node for the status of the node that owns key. conn must be a ProtoJoin
+// connection whose server has been verified.
 func MembershipStatus(
 	ctx context.Context, conn *meshpeer.Conn, node string, key ed25519.PrivateKey,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
 	return CloseLog(ctx, conn, node, key, nil)
 }
 
-// CloseLog is MembershipStatus for a stopped node that has left. It also says where its audit log ends.
+// CloseLog is like MembershipStatus, but also reports where the node's audit log ends. It is used by a
+// stopped node that has left the mesh.
 func CloseLog(
 	ctx context.Context, conn *meshpeer.Conn, node string, key ed25519.PrivateKey, end *iapmeshv1.AuditLogEnd,
 ) (*iapmeshv1.MembershipStatusResponse, error) {

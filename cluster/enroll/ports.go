@@ -16,14 +16,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// In a dry run, a control node tries the ports of the new machine, which answers there with a nonce. The
-// control node connects only to the IP address of the caller. It sends nothing that the caller has chosen,
-// and says only whether it has read the nonce.
+// During a dry run, a control node probes the joining machine's ports, and the machine responds with a nonce.
+// The control node connects only to the caller's own IP address, sends no caller-controlled data, and reports
+// only whether it received the nonce.
 
 const (
 	nonceSize   = 16
-	portWait    = 5 * time.Second // for DNS, and then for each port
-	resendAfter = time.Second     // a datagram
+	portWait    = 5 * time.Second // timeout of the DNS lookup, and of each port probe
+	resendAfter = time.Second     // retransmission interval of UDP probes
 )
 
 func (c *Checks) tryPorts(
@@ -80,17 +80,20 @@ func (c *Checks) leadsTo(ctx context.Context, host string, ip netip.Addr) (bool,
 func (c *Checks) readsNonce(ctx context.Context, network string, at netip.AddrPort, nonce []byte) bool {
 	ctx, cancel := context.WithTimeout(ctx, portWait)
 	defer cancel()
+
 	conn, err := c.NetDial(ctx, network, at.String())
 	if err != nil {
 		return false
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	got := make([]byte, nonceSize)
 	if network == "tcp" {
 		_, err := io.ReadFull(conn, got)
 		return err == nil && bytes.Equal(got, nonce)
 	}
+
 	for {
 		_, err := conn.Write(make([]byte, nonceSize))
 		if err := errors.Join(err, conn.SetReadDeadline(time.Now().Add(resendAfter))); err != nil {
@@ -103,8 +106,8 @@ func (c *Checks) readsNonce(ctx context.Context, network string, at netip.AddrPo
 	}
 }
 
-// AnswerPorts answers a control node at the addresses on which a node will listen, until stop. gossip may be
-// empty. It returns the nonce for the body of the dry run.
+// AnswerPorts listens on the future node's mesh and gossip addresses, and responds to a control node's probes
+// until stop is called. gossip may be empty. It returns the nonce to include in the dry run request.
 func AnswerPorts(ctx context.Context, mesh, gossip string) (_ []byte, stop func(), _ error) {
 	nonce := derive.Random(nonceSize)
 	var (
@@ -118,6 +121,7 @@ func AnswerPorts(ctx context.Context, mesh, gossip string) (_ []byte, stop func(
 		}
 		serving.Wait()
 	}
+
 	for _, address := range slices.DeleteFunc([]string{mesh, gossip}, func(a string) bool { return a == "" }) {
 		l, err := config.Listen(ctx, "tcp", address)
 		if err != nil {
@@ -127,6 +131,7 @@ func AnswerPorts(ctx context.Context, mesh, gossip string) (_ []byte, stop func(
 		open = append(open, l)
 		serving.Go(func() { answerConnections(l, nonce) })
 	}
+
 	if gossip != "" {
 		packets, err := config.ListenPacket(ctx, "udp", gossip)
 		if err != nil {
@@ -136,6 +141,7 @@ func AnswerPorts(ctx context.Context, mesh, gossip string) (_ []byte, stop func(
 		open = append(open, packets)
 		serving.Go(func() { answerDatagrams(packets, nonce) })
 	}
+
 	return nonce, closeAll, nil
 }
 
@@ -145,12 +151,13 @@ func answerConnections(l net.Listener, nonce []byte) {
 		if err != nil {
 			return
 		}
-		_, _ = conn.Write(nonce) // the control node says what has arrived
+		_, _ = conn.Write(nonce) // the control node reports the probe as failed if this write fails
 		conn.Close()
 	}
 }
 
-// answerDatagrams sends no more than it has got, so that it amplifies nothing.
+// answerDatagrams replies to UDP probes with the nonce. A reply is never larger than the request, which
+// prevents amplification attacks.
 func answerDatagrams(packets net.PacketConn, nonce []byte) {
 	for got := make([]byte, nonceSize); ; {
 		n, from, err := packets.ReadFrom(got)
@@ -158,7 +165,7 @@ func answerDatagrams(packets net.PacketConn, nonce []byte) {
 			return
 		}
 		if n == nonceSize {
-			_, _ = packets.WriteTo(nonce, from) // the control node asks again
+			_, _ = packets.WriteTo(nonce, from) // the control node retries if the reply is lost
 		}
 	}
 }

@@ -13,16 +13,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Restorations is what a control node answers to nodes that a restoration holds back: under the joins'
-// protocol, since they may speak no other.
+// Restorations holds the callbacks with which a control node serves nodes that a restore has locked out. The
+// calls use the join protocol, because those nodes are refused on all other protocols.
 type Restorations struct {
 	AnnounceRestore func() (*iapmeshv1.AnnounceRestoreResponse, error)
-	// ReportDenials verifies the signature itself; ekm is the connection's.
+	// ReportDenials must verify the request's signature. ekm is the connection's exported keying material.
 	ReportDenials func(ctx context.Context, req *iapmeshv1.ReportDenialsRequest,
 		ekm [32]byte) (*iapmeshv1.ReportDenialsResponse, error)
 }
 
-// ServeRestorations lets Run serve them, too.
+// ServeRestorations enables RestorationService. Call it before Run.
 func (s *Server) ServeRestorations(r Restorations) { s.restorations = &r }
 
 type restorationServer struct {
@@ -58,24 +58,28 @@ func (s restorationServer) ReportDenials(
 	return s.restorations.ReportDenials(ctx, req, ekm)
 }
 
-// teller says what the connection exports, unless its source, or the node whose key the caller proves to
-// hold, asks too often. What a node proves is read here for the rate alone.
+// limitReporter rate limits a ReportDenials call, and returns the connection's exported keying material. The
+// limit is per node if the signature is valid, and per source address otherwise. The signature is verified
+// here only to select the limit.
 func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest) (ekm [32]byte, err error) {
 	_, ekm, err = connection(ctx)
 	if err != nil {
 		return ekm, err
 	}
+
 	var body iapmeshv1.DenialReport
 	if n := len(req.Body); n == 0 || n > keyring.MaxReportedDenials || proto.Unmarshal(req.Body, &body) != nil ||
 		s.find == nil {
 		_, ekm, err = s.caller(ctx, "remember")
 		return ekm, err
 	}
+
 	node, key := s.nodeKey(body.NodeId)
 	if keyring.VerifyDenialReport(key, ekm, req.Body, req.Signature) != nil {
 		_, ekm, err = s.caller(ctx, "remember")
 		return ekm, err
 	}
+
 	if err := admitEntered(ctx, "report denials", node.GetAddresses()); node != nil && err != nil {
 		return ekm, err
 	}
@@ -85,27 +89,29 @@ func (s *Server) teller(ctx context.Context, req *iapmeshv1.ReportDenialsRequest
 	return ekm, nil
 }
 
-// Restored is a control node that says that its mesh was restored, and has proved, under the pinned root, to
-// be the node that it says.
+// Restored is a connection to a control node that claims that its mesh was restored. The node's identity has
+// been verified against the pinned root.
 type Restored struct {
-	Node   string // of its certificate
+	Node   string // the node ID in the control node's certificate
 	Answer *iapmeshv1.AnnounceRestoreResponse
 	Client iapmeshv1.RestorationServiceClient
 	EKM    [32]byte
 }
 
-// AskRestored asks the control node at an address for the restoration of its mesh, and hands it to f while
-// the connection stands.
+// AskRestored asks the control node at addr about the last restore of its mesh, and calls f with the result.
+// The connection stays open until f returns.
 func AskRestored(
 	ctx context.Context, pinned meshpeer.Pinned, addr string, f func(context.Context, Restored) error,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+
 	conn, err := pinned.Dial(ctx, addr)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
+
 	cs := conn.ConnectionState()
 	id, err := keyring.ParseID(cs.PeerCertificates[0])
 	if err != nil {
@@ -115,11 +121,13 @@ func AskRestored(
 	if r.EKM, err = exportKeyingMaterial(cs); err != nil {
 		return err
 	}
+
 	client, err := grpc.NewClient("passthrough:///"+addr, conn.DialOptions()...)
 	if err != nil {
 		return fault.New(fault.Internal, "request the restore record: %w", err)
 	}
 	defer client.Close()
+
 	r.Client = iapmeshv1.NewRestorationServiceClient(client)
 	if r.Answer, err = r.Client.AnnounceRestore(ctx, &iapmeshv1.AnnounceRestoreRequest{}); err != nil {
 		return fault.FromStatus(err)

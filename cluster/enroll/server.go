@@ -23,77 +23,82 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Admit decides on an attempt: on the leader itself, or by relaying it there. It is nil on a node that is no
-// control node.
+// Admit decides whether to accept a join attempt, either locally on the leader or by relaying the attempt to
+// the leader. Only control nodes have an Admit function; on other nodes it is nil.
 type Admit func(ctx context.Context, attempt *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error)
 
-// ToLeader relays attempts to the control node that leads, which may be this one.
+// ToLeader returns an Admit function that relays join attempts to the leader, which may be this node.
 func ToLeader(leader *leaderclient.Client) Admit {
 	return func(ctx context.Context, attempt *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
 		return leader.Mesh("join").RelayJoin(ctx, attempt)
 	}
 }
 
-// The bounds of the server.
+// Timeouts, rate limits and size limits of the server.
 const (
 	joinTimeout   = 15 * time.Second
 	maxInFlight   = 64
-	perSource     = 2 // attempts a second, from one address
+	perSource     = 2 // attempts per second from one address
 	sourceBurst   = 20
-	perKey        = 5 // attempts a second, naming one key
+	perKey        = 5 // attempts per second for one provisioning key
 	keyBurst      = 50
-	perReporter   = 20 // calls a second, of one node that tells what it remembers
+	perReporter   = 20 // ReportDenials calls per second from one node
 	reporterBurst = 100
-	perAsker      = 1 // status requests a second, of one node
+	perAsker      = 1 // status requests per second from one node
 	askerBurst    = 4
-	maxKeyID      = 64 // bytes; an id has 16
+	maxKeyID      = 64 // in bytes; real key IDs are 16 bytes long
 )
 
-// Server serves EnrollService to joiners.
+// Server serves EnrollService to joining nodes.
 type Server struct {
 	iapmeshv1.UnimplementedEnrollServiceServer
-	// KeyOf is a provisioning key's public half, as this node's view has it: nil if it has none. Set before Run.
-	// It is for the rates alone: whoever only names a key must not use up what is left for those who hold it.
+	// KeyOf returns a provisioning key's public key from this node's view, or nil if the key is unknown. It is
+	// used only for rate limiting, so that clients that merely know a key's ID cannot exhaust the limit of
+	// clients that hold the key. Set it before Run.
 	KeyOf func(id string) ed25519.PublicKey
-	// TokenOf is for the keys that strangers know, for which KeyOf returns nil. It returns an id of a token that
-	// such a key accepts; otherwise nothing. It is for the rates alone, and may be nil.
+	// TokenOf returns an ID for token if the provisioning key accepts the token, and "" otherwise. It covers
+	// keys that are not secret, for which KeyOf returns nil. It is used only for rate limiting, and may be nil.
 	TokenOf func(ctx context.Context, key, token string) (id string)
-	// Outdated says why a trusted node with these features must not serve; empty if it may. Set before Run.
+	// Outdated returns the reason why a trusted node with the given features must not serve, or "" if the node
+	// may serve. Set it before Run.
 	Outdated func(node string, features []string) (reason string)
-	// Succession is that of the active authority; nil: none is told. Set before Run.
+	// Succession returns the active CA's proof that it succeeds the earlier CAs. If nil, Locate responses omit
+	// the proof. Set it before Run.
 	Succession func() []byte
-	// CloseLog hears where the audit log of a node ends that has left. It returns what the record says then, and
-	// the aggregators. Set before Run; may be nil.
+	// CloseLog is called when a node that has left reports where its audit log ends. It returns the end that is
+	// now stored in the node's record, and the aggregators' addresses. It may be nil. Set it before Run.
 	CloseLog func(ctx context.Context, node string, source netip.Addr,
 		end *iapmeshv1.AuditLogEnd) (*iapmeshv1.AuditLogEnd, []*iapmeshv1.AggregatorAddress)
-	// AnswerStatus may answer a status request in place of the node's record; otherwise it returns nil. It also
-	// gets the requests of nodes without a record, whose signatures are not verified.
-	// Set before Run; may be nil.
+	// AnswerStatus can override the response to a status request. If it returns nil, the response is built from
+	// the node's record. It is also called for nodes without a record, whose signatures have not been verified.
+	// It may be nil. Set it before Run.
 	AnswerStatus func(ctx context.Context, req *iapmeshv1.MembershipStatusRequest,
 		ekm [32]byte) *iapmeshv1.MembershipStatusResponse
-	// UnknownNode returns a node without a record whose certificate has been verified, or nil. It is for the
-	// rates alone. Set before Run; may be nil.
+	// UnknownNode looks up a node that has a verified certificate but no record, and returns nil if there is
+	// none. It is used only for rate limiting, and may be nil. Set it before Run.
 	UnknownNode func(id string) *keyring.Node
 
 	admit   Admit
 	locate  func() []*iapmeshv1.ControlNode
-	find    func(node string) *iapmeshv1.Node // nil: nobody is told their status
+	find    func(node string) *iapmeshv1.Node // if nil, status requests are refused
 	logger  *slog.Logger
 	slots   chan struct{}
 	sources ratelimit.Limiter
 	keys    ratelimit.Limiter
-	// Of joins by who holds the key: apart, because a flood of joins that only name it must not keep them out.
+	// verified limits joins by clients that have proved possession of the key. It is separate from keys, so
+	// that a flood of joins that only know the key's ID cannot lock those clients out.
 	proved ratelimit.Limiter
-	// Of what nodes remember, by who holds a node's key: apart from strangers, who may share its address.
+	// reporters limits ReportDenials calls per authenticated node, so that unauthenticated clients at the same
+	// address cannot exhaust the node's limit.
 	reporters ratelimit.Limiter
-	askers    ratelimit.Limiter // the same for status requests
+	askers    ratelimit.Limiter // limits status requests per authenticated node
 	attempts  *prometheus.CounterVec
 
-	restorations *Restorations // nil: none are served
-	checks       *Checks       // nil: none are served
+	restorations *Restorations // nil unless ServeRestorations was called
+	checks       *Checks       // nil unless ServeChecks was called
 }
 
-// NewServer makes a server; locate says where control nodes are; registerer may be nil.
+// NewServer returns a join server. locate must return the current control nodes. registerer may be nil.
 func NewServer(
 	admit Admit, locate func() []*iapmeshv1.ControlNode, logger *slog.Logger, registerer prometheus.Registerer,
 ) *Server {
@@ -112,7 +117,7 @@ func NewServer(
 	return s
 }
 
-// Run serves the protocol's listener until ctx ends.
+// Run serves the join protocol on l until ctx is done.
 func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	g := grpc.NewServer(
 		grpc.Creds(meshpeer.ServerCredentials()),
@@ -123,6 +128,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 		grpc.ChainUnaryInterceptor(fault.UnaryServer, meshpeer.GuardEntrance),
 		grpc.ChainStreamInterceptor(fault.StreamServer, meshpeer.GuardEntranceStream),
 	)
+
 	iapmeshv1.RegisterEnrollServiceServer(compat.Server{Server: g}, s)
 	if s.restorations != nil {
 		iapmeshv1.RegisterRestorationServiceServer(compat.Server{Server: g}, restorationServer{Server: s})
@@ -130,6 +136,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 	if s.checks != nil {
 		iapmeshv1.RegisterJoinCheckServiceServer(g, checkServer{Server: s})
 	}
+
 	stop := context.AfterFunc(ctx, g.Stop)
 	defer stop()
 	if err := g.Serve(l); err != nil && ctx.Err() == nil {
@@ -154,23 +161,27 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		return nil, fault.New(fault.Denied, "join: this node is not a control node: ask it for their addresses "+
 			"(Locate)")
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	source, ekm, err := s.caller(ctx, "join")
 	if err != nil {
 		return nil, err
 	}
-	// The key's id and proof are read here for the rate limit alone; nothing is believed of them before the
+	// The key ID and signature are inspected here only for rate limiting. The body is untrusted until the
 	// leader has verified the signatures.
 	var body iapmeshv1.JoinBody
+
 	if n := len(req.Body); n == 0 || n > keyring.MaxJoinBody || proto.Unmarshal(req.Body, &body) != nil ||
 		len(body.KeyId) > maxKeyID {
 		return nil, fault.New(fault.Unauthenticated, "join: unauthenticated: the message is not a join request")
 	}
-	// The leader admits a node that dials out only as a proxy.
+
+	// The addresses are unverified here, but the leader admits a dial-out node only as a proxy.
 	if err := admitEntered(ctx, "join", body.Addresses); err != nil {
 		return nil, err
 	}
+
 	if rates, of := s.ratesOf(ctx, req, &body, ekm); !rates.Allow(of, time.Now()) {
 		return nil, fault.New(fault.Unavailable, "join: too many attempts: wait a few seconds")
 	}
@@ -179,6 +190,7 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 		return nil, err
 	}
 	defer leave()
+
 	resp, err := s.admit(ctx, &iapmeshv1.RelayJoinRequest{Join: req, ExportedKeyingMaterial: ekm[:],
 		SourceAddress: source.String()})
 	if err != nil {
@@ -187,8 +199,8 @@ func (s *Server) join(ctx context.Context, req *iapmeshv1.JoinRequest) (*iapmesh
 	return resp, err
 }
 
-// ratesOf says against which limit an attempt counts. Each token has a limit of its own, because one that was
-// used is still valid, and its thief must not keep other nodes out.
+// limiterFor returns the rate limiter and the limiter key for a join attempt. Each token has its own limit,
+// because a used token remains valid and an attacker who steals it must not be able to lock other nodes out.
 func (s *Server) ratesOf(
 	ctx context.Context, req *iapmeshv1.JoinRequest, body *iapmeshv1.JoinBody, ekm [32]byte,
 ) (*ratelimit.Limiter, string) {
@@ -204,7 +216,8 @@ func (s *Server) ratesOf(
 	return &s.keys, body.KeyId
 }
 
-// locateFor tells no address over the entrance. It is open to the Internet, and needs only ids.
+// locateFor returns the control nodes for a Locate response. For calls through the entrance it replaces their
+// addresses with node IDs, because the entrance is open to the Internet and routes by ID.
 func (s *Server) locateFor(ctx context.Context) []*iapmeshv1.ControlNode {
 	if !meshpeer.Entered(ctx) {
 		return s.locate()
@@ -218,7 +231,7 @@ func (s *Server) locateFor(ctx context.Context) []*iapmeshv1.ControlNode {
 	return nodes
 }
 
-// admitEntered refuses a call over the entrance for a node with these addresses, unless it dials out.
+// admitEntered refuses a call that arrived through the entrance, unless addresses describes a dial-out node.
 func admitEntered(ctx context.Context, what string, addresses *iapmeshv1.Addresses) error {
 	if meshpeer.Entered(ctx) && !addresses.GetDialOut() {
 		return fault.New(fault.Denied, "%s: %w", what, meshpeer.ErrNotForEntrance)
@@ -238,7 +251,8 @@ func (s *Server) Locate(ctx context.Context, _ *iapmeshv1.LocateRequest) (*iapme
 	return resp, nil
 }
 
-// caller says from where the caller comes and what its connection exports, unless its source asks too often.
+// limitSource applies the rate limit for the caller's source address. It returns that address and the
+// connection's exported keying material.
 func (s *Server) caller(ctx context.Context, what string) (source netip.Addr, ekm [32]byte, err error) {
 	if source, ekm, err = connection(ctx); err != nil {
 		return source, ekm, err
@@ -249,7 +263,7 @@ func (s *Server) caller(ctx context.Context, what string) (source netip.Addr, ek
 	return source, ekm, nil
 }
 
-// place waits until there is room for one more call that is answered.
+// acquireSlot waits until fewer than maxInFlight calls are in progress. Call leave to release the slot.
 func (s *Server) place(ctx context.Context, what string) (leave func(), err error) {
 	select {
 	case s.slots <- struct{}{}:
@@ -259,7 +273,7 @@ func (s *Server) place(ctx context.Context, what string) (leave func(), err erro
 	}
 }
 
-// connection says from where the caller comes and what its connection exports.
+// connInfo returns the caller's IP address and the connection's exported keying material.
 func connection(ctx context.Context) (netip.Addr, [32]byte, error) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {

@@ -21,7 +21,8 @@ import (
 
 var errOtherEpoch = errors.New("another epoch has begun in etcd")
 
-// Commit implements store.Store: one etcd transaction. Any control node can commit; only the term fences.
+// Commit implements store.Store with a single etcd transaction. Any control node can commit; only t.Term
+// fences off a former leader.
 func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error) {
 	if err := t.Validate(); err != nil {
 		return store.Revision{}, err
@@ -34,7 +35,7 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 		return store.Revision{}, fmt.Errorf("commit: %w", err)
 	}
 
-	// The epoch that the revision is to name.
+	// Require that the epoch is unchanged, because the returned revision includes it.
 	conditions := []clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(s.keys.epoch()), "=",
 		int64(e.current.Index))}
 	reasons := []clientv3.Op{
@@ -42,8 +43,10 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 		clientv3.OpGet(s.keys.head(), clientv3.WithKeysOnly()),
 		clientv3.OpGet(s.keys.leader(), clientv3.WithKeysOnly()),
 	}
+
 	seen := s.head.Load()
-	// Else etcd was put back.
+	// Require that the head is at least as new as the one last read. An older head means that etcd was rolled
+	// back.
 	conditions = append(conditions, clientv3.Compare(clientv3.ModRevision(s.keys.head()), ">", seen.mod-1))
 	if t.Term != 0 {
 		if t.Term > math.MaxInt64 {
@@ -52,6 +55,7 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 		conditions = append(conditions, clientv3.Compare(clientv3.CreateRevision(s.keys.leader()),
 			"=", int64(t.Term)))
 	}
+
 	for _, g := range t.Guards {
 		if g.Revision.Index > math.MaxInt64 || !g.Revision.IsZero() &&
 			e.revision(int64(g.Revision.Index)) != g.Revision {
@@ -62,6 +66,7 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 			"=", int64(g.Revision.Index)))
 		reasons = append(reasons, clientv3.OpGet(s.keys.data(g.Key), clientv3.WithKeysOnly()))
 	}
+
 	writes := make([]clientv3.Op, 0, len(t.Puts)+len(t.Deletes)+1)
 	for _, p := range t.Puts {
 		writes = append(writes, clientv3.OpPut(s.keys.data(p.Key), string(p.Value)))
@@ -70,10 +75,12 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 		writes = append(writes, clientv3.OpDelete(s.keys.data(key)))
 	}
 	writes = append(writes, s.putHead())
+
 	resp, err := s.commit(ctx, conditions, writes, reasons)
 	if err != nil {
 		return store.Revision{}, err
 	}
+
 	if !resp.Succeeded {
 		err := refusal(t, e, seen, resp)
 		if errors.Is(err, errOtherEpoch) || errors.Is(err, errRewound) {
@@ -84,14 +91,14 @@ func (s *Store) Commit(ctx context.Context, t store.Txn) (store.Revision, error)
 	return store.Revision{Epoch: e.current.Epoch, Index: uint64(resp.Header.Revision)}, nil
 }
 
-// AdvanceEpoch begins a later epoch, from which on every watch starts anew: after a restore, a recovery or a
-// change of engine. An epoch that is not later is a Conflict.
+// AdvanceEpoch starts a new epoch, which restarts all watches. It is used after a restore, a recovery or a
+// change of storage engine. It returns Conflict if epoch is not greater than the current epoch.
 func (s *Store) AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error) {
 	return s.advance(ctx, s.epochs.Load(), epoch, 0)
 }
 
-// advance begins an epoch after e, of which end is the last index that is left, unless another has begun
-// since e was read.
+// advance starts a new epoch after e.current. end is the last surviving index of the old epoch, or 0 if no
+// commits were lost. It returns Conflict if another epoch has started since e was read.
 func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (store.Revision, error) {
 	switch {
 	case epoch == 0:
@@ -105,6 +112,7 @@ func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (stor
 	case len(e.past)+2 > maxEpochs:
 		return store.Revision{}, fault.New(fault.Exhausted, "too many epochs: at most %d", maxEpochs)
 	}
+
 	resp, err := s.commit(ctx,
 		[]clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(s.keys.epoch()), "=", int64(e.current.Index))},
 		[]clientv3.Op{clientv3.OpPut(s.keys.epoch(), e.next(epoch, end)), s.putHead()}, nil)
@@ -115,17 +123,18 @@ func (s *Store) advance(ctx context.Context, e *epochs, epoch, end uint64) (stor
 		s.distrust()
 		return store.Revision{}, fault.New(fault.Conflict, "%w after %d", errOtherEpoch, e.current.Epoch)
 	}
+
 	return store.Revision{Epoch: epoch, Index: uint64(resp.Header.Revision)}, nil
 }
 
 // commitSlots is the number of keys that hold the IDs of recent commits.
 const commitSlots = 256
 
-// commit runs a transaction at most once, however often failover sends it. The transaction writes a random ID
-// to a slot, on the condition that the slot has not changed since before the first attempt. Once one attempt
-// is applied, all others therefore fail, and find the ID.
+// commit applies a transaction at most once, no matter how often failover resends it. The transaction writes
+// a random ID to a slot, on the condition that the slot has not changed since before the first attempt. After
+// one attempt is applied, all other attempts therefore fail and find the ID in the slot.
 //
-// If the transaction has succeeded, the response's header has the revision at which it was applied.
+// If the transaction succeeded, the response header holds the revision at which it was applied.
 func (s *Store) commit(
 	ctx context.Context, conditions []clientv3.Cmp, writes, reasons []clientv3.Op,
 ) (*clientv3.TxnResponse, error) {
@@ -163,12 +172,13 @@ func (s *Store) commit(
 	}
 }
 
-// send sends a transaction that writes.
+// send sends a write transaction to etcd. The error wraps store.ErrInDoubt if the write may have been
+// applied.
 func (s *Store) send(
 	ctx context.Context, d *delivery, conditions []clientv3.Cmp, writes, reasons []clientv3.Op,
 ) (*clientv3.TxnResponse, error) {
 	if err := s.ended(ctx); err != nil {
-		return nil, err // nothing was sent: not in doubt
+		return nil, err // nothing was sent, so the outcome is not in doubt
 	}
 
 	start := time.Now()
@@ -186,15 +196,18 @@ func (s *Store) send(
 	return resp, nil
 }
 
-// withRequestTimeout bounds a request to etcd, whose client otherwise waits for a connection indefinitely. By
-// then, a leader that cannot reach etcd has lost its lease, and the caller should try the next leader.
+// withRequestTimeout adds a timeout to an etcd request, because the etcd client otherwise waits indefinitely
+// for a connection. When the timeout expires, a leader that cannot reach etcd has already lost its lease, and
+// the caller should try the next leader.
 func (s *Store) withRequestTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, 3*s.cfg.LeaseTTL)
 }
 
-// failure is the error of a transaction that was sent: in doubt, unless etcd said that it refused it.
+// txnError classifies the error of a transaction that was sent to etcd. The result wraps store.ErrInDoubt
+// unless etcd explicitly rejected the transaction.
 func failure(err error) error {
-	// A full etcd may apply a write that it answers so (https://etcd.io/docs/v3.6/op-guide/maintenance/).
+	// When etcd is full, it may apply a write even though it returns ErrNoSpace. See
+	// https://etcd.io/docs/v3.6/op-guide/maintenance/.
 	if errors.Is(err, rpctypes.ErrNoSpace) {
 		return fmt.Errorf("%w: %w", store.ErrInDoubt, explainNoSpace(err))
 	}
@@ -211,7 +224,7 @@ func failure(err error) error {
 	return fmt.Errorf("%w: %w", store.ErrInDoubt, err)
 }
 
-// explainNoSpace adds the remedy to the error of a full etcd, and returns other errors as they are.
+// explainNoSpace adds recovery instructions to etcd's NOSPACE error. It returns other errors unchanged.
 func explainNoSpace(err error) error {
 	if !errors.Is(err, rpctypes.ErrNoSpace) {
 		return err
@@ -219,12 +232,14 @@ func explainNoSpace(err error) error {
 	return fmt.Errorf("etcd is full (NOSPACE): compact and defragment it, then disarm its alarm: %w", err)
 }
 
-// refusal says which condition failed; reasons holds epoch, head, leader and the guards' keys as they were.
+// conditionError returns an error that describes which condition of a transaction failed. resp must contain
+// reads of the epoch, head and leader keys, followed by the guarded keys.
 func refusal(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) error {
 	if len(resp.Responses) != len(t.Guards)+3 {
 		return fault.New(fault.Internal, "commit: etcd answered %d of %d reads", len(resp.Responses),
 			len(t.Guards)+3)
 	}
+
 	if mod, _ := revisions(resp, 0); uint64(mod) != e.current.Index {
 		return fault.New(fault.Conflict, "commit: %w after %d", errOtherEpoch, e.current.Epoch)
 	}
@@ -235,6 +250,7 @@ func refusal(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) err
 	if _, create := revisions(resp, 2); t.Term != 0 && uint64(create) != uint64(t.Term) {
 		return fault.New(fault.Conflict, "commit under term %d: the current term is %d", t.Term, create)
 	}
+
 	for i, g := range t.Guards {
 		if mod, _ := revisions(resp, i+3); uint64(mod) != g.Revision.Index {
 			return fault.New(fault.Conflict, "commit: key %q was last written at %s, not %s", g.Key,
@@ -244,7 +260,7 @@ func refusal(t store.Txn, e *epochs, seen *head, resp *clientv3.TxnResponse) err
 	return fault.New(fault.Conflict, "commit: a condition failed")
 }
 
-// revisions of the i-th key that was read; zero if it is absent.
+// revisions returns the mod and create revisions of the i-th key read in resp, or zeros if the key is absent.
 func revisions(resp *clientv3.TxnResponse, i int) (mod, create int64) {
 	if kvs := resp.Responses[i].GetResponseRange().GetKvs(); len(kvs) == 1 {
 		return kvs[0].ModRevision, kvs[0].CreateRevision
@@ -259,7 +275,7 @@ func written(index uint64) string {
 	return fmt.Sprint("index ", index)
 }
 
-// Sync implements store.Store: a linearizable read of the head.
+// Sync implements store.Store with a linearizable read of the head key.
 func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	if err := s.ended(ctx); err != nil {
 		return store.Revision{}, err
@@ -276,6 +292,7 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 		}
 		return store.Revision{}, fault.New(fault.Unavailable, "sync: etcd: %w", err)
 	}
+
 	epoch, head := resp.Responses[0].GetResponseRange().GetKvs(), resp.Responses[1].GetResponseRange().GetKvs()
 	if len(epoch) != 1 || len(head) != 1 {
 		return store.Revision{}, fmt.Errorf("sync: %w", s.noMesh())
@@ -284,6 +301,7 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	if err != nil {
 		return store.Revision{}, err
 	}
+
 	if mine := s.epochs.Load(); mine != nil && mine.current != e.current {
 		s.distrust()
 	} else if seen != nil && head[0].ModRevision < seen.mod {
@@ -293,7 +311,7 @@ func (s *Store) Sync(ctx context.Context) (store.Revision, error) {
 	return e.revision(head[0].ModRevision), nil
 }
 
-// QuorumRound returns once reads include all that was committed before the call.
+// QuorumRound blocks until local reads reflect every commit made before the call.
 func (s *Store) QuorumRound(ctx context.Context) error {
 	at, err := s.Sync(ctx)
 	if err != nil {
@@ -302,7 +320,7 @@ func (s *Store) QuorumRound(ctx context.Context) error {
 	return s.Wait(ctx, at)
 }
 
-// ended returns why nothing should be asked of etcd any more.
+// checkOpen returns an error if ctx is done or the store is closed.
 func (s *Store) ended(ctx context.Context) error {
 	select {
 	case <-ctx.Done():

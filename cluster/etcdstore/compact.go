@@ -12,17 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// etcd keeps every earlier value until somebody compacts its history, and takes no writes once it is full
-// (https://etcd.io/docs/v3.6/op-guide/maintenance/). A compaction is for all keys of an etcd, and cannot be
-// undone. So the leader compacts only an etcd in which the mesh is alone, and otherwise notices if nobody
-// does.
+// etcd keeps all old values until its history is compacted, and rejects writes once it is full
+// (https://etcd.io/docs/v3.6/op-guide/maintenance/). Compaction affects every key in the etcd cluster and
+// cannot be undone. The leader therefore compacts only if the mesh is the cluster's only user. Otherwise it
+// warns if the history is not being compacted.
 
 const (
 	compactWithin = 10 * time.Second
-	longHistory   = 100 // times Config.History: a history of so many revisions is reported
+	longHistory   = 100 // warn if etcd retains more than this many times Config.History revisions
 )
 
-// compactAlways keeps etcd's history short while this node leads, until ctx ends.
+// compactLoop periodically compacts etcd's history while this node is the leader. It runs until ctx is done.
 func (s *Store) compactAlways(ctx context.Context) {
 	var compacted int64 // etcd's revision at the last attempt
 	for wait.Sleep(ctx, checkEvery) == nil {
@@ -32,23 +32,27 @@ func (s *Store) compactAlways(ctx context.Context) {
 		}
 		var err error
 		if compacted, err = s.maintain(ctx, compacted); err != nil {
-			s.cfg.Logger.Debug("cannot compact the history of etcd", "error", err) // Run reports an etcd that fails
+			s.cfg.Logger.Debug("cannot compact the history of etcd", "error", err) // Run already reports etcd outages
 		}
 	}
 }
 
-// maintain compacts if enough was written since the last attempt, whose revision it takes and returns.
+// maintain compacts etcd's history if enough was written since the last attempt, and warns if the history is
+// too long. It takes and returns etcd's revision at the most recent attempt.
 func (s *Store) maintain(ctx context.Context, last int64) (int64, error) {
 	ctx, cancel := context.WithTimeout(ctx, compactWithin)
 	defer cancel()
+
 	resp, err := s.client.Get(ctx, s.keys.head(), clientv3.WithCountOnly())
 	if err != nil {
 		return last, err
 	}
+
 	now, keep := resp.Header.Revision, int64(s.cfg.History)
-	if now > keep && (now-last > keep/4 || now < last) { // it is less after a restore of etcd
+	if now > keep && (now-last > keep/4 || now < last) { // the revision goes backward if etcd is restored
 		last, err = now, s.compact(ctx, now-keep)
 	}
+
 	long := false
 	if old := now - longHistory*keep; old > 0 {
 		_, err := s.client.Get(ctx, s.keys.head(), clientv3.WithCountOnly(), clientv3.WithRev(old))
@@ -60,7 +64,8 @@ func (s *Store) maintain(ctx context.Context, last int64) (int64, error) {
 	return last, err
 }
 
-// compact deletes the history before a revision, unless etcd has keys of others or does not allow to look.
+// compact discards etcd's history before the given revision. It does not compact if etcd has keys outside the
+// mesh's prefix, or if this client is not allowed to check for such keys.
 func (s *Store) compact(ctx context.Context, before int64) error {
 	for _, r := range [][2]string{{"\x00", s.keys.prefix}, {clientv3.GetPrefixRangeEnd(s.keys.prefix), "\x00"}} {
 		others, err := s.client.Get(ctx, r[0], clientv3.WithRange(r[1]), clientv3.WithCountOnly())
@@ -74,7 +79,8 @@ func (s *Store) compact(ctx context.Context, before int64) error {
 	return nil
 }
 
-// Uncompacted says on the leader that nobody compacts the history of etcd; nil if it is short.
+// Uncompacted returns an error if this node is the leader and etcd's history has grown too long because
+// nothing compacts it.
 func (s *Store) Uncompacted() error {
 	if !s.uncompacted.Load() {
 		return nil

@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A command such as `etcdctl del --prefix` reaches the watch like a commit. It is data loss, however, and
-// followers that replicated it would forget the mesh for good. So the store keeps its last state, and neither
-// leads nor commits until etcd has a state again.
+// To the watch, a command such as `etcdctl del --prefix` looks like a commit. It is really data loss, and
+// followers that replicated it would permanently lose the mesh's state. The store therefore keeps its last
+// state, and neither leads nor commits until the state is back in etcd.
 
 var errNoMesh = errors.New("etcd has no mesh")
 
@@ -22,7 +22,7 @@ func (s *Store) noMesh() error {
 		"deleted, restore etcd from a backup", errNoMesh, s.keys.prefix)
 }
 
-// stateLost returns an error if etcd had no mesh when Run last read it.
+// stateLost returns an error if the mesh's state was missing from etcd when Run last read it.
 func (s *Store) stateLost() error {
 	if err := s.trouble.Load(); err != nil && errors.Is(*err, errNoMesh) {
 		return *err
@@ -30,13 +30,13 @@ func (s *Store) stateLost() error {
 	return nil
 }
 
-// touches reports whether one of the events is about a key.
+// touches reports whether any of the events affects key.
 func (s *Store) touches(events []*clientv3.Event, key string) bool {
 	return slices.ContainsFunc(events, func(e *clientv3.Event) bool { return string(e.Kv.Key) == key })
 }
 
-// continues reports whether the events of one revision are a change to the state that this node has. They are
-// not if they follow a commit from another history, or if they delete the mesh.
+// continues reports whether the events of one revision can be applied to this node's state. It returns false
+// if they follow a commit from a different history, or if they delete the mesh's state.
 func (s *Store) continues(events []*clientv3.Event, have *statemap.State) bool {
 	deleted := 0
 	for _, e := range events {
@@ -56,8 +56,8 @@ func (s *Store) continues(events []*clientv3.Event, have *statemap.State) bool {
 	return true
 }
 
-// stillWiped reports whether data/ was deleted and none of its keys is back. A commit that raced with the
-// deletion may have added new keys.
+// stillWiped reports whether data/ was deleted and none of the deleted keys has been restored. It ignores
+// newer keys, which a commit that raced with the deletion may have added.
 func (s *Store) stillWiped(all []*mvccpb.KeyValue) bool {
 	return s.wiped != 0 && !slices.ContainsFunc(all, func(kv *mvccpb.KeyValue) bool {
 		_, data := s.keys.isData(string(kv.Key))

@@ -13,29 +13,29 @@ import (
 // firstEpoch is the epoch of a mesh that was never restored or recovered.
 const firstEpoch = 1
 
-// maxEpochs bounds the epoch key's value.
+// maxEpochs limits the number of epochs stored in the epoch key.
 const maxEpochs = 1000
 
-// epochs says which epoch an index belongs to: the one that had begun last. The key's value holds
-// "epoch@index" of each earlier epoch and then the present one's number, whose index is the key's own mod
-// revision:
+// epochs maps etcd indexes to epochs. An index belongs to the latest epoch that started at or before it. The
+// epoch key stores "epoch@index" for each past epoch, followed by the number of the current epoch, which
+// starts at the key's own mod revision:
 //
 //	1@7 2@4711 3
 //
-// "2@4711-5000" says also that the epoch ended because etcd was put back: of its commits, only those up to
-// index 5000 are left.
+// The form "2@4711-5000" means that epoch 2 ended because etcd was rolled back, and that only its commits up
+// to index 5000 survived.
 type epochs struct {
-	past    []epoch        // earlier ones, oldest first
-	current store.Revision // at which the present one began
+	past    []epoch        // oldest first
+	current store.Revision // the revision at which the current epoch started
 }
 
 type epoch struct {
-	store.Revision        // at which it began
-	end            uint64 // the last index of it that is left; 0: all are
+	store.Revision        // the revision at which the epoch started
+	end            uint64 // the last index that survived a rollback; 0 if nothing was lost
 }
 
-// lacks reports whether a commit of an earlier epoch was lost. Whole epochs are, if etcd was put back to one
-// before them.
+// lacks reports whether r is a commit from a past epoch that was lost in a rollback. An entire epoch is lost
+// if etcd was rolled back to a point before the epoch started.
 func (e *epochs) lacks(r store.Revision) bool {
 	if r.Epoch >= e.current.Epoch {
 		return false
@@ -54,6 +54,7 @@ func parseEpochs(value []byte, modRevision int64) (*epochs, error) {
 		return nil, fault.New(fault.Invalid, "the epoch key has %d epochs at mod revision %d", len(fields),
 			modRevision)
 	}
+
 	e := &epochs{}
 	last := store.Revision{}
 	for i, field := range fields {
@@ -66,7 +67,8 @@ func parseEpochs(value []byte, modRevision int64) (*epochs, error) {
 				end, err = strconv.ParseUint(last, 10, 64)
 			}
 		}
-		// Epochs grow; an index may not, if etcd was restored from a backup.
+
+		// Epoch numbers must increase. Indexes need not, because etcd may have been restored from a backup.
 		if err != nil || past != (i < len(fields)-1) || r <= last.Epoch {
 			return nil, fault.New(fault.Invalid, "epoch key: cannot decode %.80q", value)
 		}
@@ -79,8 +81,8 @@ func parseEpochs(value []byte, modRevision int64) (*epochs, error) {
 	return e, nil
 }
 
-// next is the value that begins a later epoch. end is the last index that is left of the present one; 0: all
-// are.
+// next returns the epoch key value that starts the epoch with the given number. end is the last surviving
+// index of the current epoch, or 0 if no commits were lost.
 func (e *epochs) next(number, end uint64) string {
 	var b strings.Builder
 	for _, p := range append(e.past[:len(e.past):len(e.past)], epoch{e.current, end}) {
@@ -93,7 +95,7 @@ func (e *epochs) next(number, end uint64) string {
 	return b.String() + strconv.FormatUint(number, 10)
 }
 
-// revision is that of what was written at an etcd revision.
+// revision converts an etcd mod revision to a store revision by finding the epoch that it belongs to.
 func (e *epochs) revision(modRevision int64) store.Revision {
 	r := store.Revision{Epoch: e.current.Epoch, Index: uint64(modRevision)}
 	if r.Index >= e.current.Index {

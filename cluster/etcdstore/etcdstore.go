@@ -1,27 +1,29 @@
-// Package etcdstore is the external engine of the replicated state: cluster/store on an etcd v3 cluster that
-// the user already runs. All lies under one prefix:
+// Package etcdstore implements cluster/store on an external etcd v3 cluster that the user operates. All keys
+// are stored under one prefix:
 //
-//	commit/<n>   the ID of a recent commit, which makes it safe to send that commit again
-//	data/<key>   the values, as they are
-//	head         written by every commit: its mod revision is the index of the mesh's revision
-//	epoch        the present epoch, and where earlier ones began
-//	leader       who leads, under a lease: its create revision is the term
-//	records/     store.Records: the last in key order, so that nobody reads or watches them with the rest
+//	commit/<n>   the ID of a recent commit, which makes it safe to resend that commit
+//	data/<key>   the values, unmodified
+//	head         written by every commit; its mod revision is the index of the mesh's revision
+//	epoch        the current epoch, and the indexes at which past epochs started
+//	leader       the current leader, attached to a lease; its create revision is the term
+//	records/     store.Records; sorts last, so that reads and watches of the state can skip it
 //
-// Invariants. An entry's index is the mod revision of its key; guards and terms are compared in the one etcd
-// transaction that writes. One watch of the prefix feeds a map in memory, from which all reads are served:
-// they are whole commits in order, and go on while etcd is away.
+// An entry's index is the mod revision of its key. Guards and terms are checked in the same etcd transaction
+// that performs the write. A single watch on the prefix feeds an in-memory map that serves all reads. Reads
+// therefore see complete commits in order, and keep working while etcd is unavailable.
 //
-// What it leaves to others: encryption at rest is etcd's. Values are written as they come, since secrets come
-// encrypted to their recipient group; whoever can read the prefix can read all else, and whoever can write it
-// is trusted like a control node. Give the mesh a user and a role of its own, and TLS. No state is kept on
-// this machine's disk: after a restart without etcd there is none to serve.
+// Encryption at rest is left to etcd. Values are written unmodified, because secrets are already encrypted to
+// their recipient group. Anyone who can read the prefix can read everything except the secrets, and anyone
+// who can write to it is trusted like a control node, so give the mesh its own etcd user and role, and use
+// TLS. The store keeps no copy of the state on local disk, so after a restart it has nothing to serve until
+// it reaches etcd.
 //
-// An etcd that was restored from a backup, or put back with its machine, lacks commits that nodes have read.
-// The head shows it (see rewound.go): the first node that notices begins the next epoch, under which every
-// node reads the state that etcd has. The leader's term ends, so a term never spans two histories. Restore
-// with `etcdutl snapshot restore --bump-revision 1000000000 --mark-compacted`, so that no other client mixes
-// the two. If the state disappears from etcd, nodes keep their copy and wait for a restore.
+// If etcd is restored from a backup or its machine is rolled back, it lacks commits that nodes have already
+// read. Nodes detect this through the head key (see rollback.go). The first node to notice starts a new
+// epoch, in which every node reloads the state from etcd. The leader's term ends, so a term never spans two
+// histories. Restore with `etcdutl snapshot restore --bump-revision 1000000000 --mark-compacted`, so that
+// other etcd clients do not mix the two histories. If the state disappears from etcd, nodes keep their copy
+// and wait for a restore.
 package etcdstore
 
 import (
@@ -50,25 +52,30 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// Config is all that a Store needs. Client's Endpoints and NodeID are required; zero elsewhere means the
-// default.
+// Config configures a Store. Client.Endpoints and NodeID are required. Other fields use a default if they are
+// zero.
 type Config struct {
-	Client    clientv3.Config // endpoints, TLS, user
-	Prefix    string          // of all keys, one mesh's alone; "/iapmesh/"
+	Client    clientv3.Config // etcd endpoints, TLS settings and credentials
+	Prefix    string          // key prefix, exclusive to this mesh; the default is "/iapmesh/"
 	NodeID    string
-	Bootstrap bool   // begin an empty state where there is none; else Run waits for one
-	Address   string // where other nodes reach this one when it leads
-	// A leader that died is replaced after it; whole seconds, etcd's least is about 2 s; 3 s.
+	Bootstrap bool   // create an empty state if etcd has none, instead of waiting for one
+	Address   string // the address that this node advertises while it is the leader
+	// LeaseTTL is how long it takes to replace a dead leader. It must be whole seconds; etcd's minimum is about
+	// 2s. The default is 3s.
 	LeaseTTL time.Duration
-	History  int // changes from which a watch resumes, and revisions that a compaction keeps; 1024
+	// History is the number of recent changes from which a watch can resume, and the number of revisions that a
+	// compaction retains. The default is 1024.
+	History int
 
-	// SeenFile is where this node keeps which commit it has read last: so it notices after a restart, too, that
-	// etcd was put back.
+	// SeenFile is the file in which this node records the last commit that it read, so that it can detect an
+	// etcd rollback across restarts.
 	SeenFile string
-	// Forgotten takes the state that this node had when it notices that etcd was put back to an earlier one.
+	// Forgotten is called when this node detects that etcd was rolled back. It receives the state that the node
+	// had before the rollback.
 	Forgotten func(lost []store.Entry)
-	// ForgottenUntil is called instead if this node is the first to notice, and has restarted since it had the
-	// lost state. It takes the revision in SeenFile, and must not block.
+	// ForgottenUntil is called instead of Forgotten if this node is the first to detect the rollback, but no
+	// longer has the lost state because it has restarted. It receives the revision from SeenFile, and must not
+	// block.
 	ForgottenUntil func(store.Revision)
 
 	Logger     *slog.Logger
@@ -84,56 +91,62 @@ func (c *Config) applyDefaults() error {
 	case c.LeaseTTL < 0 || c.LeaseTTL%time.Second != 0:
 		return fault.New(fault.Invalid, "etcdstore: LeaseTTL %v: must be whole seconds", c.LeaseTTL)
 	}
+
 	if c.Forgotten == nil {
 		c.Forgotten = func([]store.Entry) {}
 	}
 	if c.ForgottenUntil == nil {
 		c.ForgottenUntil = func(store.Revision) {}
 	}
+
 	fallback.Logger(&c.Logger)
 	if c.Client.Logger == nil {
-		c.Client.Logger = zap.NewNop() // what matters of its complaints comes back as errors
+		c.Client.Logger = zap.NewNop() // the client also returns important problems as errors
 	}
+
 	c.Client.DialTimeout = cmp.Or(c.Client.DialTimeout, 5*time.Second)
 	c.Client.DialKeepAliveTime = cmp.Or(c.Client.DialKeepAliveTime, 5*time.Second)
 	c.Client.DialKeepAliveTimeout = cmp.Or(c.Client.DialKeepAliveTimeout, 3*time.Second)
 	c.Client.DialOptions = append(
 		[]grpc.DialOption{grpc.WithChainUnaryInterceptor(failover(len(c.Client.Endpoints)))},
 		c.Client.DialOptions...)
+
 	c.Prefix = cmp.Or(c.Prefix, "/iapmesh/")
 	c.LeaseTTL = cmp.Or(c.LeaseTTL, 3*time.Second)
 	c.History = cmp.Or(c.History, 1024)
 	return nil
 }
 
-// Store is one control node's access. It knows the state once Run has read it.
+// Store is a control node's handle to the replicated state in etcd. It is empty until Run has loaded the
+// state.
 type Store struct {
 	cfg           Config
 	keys          keys
 	client        *clientv3.Client
 	state         *statemap.Map
 	epochs        atomic.Pointer[epochs] // nil until Run has read the state
-	leader        atomic.Pointer[leader] // nil while nobody leads
-	head          atomic.Pointer[head]   // of the last commit that Run has read; nil until then
-	trouble       atomic.Pointer[error]  // why Run does not follow etcd now; nil while it does
-	campaignErr   atomic.Pointer[error]  // why etcd has refused this node's last campaign; nil if it has not
+	leader        atomic.Pointer[leader] // nil if there is no leader
+	head          atomic.Pointer[head]   // the last commit that Run has read; initially nil
+	trouble       atomic.Pointer[error]  // why Run cannot follow etcd; nil if it can
+	campaignErr   atomic.Pointer[error]  // why etcd rejected the last campaign, or nil
 	uncompacted   atomic.Bool            // see Uncompacted
 	commitSeconds prometheus.Histogram
 	once          sync.Once
 	closed        chan struct{}
-	doubt         chan struct{} // see distrust
+	doubt         chan struct{} // signaled by requestReload
 
 	resign atomic.Pointer[context.CancelCauseFunc] // ends the current campaign or term
-	led    sync.Map                                // the terms that this process has led in
+	led    sync.Map                                // the set of terms in which this process has been the leader
 
-	before store.Revision // that this node had read when it ended last; zero: not known
-	saved  *head          // what SeenFile holds; Run's
+	before store.Revision // the last revision read before the restart; zero if unknown
+	saved  *head          // the contents of SeenFile; used only by Run
 
-	next int64 // mod revision from which to watch; 0: read everything; Run's
-	// wiped is the etcd revision at which all keys under data/ were deleted by hand, or 0. Only Run uses it.
+	// next is the mod revision at which the watch resumes, or 0 to reload the full state. Only Run uses it.
+	next int64
+	// wiped is the etcd revision at which all keys under data/ were deleted manually, or 0. Only Run uses it.
 	wiped int64
 
-	// These outlive a single watch, and only Run uses them.
+	// These fields persist across watches, and only Run uses them.
 	checks  *time.Ticker
 	stalled wait.Backoff // how long the watch may take to deliver a commit that etcd has
 }
@@ -146,15 +159,17 @@ type leader struct {
 
 var _ store.Store = (*Store)(nil)
 
-// Open makes a Store; it needs no network. If Run is never called, call Close.
+// Open returns a Store without waiting for a connection to etcd. If you never call Run, call Close.
 func Open(cfg Config) (*Store, error) {
 	if err := cfg.applyDefaults(); err != nil {
 		return nil, err
 	}
+
 	client, err := clientv3.New(cfg.Client)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "etcd client: %w", err)
 	}
+
 	s := &Store{
 		cfg: cfg, keys: keys{cfg.Prefix}, client: client, state: statemap.New(store.Revision{}, cfg.History),
 		closed:  make(chan struct{}),
@@ -170,7 +185,7 @@ func Open(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// Close releases a store that was opened and never run. After Run it does nothing.
+// Close releases the resources of a Store that was never run. It does nothing after Run has returned.
 func (s *Store) Close() error {
 	var err error
 	s.once.Do(func() {
@@ -206,11 +221,11 @@ func (s *Store) Watch(ctx context.Context, after store.Revision) iter.Seq2[store
 // Wait implements store.Reader.
 func (s *Store) Wait(ctx context.Context, at store.Revision) error { return s.state.Wait(ctx, at) }
 
-// Revision is that of the state which reads see; zero until it is known.
+// Revision returns the revision of the state that reads see. It is zero until the state has been loaded.
 func (s *Store) Revision() store.Revision { return s.state.Revision() }
 
-// Healthy returns an error if this node does not follow etcd, or if there is no leader because etcd refuses
-// the election, as it does when it is full. Reads continue from the last known state.
+// Healthy returns an error if this node cannot follow etcd, or if there is no leader because etcd rejects the
+// election, for example because it is full. In either case, reads are still served from the last known state.
 func (s *Store) Healthy() error {
 	if err := s.trouble.Load(); err != nil {
 		return *err
@@ -221,10 +236,10 @@ func (s *Store) Healthy() error {
 	return nil
 }
 
-// askWithin bounds how long an endpoint may take to answer.
+// probeTimeout is how long Problems waits for an endpoint to respond.
 const askWithin = time.Second
 
-// Problems asks every endpoint, and says of those that do not answer why.
+// Problems probes all etcd endpoints, and returns the errors of the unhealthy ones, keyed by endpoint.
 func (s *Store) Problems(ctx context.Context) map[string]error {
 	ctx, cancel := context.WithTimeout(ctx, askWithin)
 	defer cancel()
@@ -243,7 +258,7 @@ func (s *Store) Problems(ctx context.Context) map[string]error {
 	return out
 }
 
-// ask says what is wrong with one member.
+// probe returns an error if the etcd member at endpoint is unreachable or unhealthy.
 func (s *Store) ask(ctx context.Context, endpoint string) error {
 	status, err := s.client.Status(ctx, endpoint)
 	switch {
@@ -252,24 +267,29 @@ func (s *Store) ask(ctx context.Context, endpoint string) error {
 	case err == nil || ctx.Err() != nil:
 		return err
 	}
-	// Some versions of 3.5 and 3.6 give their status only to root
-	// (https://github.com/etcd-io/etcd/issues/21663). One that answers a linearizable read has a quorum.
+
+	// Some 3.5 and 3.6 releases allow only root to read the status
+	// (https://github.com/etcd-io/etcd/issues/21663). Fall back to a linearizable read, which succeeds only if
+	// the member has a quorum.
 	conn, err := s.client.Dial(endpoint)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
+
 	_, err = clientv3.NewKVFromKVClient(pb.NewKVClient(conn), s.client).Get(ctx, s.keys.head())
 	if err != nil {
 		return err
 	}
-	if list, err := s.client.AlarmList(ctx); err == nil && len(list.Alarms) > 0 { // 3.5.28 refuses this, too
+
+	// Ignore errors, because etcd 3.5.28 also restricts AlarmList.
+	if list, err := s.client.AlarmList(ctx); err == nil && len(list.Alarms) > 0 {
 		return fmt.Errorf("etcd has raised the alarm %s", list.Alarms[0].Alarm)
 	}
 	return nil
 }
 
-// Leader returns who leads, as far as this node knows; empty while nobody does.
+// Leader returns the ID and address of the last known leader, or empty strings if there is no leader.
 func (s *Store) Leader() (id, address string) {
 	if l := s.leader.Load(); l != nil {
 		return l.id, l.address
@@ -277,7 +297,7 @@ func (s *Store) Leader() (id, address string) {
 	return "", ""
 }
 
-// keys names what lies under the prefix.
+// keys builds the names of the etcd keys under the mesh's prefix.
 type keys struct{ prefix string }
 
 func (k keys) data(key string) string    { return k.prefix + "data/" + key }
@@ -287,5 +307,5 @@ func (k keys) epoch() string             { return k.prefix + "epoch" }
 func (k keys) leader() string            { return k.prefix + "leader" }
 func (k keys) records(key string) string { return k.prefix + "records/" + key }
 
-// isData returns the key of an entry.
+// isData reports whether the etcd key name is under data/ and, if so, returns the corresponding store key.
 func (k keys) isData(name string) (string, bool) { return strings.CutPrefix(name, k.prefix+"data/") }

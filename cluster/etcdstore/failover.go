@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// etcd's client sends requests to all connected members in turn, including a member that is frozen or cut off
-// from its peers. The interceptor in this file moves such a request to the next member. See
+// The etcd client sends requests round-robin to all connected members, including members that are frozen or
+// partitioned from their peers. The interceptor in this file retries such requests on the next member. See
 // docs/decisions/0131.
 
 const (
@@ -30,8 +30,8 @@ const (
 // delivery tracks the attempts of a write.
 type delivery struct {
 	once       bool // the write must not be sent again if an attempt may have been applied
-	unanswered bool // an attempt may have been applied, or may still be
-	unserved   bool // failover has given up
+	unanswered bool // an attempt got no response, so it may have been or may yet be applied
+	unserved   bool // the failover interceptor gave up
 }
 
 type deliveryKey struct{}
@@ -40,11 +40,12 @@ func withDelivery(ctx context.Context, d *delivery) context.Context {
 	return context.WithValue(ctx, deliveryKey{}, d)
 }
 
-// failover returns an interceptor that repeats a request until a member serves it or its context ends. Every
-// request must be safe to repeat, unless its delivery says otherwise.
+// failover returns an interceptor that retries a request until a member serves it or its context is done.
+// Every request must be safe to retry, unless it has a delivery with once set.
 //
-// If no member serves the request, the error has the last complaint of etcd or of the connection. It has no
-// gRPC status, because etcd's client would replace that with "context deadline exceeded".
+// If no member serves the request, the returned error contains the last error message from etcd or the
+// connection. It carries no gRPC status, because the etcd client would replace such an error with "context
+// deadline exceeded".
 func failover(members int) grpc.UnaryClientInterceptor {
 	return func(
 		ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker,
@@ -54,7 +55,8 @@ func failover(members int) grpc.UnaryClientInterceptor {
 		if !tracked {
 			d = &delivery{}
 		}
-		if !strings.HasPrefix(method, "/etcdserverpb.Maintenance/") { // a member without a leader has a status
+		// Maintenance calls such as Status must also work on a member that has no leader.
+		if !strings.HasPrefix(method, "/etcdserverpb.Maintenance/") {
 			ctx = clientv3.WithRequireLeader(ctx)
 		}
 
@@ -91,8 +93,9 @@ func failover(members int) grpc.UnaryClientInterceptor {
 	}
 }
 
-// explanation returns the text of an error, unless it only says that a context has ended. A request that
-// found no connection ends with its deadline too, but then gRPC adds why the last connection failed.
+// explanation returns the message of err, or false if err only reports that a context is done. A request that
+// could not connect also fails with a deadline error, but gRPC then includes the last connection error, which
+// is worth reporting.
 func explanation(err error, sent bool) (string, bool) {
 	s := status.Convert(err)
 	if s.Code() == codes.Unavailable {

@@ -22,25 +22,27 @@ import (
 )
 
 const (
-	pageSize  = 256 // keys in one answer
+	pageSize  = 256 // keys per range request
 	retryFeed = 250 * time.Millisecond
-	readIn    = 30 * time.Second // the whole state
+	readIn    = 30 * time.Second // timeout for loading the full state
 )
 
 var errStateReplaced = errors.New("etcd is in another epoch, or was restored from a backup")
 
-// errWatchAgain means that the member which serves the watch has a problem. Other members may be fine.
+// errWatchAgain means that the etcd member serving the watch is unhealthy. Other members may be fine.
 var errWatchAgain = errors.New("the watch must move to another etcd member")
 
-// Run reads the state and follows it until ctx ends, then closes everything; it returns nil. It is called
-// once.
+// Run loads the state from etcd and keeps it up to date until ctx is done, then closes the store. It retries
+// etcd errors instead of returning them. Run must be called only once.
 func (s *Store) Run(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	unsaved := make(chan seen, 1)
 	tasks.Go(func() { s.compactAlways(ctx) })
 	tasks.Go(func() { s.writeSeen(unsaved) })
+
 	s.checks = time.NewTicker(checkEvery)
 	defer s.checks.Stop()
+
 	for ctx.Err() == nil {
 		err := s.feed(ctx, unsaved)
 		if ctx.Err() != nil {
@@ -51,6 +53,7 @@ func (s *Store) Run(ctx context.Context) error {
 			s.next = 0
 			continue
 		}
+
 		if !errors.Is(err, errWatchAgain) {
 			s.note(err)
 		}
@@ -62,13 +65,14 @@ func (s *Store) Run(ctx context.Context) error {
 			break
 		}
 	}
+
 	s.saveSeen(unsaved)
 	close(unsaved)
 	tasks.Wait()
 	return s.Close()
 }
 
-// note takes whether etcd answers, and logs when that changes.
+// setFollowErr records whether this node can follow etcd (err is nil if it can), and logs any change.
 func (s *Store) note(err error) {
 	last := s.trouble.Load()
 	switch {
@@ -81,10 +85,11 @@ func (s *Store) note(err error) {
 	}
 }
 
-// feed brings the map up to date and keeps it so; it returns why that ended.
+// feed loads the state if necessary, then applies changes from an etcd watch. It returns the error that
+// stopped the watch.
 func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 	if s.next == 0 {
-		if _, err := s.readHead(ctx); err != nil { // reports a connection problem sooner than read would
+		if _, err := s.readHead(ctx); err != nil { // detects connection problems faster than read
 			return cmp.Or(s.stateLost(), err)
 		}
 		if err := s.read(ctx); err != nil {
@@ -93,8 +98,8 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 		s.note(nil)
 	}
 
-	// A watcher of its own has a stream of its own, which goes to the next member. A member that has lost its
-	// quorum says so, instead of nothing.
+	// A new watcher opens a new stream, which goes to the next member. WithRequireLeader makes a member that
+	// has lost its quorum return an error instead of going silent.
 	watcher := clientv3.NewWatcher(s.client)
 	defer watcher.Close()
 	ctx, cancel := context.WithCancel(ctx)
@@ -136,40 +141,43 @@ func (s *Store) feed(ctx context.Context, unsaved chan seen) error {
 	}
 }
 
-// receive handles one response of the watch.
+// receive handles one watch response.
 func (s *Store) receive(resp clientv3.WatchResponse, open bool) error {
 	switch err := resp.Err(); {
 	case !open:
 		return fault.New(fault.Unavailable, "the etcd watch ended")
 	case errors.Is(err, rpctypes.ErrNoLeader):
-		return errWatchAgain // check notices if no member has a leader
+		return errWatchAgain // check detects the case where no member has a leader
 	case err != nil:
 		return err
 	}
 
-	if resp.IsProgressNotify() { // nothing was written up to here: a compaction of it costs nothing
+	if resp.IsProgressNotify() { // skip past idle revisions, so that compacting them forces no reload
 		s.next = resp.Header.Revision + 1
 	}
 	return s.apply(resp.Events)
 }
 
-// distrust makes Run read everything: etcd is in another epoch than this node, or was put back. Of
-// an epoch, the watch is mostly about to say so; but where etcd was put back, it waits for an index that is
-// far away.
+// requestReload makes Run reload the full state, because etcd is in a different epoch or was rolled back. The
+// watch usually reports a new epoch by itself, but after a rollback it would keep waiting for an index far in
+// the future.
 func (s *Store) distrust() {
 	wait.Signal(s.doubt)
 }
 
-// read reads everything at one revision.
+// read loads a consistent snapshot of the full state from etcd and publishes it. It also detects and handles
+// rollbacks.
 func (s *Store) read(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, readIn)
 	defer cancel()
+
 	have := s.state.Current()
 	if have.Revision().IsZero() && s.cfg.Bootstrap {
 		if err := s.found(ctx); err != nil {
 			return err
 		}
 	}
+
 	var all []*mvccpb.KeyValue
 	var at int64
 	from, end := s.keys.prefix, s.keys.records("")
@@ -185,6 +193,7 @@ func (s *Store) read(ctx context.Context) error {
 			from = string(page.Kvs[len(page.Kvs)-1].Key) + "\x00"
 		}
 	}
+
 	state, epochs, leads, err := s.stateOf(all)
 	if err != nil {
 		return err
@@ -193,10 +202,12 @@ func (s *Store) read(ctx context.Context) error {
 	if last == nil {
 		return s.noMesh()
 	}
+
 	rewound, err := s.rewound(ctx, last)
 	if err != nil {
 		return err
 	}
+
 	seen := have.Revision()
 	if seen.IsZero() {
 		seen = s.before
@@ -226,7 +237,7 @@ func (s *Store) read(ctx context.Context) error {
 		}
 	}
 
-	s.head.Store(last) // before the epochs: whoever commits reads both
+	s.head.Store(last) // must precede epochs: a commit that sees epochs also reads head
 	s.epochs.Store(epochs)
 	s.leader.Store(leads)
 	// The lengths differ at the same revision if this node started while data/ was deleted.
@@ -237,7 +248,7 @@ func (s *Store) read(ctx context.Context) error {
 	return nil
 }
 
-// found writes the first epoch, once.
+// bootstrap writes the first epoch, unless the epoch key already exists.
 func (s *Store) found(ctx context.Context) error {
 	_, err := s.client.Txn(ctx).
 		If(clientv3.Compare(clientv3.CreateRevision(s.keys.epoch()), "=", 0)).
@@ -246,7 +257,7 @@ func (s *Store) found(ctx context.Context) error {
 	return err
 }
 
-// stateOf makes a state of all that lies under the prefix.
+// stateOf decodes the state, the epochs and the leader from all keys under the prefix.
 func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *leader, error) {
 	var found *epochs
 	var leads *leader
@@ -264,6 +275,7 @@ func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *lead
 	if found == nil {
 		return nil, nil, nil, s.noMesh()
 	}
+
 	txn := statemap.NewTxn()
 	var at int64
 	for _, kv := range all {
@@ -275,14 +287,17 @@ func (s *Store) stateOf(all []*mvccpb.KeyValue) (*statemap.State, *epochs, *lead
 			at = max(at, kv.ModRevision)
 		}
 	}
+
 	return txn.Commit(found.revision(at)), found, leads, nil
 }
 
-// apply publishes the commits that events are made of. An answer of etcd never holds a part of a revision.
+// apply publishes the commits contained in events. It relies on etcd never splitting a revision across watch
+// responses.
 func (s *Store) apply(events []*clientv3.Event) error {
 	edit := s.state.Current()
 	at, txn := edit.Revision(), edit.Edit()
 	var changes []store.Change
+
 	flush := func() {
 		if edit.Revision() != at {
 			edit = txn.Commit(at)
@@ -290,6 +305,7 @@ func (s *Store) apply(events []*clientv3.Event) error {
 			changes, txn = nil, edit.Edit()
 		}
 	}
+
 	for len(events) > 0 {
 		n := 1
 		for n < len(events) && events[n].Kv.ModRevision == events[0].Kv.ModRevision {
@@ -297,6 +313,7 @@ func (s *Store) apply(events []*clientv3.Event) error {
 		}
 		group := events[:n]
 		events = events[n:]
+
 		if s.touches(group, s.keys.epoch()) || !s.touches(group, s.keys.head()) {
 			flush()
 		}
@@ -304,14 +321,16 @@ func (s *Store) apply(events []*clientv3.Event) error {
 			flush()
 			return errStateReplaced
 		}
+
 		c, err := s.change(txn, group)
 		if err != nil {
 			return err
 		}
+
 		if at.Before(c.Revision) {
 			if c.Revision.Epoch == at.Epoch {
 				changes = append(changes, c)
-			} // else all watches start anew
+			} // a new epoch restarts all watches instead
 			at = c.Revision
 		}
 		if len(changes) == 0 {
@@ -323,7 +342,8 @@ func (s *Store) apply(events []*clientv3.Event) error {
 	return nil
 }
 
-// change writes the events of one revision, and returns what changed: a zero Change if it was no commit.
+// change applies the events of one revision to txn, and returns the resulting Change. The Change is zero if
+// the revision was not a commit.
 func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Change, error) {
 	commit := false
 	for _, e := range events {
@@ -344,6 +364,7 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 			s.leader.Store(nil)
 		}
 	}
+
 	c := store.Change{}
 	at := s.epochs.Load().revision(events[0].Kv.ModRevision)
 	for _, e := range events {
@@ -351,13 +372,14 @@ func (s *Store) change(txn *statemap.Txn, events []*clientv3.Event) (store.Chang
 		if !data {
 			continue
 		}
-		commit = true // also if somebody wrote it by hand, without the head
+		commit = true // even for a manual write that did not update the head
 		if e.Type == clientv3.EventTypePut {
 			c.Entries = append(c.Entries, store.Entry{Key: key, Value: e.Kv.Value, Revision: at})
 		} else if _, there := txn.Get(key); there {
 			c.Entries = append(c.Entries, store.Entry{Key: key, Revision: at, Deleted: true})
 		}
 	}
+
 	if commit {
 		c.Revision = at
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// RunAsLeader implements store.Store. The leader key hangs on a lease of this node; there is one key, so that
-// whoever commits can compare its create revision without knowing who leads. When f begins, local reads
-// include every commit of earlier terms.
+// RunAsLeader implements store.Store. The leader key is attached to this node's lease. All candidates compete
+// for a single key, so a commit can check the key's create revision without knowing which node is the leader.
+// When f starts, local reads include every commit of earlier terms.
 func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
 	defer s.campaignErr.Store(nil)
 
@@ -40,7 +40,7 @@ func (s *Store) RunAsLeader(ctx context.Context, f func(context.Context, store.T
 	}
 }
 
-// leadOnce waits for a term, runs f in it, and gives the term up.
+// leadOnce waits to win an election, runs f during the term, and then resigns.
 func (s *Store) leadOnce(ctx context.Context, f func(context.Context, store.Term) error) error {
 	ctx, resign := context.WithCancelCause(ctx)
 	defer resign(nil)
@@ -72,7 +72,8 @@ func (s *Store) leadOnce(ctx context.Context, f func(context.Context, store.Term
 		return cmp.Or(context.Cause(ctx), err)
 	}
 
-	// A restored etcd reuses revisions, but callers keep caches for as long as the term is the same.
+	// A restored etcd reuses revisions, and therefore terms. Refuse a reused term, because callers keep their
+	// caches for as long as the term is unchanged.
 	if _, used := s.led.LoadOrStore(term, true); used {
 		return fmt.Errorf("term %d was already used before etcd was restored", term)
 	}
@@ -86,7 +87,7 @@ func (s *Store) endTerm(cause error) {
 	}
 }
 
-// noteCampaign keeps the result of a step of the election for Healthy, and returns it.
+// noteCampaign records the result of an election step for Healthy to report, and returns the error.
 func (s *Store) noteCampaign(ctx context.Context, err error) error {
 	if err == nil || ctx.Err() != nil {
 		s.campaignErr.Store(nil)
@@ -98,11 +99,12 @@ func (s *Store) noteCampaign(ctx context.Context, err error) error {
 	return err
 }
 
-// renewalsPerTTL is high enough that a few renewals can go to a member that does not respond.
+// renewalsPerTTL is high enough that the lease survives a few renewals sent to an unresponsive member.
 const renewalsPerTTL = 6
 
-// keepAlive renews a lease until ctx ends or the lease may have expired. Each renewal is a separate request,
-// because the stream of etcd's client stays with one member even if that member has no quorum.
+// keepAlive renews a lease until ctx is done or the lease may have expired. Each renewal is a separate
+// request, because the etcd client's keepalive stream stays with one member even if that member has no
+// quorum.
 func (s *Store) keepAlive(ctx context.Context, lease *clientv3.LeaseGrantResponse) error {
 	var renewals sync.WaitGroup
 	defer renewals.Wait()
@@ -135,7 +137,7 @@ func (s *Store) keepAlive(ctx context.Context, lease *clientv3.LeaseGrantRespons
 	return context.Cause(ctx)
 }
 
-// revoke ends a lease, which deletes the leader key if the lease holds it.
+// revoke revokes a lease, which deletes the leader key if the key is attached to that lease.
 func (s *Store) revoke(ctx context.Context, lease clientv3.LeaseID) error {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.LeaseTTL)
 	defer cancel()
@@ -146,8 +148,8 @@ func (s *Store) revoke(ctx context.Context, lease clientv3.LeaseID) error {
 	return nil
 }
 
-// campaign returns the term that this node has won, and a revision that includes every commit of earlier
-// terms.
+// campaign blocks until this node wins the election. It returns the new term, and a revision that includes
+// every commit of earlier terms.
 func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Term, store.Revision, error) {
 	me := s.cfg.NodeID + " " + s.cfg.Address
 	for {
@@ -159,6 +161,7 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 		if err := s.noteCampaign(ctx, err); err != nil {
 			return 0, store.Revision{}, fmt.Errorf("campaign: %w", err)
 		}
+
 		term := resp.Header.Revision
 		if !resp.Succeeded {
 			kvs := resp.Responses[0].GetResponseRange().GetKvs()
@@ -168,15 +171,17 @@ func (s *Store) campaign(ctx context.Context, lease clientv3.LeaseID) (store.Ter
 				}
 				continue
 			}
-			term = kvs[0].CreateRevision // an earlier attempt had won, and its answer was lost
+			term = kvs[0].CreateRevision // an earlier attempt won, but its response was lost
 		}
+
 		at, err := s.Sync(ctx)
 		return store.Term(term), at, err
 	}
 }
 
-// vacancy returns once the leader key was deleted at revision from or later, or may have been. The wait is
-// limited, because a watch stays silent if its member is frozen or if etcd was restored to before from.
+// awaitVacancy waits until the leader key is deleted at or after revision from, but may return earlier. The
+// wait has a timeout, because a watch stays silent if its member is frozen or if etcd was restored to an
+// earlier revision.
 func (s *Store) vacancy(ctx context.Context, from int64) error {
 	watcher := clientv3.NewWatcher(s.client)
 	defer watcher.Close()

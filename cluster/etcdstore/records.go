@@ -37,6 +37,7 @@ func (s *Store) Record(ctx context.Context, key string) ([]byte, error) {
 func (s *Store) Records(ctx context.Context) iter.Seq2[store.Entry, error] {
 	return func(yield func(store.Entry, error) bool) {
 		first := s.keys.records("")
+
 		from, end := first, clientv3.GetPrefixRangeEnd(first)
 		for more := true; more; {
 			page, err := s.client.Get(ctx, from, clientv3.WithRange(end), clientv3.WithLimit(recordsPerPage))
@@ -81,8 +82,9 @@ func (s *Store) WriteRecords(ctx context.Context, t store.Txn) error {
 	return err
 }
 
-// WatchRecords calls changed with the keys of the records that were written or deleted, until ctx ends or the
-// watch fails. Nil keys mean that any record may have changed, as in the first call. changed must not block.
+// WatchRecords calls changed with the keys of records that are written or deleted, until ctx is done or the
+// watch fails. A nil slice, which the first call always passes, means that any record may have changed.
+// changed must not block.
 func (s *Store) WatchRecords(ctx context.Context, changed func(keys []string)) error {
 	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
 	defer cancel()
@@ -92,7 +94,8 @@ func (s *Store) WatchRecords(ctx context.Context, changed func(keys []string)) e
 	tick := time.NewTicker(checkEvery)
 	defer tick.Stop()
 
-	// After etcd was restored from a backup, the watch would wait for a revision that is far away.
+	// Stop when the epoch changes. After etcd is restored from a backup, the watch would wait for a revision
+	// far in the future.
 	for s.Revision().Epoch == epoch {
 		select {
 		case <-tick.C:

@@ -17,21 +17,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// An etcd that is put back keeps its cluster id, counts its revisions on from the old one, and breaks no
-// watch for good: a watch waits until etcd has come again to the index that it has seen, and goes on from
-// there, on top of a state that etcd never had. So each commit writes a value of its own into the head, and
-// each node compares.
+// When etcd is rolled back, it keeps its cluster ID and continues counting from the older revision. Watches
+// do not fail: they wait until etcd reaches their last index again, and then deliver changes that the node
+// would apply to a state that etcd no longer has. To detect this, every commit writes a unique value to the
+// head key, and each node compares the head with the last value that it read.
 
-// errRewound is why nothing is committed or read: the node is about to read everything anew.
+// errRewound is returned by commits and reads after an etcd rollback, until the node has reloaded the state.
 var errRewound = errors.New("etcd was restored from a backup")
 
-// checkEvery is how soon a quiet watch notices that etcd was put back.
+// The interval and timeout of the head check, which detects an etcd rollback while the watch is idle.
 const (
 	checkEvery  = 2 * time.Second
 	checkWithin = 2 * time.Second
 )
 
-// head is what the head key held after a commit. No two commits leave the same.
+// head is the mod revision and value of the head key after a commit. It uniquely identifies the commit.
 type head struct {
 	mod   int64
 	value string
@@ -39,15 +39,16 @@ type head struct {
 
 func headOf(kv *mvccpb.KeyValue) *head { return &head{kv.ModRevision, string(kv.Value)} }
 
-// is reports whether a key's value is that of this commit; nil is of none.
+// is reports whether kv is the head written by this commit. It returns false if kv is nil.
 func (h *head) is(kv *mvccpb.KeyValue) bool { return kv != nil && *h == *headOf(kv) }
 
-// putHead is what every commit writes: who made it, and 130 random bits.
+// putHead returns the head update that every commit includes. The value is this node's ID and 130 random
+// bits.
 func (s *Store) putHead() clientv3.Op {
 	return clientv3.OpPut(s.keys.head(), s.cfg.NodeID+" "+rand.Text())
 }
 
-// lastOf is the last commit of all that lies under the prefix; nil if there is none.
+// findHead returns the head key from a listing of the prefix, or nil if the key is missing.
 func (s *Store) lastOf(all []*mvccpb.KeyValue) *head {
 	for _, kv := range all {
 		if string(kv.Key) == s.keys.head() {
@@ -68,8 +69,9 @@ func (s *Store) readHead(ctx context.Context) (*clientv3.GetResponse, error) {
 	return resp, nil
 }
 
-// check compares etcd's head with this node's, and reports whether the watch has yet to deliver a commit. It
-// returns errStateReplaced if etcd has, or lacks, a commit before the index from which this node watches.
+// check compares etcd's head with this node's head, and reports whether the watch has yet to deliver a
+// commit. It returns errStateReplaced if the two histories differ before the index at which the watch
+// resumes.
 func (s *Store) check(ctx context.Context) (behind bool, err error) {
 	resp, err := s.readHead(ctx)
 	if ctx.Err() == nil {
@@ -89,7 +91,8 @@ func (s *Store) check(ctx context.Context) (behind bool, err error) {
 	return false, nil
 }
 
-// rewound reports whether the history that ends with last lacks the last commit that this node has read.
+// rewound reports whether etcd was rolled back, that is, whether the history that ends at last lacks the most
+// recent commit that this node has read.
 func (s *Store) rewound(ctx context.Context, last *head) (bool, error) {
 	seen := s.head.Load()
 	if seen == nil {
@@ -101,21 +104,21 @@ func (s *Store) rewound(ctx context.Context, last *head) (bool, error) {
 	resp, err := s.client.Get(ctx, s.keys.head(), clientv3.WithRev(seen.mod))
 	switch {
 	case errors.Is(err, rpctypes.ErrCompacted):
-		return false, nil // nobody can tell any more; the state is read whole in any case
+		return false, nil // undecidable after a compaction; the full state is reloaded anyway
 	case err != nil:
 		return false, err
 	}
 	return len(resp.Kvs) == 0 || !seen.is(resp.Kvs[0]), nil
 }
 
-// seen is what SeenFile holds.
+// seen is the JSON content of Config.SeenFile.
 type seen struct {
 	Revision store.Revision `json:"revision"`
-	Index    int64          `json:"index"` // of the head
+	Index    int64          `json:"index"` // the head's mod revision
 	Head     string         `json:"head"`
 }
 
-// loadSeen reads which commit this node had read last, before it was started.
+// loadSeen reads SeenFile to find the last commit that this node read before it restarted.
 func (s *Store) loadSeen() {
 	if s.cfg.SeenFile == "" {
 		return
@@ -125,7 +128,7 @@ func (s *Store) loadSeen() {
 	if errors.Is(err, fs.ErrNotExist) {
 		return
 	}
-	if err != nil { // without it, this node knows less, and harms nothing
+	if err != nil { // not fatal: the file only helps to detect rollbacks
 		s.cfg.Logger.Warn(
 			"cannot read the file with the last commit that this node has read: the node cannot notice if etcd "+
 				"was restored from a backup meanwhile",
@@ -136,19 +139,19 @@ func (s *Store) loadSeen() {
 	s.head.Store(s.saved)
 }
 
-// saveSeen has that written down, where it has changed. It does not wait: changes must go on, and revocations
-// with them, while the disk hangs.
+// saveSeen queues the current head for writing to SeenFile if the head has changed. It never blocks, because
+// changes, including revocations, must keep flowing even if the disk hangs.
 func (s *Store) saveSeen(to chan seen) {
 	now := s.head.Load()
 	if s.cfg.SeenFile == "" || now == nil || s.Revision().IsZero() || s.saved != nil && *s.saved == *now {
 		return
 	}
 	select {
-	case <-to: // an older one, which was not written yet
+	case <-to: // drop an older value that has not been written yet
 	default:
 	}
 	to <- seen{s.Revision(), now.mod, now.value}
-	s.saved = now // a disk that refuses is asked again at the next commit
+	s.saved = now // a failed write is retried after the next commit
 }
 
 func (s *Store) writeSeen(from <-chan seen) {
@@ -159,15 +162,15 @@ func (s *Store) writeSeen(from <-chan seen) {
 	}
 }
 
-// Lacks reports whether a commit was lost with an earlier epoch, because etcd was put back.
+// Lacks reports whether r is a commit from a past epoch that was lost when etcd was rolled back.
 func (s *Store) Lacks(r store.Revision) bool {
 	e := s.epochs.Load()
 	return e != nil && e.lacks(r)
 }
 
-// beginAfter begins an epoch that is later than all of this node's and of etcd's, so that every node takes
-// the state that etcd has now for the later one. Any node may: the epoch key lets one of them through. It
-// returns errStateReplaced: everything is to be read again.
+// beginAfter starts an epoch that is greater than both this node's and etcd's, so that all nodes treat etcd's
+// current state as the newer one. Any node may call it; the condition on the epoch key lets only one succeed.
+// It returns errStateReplaced to make Run reload the state.
 func (s *Store) beginAfter(ctx context.Context, have store.Revision, e *epochs, found store.Revision) error {
 	epoch := max(have.Epoch, e.current.Epoch) + 1
 	s.cfg.Logger.Error(

@@ -5,20 +5,21 @@ import (
 	"net"
 )
 
-// What memberlist puts on the wire behind the label. A packet is the sealed payload; a stream is a type byte,
-// the payload's length, the payload. A payload is a version byte, a nonce, the ciphertext, a tag.
+// The memberlist wire format that follows the label. A packet consists of an encrypted payload. A stream
+// consists of a type byte, the payload length and the payload. A payload consists of a version byte, a nonce,
+// the ciphertext and a tag.
 const (
 	encryptMsg    = 10
 	sealVersion   = 1
 	sealOverhead  = 1 + 12 + 16
-	streamHead    = 1 + 4 + 1 // type, length, the payload's version
-	maxStreamSize = 4 << 20   // ten times what a pool of 200 tells
+	streamHead    = 1 + 4 + 1 // type byte, length and payload version
+	maxStreamSize = 4 << 20   // ten times the state of a pool with 200 members
 )
 
-// soundPacket and soundStream pass what memberlist 0.7.0 itself sends. They keep out what it panics on once
-// it is decrypted: an empty plaintext in a stream, and version 0, whose padding it does not check. A node
-// that holds the gossip keys could else end every other with one packet. Streams longer than they can be are
-// not read at all.
+// validPacket and validStream accept only the framing that memberlist 0.7.0 itself sends. They reject input
+// that makes memberlist panic after decryption: an empty plaintext in a stream, and encryption version 0,
+// whose padding it does not check. Without them, any node with the gossip keys could crash all other nodes
+// with one packet. Oversized streams are rejected without being read.
 func soundPacket(b []byte) bool { return len(b) > sealOverhead && b[0] == sealVersion }
 
 func soundStream(head []byte) bool {
@@ -26,7 +27,7 @@ func soundStream(head []byte) bool {
 	return head[0] == encryptMsg && size > sealOverhead && size <= maxStreamSize && head[5] == sealVersion
 }
 
-// headed is a connection whose first bytes have been read already.
+// prefixedConn is a connection that first replays the bytes that were already read from it.
 type headed struct {
 	net.Conn
 	head []byte

@@ -1,15 +1,17 @@
-// Package gossip finds out which nodes are reachable, and spreads small messages (denials) where there is
-// no leader: docs/decisions/0029-denials-travel-by-gossip.md. It uses hashicorp/memberlist, with one pool
-// for each region and one of control nodes between the regions.
+// Package gossip detects which nodes are reachable, and spreads small messages (denials) when there is no
+// leader; see docs/decisions/0029-denials-travel-by-gossip.md. It uses hashicorp/memberlist, with one pool
+// per region and a WAN pool of control nodes that connects the regions.
 //
-// Invariants. Gossip never grants access. It may only name addresses, and spread messages that carry their
-// own proof. Each packet and stream is encrypted (AES-256-GCM) with the mesh's gossip keys and bound to the
-// label of its pool, so that meshes and pools do not mix. Both pools share one TCP and one UDP port
-// (docs/decisions/0008-both-gossip-pools-share-a-port.md). What a peer sends can use only a limited amount
-// of memory.
+// The package maintains these invariants:
+//   - Gossip never grants access. It only provides addresses, and spreads messages that can be verified
+//     independently.
+//   - Every packet and stream is encrypted (AES-256-GCM) with the mesh's gossip keys and bound to its pool's
+//     label, so traffic from different meshes and pools cannot mix.
+//   - Both pools share one TCP and one UDP port (docs/decisions/0008-both-gossip-pools-share-a-port.md).
+//   - Input from a peer can consume only a limited amount of memory.
 //
-// It leaves to others: what a message means and whether it is genuine (Config.Receive), and keys and seeds
-// (the view).
+// The caller interprets and authenticates messages (Config.Receive), and supplies keys and seeds from its
+// view.
 package gossip
 
 import (
@@ -29,40 +31,44 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The pools.
+// Names of the gossip pools.
 const (
 	PoolRegion = "region" // all nodes of one region
 	PoolWAN    = "wan"    // control nodes of all regions
 )
 
-// Config is what a Mesh needs.
+// Config configures a Mesh.
 type Config struct {
 	MeshID string
 	Self   Self
-	WAN    bool // also be a member of the pool between regions
+	WAN    bool // also join the WAN pool, which connects the regions
 
-	Listener   net.Listener   // owned by the Mesh from Run on; see Listen
-	PacketConn net.PacketConn // the same, on the same port
-	Advertise  string         // host:port by which others reach it; empty: the listener's address
+	Listener   net.Listener   // owned by the Mesh once Run is called; see Listen
+	PacketConn net.PacketConn // also owned by the Mesh; must use the same port as Listener
+	Advertise  string         // host:port for other nodes; defaults to the listener's address
 	NetDial    func(ctx context.Context, network, addr string) (net.Conn, error)
-	LookupHost func(ctx context.Context, host string) ([]string, error) // of Advertise; nil: net.DefaultResolver
+	// LookupHost resolves the host name in Advertise. If nil, net.DefaultResolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
 
-	Keys  [][]byte                   // 32 bytes each; the first encrypts, all decrypt
-	Seeds func(pool string) []string // gossip addresses of others, asked for again and again; nil: none
+	Keys [][]byte // 32-byte gossip keys; the first key encrypts, and all keys decrypt
+	// Seeds returns the gossip addresses of other nodes in a pool. It is called periodically, and may be nil.
+	Seeds func(pool string) []string
 
-	// Receive is given each message that another node spread, once, in one goroutine. It reports whether the
-	// message is genuine: then it is passed on. nil: no message is.
+	// Receive is called once for each message from another node, always from the same goroutine. It reports
+	// whether the message is authentic, in which case the message is forwarded. If nil, all messages are
+	// rejected.
 	Receive func(msg []byte) bool
-	// Messages are those still worth telling a node that was away when they were spread. nil: none.
+	// Messages returns the messages that should still be sent to nodes that missed the original broadcast. It
+	// may be nil.
 	Messages func() [][]byte
 
-	Logger     *slog.Logger          // nil: none
-	Registerer prometheus.Registerer // nil: none
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, metrics are not registered
 
-	ProbeInterval  time.Duration // each round asks one member whether it is there: region 1 s, wan 3 s
-	RejoinInterval time.Duration // between attempts to reach seeds that are not members: 10 s
-	ReclaimTime    time.Duration // after which a dead node's name may come back at another address: 30 s
-	LeaveTimeout   time.Duration // to say good-bye: 5 s
+	ProbeInterval  time.Duration // time between member probes; default 1s (region) or 3s (WAN)
+	RejoinInterval time.Duration // time between attempts to join missing seeds; default 10s
+	ReclaimTime    time.Duration // time until a dead node may return at a new address; default 30s
+	LeaveTimeout   time.Duration // time allowed for announcing that this node leaves; default 5s
 }
 
 func (c Config) withDefaults() Config {
@@ -75,6 +81,7 @@ func (c Config) withDefaults() Config {
 	if c.LookupHost == nil {
 		c.LookupHost = net.DefaultResolver.LookupHost
 	}
+
 	if c.Seeds == nil {
 		c.Seeds = func(string) []string { return nil }
 	}
@@ -84,6 +91,7 @@ func (c Config) withDefaults() Config {
 	if c.Messages == nil {
 		c.Messages = func() [][]byte { return nil }
 	}
+
 	fallback.Logger(&c.Logger)
 	fallback.Positive(&c.RejoinInterval, 10*time.Second)
 	fallback.Positive(&c.ReclaimTime, 30*time.Second)
@@ -96,6 +104,7 @@ func (c Config) validate() error {
 	bad := func(format string, args ...any) {
 		errs = append(errs, fault.New(fault.Invalid, "gossip: "+format, args...))
 	}
+
 	if c.MeshID == "" || len(c.MeshID) > 64 {
 		bad("mesh id: must have 1 to 64 bytes")
 	}
@@ -124,7 +133,7 @@ func validKeys(keys [][]byte) error {
 	return nil
 }
 
-// Mesh is this node's part in gossip.
+// Mesh manages this node's membership in the gossip pools.
 type Mesh struct {
 	config   Config
 	keys     *memberlist.Keyring
@@ -133,15 +142,16 @@ type Mesh struct {
 	pools    []*pool
 	members  *members
 	messages *messages
-	meta     []byte // what this node says of itself
+	meta     []byte // the encoded metadata that this node advertises
 }
 
-// New makes a mesh that Run will join. Invalid if the configuration is.
+// New returns a Mesh that joins the pools when Run is called. It returns an Invalid error if c is invalid.
 func New(c Config) (*Mesh, error) {
 	c = c.withDefaults()
 	if err := c.validate(); err != nil {
 		return nil, err
 	}
+
 	keys, err := memberlist.NewKeyring(c.Keys, c.Keys[0])
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "gossip: keys: %w", err)
@@ -150,10 +160,12 @@ func New(c Config) (*Mesh, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	m := &Mesh{config: c, keys: keys, meta: meta, metrics: newMetrics(c.Registerer)}
 	m.members = newMembers(m.metrics)
 	m.messages = newMessages()
 	m.socket = newSocket(c, m.metrics)
+
 	m.addPool(PoolRegion, c.MeshID+"/region/"+c.Self.Region)
 	if c.WAN {
 		m.addPool(PoolWAN, c.MeshID+"/wan")
@@ -167,7 +179,7 @@ func (m *Mesh) addPool(name, label string) {
 	m.pools = append(m.pools, p)
 }
 
-// Run takes part until ctx ends, then says good-bye.
+// Run participates in gossip until ctx is done, then leaves the pools gracefully.
 func (m *Mesh) Run(ctx context.Context) error {
 	var sockets, pools sync.WaitGroup
 	for _, loop := range []func(){m.socket.accept, m.socket.receive} {
@@ -183,24 +195,27 @@ func (m *Mesh) Run(ctx context.Context) error {
 	return nil
 }
 
-// Members are those that the pools know of, this node and those that went in the last hour included,
-// by pool, then by id. A node that is in both pools is listed once for each.
+// Members returns the members of all pools, sorted by pool and then by node ID. The list includes this node,
+// and nodes that left or failed within the last hour. A node that is in both pools is listed twice.
 func (m *Mesh) Members() []Member { return m.members.list() }
 
-// SetKeys replaces the gossip keys: the first encrypts from now on, all decrypt. Add a new one behind the old
-// everywhere, then put it first everywhere, then drop the old.
+// SetKeys replaces the gossip keys. The first key encrypts, and all keys decrypt. To rotate a key, append the
+// new key on all nodes, then move it to the front on all nodes, and finally remove the old key.
 func (m *Mesh) SetKeys(keys [][]byte) error {
 	if err := validKeys(keys); err != nil {
 		return err
 	}
+
 	for _, k := range keys {
 		if err := m.keys.AddKey(slices.Clone(k)); err != nil {
 			return fmt.Errorf("add gossip key: %w", err)
 		}
 	}
+
 	if err := m.keys.UseKey(keys[0]); err != nil {
 		return fmt.Errorf("use gossip key: %w", err)
 	}
+
 	for _, have := range m.keys.GetKeys() {
 		if !slices.ContainsFunc(keys, func(k []byte) bool { return slices.Equal(k, have) }) {
 			if err := m.keys.RemoveKey(have); err != nil {
@@ -211,10 +226,10 @@ func (m *Mesh) SetKeys(keys [][]byte) error {
 	return nil
 }
 
-// Listen opens TCP and UDP on one port of addr; with port 0, on a free one.
+// Listen opens TCP and UDP sockets on the same port of addr. If the port is 0, it picks a free port.
 func Listen(addr string) (net.Listener, net.PacketConn, error) {
 	var err error
-	for range 10 { // the port that is free for TCP may be taken for UDP
+	for range 10 { // a port that is free for TCP may be in use for UDP
 		var l net.Listener
 		if l, err = net.Listen("tcp", addr); err != nil {
 			break

@@ -7,8 +7,9 @@ import (
 	"strings"
 )
 
-// newLogger turns memberlist's log lines ("[WARN] memberlist: …") into records. A stranger can provoke them,
-// and a node that is down causes several a second: Config.Logger should fold them.
+// newLogger returns a logger that converts memberlist's log lines ("[WARN] memberlist: …") to slog records.
+// Unauthenticated clients can trigger these lines, and a node that is down causes several per second, so
+// Config.Logger should suppress repeats.
 func newLogger(to *slog.Logger, pool string) *log.Logger {
 	return log.New(&logWriter{to: to.With("pool", pool)}, "", 0)
 }
@@ -17,7 +18,7 @@ type logWriter struct{ to *slog.Logger }
 
 func (w *logWriter) Write(line []byte) (int, error) {
 	mark, text, _ := strings.Cut(strings.TrimSpace(string(line)), " ")
-	level := slog.LevelWarn // also of [ERR]: a peer's fault as often as not, and nothing that stops here
+	level := slog.LevelWarn // also for [ERR], which is often a peer's fault and is never fatal
 	switch mark {
 	case "[DEBUG]":
 		level = slog.LevelDebug

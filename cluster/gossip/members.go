@@ -9,12 +9,12 @@ import (
 )
 
 const (
-	keepLeft   = time.Hour // how long those that are gone are listed
-	maxMembers = 4096      // listed, both pools together
+	keepLeft   = time.Hour // how long dead and departed members stay listed
+	maxMembers = 4096      // limit for both pools combined
 )
 
-// members is what the pools' events add up to. memberlist's own list names the living only, and shares memory
-// that it changes.
+// members is the member list built from the pools' events. memberlist's own list is unsuitable because it
+// contains only live members, and returns pointers to data that memberlist keeps modifying.
 type members struct {
 	metrics *metrics
 
@@ -26,14 +26,14 @@ type memberKey struct{ pool, node string }
 
 type record struct {
 	Member
-	gone time.Time // when it died or left
+	gone time.Time // when the member died or left
 }
 
 func newMembers(m *metrics) *members {
 	return &members{metrics: m, byKey: make(map[memberKey]*record)}
 }
 
-// seen notes a member that is alive.
+// markAlive adds or updates a live member.
 func (ms *members) seen(m Member) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -47,7 +47,7 @@ func (ms *members) seen(m Member) {
 	ms.count()
 }
 
-// lost notes that a member is dead or has left.
+// markGone records that a member has died or left.
 func (ms *members) lost(pool, node string) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -75,7 +75,7 @@ func (ms *members) list() []Member {
 	return out
 }
 
-// alive are a pool's living members: gossip address → node id.
+// alive returns the node IDs of a pool's live members, keyed by gossip address.
 func (ms *members) alive(pool string) map[string]string {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -88,7 +88,7 @@ func (ms *members) alive(pool string) map[string]string {
 	return out
 }
 
-// forget drops all that is known of a pool: this node begins there anew.
+// forget removes all members of a pool. It is called before this node rejoins the pool.
 func (ms *members) forget(pool string) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()

@@ -12,36 +12,37 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxMessage is the size of a message, in bytes: it must fit a packet beside what memberlist adds.
+// MaxMessage is the maximum size of a message in bytes. A message must fit in one packet together with
+// memberlist's overhead.
 const MaxMessage = 1024
 
 const (
-	maxSeen     = 8192             // messages remembered
-	maxQueued   = 1024             // messages waiting to be spread, in each pool
+	maxSeen     = 8192             // messages remembered for deduplication
+	maxQueued   = 1024             // messages waiting to be gossiped, per pool
 	maxInbox    = 512              // messages waiting for Receive
-	maxState    = 256 << 10        // bytes of messages told in one exchange of states
-	keepSeen    = 10 * time.Minute // how long a genuine message is remembered
-	keepRefused = 5 * time.Second  // a refused one may become genuine once the view knows its signer
+	maxState    = 256 << 10        // total message bytes in one push/pull state sync
+	keepSeen    = 10 * time.Minute // how long an authentic message is remembered
+	keepRefused = 5 * time.Second  // short, because a rejected message's signer may soon be in the view
 
-	maxRecent  = 32              // broadcasts that are repeated in exchanges of states
-	keepRecent = 2 * time.Minute // for how long
+	maxRecent  = 32              // recent broadcasts that are included in state syncs
+	keepRecent = 2 * time.Minute // how long a broadcast is included in state syncs
 )
 
 type digest [sha256.Size]byte
 
-// arrival is a message and the pool that it came through.
+// arrival is a received message and the pool that it arrived in.
 type arrival struct {
 	pool string
 	msg  []byte
 }
 
-// messages keeps each message from being handled twice.
+// messages deduplicates and queues incoming messages.
 type messages struct {
 	inbox chan arrival
 
 	mu   sync.Mutex
-	seen map[digest]time.Time // until when
-	ring []digest             // in the order of arrival, at most maxSeen
+	seen map[digest]time.Time // expiry time of each entry
+	ring []digest             // keys of seen in arrival order, at most maxSeen
 	head int
 
 	recent []recentBroadcast // oldest first, at most maxRecent
@@ -56,31 +57,35 @@ func newMessages() *messages {
 	return &messages{inbox: make(chan arrival, maxInbox), seen: make(map[digest]time.Time)}
 }
 
-// first reports whether msg is new, and remembers it.
+// markSeen records msg as seen, and reports whether it was new.
 func (ms *messages) first(msg []byte) bool {
 	d := digest(sha256.Sum256(msg))
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
+
 	now := time.Now()
 	until, known := ms.seen[d]
 	if known && now.Before(until) {
 		return false
 	}
+
 	ms.seen[d] = now.Add(keepSeen)
 	if known {
-		return true // it stands in the ring already
+		return true // the digest is already in the ring
 	}
+
 	if len(ms.ring) < maxSeen {
 		ms.ring = append(ms.ring, d)
 		return true
 	}
+
 	delete(ms.seen, ms.ring[ms.head])
 	ms.ring[ms.head] = d
 	ms.head = (ms.head + 1) % maxSeen
 	return true
 }
 
-// forget lets msg count as new again after a while.
+// forget makes the deduplication entry for msg expire after the given duration.
 func (ms *messages) forget(msg []byte, after time.Duration) {
 	d := digest(sha256.Sum256(msg))
 	ms.mu.Lock()
@@ -90,7 +95,7 @@ func (ms *messages) forget(msg []byte, after time.Duration) {
 	}
 }
 
-// repeat adds msg to the next exchanges of states.
+// repeat includes msg in upcoming push/pull state syncs.
 func (ms *messages) repeat(msg []byte) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -98,7 +103,7 @@ func (ms *messages) repeat(msg []byte) {
 	ms.recent = slices.Delete(ms.recent, 0, max(len(ms.recent)-maxRecent, 0))
 }
 
-// repeated returns the messages that repeat has added, until they expire.
+// repeated returns the unexpired messages that were passed to repeat.
 func (ms *messages) repeated() (out [][]byte) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
@@ -110,19 +115,20 @@ func (ms *messages) repeated() (out [][]byte) {
 	return out
 }
 
-// arrive takes a message from another node. It never blocks: memberlist's receive loop calls it.
+// arrive queues a message from another node, unless it is a duplicate or has an invalid size. It never
+// blocks, because it is called from memberlist's receive loop.
 func (ms *messages) arrive(pool string, msg []byte) {
 	if len(msg) == 0 || len(msg) > MaxMessage || !ms.first(msg) {
 		return
 	}
 	select {
 	case ms.inbox <- arrival{pool, bytes.Clone(msg)}:
-	default: // told again by others, or with the next exchange of states
+	default: // the inbox is full; other members or the next state sync will resend the message
 		ms.forget(msg, 0)
 	}
 }
 
-// deliver hands what arrives to Receive, and passes on what is genuine, in both pools.
+// deliver passes incoming messages to Config.Receive, and forwards the authentic ones to both pools.
 func (m *Mesh) deliver(ctx context.Context) {
 	for {
 		select {
@@ -138,12 +144,13 @@ func (m *Mesh) deliver(ctx context.Context) {
 	}
 }
 
-// Broadcast spreads a message of 1 to MaxMessage bytes to every node that gossip reaches; this node's own
-// Receive is not asked. It neither waits nor guarantees: what must arrive is also in Config.Messages. Invalid
-// if the size is.
+// Broadcast sends a message to every node that gossip can reach, without calling this node's own Receive. It
+// does not block and delivery is best effort, so Config.Messages must also return any message that has to
+// arrive. It returns an Invalid error unless msg is 1 to MaxMessage bytes long.
 //
-// The latest broadcasts are also part of this node's exchanges of states for two minutes. Otherwise one lost
-// packet would lose a message that only one member needs, because the other members do not relay it.
+// Recent broadcasts are also included in this node's push/pull state syncs for two minutes. Otherwise a
+// single lost packet could lose a message that only one member needs, because the other members do not relay
+// it.
 func (m *Mesh) Broadcast(msg []byte) error {
 	if len(msg) == 0 || len(msg) > MaxMessage {
 		return fault.New(fault.Invalid, "gossip: the message has %d bytes, expected 1 to %d", len(msg), MaxMessage)
@@ -154,8 +161,9 @@ func (m *Mesh) Broadcast(msg []byte) error {
 	return nil
 }
 
-// spread passes a message on. Into a pool that it did not come from it is sent to many members at once, since
-// nobody there has it yet; gossip then sees to the rest, and to lost packets.
+// spread queues a message for gossip in every pool. In pools other than the one that it arrived in, no member
+// has the message yet, so spread also sends it directly to many members. Gossip then covers the remaining
+// members and lost packets.
 func (m *Mesh) spread(a arrival) {
 	for _, p := range m.pools {
 		p.enqueue(a.msg)
@@ -165,8 +173,8 @@ func (m *Mesh) spread(a arrival) {
 	}
 }
 
-// encodeState frames the messages that one exchange of states tells: each after its length, two bytes
-// big-endian. What does not fit is left out.
+// encodeState encodes messages for a push/pull state sync, each prefixed with its length as a big-endian
+// uint16. Messages that do not fit are omitted.
 func encodeState(all [][]byte) []byte {
 	var out []byte
 	for _, msg := range all {
@@ -182,7 +190,7 @@ func encodeState(all [][]byte) []byte {
 	return out
 }
 
-// decodeState is the inverse. Each message is still to be judged by arrive.
+// decodeState is the inverse of encodeState. It does not validate the messages; arrive does that.
 func decodeState(b []byte) ([][]byte, error) {
 	if len(b) > maxState {
 		return nil, fault.New(fault.Invalid, "gossip: the state has %d bytes; the limit is %d", len(b), maxState)

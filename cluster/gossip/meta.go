@@ -11,10 +11,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxMeta is what memberlist carries of a member's own words, in bytes.
+// maxMeta is memberlist's size limit for a member's metadata, in bytes.
 const maxMeta = 512
 
-// Self is what a node says of itself.
+// Self is the metadata that a node advertises about itself.
 type Self struct {
 	NodeID   string
 	Region   string
@@ -23,11 +23,11 @@ type Self struct {
 	Version  string
 }
 
-// Member is a node as a pool sees it. All of it is only what gossip says.
+// Member describes a node in a gossip pool. All fields come from gossip and are unverified.
 type Member struct {
 	Self
-	Addr  netip.AddrPort // gossip
-	Alive bool           // false: it left, or no longer answers
+	Addr  netip.AddrPort // the gossip address
+	Alive bool           // false if the node has left or stopped responding
 	Pool  string
 }
 
@@ -52,16 +52,18 @@ func (s Self) encode() ([]byte, error) {
 	return b, nil
 }
 
-// decodeMeta reads what a member says of itself.
+// decodeMeta decodes and validates the metadata that a member advertises.
 func decodeMeta(b []byte) (Self, error) {
 	if len(b) > maxMeta {
 		return Self{}, fault.New(fault.Invalid, "gossip: the member's data has %d bytes; the limit is %d", len(b),
 			maxMeta)
 	}
+
 	var meta iapmeshv1.GossipMeta
 	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(b, &meta); err != nil {
 		return Self{}, fault.New(fault.Invalid, "gossip: member's data: %w", err)
 	}
+
 	if len(meta.Roles) > 8 {
 		return Self{}, fault.New(fault.Invalid, "gossip: the member has %d roles; the limit is 8", len(meta.Roles))
 	}
@@ -81,6 +83,7 @@ func decodeMeta(b []byte) (Self, error) {
 				field.name, field.value, field.limit)
 		}
 	}
+
 	return Self{
 		NodeID: meta.NodeId, Region: meta.Region, Roles: slices.Clip(meta.Roles),
 		MeshAddr: meta.MeshAddress, Version: meta.Version,

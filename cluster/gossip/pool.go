@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// pool is this node's part in one pool. It is memberlist's delegate; those methods run under memberlist's
-// lock, never block, and never call memberlist.
+// pool manages this node's membership in one gossip pool, and is memberlist's delegate. The delegate methods
+// run under memberlist's lock, so they must never block or call memberlist.
 type pool struct {
 	mesh      *Mesh
 	name      string
@@ -24,7 +24,7 @@ type pool struct {
 	transport *transport
 	queue     *memberlist.TransmitLimitedQueue
 	list      atomic.Pointer[memberlist.Memberlist] // nil before and after run
-	events    *events                               // of the present list; run's alone
+	events    *events                               // event delegate of the current list; used only by run
 }
 
 func (p *pool) settings() *memberlist.Config {
@@ -39,22 +39,25 @@ func (p *pool) settings() *memberlist.Config {
 	if config.ProbeInterval > 0 {
 		c.ProbeInterval, c.ProbeTimeout = config.ProbeInterval, config.ProbeInterval/2
 	}
+
 	c.Name = config.Self.NodeID
 	c.Transport = p.transport
 	c.Label = p.label
-	c.SkipInboundLabelCheck = true // the socket has read the label, and sends here only what bears ours
+	c.SkipInboundLabelCheck = true // socket has already consumed and checked the label
+
 	c.Keyring = p.mesh.keys
 	c.GossipVerifyIncoming, c.GossipVerifyOutgoing = true, true
 	c.EnableCompression = false
 	c.PushPullInterval = 10 * time.Second
 	c.DeadNodeReclaimTime = config.ReclaimTime
+
 	c.Delegate, c.Events, c.Alive, c.Conflict = p, p.events, p, p
 	c.Logger = newLogger(config.Logger, p.name)
 	return c
 }
 
-// run takes part until ctx ends. Memberlist tells others one address for as long as it lives: where the
-// advertised name leads to another by now, the node leaves and comes back.
+// run participates in the pool until ctx is done. A memberlist instance cannot change its advertised address,
+// so if the advertised name resolves to a new address, run leaves the pool and rejoins with a new instance.
 func (p *pool) run(ctx context.Context) {
 	defer p.transport.stop()
 	defer context.AfterFunc(ctx, p.transport.hangUp)()
@@ -80,11 +83,11 @@ func (p *pool) takePart(ctx context.Context, list *memberlist.Memberlist) {
 			"pool", p.name, "error", err.Error())
 	}
 	p.list.Store(nil)
-	_ = list.Shutdown() // always nil
+	_ = list.Shutdown() // never returns an error
 }
 
-// create starts memberlist, which resolves this node's own advertised name: that may take until a resolver
-// answers.
+// create starts a memberlist instance, or returns nil if ctx is done first. It retries on errors, because
+// startup resolves this node's advertised name and DNS may not be available yet.
 func (p *pool) create(ctx context.Context) *memberlist.Memberlist {
 	for retry := (wait.Backoff{First: time.Second, Max: 30 * time.Second}); ; {
 		list, err := memberlist.Create(p.settings())
@@ -98,11 +101,12 @@ func (p *pool) create(ctx context.Context) *memberlist.Memberlist {
 	}
 }
 
-// rejoin keeps reaching out to seeds that are not members until ctx ends or this node's address has changed:
-// memberlist forgets the dead, and two halves of a pool that were apart for long would never meet again.
+// rejoin periodically tries to join seeds that are not members, until ctx is done or this node's address
+// changes. memberlist forgets dead members, so without this a pool would never heal after a long partition.
 func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	interval := p.mesh.config.RejoinInterval
 	told, looked := list.LocalNode().Addr, time.Now()
+
 	for {
 		if time.Since(looked) >= interval {
 			if looked = time.Now(); p.transport.moved(told) {
@@ -111,6 +115,7 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 				return
 			}
 		}
+
 		pause := interval
 		if p.reach(list) {
 			pause = min(interval, time.Second)
@@ -121,7 +126,8 @@ func (p *pool) rejoin(ctx context.Context, list *memberlist.Memberlist) {
 	}
 }
 
-// reach tries some of the seeds that are not members, and reports whether this node is still alone.
+// joinSeeds tries to join a few seeds that are not members, and reports whether this node is still the only
+// live member.
 func (p *pool) reach(list *memberlist.Memberlist) (alone bool) {
 	alive := p.mesh.members.alive(p.name)
 	var missing []string
@@ -133,7 +139,7 @@ func (p *pool) reach(list *memberlist.Memberlist) (alone bool) {
 	//nolint:gosec // spreads load, keeps no secret
 	rand.Shuffle(len(missing), func(i, j int) { missing[i], missing[j] = missing[j], missing[i] })
 	if len(missing) > 0 {
-		_, _ = list.Join(missing[:min(3, len(missing))]) // memberlist logs what went wrong
+		_, _ = list.Join(missing[:min(3, len(missing))]) // memberlist logs any errors
 	}
 	return len(p.mesh.members.alive(p.name)) <= 1
 }
@@ -145,24 +151,24 @@ func (p *pool) enqueue(msg []byte) {
 	p.queue.Prune(maxQueued)
 }
 
-// maxFanOut bounds the packets that one message is worth at once.
+// maxFanOut is the maximum number of members to which a message is sent directly.
 const maxFanOut = 64
 
-// send sends msg to the living members, at most maxFanOut of them, at once.
+// send sends msg directly to up to maxFanOut live members.
 func (p *pool) send(msg []byte) {
 	list := p.list.Load()
 	if list == nil {
 		return
 	}
 	sent := 0
-	for addr, node := range p.mesh.members.alive(p.name) { // in random order
+	for addr, node := range p.mesh.members.alive(p.name) { // map iteration picks members in random order
 		if node == p.mesh.config.Self.NodeID {
 			continue
 		}
 		if sent++; sent > maxFanOut {
 			return
 		}
-		_ = list.SendToAddress(memberlist.Address{Addr: addr}, msg) // a lost packet is gossip's to make good
+		_ = list.SendToAddress(memberlist.Address{Addr: addr}, msg) // gossip makes up for lost packets
 	}
 }
 
@@ -172,7 +178,8 @@ func (broadcast) Invalidates(memberlist.Broadcast) bool { return false }
 func (b broadcast) Message() []byte                     { return b }
 func (broadcast) Finished()                             {}
 
-// Spares the queue a search for what it invalidates.
+// UniqueBroadcast implements memberlist.UniqueBroadcast, so that the queue does not search for messages that
+// this one invalidates.
 func (broadcast) UniqueBroadcast() {}
 
 // NodeMeta implements memberlist.Delegate.
@@ -186,7 +193,7 @@ func (p *pool) GetBroadcasts(overhead, limit int) [][]byte {
 	return p.queue.GetBroadcasts(overhead, limit)
 }
 
-// LocalState implements memberlist.Delegate: what a node that was away should hear.
+// LocalState implements memberlist.Delegate. It returns the messages that other nodes may have missed.
 func (p *pool) LocalState(bool) []byte {
 	return encodeState(slices.Concat(p.mesh.config.Messages(), p.mesh.messages.repeated()))
 }
@@ -202,8 +209,8 @@ func (p *pool) MergeRemoteState(b []byte, _ bool) {
 	}
 }
 
-// NotifyAlive implements memberlist.AliveDelegate: a member whose data cannot be read, or who is of another
-// region, is none.
+// NotifyAlive implements memberlist.AliveDelegate. It rejects members with invalid metadata and, in the
+// region pool, members from other regions.
 func (p *pool) NotifyAlive(n *memberlist.Node) error {
 	_, err := p.member(n)
 	return err
@@ -227,8 +234,8 @@ func (p *pool) member(n *memberlist.Node) (Member, error) {
 	return Member{Self: self, Addr: netip.AddrPortFrom(addr.Unmap(), n.Port), Pool: p.name}, nil
 }
 
-// events are what one memberlist says of the members. One that was shut down may still say that somebody
-// died.
+// events receives the membership events of one memberlist instance. An instance can still report deaths after
+// it was shut down, so its events are ignored once over is set.
 type events struct {
 	pool *pool
 	over atomic.Bool
@@ -237,7 +244,7 @@ type events struct {
 // NotifyJoin implements memberlist.EventDelegate.
 func (e *events) NotifyJoin(n *memberlist.Node) {
 	m, err := e.pool.member(n)
-	if err != nil || e.over.Load() { // NotifyAlive has refused it
+	if err != nil || e.over.Load() { // on error, NotifyAlive has already rejected the member
 		return
 	}
 	e.pool.mesh.members.seen(m)

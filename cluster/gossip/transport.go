@@ -18,13 +18,14 @@ import (
 )
 
 const (
-	labelTimeout        = 5 * time.Second // to say which pool a stream is for
-	maxStreams          = 256             // inbound, open at once
-	maxStreamsPerSource = 64              // from one address
+	labelTimeout        = 5 * time.Second // for an inbound stream to send its pool label
+	maxStreams          = 256             // concurrent inbound streams
+	maxStreamsPerSource = 64              // concurrent inbound streams from one address
 )
 
-// socket is the one TCP and UDP port of both pools. It reads the label in front of each packet and stream, in
-// clear but authenticated by the encryption behind it, and passes on only what is for a pool of ours.
+// socket demultiplexes the TCP and UDP port that both pools share. It reads the label that precedes each
+// packet and stream, and drops traffic for unknown pools. The label is sent in cleartext, but the payload's
+// encryption authenticates it.
 type socket struct {
 	listener  net.Listener
 	packets   net.PacketConn
@@ -32,7 +33,7 @@ type socket struct {
 	advertise string
 	lookup    func(ctx context.Context, host string) ([]string, error)
 	metrics   *metrics
-	pools     map[string]*transport // by label; fixed before accept and receive
+	pools     map[string]*transport // keyed by label; read-only once accept and receive have started
 
 	mu       sync.Mutex
 	closed   bool
@@ -60,7 +61,7 @@ func (s *socket) transport(label string) *transport {
 	return t
 }
 
-// close ends both loops and every stream.
+// close stops the accept and receive loops, and closes all inbound streams.
 func (s *socket) close() {
 	_ = s.listener.Close()
 	_ = s.packets.Close()
@@ -73,19 +74,21 @@ func (s *socket) close() {
 	}
 }
 
-// accept passes streams on until the socket is closed.
+// accept dispatches inbound streams to their pools until the socket is closed.
 func (s *socket) accept() {
 	var wg sync.WaitGroup
 	defer wg.Wait()
+
 	for {
 		raw, err := s.listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil { // out of descriptors, most likely: wait for some to be freed
+		if err != nil { // probably out of file descriptors; wait for some to be freed
 			<-time.After(100 * time.Millisecond)
 			continue
 		}
+
 		c, ok := s.admit(raw)
 		if !ok {
 			s.metrics.refused.WithLabelValues("streams").Inc()
@@ -105,12 +108,14 @@ func (s *socket) route(c *stream) {
 		_ = c.Close()
 		return
 	}
+
 	head := make([]byte, streamHead)
 	if _, err := io.ReadFull(inner, head); err != nil || !soundStream(head) {
 		s.metrics.refused.WithLabelValues("malformed").Inc()
 		_ = c.Close()
 		return
 	}
+
 	select {
 	case t.streams <- &headed{Conn: inner, head: head}:
 	case <-t.done:
@@ -118,22 +123,24 @@ func (s *socket) route(c *stream) {
 	}
 }
 
-// receive passes packets on until the socket is closed. A pool that does not keep up loses packets, as on any
-// network.
+// receive dispatches inbound packets to their pools until the socket is closed. If a pool cannot keep up, its
+// packets are dropped, just as the network might drop them.
 func (s *socket) receive() {
 	if udp, ok := s.packets.(*net.UDPConn); ok {
-		_ = udp.SetReadBuffer(2 << 20) // the kernel may give less
+		_ = udp.SetReadBuffer(2 << 20) // best effort; the kernel may cap the size
 	}
+
 	buf := make([]byte, 64<<10)
 	for {
 		n, from, err := s.packets.ReadFrom(buf)
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil { // such as an ICMP answer to what was sent before
+		if err != nil { // for example, an ICMP error caused by an earlier packet
 			<-time.After(time.Millisecond)
 			continue
 		}
+
 		at := time.Now()
 		rest, label, err := memberlist.RemoveLabelHeaderFromPacket(buf[:n])
 		t := s.pools[label]
@@ -141,10 +148,12 @@ func (s *socket) receive() {
 			s.metrics.refused.WithLabelValues("label").Inc()
 			continue
 		}
+
 		if !soundPacket(rest) {
 			s.metrics.refused.WithLabelValues("malformed").Inc()
 			continue
 		}
+
 		select {
 		case t.packets <- &memberlist.Packet{Buf: append([]byte(nil), rest...), From: from, Timestamp: at}:
 		default:
@@ -153,7 +162,7 @@ func (s *socket) receive() {
 	}
 }
 
-// stream is an inbound connection that counts while it is open.
+// stream is an inbound connection that counts toward the stream limits until it is closed.
 type stream struct {
 	net.Conn
 	release func()
@@ -169,11 +178,13 @@ func (s *socket) admit(raw net.Conn) (*stream, bool) {
 	if tcp, ok := raw.RemoteAddr().(*net.TCPAddr); ok {
 		source = tcp.AddrPort().Addr().Unmap()
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed || len(s.streams) >= maxStreams || s.bySource[source] >= maxStreamsPerSource {
 		return nil, false
 	}
+
 	s.streams[raw] = struct{}{}
 	s.bySource[source]++
 	return &stream{Conn: raw, release: sync.OnceFunc(func() {
@@ -186,18 +197,19 @@ func (s *socket) admit(raw net.Conn) (*stream, bool) {
 	})}, true
 }
 
-// transport is one pool's share of the socket: a memberlist.Transport.
+// transport implements memberlist.Transport for one pool on the shared socket.
 type transport struct {
 	socket  *socket
 	packets chan *memberlist.Packet
 	streams chan net.Conn
 	done    chan struct{}
-	stop    func()             // idempotent
-	dials   context.Context    // of every dial: memberlist passes none on
-	hangUp  context.CancelFunc // when the node ends: a host that is down would delay that by 10 seconds
+	stop    func()          // idempotent
+	dials   context.Context // parent context of all dials, since memberlist provides none
+	// cancelDials is called on shutdown, which a dial to an unreachable host would otherwise delay by 10s.
+	hangUp context.CancelFunc
 }
 
-// FinalAdvertiseAddr resolves the advertised name: memberlist tells addresses, not names.
+// FinalAdvertiseAddr resolves the advertised host name, because memberlist can only advertise IP addresses.
 func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	ips, port, err := t.advertised()
 	if err != nil {
@@ -206,7 +218,8 @@ func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return ips[0], port, nil
 }
 
-// moved reports whether the advertised name leads elsewhere by now than to the address that others were told.
+// moved reports whether the advertised host name has stopped resolving to told, the IP address that this node
+// announced to its peers.
 func (t *transport) moved(told net.IP) bool {
 	ips, _, err := t.advertised()
 	return err == nil && !slices.ContainsFunc(ips, told.Equal)
@@ -215,6 +228,7 @@ func (t *transport) moved(told net.IP) bool {
 func (t *transport) advertised() ([]net.IP, int, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
+
 	host, service, err := net.SplitHostPort(t.socket.advertise)
 	if err != nil {
 		return nil, 0, fault.New(fault.Invalid, "advertise address: %w", err)
@@ -223,15 +237,17 @@ func (t *transport) advertised() ([]net.IP, int, error) {
 	if err != nil {
 		return nil, 0, fault.New(fault.Invalid, "advertise address %q: port: %w", t.socket.advertise, err)
 	}
+
 	addrs := []string{host}
 	if net.ParseIP(host) == nil {
 		if addrs, err = t.socket.lookup(ctx, host); err != nil {
 			return nil, 0, fault.New(fault.Unavailable, "resolve advertise address: %w", err)
 		}
 	}
+
 	var ips []net.IP
 	for _, addr := range addrs {
-		if ip := net.ParseIP(addr); ip != nil { // not one with a zone: nobody else could use it
+		if ip := net.ParseIP(addr); ip != nil { // skips addresses with an IPv6 zone, which other hosts cannot use
 			ips = append(ips, ip)
 		}
 	}
@@ -274,7 +290,8 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 // StreamCh implements memberlist.Transport.
 func (t *transport) StreamCh() <-chan net.Conn { return t.streams }
 
-// Shutdown implements memberlist.Transport. The transport outlives a memberlist: the pool stops it.
+// Shutdown implements memberlist.Transport. It does nothing, because the transport is reused across
+// memberlist instances and is stopped by the pool.
 func (t *transport) Shutdown() error { return nil }
 
 func itoa(port uint16) string { return strconv.Itoa(int(port)) }

@@ -23,14 +23,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ControlNode says where a control node is. Nodes store it in node.json.
+// ControlNode holds the identity and location of a control node. Nodes store it in node.json.
 type ControlNode struct {
 	NodeID  string `json:"node_id"`
 	Region  string `json:"region"`
-	Address string `json:"address"` // of its mesh port
+	Address string `json:"address"` // host:port of the node's mesh port
 }
 
-// ControlNodes are the control nodes that a view trusts.
+// ControlNodes returns the trusted control nodes in the view that have a mesh address.
 func ControlNodes(v *keyring.Snapshot) []ControlNode {
 	var out []ControlNode
 	for _, n := range v.ControlNodes() {
@@ -41,43 +41,45 @@ func ControlNodes(v *keyring.Snapshot) []ControlNode {
 	return out
 }
 
-// RetryEvery is how long a call waits before it asks all control nodes again.
+// RetryEvery is how long a call waits before it tries all control nodes again.
 const RetryEvery = 150 * time.Millisecond
 
-// maxAnswer bounds a message of a control node, and how much it may send ahead.
+// maxResponse is the size limit for a message from a control node, and also the flow control window.
 const maxAnswer = 16 << 20
 
-// The more nodes look for a leader, the more they spread their attempts.
+// Retry jitter grows with the number of nodes, to avoid a thundering herd when they all search for a leader.
 const (
 	jitterPerNode = time.Millisecond
 	maxJitter     = 5 * time.Second
 )
 
-// Client is a node's way to the leader. The leader calls itself in the same way: see docs/decisions/0081.
+// Client sends a node's RPCs to the current leader. The leader also uses it to call itself; see
+// docs/decisions/0081.
 type Client struct {
 	Dialer       *peer.Dialer
 	ControlNodes func() []ControlNode
-	// Leader is who leads, as far as this node's store knows. Nil, or an empty id: that is not known.
+	// Leader returns the leader according to this node's store, or an empty ID if it is unknown. It may be nil.
 	Leader func() (id, address string)
-	// Protocol is what the control nodes are asked to speak; default peer.ProtoMesh.
+	// Protocol is the ALPN protocol to use with control nodes. The default is peer.ProtoMesh.
 	Protocol string
-	// Nodes is how many nodes look for a new leader at the same moment as this one. It may be nil.
+	// Nodes returns the number of nodes that would search for a new leader at the same time. It may be nil.
 	Nodes func() int
-	// Patience replaces the few seconds that a connection, a ping and the answer to a report may take. It is for
-	// nodes that share their cores with thousands of others. 0: those few seconds.
+	// Patience, if nonzero, overrides the default timeouts of a few seconds for connections, pings and
+	// responses to reports. It is intended for nodes that share their CPU cores with thousands of other nodes.
 	Patience time.Duration
 
 	mu    sync.Mutex
 	conns map[ControlNode]*grpc.ClientConn // guarded by mu
-	last  ControlNode                      // who led when it last answered; guarded by mu
+	last  ControlNode                      // the last node that responded as leader; guarded by mu
 
-	outage atomic.Pointer[outage] // set while Track finds no leader
+	outage atomic.Pointer[outage] // set while Track cannot find a leader
 }
 
-// Func is one call. It may be made again, of another control node, after it returned Unavailable.
+// Func performs one RPC. If it returns Unavailable, it may be called again for another control node.
 type Func func(context.Context, iapmeshv1.MeshServiceClient, ...grpc.CallOption) error
 
-// Call makes a call of the leader. It looks for one until ctx ends. what begins the error's text.
+// Call runs f against the leader, and keeps searching for a leader until ctx is done. Errors are prefixed
+// with what.
 func (c *Client) Call(ctx context.Context, what string, f Func) error {
 	return c.callFor(ctx, what,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -85,7 +87,7 @@ func (c *Client) Call(ctx context.Context, what string, f Func) error {
 		})
 }
 
-// Mesh returns a client that makes each unary call as Call does. It is not for streams.
+// Mesh returns a client that sends each unary RPC to the leader, as Call does. It does not support streams.
 func (c *Client) Mesh(what string) iapmeshv1.MeshServiceClient {
 	return iapmeshv1.NewMeshServiceClient(rpc.Conn(func(ctx context.Context, f rpc.Func) error {
 		return c.callFor(ctx, what, f)
@@ -99,7 +101,7 @@ func (c *Client) callFor(ctx context.Context, what string, f rpc.Func) error {
 	return nil
 }
 
-// CallConn is Call for any service.
+// CallConn is like Call, but passes f a connection that can be used with any service.
 func (c *Client) CallConn(
 	ctx context.Context, f func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error,
 ) error {
@@ -123,11 +125,12 @@ func (c *Client) CallConn(
 	}
 }
 
-// round tries a call at each control node until one answers. See Search.round.
+// round tries a call on each control node until one returns a result other than Unavailable. See
+// Search.round.
 func (c *Client) round(
 	ctx context.Context, try func(ControlNode, *grpc.ClientConn, grpc.CallOption) error,
 ) (answered bool, errs []error, answer error) {
-	var decided error // Unavailable, but by the leader's own decision: nobody else is asked
+	var decided error // an Unavailable error from the leader itself, which ends the search
 	answered, errs, answer = Search[ControlNode]{
 		Candidates: c.Candidates,
 		Ask: func(_ context.Context, n ControlNode) (leader []ControlNode, err error) {
@@ -151,10 +154,11 @@ func (c *Client) round(
 			return leader, err
 		},
 	}.round(ctx)
+
 	return answered, errs, cmp.Or(decided, answer)
 }
 
-// found notes that a control node has answered as the leader.
+// noteLeader records that n has responded as the leader.
 func (c *Client) found(n ControlNode) {
 	c.mu.Lock()
 	c.last = n
@@ -163,7 +167,8 @@ func (c *Client) found(n ControlNode) {
 	c.endOutage()
 }
 
-// jitter is zero for a call with a deadline: such calls are few, and a user may wait for one.
+// jitter returns the maximum random delay to add between rounds. It is zero for calls with a deadline,
+// because they are rare and a user may be waiting for them.
 func (c *Client) jitter(ctx context.Context) time.Duration {
 	if _, urgent := ctx.Deadline(); urgent || c.Nodes == nil {
 		return 0
@@ -171,7 +176,7 @@ func (c *Client) jitter(ctx context.Context) time.Duration {
 	return min(time.Duration(c.Nodes())*jitterPerNode, maxJitter)
 }
 
-// LeaderFrom reads from an answer's trailer who leads; empty if it does not say.
+// LeaderFrom returns the leader named in a response trailer, or empty strings if the trailer names none.
 func LeaderFrom(trailer metadata.MD) (id, address string) {
 	for _, v := range trailer.Get(peer.LeaderTrailer) {
 		id, address, _ = strings.Cut(v, " ")
@@ -179,7 +184,7 @@ func LeaderFrom(trailer metadata.MD) (id, address string) {
 	return id, address
 }
 
-// Candidates are the control nodes to ask, the likeliest leader first.
+// Candidates returns the control nodes to try, starting with the most likely leader.
 func (c *Client) Candidates() []ControlNode {
 	var all []ControlNode
 	if c.Leader != nil {
@@ -191,7 +196,7 @@ func (c *Client) Candidates() []ControlNode {
 	c.mu.Unlock()
 	var out []ControlNode
 	for _, n := range append(all, c.ControlNodes()...) {
-		n.Region = "" // it is not known of all, and must not tell them apart
+		n.Region = "" // ignore the region when deduplicating, because not every source provides it
 		if n.Address != "" && !slices.Contains(out, n) {
 			out = append(out, n)
 		}
@@ -199,7 +204,7 @@ func (c *Client) Candidates() []ControlNode {
 	return out
 }
 
-// Node returns the client of one control node. Its connection stays open.
+// Node returns a client for a specific control node. The connection is cached and stays open.
 func (c *Client) Node(n ControlNode) (iapmeshv1.MeshServiceClient, error) {
 	conn, err := c.conn(n)
 	if err != nil {
@@ -210,27 +215,33 @@ func (c *Client) Node(n ControlNode) (iapmeshv1.MeshServiceClient, error) {
 
 func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 	n.Region = ""
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	conn := c.conns[n]
 	if conn == nil {
 		options := append(c.Dialer.DialOptions(cmp.Or(c.Protocol, peer.ProtoMesh), n.NodeID),
 			grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second,
 				Timeout: cmp.Or(c.Patience, 5*time.Second), PermitWithoutStream: true}),
-			// Short: control nodes are few, and a leader that comes back must hear from all nodes at once.
+			// Keep the backoff short. There are few control nodes, and a leader that comes back must hear from all
+			// nodes quickly.
 			grpc.WithConnectParams(grpc.ConnectParams{
 				Backoff: backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2,
 					MaxDelay: cmp.Or(c.Patience, 2*time.Second)},
 				MinConnectTimeout: cmp.Or(c.Patience, 3*time.Second),
 			}),
 			grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxAnswer)),
-			// With windows that adapt, gRPC sends a ping after each answer, which the control node must answer, too.
+			// Use static windows. With dynamic windows, gRPC sends a ping after each response, which the control
+			// node must also answer.
 			grpc.WithStaticStreamWindowSize(maxAnswer), grpc.WithStaticConnWindowSize(maxAnswer),
 		)
+
 		var err error
 		if conn, err = grpc.NewClient("passthrough:///"+n.Address, options...); err != nil {
 			return nil, fault.New(fault.Internal, "connect to %s: %w", n.Address, err)
 		}
+
 		if c.conns == nil {
 			c.conns = map[ControlNode]*grpc.ClientConn{}
 		}
@@ -239,12 +250,12 @@ func (c *Client) conn(n ControlNode) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// Close ends all connections.
+// Close closes all connections.
 func (c *Client) Close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, conn := range c.conns {
-		_ = conn.Close() // it reports only that it was closed before
+		_ = conn.Close() // fails only if the connection is already closed
 	}
 	c.conns = nil
 }

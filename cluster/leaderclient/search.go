@@ -1,5 +1,6 @@
-// Package leaderclient finds the control node that leads the mesh, and calls it. Any other control node
-// answers Unavailable, changes nothing, and names the leader in the trailer peer.LeaderTrailer.
+// Package leaderclient finds the mesh's leader among the control nodes, and sends RPCs to it. A follower
+// rejects such an RPC with Unavailable, without changing anything, and names the leader in the
+// peer.LeaderTrailer trailer.
 package leaderclient
 
 import (
@@ -13,23 +14,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// Search asks control nodes in turn until one gives an answer that is not Unavailable. T says how to reach
-// one.
+// Search tries control nodes in turn until one returns a result other than Unavailable. T identifies a
+// control node, for example by its address.
 type Search[T comparable] struct {
-	Candidates func() []T // for each round; the likeliest leader first
-	// Ask makes the call. With an Unavailable error it may name others, such as the leader: they are next.
+	Candidates func() []T // called for each round; returns the most likely leader first
+	// Ask performs the call on one candidate. Along with an Unavailable error, it may return other candidates,
+	// such as the leader, which are tried next.
 	Ask func(ctx context.Context, candidate T) (others []T, err error)
-	// Failed gets the errors of each round in which nobody answered. An error that it returns ends the search.
-	// Nil: the search ends with the context.
+	// Failed is called with the errors of each round in which all candidates were unavailable. If it returns an
+	// error, the search stops. If Failed is nil, the search continues until the context is done.
 	Failed func(errs []error) error
-	Pause  time.Duration // between two rounds
-	Jitter time.Duration // each pause is longer by a random part of this
+	Pause  time.Duration // delay between rounds
+	Jitter time.Duration // maximum random delay added to Pause
 }
 
-// maxCandidates limits how many control nodes one round asks, because others may name any number.
+// maxCandidates limits how many control nodes one round tries, because Ask may return any number of them.
 const maxCandidates = 32
 
-// Run returns the first answer that is not Unavailable, or Unavailable once ctx has ended.
+// Run returns the first result that is not Unavailable. If ctx is done first, it returns Unavailable.
 func (s Search[T]) Run(ctx context.Context) error {
 	for {
 		answered, errs, err := s.round(ctx)
@@ -48,7 +50,8 @@ func (s Search[T]) Run(ctx context.Context) error {
 	}
 }
 
-// round asks each candidate once. It returns the first answer that is not Unavailable, or all the errors.
+// round tries each candidate once. It returns the first result that is not Unavailable or, if there is no
+// such result, the errors from all candidates.
 func (s Search[T]) round(ctx context.Context) (answered bool, errs []error, answer error) {
 	queue := s.Candidates()
 	for i := 0; i < len(queue) && (i == 0 || ctx.Err() == nil); i++ {
@@ -75,7 +78,7 @@ func pause(ctx context.Context, d, jitter time.Duration) error {
 	return wait.Sleep(ctx, d+rand.N(jitter+1)) //nolint:gosec // no secret
 }
 
-// noLeader is the error of a search whose context has ended. errs are the errors of its last round.
+// noLeader returns the error for a search whose context is done. errs holds the errors from the last round.
 func noLeader(ctx context.Context, errs []error) error {
 	return fault.New(fault.Unavailable, "no leader responded: %w",
 		errors.Join(append(slices.Clip(errs), context.Cause(ctx))...))

@@ -17,11 +17,11 @@ const (
 	maxPause     = time.Second
 )
 
-// Track is Call for a stream that a node keeps open to the leader. stream must call found whenever the leader
-// answers. Only one Track may run at a time.
+// Track is like Call, but for a long-lived stream to the leader. stream must call found whenever the leader
+// responds. Only one Track may run at a time.
 //
-// Track is the search that all calls of this client share. While it finds no leader, the other calls wait for
-// it, so the cost of an outage does not grow with their number.
+// Track searches for the leader on behalf of all calls on this client. While it cannot find a leader, the
+// other calls wait for it, so the load during an outage does not grow with the number of calls.
 func (c *Client) Track(
 	ctx context.Context,
 	stream func(ctx context.Context, to iapmeshv1.MeshServiceClient, found func(), o ...grpc.CallOption) error,
@@ -43,12 +43,12 @@ func (c *Client) Track(
 	}
 }
 
-// outage is a period in which Track finds no leader.
+// outage is a period during which Track cannot find a leader.
 type outage struct {
 	began time.Time
-	over  chan struct{}           // closed when a leader has answered, or Track has returned
-	errs  atomic.Pointer[[]error] // of the last round
-	turn  chan time.Time          // holds the time of the next turn, unless a call is waiting for that time
+	over  chan struct{}           // closed when a leader responds or Track returns
+	errs  atomic.Pointer[[]error] // errors from the most recent round
+	turn  chan time.Time          // earliest time of the next attempt; empty while a call waits for it
 }
 
 // noteOutage records a failed round of Track, and returns the current outage.
@@ -75,9 +75,9 @@ func (o *outage) backoff() time.Duration {
 	return min(max(time.Since(o.began)/(backoffAfter/RetryEvery), RetryEvery), maxPause)
 }
 
-// awaitTurn waits until the outage is over, or until the caller may try a round itself. One waiting call may
-// do so after each pause: in a large mesh Track adds seconds of jitter, and a leader that refuses the stream
-// may still accept other calls.
+// awaitTurn blocks until the outage is over or the caller may try a round itself. One waiting call is let
+// through per backoff interval, because Track adds seconds of jitter in a large mesh, and because a leader
+// that refuses the stream may still accept other calls.
 func (o *outage) awaitTurn(ctx context.Context) error {
 	var next time.Time
 	select {

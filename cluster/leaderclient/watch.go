@@ -14,10 +14,11 @@ import (
 // watchEvery is how often a waiting call checks whether another node has become the leader.
 const watchEvery = 500 * time.Millisecond
 
-// leaderWatch moves one idempotent call away from a leader that has been replaced. A machine that vanishes
-// does not close its connections, and keepalives take much longer to notice than an election takes.
+// leaderWatch cancels an idempotent call to a leader that has been replaced, so that the call can be retried
+// on the new leader. A machine that vanishes does not close its connections, and keepalives take much longer
+// than an election to detect that.
 type leaderWatch struct {
-	leader func() (id, address string) // nil: the call is not watched
+	leader func() (id, address string) // nil if the call is not watched
 	every  time.Duration
 }
 
@@ -28,7 +29,8 @@ func (c *Client) newLeaderWatch(ctx context.Context) leaderWatch {
 	return leaderWatch{leader: c.Leader, every: watchEvery}
 }
 
-// attempt runs a call to node n. It gives up with Unavailable once another node is known to lead.
+// attempt runs a call to node n. It cancels the call and returns Unavailable if another node becomes the
+// known leader.
 func (w *leaderWatch) attempt(parent context.Context, n ControlNode, call func(context.Context) error) error {
 	if w.leader == nil {
 		return call(parent)

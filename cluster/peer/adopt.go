@@ -6,9 +6,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Adopt gives a connection that this node has dialed to the listener of a protocol, as if the peer had dialed
-// it. The peer must be one that the protocol admits, and gets the greeting first. The Dialer still ends the
-// connection when the peer is no longer trusted. After an error, the caller has to close it.
+// Adopt hands an outbound connection to the listener for proto, as if the peer had dialed this node. It
+// checks that the protocol admits the peer, and sends greeting first. The Dialer still closes the connection
+// if the peer is no longer trusted. If Adopt returns an error, the caller must close conn.
 func (p *Port) Adopt(conn net.Conn, proto string, greeting []byte) error {
 	c, err := Of(conn)
 	if err != nil {

@@ -13,11 +13,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Conn is one connection whose handshake is done and whose peer was verified.
+// Conn is a TLS connection that has completed its handshake and whose peer has been verified.
 type Conn struct {
 	*tls.Conn
 	proto   string
-	cred    *credential // nil: anonymous
+	cred    *credential // nil if the peer is anonymous
 	check   check
 	release func() // stops tracking; idempotent
 	ending  atomic.Bool
@@ -27,8 +27,8 @@ func newConn(tc *tls.Conn, proto string, cred *credential, c check) *Conn {
 	return &Conn{Conn: tc, proto: proto, cred: cred, check: c, release: func() {}}
 }
 
-// Peer says who the peer is by the view of now, not of the handshake: Denied or Unauthenticated once it may
-// no longer speak.
+// Peer returns the peer's identity, verified against the current view rather than the view at handshake time.
+// It returns Denied or Unauthenticated if the peer is no longer admitted.
 func (c *Conn) Peer() (Info, error) {
 	info, err := c.check(c.cred)
 	if err != nil {
@@ -38,20 +38,20 @@ func (c *Conn) Peer() (Info, error) {
 	return info, nil
 }
 
-// Close ends the connection.
+// Close closes the connection.
 func (c *Conn) Close() error {
 	c.release()
 	return c.Conn.Close()
 }
 
-// sever ends the connection at once: a TLS close could wait for a peer that no longer reads.
+// abort closes the underlying connection immediately. A graceful TLS close could block on a peer that has
+// stopped reading.
 func (c *Conn) sever() {
 	c.release()
 	_ = c.NetConn().Close()
 }
 
-// Of returns the Conn beneath c, which came from a listener of a Port or from a Dialer. Internal if it did
-// not.
+// Of returns c as a *Conn. It returns an Internal error if c did not come from a Port's listener or a Dialer.
 func Of(c net.Conn) (*Conn, error) {
 	own, ok := c.(*Conn)
 	if !ok {
@@ -60,13 +60,13 @@ func Of(c net.Conn) (*Conn, error) {
 	return own, nil
 }
 
-// tracker knows the live connections, so that a new view can end those whose peer may no longer speak.
+// tracker tracks open connections, so that they can be closed when a new view no longer admits their peers.
 type tracker struct {
 	mu    sync.Mutex
 	conns map[*Conn]struct{}
 }
 
-// add tracks c from now on; it is checked once more, since the view may have changed during the handshake.
+// add starts tracking c. It verifies the peer again, because the view may have changed during the handshake.
 func (t *tracker) add(c *Conn, release func()) error {
 	c.release = sync.OnceFunc(func() {
 		t.mu.Lock()
@@ -87,7 +87,8 @@ func (t *tracker) add(c *Conn, release func()) error {
 	return nil
 }
 
-// recheck ends each connection whose peer may no longer speak, once it has lingered, and logs each once.
+// recheck closes every connection whose peer is no longer admitted, after the protocol's linger period. It
+// logs each such connection once.
 func (t *tracker) recheck(linger map[string]time.Duration, logger *slog.Logger) {
 	t.mu.Lock()
 	all := slices.Collect(maps.Keys(t.conns))

@@ -12,16 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// AuthInfo is what gRPC carries about a connection of ours, on both sides.
+// AuthInfo is the gRPC credentials.AuthInfo of a mesh connection, on both the client and the server.
 type AuthInfo struct {
 	credentials.CommonAuthInfo
-	Conn *Conn // its Peer says who, its ConnectionState exports keying material
+	Conn *Conn // provides the peer's identity and the TLS connection state
 }
 
 // AuthType implements credentials.AuthInfo.
 func (AuthInfo) AuthType() string { return "iapmesh" }
 
-// handshaken answers a handshake of gRPC for a connection that is through TLS already.
+// skipHandshake implements the gRPC credentials handshake for a connection whose TLS handshake is already
+// complete.
 func handshaken(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	c, err := Of(raw)
 	if err != nil {
@@ -31,9 +32,10 @@ func handshaken(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	return c, AuthInfo{CommonAuthInfo: common, Conn: c}, nil
 }
 
-// FromContext says who calls, by the view of now: in a gRPC handler, behind ServerCredentials.
-// Unauthenticated if the call did not come through the mesh port; Denied or Unauthenticated if the caller may
-// no longer speak. A caller of a Nobody protocol is an Info without Node and Admin.
+// FromContext returns the identity of the caller of a gRPC handler, verified against the current view. The
+// server must use ServerCredentials. FromContext returns Unauthenticated if the call did not arrive through
+// the mesh port, and Denied or Unauthenticated if the caller is no longer admitted. For a protocol with the
+// Nobody policy, both Node and Admin are nil.
 func FromContext(ctx context.Context) (Info, error) {
 	p, ok := grpcpeer.FromContext(ctx)
 	if !ok {
@@ -46,8 +48,8 @@ func FromContext(ctx context.Context) (Info, error) {
 	return info.Conn.Peer()
 }
 
-// ServerCredentials are for a grpc.Server that serves listeners of a Port, whose connections are through TLS
-// already.
+// ServerCredentials returns the credentials for a grpc.Server that serves a Port's listeners, whose
+// connections have already completed the TLS handshake.
 func ServerCredentials() credentials.TransportCredentials { return serverCredentials{} }
 
 type serverCredentials struct{}
@@ -70,23 +72,24 @@ func protocolInfo() credentials.ProtocolInfo {
 	return credentials.ProtocolInfo{SecurityProtocol: "tls"}
 }
 
-// DialOptions make a grpc.ClientConn connect to a node's mesh port as Dial does, also where the node has
-// moved. Targets are "passthrough:///host:port".
+// DialOptions returns options that make a grpc.ClientConn connect to a node's mesh port through Dial, which
+// also finds a node that has moved. The target must be "passthrough:///host:port".
 func (d *Dialer) DialOptions(proto, node string) []grpc.DialOption {
 	return []grpc.DialOption{
 		grpc.WithTransportCredentials(dialed{}),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := d.Dial(ctx, proto, node, addr)
 			if err != nil {
-				return nil, err // not a nil *Conn
+				return nil, err // avoid wrapping a nil *Conn in a non-nil interface
 			}
 			return c, nil
 		}),
 	}
 }
 
-// DialOptions make a grpc.ClientConn run over this one connection, which is never dialed anew: so that what a
-// caller signs can be bound to it before the first call. The target is any "passthrough:///…".
+// DialOptions returns options that make a grpc.ClientConn use only this connection and never redial. This
+// lets the caller bind a signature to the connection before the first call. Any "passthrough:///…" target
+// works.
 func (c *Conn) DialOptions() []grpc.DialOption {
 	var used atomic.Bool
 	return []grpc.DialOption{
@@ -100,8 +103,8 @@ func (c *Conn) DialOptions() []grpc.DialOption {
 	}
 }
 
-// dialed are credentials for connections that a Dialer or a Conn's own options gave to gRPC: they are through
-// TLS already.
+// dialed implements gRPC client credentials for connections from Dialer.DialOptions and Conn.DialOptions,
+// which have already completed the TLS handshake.
 type dialed struct{}
 
 func (dialed) ClientHandshake(

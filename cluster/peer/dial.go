@@ -16,34 +16,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-// DialConfig is what a Dialer needs.
+// DialConfig configures a Dialer.
 type DialConfig struct {
-	Identity *Identity // nil: presents no certificate
-	Trust    Trust     // nil: there is never a view
-	// Nil, or returns nil: nobody is trusted before the first view.
+	Identity *Identity // if nil, no client certificate is presented
+	Trust    Trust     // if nil, servers are always verified with Bundle
+	// Bundle returns the roots that verify servers until the first view is available. If Bundle is nil or
+	// returns nil, no server is trusted until then.
 	Bundle  func() *Bundle
-	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // nil: net.Dialer
-	// Other addresses at which a node may be; nil: none.
-	Addresses  func(node string) []string
-	LookupHost func(ctx context.Context, host string) ([]string, error) // nil: net.DefaultResolver
-	Logger     *slog.Logger                                             // nil: none
-	Clock      func() time.Time                                         // nil: time.Now
-	Timeout    time.Duration                                            // of TCP and TLS together: 10 s
-	// Via makes all connections, in place of NetDial. No address is used then. Nil: nodes are dialed directly.
+	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // defaults to net.Dialer
+	// Addresses returns alternative addresses at which to look for a node. It may be nil.
+	Addresses func(node string) []string
+	// LookupHost resolves a host name. If nil, net.DefaultResolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
+	Logger     *slog.Logger     // if nil, logs are discarded
+	Clock      func() time.Time // defaults to time.Now
+	// Timeout covers the TCP and TLS handshakes together. The default is 10s.
+	Timeout time.Duration
+	// Via, if set, opens all connections instead of NetDial, and addresses are ignored. If nil, nodes are
+	// dialed directly.
 	Via Via
 }
 
-// Dialer connects to other nodes' mesh ports. It holds the connections' peers to the same records as a Port.
+// Dialer connects to other nodes' mesh ports. Like a Port, it verifies peers against the records in the view.
 type Dialer struct {
 	config  DialConfig
 	tracker tracker
 
 	mu       sync.Mutex
-	searches ratelimit.Limiter // by node
-	found    map[string]string // the address at which a node last answered, by node; guarded by mu
+	searches ratelimit.Limiter // keyed by node ID
+	found    map[string]string // last working address of each node; guarded by mu
 }
 
-// NewDialer makes a dialer.
+// NewDialer returns a Dialer, using defaults for the unset fields of c.
 func NewDialer(c DialConfig) (*Dialer, error) {
 	if c.NetDial == nil {
 		c.NetDial = new(net.Dialer).DialContext
@@ -61,11 +65,14 @@ func NewDialer(c DialConfig) (*Dialer, error) {
 		searches: ratelimit.Limiter{Rate: rate.Every(findEvery), Burst: findBurst}}, nil
 }
 
-// Dial connects to the mesh port of a node for a protocol. The node is addressed by its id: addr is only
-// where it was last known to be, and a node that does not answer there is searched for at the other addresses
-// of the configuration. Who answers must be the node, by record; with an empty node, ProtoRaft or
-// ProtoConsole, it must be a control node. Before the first view the bundle decides. The peer may still
-// refuse this side's certificate: TLS 1.3 says so with the first read. Unavailable if no address answers.
+// Dial connects to the mesh port of the node with the given ID, and negotiates proto. addr is only the node's
+// last known address; if the node does not respond there, Dial also tries the addresses from
+// DialConfig.Addresses. It returns Unavailable if no address responds.
+//
+// The server must match the node's record in the view or, before the first view, be verified by the bundle.
+// If node is empty, or proto is ProtoRaft or ProtoConsole, the server must be a control node. The server may
+// still reject this side's certificate after Dial returns, because TLS 1.3 reports that only on the first
+// read.
 func (d *Dialer) Dial(ctx context.Context, proto, node, addr string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()
@@ -91,13 +98,14 @@ func (d *Dialer) dial(ctx context.Context, proto, node, addr string) (*Conn, err
 	return c, nil
 }
 
-// Recheck ends the dialed connections whose peer the current view no longer admits. Call it on each new view.
+// Recheck closes outbound connections whose peer the current view no longer admits. Call it whenever the view
+// changes.
 func (d *Dialer) Recheck() {
 	d.tracker.recheck(nil, d.config.Logger)
 	d.forgetGone()
 }
 
-// shake does the client's handshake over raw, which it closes on error.
+// clientHandshake performs the TLS handshake over raw and tracks the connection. It closes raw on error.
 func (d *Dialer) shake(ctx context.Context, raw net.Conn, proto, node string) (*Conn, error) {
 	want := requirement{policy: AnyNode, node: node}
 	switch {
@@ -135,13 +143,14 @@ func (d *Dialer) check(want requirement) check {
 	}
 }
 
-// handshake does the client's half, verified by verify alone, and closes raw on error.
+// handshake performs the client side of the TLS handshake, relying only on verify to authenticate the server.
+// It closes raw on error.
 func handshake(ctx context.Context, raw net.Conn, proto string, id *Identity, verify check) (*Conn, error) {
 	config := &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		NextProtos: []string{proto},
-		// The name of a host says nothing about a node; VerifyConnection below, which runs in every handshake,
-		// decides.
+		// Host names do not identify nodes, so skip the standard verification. VerifyConnection, which runs in
+		// every handshake, verifies the server instead.
 		InsecureSkipVerify: true, //nolint:gosec // verified by verify, below
 		VerifyConnection:   verify.verifyConnection,
 		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
@@ -151,11 +160,13 @@ func handshake(ctx context.Context, raw net.Conn, proto string, id *Identity, ve
 			return new(tls.Certificate), nil
 		},
 	}
+
 	tc := tls.Client(raw, config)
 	if err := tc.HandshakeContext(ctx); err != nil {
 		_ = raw.Close()
 		return nil, asUnavailable(err)
 	}
+
 	cs := tc.ConnectionState()
 	if cs.NegotiatedProtocol != proto {
 		_ = raw.Close()
@@ -163,6 +174,7 @@ func handshake(ctx context.Context, raw net.Conn, proto string, id *Identity, ve
 			"handshake: the server does not speak %s. If a load balancer or proxy terminates TLS in between, "+
 				"configure it for TCP passthrough", proto)
 	}
+
 	cred, err := read(cs)
 	if err != nil {
 		_ = raw.Close()

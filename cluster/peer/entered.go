@@ -13,20 +13,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/rpctable"
 )
 
-// entranceProtocols are the protocols that a node accepts over the entrance. rpctable says which methods each
-// of them carries. Only a proxy with dial_out gets further than ProtoJoin.
-var entranceProtocols = map[string]rpctable.Protocol{ // never written
+// entranceProtocols lists the protocols that a node accepts through the entrance. rpctable defines which
+// methods are allowed on each protocol. Only a proxy with dial_out may use protocols other than ProtoJoin.
+var entranceProtocols = map[string]rpctable.Protocol{ // read-only
 	ProtoJoin:    rpctable.Join,
 	ProtoMesh:    rpctable.Mesh,
 	ProtoAudit:   rpctable.Audit,
-	ProtoReverse: "", // the other node is the client there
+	ProtoReverse: "", // no methods, because the accepting node acts as the client
 }
 
-// ErrNotForEntrance is why a caller or a call is refused over the entrance.
+// ErrNotForEntrance indicates that a caller or an RPC is not allowed through the entrance.
 var ErrNotForEntrance = errors.New("the tunnel endpoint (entrance) only accepts the calls that a " +
 	"dial_out proxy needs")
 
-// enteredConn is a connection that came to the entrance.
+// enteredConn marks a connection that arrived through the entrance.
 type enteredConn struct{ net.Conn }
 
 func isEntered(raw net.Conn) bool {
@@ -34,10 +34,10 @@ func isEntered(raw net.Conn) bool {
 	return ok
 }
 
-// ServeEntered serves a connection that came to the entrance, as if the port had accepted it. It admits only
-// proxies with dial_out, and only for what they need. raw.RemoteAddr is the caller's address, a *net.TCPAddr,
-// and raw.Close must not block. ServeEntered returns after the handshake: then raw is closed, or belongs to
-// the protocol's listener.
+// ServeEntered serves a connection that arrived through the entrance, as if the port had accepted it. It
+// admits only proxies with dial_out, and only for the protocols that they need. raw.RemoteAddr must return
+// the caller's address as a *net.TCPAddr, and raw.Close must not block. ServeEntered returns after the
+// handshake, when raw is either closed or owned by the protocol's listener.
 func (p *Port) ServeEntered(ctx context.Context, raw net.Conn) {
 	raw = &enteredConn{raw}
 	leave, evicted := p.enteredHandshake.Enter(raw)
@@ -47,7 +47,7 @@ func (p *Port) ServeEntered(ctx context.Context, raw net.Conn) {
 	p.serve(ctx, raw, leave)
 }
 
-// offeredOver leaves those of a client's protocols that it may speak over a connection.
+// offeredOver filters the protocols offered by a client down to the ones that are allowed on raw.
 func offeredOver(raw net.Conn, offered []string) []string {
 	if !isEntered(raw) {
 		return offered
@@ -58,7 +58,7 @@ func offeredOver(raw net.Conn, offered []string) []string {
 	})
 }
 
-// enteredCall returns the connection of a gRPC call; nil if it did not come through the entrance.
+// enteredCall returns the connection of a gRPC call that came through the entrance, and nil for other calls.
 func enteredCall(ctx context.Context) *Conn {
 	if p, ok := grpcpeer.FromContext(ctx); ok {
 		if info, ok := p.AuthInfo.(AuthInfo); ok && isEntered(info.Conn.NetConn()) {
@@ -84,8 +84,8 @@ func admitMethod(ctx context.Context, method string) error {
 	return nil
 }
 
-// GuardEntrance is the interceptor that refuses methods over the entrance. Each gRPC server of a Port needs
-// it, and GuardEntranceStream.
+// GuardEntrance is a unary interceptor that rejects calls through the entrance unless the method is allowed
+// there. Every gRPC server on a Port must install both GuardEntrance and GuardEntranceStream.
 func GuardEntrance(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {

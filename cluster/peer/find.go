@@ -11,19 +11,20 @@ import (
 )
 
 const (
-	findAfter  = 250 * time.Millisecond // how long a node may take to answer at the known address
-	findEvery  = time.Second            // between two searches for one node, once findBurst were made
-	findBurst  = 5                      // several connections are opened at the same moment, and search
-	maxSearch  = 32                     // addresses that one search tries
-	lookupTime = 3 * time.Second        // for the names among them
+	findAfter  = 250 * time.Millisecond // wait for the known address before trying others
+	findEvery  = time.Second            // minimum interval between searches for a node, after findBurst
+	findBurst  = 5                      // allows several simultaneous dials to search for the same node
+	maxSearch  = 32                     // maximum number of addresses that one search tries
+	lookupTime = 3 * time.Second        // timeout for resolving host names during a search
 )
 
-// find connects to a node that may have moved: at the address that is known and, if it does not answer there
-// soon, at all others where it may be. Whoever answers must prove to be the node: a wrong address costs time
-// and no more.
+// find connects to a node that may have moved. It dials the known address first and, if the node does not
+// respond quickly, all other candidate addresses. The server must authenticate as the node, so a wrong
+// address only costs time.
 func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	type answer struct {
 		addr string
 		conn *Conn
@@ -39,18 +40,20 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 			case answers <- answer{addr, conn, err}:
 			case <-ctx.Done():
 				if err == nil {
-					_ = conn.Close() // another one was faster
+					_ = conn.Close() // another dial won the race
 				}
 			}
 		}()
 	}
+
 	try(addr)
 	open := 1
 	if place := d.foundAt(node); place != "" && place != addr {
 		try(place)
 		open++
 	}
-	var refused error        // by the address that is known: what an operator wants to read
+
+	var refused error        // the error from the known address, which is the most useful to an operator
 	var others <-chan string // addresses to try; nil before and after the search
 	searched := false
 	look := time.NewTimer(findAfter)
@@ -68,7 +71,7 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 		case other, more := <-others:
 			if !more {
 				others = nil
-				look.Reset(findEvery) // by then gossip may know where the node is now
+				look.Reset(findEvery) // search again later, when gossip may know the new address
 			} else if !tried[other] && len(tried) < maxSearch {
 				try(other)
 				open++
@@ -78,10 +81,13 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 		case <-ctx.Done():
 			return nil, fault.New(fault.Unavailable, "dial %s: %w", addr, context.Cause(ctx))
 		}
-		if place := d.foundAt(node); place != "" && !tried[place] { // by another connection, meanwhile
+
+		// Another dial may have found the node in the meantime.
+		if place := d.foundAt(node); place != "" && !tried[place] {
 			try(place)
 			open++
 		}
+
 		if !searched {
 			if searched = d.maySearch(node); searched {
 				others = d.elsewhere(ctx, node, addr)
@@ -89,19 +95,22 @@ func (d *Dialer) find(ctx context.Context, proto, node, addr string) (*Conn, err
 				look.Reset(findAfter)
 			}
 		}
+
 		if open == 0 && others == nil {
 			return nil, refused
 		}
 	}
 }
 
-// elsewhere yields the addresses at which a node may be, names resolved: several machines may share one.
+// candidates returns a channel of the addresses at which a node might be. It resolves host names to all of
+// their IP addresses, because several machines may share a name.
 func (d *Dialer) elsewhere(ctx context.Context, node, addr string) <-chan string {
 	out := make(chan string)
 	go func() {
 		defer close(out)
 		ctx, cancel := context.WithTimeout(ctx, lookupTime)
 		defer cancel()
+
 		var lookups sync.WaitGroup
 		for _, known := range append(d.config.Addresses(node), addr) {
 			lookups.Go(func() {
@@ -118,7 +127,8 @@ func (d *Dialer) elsewhere(ctx context.Context, node, addr string) <-chan string
 	return out
 }
 
-// resolve returns the addresses that host:port stands for; none if its name is not known.
+// resolve expands host:port to one ip:port for each IP address of the host. It returns nil if the lookup
+// fails.
 func (d *Dialer) resolve(ctx context.Context, addr string) []string {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil || net.ParseIP(host) != nil {
@@ -135,7 +145,8 @@ func (d *Dialer) resolve(ctx context.Context, addr string) []string {
 	return out
 }
 
-// foundAt is where a node last answered this one; empty if it has not. One search serves all connections.
+// foundAt returns the address at which a node last responded, or "" if it never has. This lets all dials
+// share the result of one search.
 func (d *Dialer) foundAt(node string) string {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -148,7 +159,7 @@ func (d *Dialer) setFound(node, addr string) {
 	d.found[node] = addr
 }
 
-// forgetGone forgets where the nodes answered that are out of the mesh.
+// forgetGone drops the cached addresses of nodes that are no longer in the mesh.
 func (d *Dialer) forgetGone() {
 	if d.config.Trust == nil {
 		return
@@ -165,7 +176,8 @@ func (d *Dialer) forgetGone() {
 	})
 }
 
-// maySearch bounds the searches for one node, so that one that is down costs the others little.
+// maySearch rate limits the searches for a node, so that a node that is down causes little load on the
+// others.
 func (d *Dialer) maySearch(node string) bool {
 	return d.searches.Allow(node, time.Now())
 }

@@ -8,27 +8,30 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// patience is the time for which a port may stop accepting while its handshakes are at their limit. After a
-// change of the leader, all nodes connect at once. If each new handshake ended the oldest, few would finish.
+// waitBudget limits how long a port may pause accepting connections while it is at its handshake limit. After
+// a leader change, all nodes connect at the same time, and few handshakes would finish if each new one
+// evicted the oldest.
 //
-// Waiting uses it up, and only handshakes of trusted peers give it back. So strangers who stall theirs hold
-// the port up once, and after that the oldest handshake gives way at once.
+// Waiting drains the budget, and only successful handshakes of trusted peers refill it. Unauthenticated
+// clients that stall their handshakes can therefore delay the port only once. After that, the oldest
+// handshake is evicted immediately.
 type patience struct {
 	most  time.Duration
-	ended chan struct{} // a handshake has ended
+	ended chan struct{} // signaled when a handshake ends
 
 	mu   sync.Mutex
 	left time.Duration
 }
 
-// handshakesToRecover is how many give all patience back.
+// handshakesToRecover is the number of trusted handshakes that completely refill an empty waitBudget.
 const handshakesToRecover = 100
 
 func newPatience(most time.Duration) *patience {
 	return &patience{most: most, left: most, ended: make(chan struct{}, 1)}
 }
 
-// wait returns when there is room, when no patience is left, or when ctx ends. It is for one goroutine.
+// wait blocks until hasRoom returns true, the budget is used up, or ctx is done. It must not be called
+// concurrently.
 func (p *patience) wait(ctx context.Context, hasRoom func() bool) {
 	for left := p.add(0); left > 0 && ctx.Err() == nil && !hasRoom(); {
 		began := time.Now()
@@ -43,10 +46,10 @@ func (p *patience) wait(ctx context.Context, hasRoom func() bool) {
 
 func (p *patience) wake() { wait.Signal(p.ended) }
 
-// earn is called for each handshake of a trusted peer.
+// refill restores part of the budget. It is called after each handshake of a trusted peer.
 func (p *patience) earn() { p.add(p.most / handshakesToRecover) }
 
-// add returns what is left afterwards.
+// add adjusts the budget by d, and returns the remaining budget.
 func (p *patience) add(d time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()

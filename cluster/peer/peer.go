@@ -1,18 +1,21 @@
-// Package peer is the mutual TLS between the parties of a mesh. Each node has one TCP port for all
-// protocols, which ALPN tells apart; the package has both the server and the client side.
+// Package peer implements the client and server sides of mutual TLS within a mesh. Each node has one TCP port
+// for all protocols, which are selected by ALPN.
 //
-// Invariants. Nodes trust each other by the records of the replicated state, not by certificates alone. A
-// peer is accepted if the view has a node with this key, if it is active, and if it has the role that the
-// protocol needs. So a revocation works at once, and a mesh that was switched off for a week starts again
-// although all certificates have expired. A party that has no view yet (a joining machine, a command line)
-// verifies the certificate's chain and its expiry, against a pinned root or a fixed set of roots. A node
-// that was removed may only upload its audit log (docs/decisions/0021-a-removed-node-is-told-so.md). A node
-// connects only from addresses that its provisioning key allows, if the key names any. With each new view,
-// Recheck closes the connections of peers that are no longer trusted. Only TLS 1.3 is accepted, without
-// session tickets and early data.
+// Nodes trust each other based on the records in the replicated state, not on certificates alone. A peer is
+// accepted if the view contains an active node with the peer's key and with the role that the protocol
+// requires. As a result, revocation takes effect immediately, and a mesh that was powered off for a week can
+// restart even though all its certificates have expired. A client that has no view, such as a joining machine
+// or the CLI, instead verifies the certificate's chain and expiry against a pinned root or a fixed set of
+// roots.
 //
-// It leaves to others: who may call which method (node/admin, cluster/enroll), and issuing certificates
-// (keyring).
+// The package also enforces these rules:
+//   - A removed node may only upload its audit log (docs/decisions/0021-a-removed-node-is-told-so.md).
+//   - If a node's provisioning key restricts source addresses, the node can connect only from those
+//     addresses.
+//   - After each view change, Recheck closes the connections of peers that are no longer trusted.
+//   - Only TLS 1.3 is accepted, without session tickets or early data.
+//
+// Other packages authorize individual methods (node/admin, cluster/enroll) and issue certificates (keyring).
 package peer
 
 import (
@@ -21,55 +24,60 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The protocols of the mesh port, as ALPN names.
+// ALPN names of the protocols on the mesh port.
 const (
 	ProtoJoin  = "iapmesh-join/1"  // gRPC EnrollService, no client certificate
 	ProtoRaft  = "iapmesh-raft/1"  // hashicorp/raft among control nodes
 	ProtoMesh  = "iapmesh-mesh/1"  // gRPC among nodes
-	ProtoAudit = "iapmesh-audit/1" // gRPC AuditIngestService: also of nodes that were removed
-	ProtoProxy = "iapmesh-proxy/1" // HTTP among proxies: requests of users for applications of other regions
-	ProtoAdmin = "h2"              // gRPC for administrators: plain grpcurl works
-	// The same services among control nodes: each call names an administrator's session at the console.
+	ProtoAudit = "iapmesh-audit/1" // gRPC AuditIngestService; also open to removed nodes
+	ProtoProxy = "iapmesh-proxy/1" // HTTP among proxies, for user requests to applications in other regions
+	ProtoAdmin = "h2"              // gRPC for administrators; compatible with plain grpcurl
+	// ProtoConsole carries the administrator services between control nodes. Each call identifies an
+	// administrator's console session.
 	ProtoConsole = "iapmesh-console/1"
-	// Spare connections of a proxy behind NAT, which the other node takes instead of dialing: see Port.Adopt.
+	// ProtoReverse is for spare connections opened by a proxy behind NAT, which the other node uses instead of
+	// dialing the proxy. See Port.Adopt.
 	ProtoReverse = "iapmesh-reverse/1"
-	// A connection that came to the entrance, which a proxy passes on: see Port.ServeEntered.
+	// ProtoEntered is used by a proxy to forward a connection that arrived at the entrance. See
+	// Port.ServeEntered.
 	ProtoEntered = "iapmesh-entered/1"
 )
 
-// The gRPC trailers by which a control node answers beside its answer.
+// Names of the gRPC trailers that control nodes attach to their responses.
 const (
-	// LeaderTrailer says who leads, on a node that does not: "<node id> <mesh address>".
+	// LeaderTrailer is sent by a follower to identify the leader. Its format is "<node id> <mesh address>".
 	LeaderTrailer = "iapmesh-leader"
-	// DecidedTrailer says that an Unavailable is the leader's own decision: the caller need not look for
-	// another leader.
+	// DecidedTrailer indicates that an Unavailable error came from the leader itself, so the caller need not
+	// search for another leader.
 	DecidedTrailer = "iapmesh-decided"
-	// RevokedTrailer says to an administrator which control nodes the mesh no longer trusts although their
-	// certificates have not expired: "<revision> <node id> <node id>…". A command line has no view of the mesh,
-	// and would believe them.
+	// RevokedTrailer tells an administrator which control nodes are no longer trusted even though their
+	// certificates have not expired. The CLI has no view of the mesh, and would otherwise keep trusting them.
+	// Its format is "<revision> <node id> <node id>…".
 	RevokedTrailer = "iapmesh-revoked"
-	// ControlNodesTrailer says to an administrator where the control nodes are: one value for each mesh
-	// address. Only the leader sends it, together with RevokedTrailer.
+	// ControlNodesTrailer tells an administrator the mesh addresses of the control nodes, one address per
+	// value. Only the leader sends it, together with RevokedTrailer.
 	ControlNodesTrailer = "iapmesh-control-nodes"
-	// OutdatedTrailer says which proxies lack a feature that a refused change uses: at most 100 node ids, with
-	// spaces between them. It is absent if other nodes lack it, too.
+	// OutdatedTrailer lists the proxies that lack a feature required by a rejected change, as up to 100
+	// space-separated node IDs. It is omitted if nodes other than proxies also lack the feature.
 	OutdatedTrailer = "iapmesh-outdated"
-	// NoLeaderTrailer says that the node which answered a read knows no leader, so its state may be old.
+	// NoLeaderTrailer indicates that the node that served a read knows of no leader, so the result may be
+	// stale.
 	NoLeaderTrailer = "iapmesh-no-leader"
 )
 
-// Trust is what verification asks for: the local view, nil while there is none.
+// Trust provides the local view against which peers are verified. Snapshot returns nil if there is no view
+// yet.
 type Trust interface {
 	Snapshot() *keyring.Snapshot
 }
 
-// Policy says whom a protocol admits. The zero Policy admits nobody at all.
+// Policy specifies which peers a protocol admits. The zero Policy rejects all peers.
 type Policy string
 
-// The policies. Nobody asks for no certificate: the peer is anonymous, its connection bounded in number and
-// in time. KnownNode also admits nodes that were revoked or quarantined or have left, on connections that
-// are bounded in the same way: only for what such a node may still say. A private node cannot connect as
-// Proxy.
+// The available policies. Nobody requests no client certificate, so peers are anonymous and their connections
+// are limited in number and lifetime. KnownNode also admits nodes that were revoked or quarantined or have
+// left, with the same connection limits; use it only for calls that such nodes may still make. The Proxy
+// policy rejects inbound connections from private nodes.
 const (
 	Nobody      Policy = "nobody"
 	AnyNode     Policy = "node"
@@ -81,19 +89,20 @@ const (
 	Admin       Policy = "admin"
 )
 
-// Info is who the other end of a connection is. Both Node and Admin are nil where the protocol admits
-// anonymous peers, and for a server that was verified by chain because there was no view.
+// Info identifies the remote end of a connection. Node and Admin are both nil if the protocol admits
+// anonymous peers, or if a server was verified by its certificate chain because there was no view.
 type Info struct {
 	Node       *keyring.Node
 	Admin      *keyring.Admin
 	RemoteAddr net.Addr
 
-	// AdminSession is set instead of Admin for the holder of a short-lived profile. The peer has only proved
-	// the session's key: the server must check on each call that the session is still valid.
+	// AdminSession is set instead of Admin if the peer uses a short-lived profile. The peer has only proved
+	// possession of the session's key, so the server must check on each call that the session is still valid.
 	AdminSession string
 }
 
-// Name is how logs and records call the peer: node/<id>, admin/<id>, admin-session/<id> or anonymous.
+// Name returns the peer's name for logs and audit records: node/<id>, admin/<id>, admin-session/<id> or
+// anonymous.
 func (p Info) Name() string {
 	switch {
 	case p.Node != nil:

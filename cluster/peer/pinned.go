@@ -12,31 +12,34 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Pinned says how a joiner, which knows one hash, reaches a control node.
+// Pinned dials control nodes on behalf of a joining node, which knows only the hash of the mesh's root CA.
 type Pinned struct {
 	Pin     [32]byte                                                          // keyring.Pin of the mesh root
-	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // nil: net.Dialer
-	Clock   func() time.Time                                                  // nil: time.Now
-	// A node that is no control node will do, too: to ask where those are.
+	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // defaults to net.Dialer
+	Clock   func() time.Time                                                  // defaults to time.Now
+	// AnyNode also accepts servers that are not control nodes. It is used to ask for the control nodes'
+	// addresses.
 	AnyNode bool
-	// Via connects to a control node of its own choice, in place of NetDial. It may be nil.
+	// Via, if set, is used instead of NetDial and chooses the control node itself.
 	Via Via
 }
 
-// Dial connects under ProtoJoin, without a certificate. The server's chain must lead, unexpired, to the
-// pinned root, which it sends, and its SPIFFE ID must be a control node's: that it merely chains to the root
-// is not enough (keyring.ErrNoControlNode).
+// Dial connects to addr with ProtoJoin and no client certificate. The server must present an unexpired chain
+// that includes and leads to the pinned root. Unless AnyNode is set, its SPIFFE ID must also identify a
+// control node; otherwise Dial returns keyring.ErrNoControlNode.
 func (p Pinned) Dial(ctx context.Context, addr string) (*Conn, error) {
 	if p.NetDial == nil {
 		p.NetDial = new(net.Dialer).DialContext
 	}
 	fallback.Clock(&p.Clock)
+
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	raw, err := p.connect(ctx, addr)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := handshake(ctx, raw, ProtoJoin, nil, func(cred *credential) (Info, error) {
 		verify := keyring.VerifyPinned
 		if p.AnyNode {
@@ -62,8 +65,8 @@ func (p Pinned) connect(ctx context.Context, addr string) (net.Conn, error) {
 	return raw, nil
 }
 
-// asUnavailable gives a handshake's error a kind: our own refusals keep theirs, all else is the network's or
-// the peer's.
+// asUnavailable classifies a handshake error. Local verification errors keep their kind. All other errors
+// come from the network or the peer, and become Unavailable.
 func asUnavailable(err error) error {
 	if _, ok := errors.AsType[*fault.Error](err); ok {
 		return err

@@ -23,37 +23,43 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Config is what a Port needs. Zero bounds take the defaults below.
+// Config configures a Port. Limits and timeouts that are zero use the defaults shown below.
 type Config struct {
-	Listener net.Listener // owned by the Port from Run on
+	Listener net.Listener // owned by the Port once Run is called
 	Identity *Identity
 	Trust    Trust
-	// Nil, or returns nil: nobody is admitted before the first view; otherwise control nodes are, by chain.
+	// Bundle returns the roots that verify control nodes by certificate chain until the first view is
+	// available. If Bundle is nil or returns nil, no peer can authenticate until then.
 	Bundle     func() *Bundle
-	Logger     *slog.Logger          // nil: none
-	Registerer prometheus.Registerer // nil: none
-	Clock      func() time.Time      // nil: time.Now
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, metrics are not registered
+	Clock      func() time.Time      // defaults to time.Now
 
 	// AdminSessionKey returns the public key of an administrator's session, or nil if there is no such session.
 	// It is optional.
 	AdminSessionKey func(id string) ed25519.PublicKey
 	// AdminRefused is called when a handshake fails because the client presented the certificate of a revoked
-	// or expired administrator. The mesh has issued that certificate, but TLS ends the handshake before the
-	// client proves that it has the private key. It is optional, and must not block.
+	// or expired administrator. The certificate was issued by the mesh, but TLS aborts the handshake before the
+	// client proves possession of the private key. AdminRefused is optional, and must not block.
 	AdminRefused func(admin *keyring.Admin, remote net.Addr, why error)
 
-	HandshakeTimeout       time.Duration // 10 s
-	MaxHandshakes          int           // in flight: 512
-	MaxHandshakesPerSource int           // in flight, from one address: 64
-	HandshakePatience      time.Duration // how long a new handshake may wait before it ends the oldest: 1 s
-	MaxConns               int           // of trusted peers, for each protocol: 16384
-	MaxConnsPerSource      int           // the same, from one address: 1024
-	MaxAnonymous           int           // of Nobody protocols; as many again of nodes that were removed: 256
-	MaxAnonymousPerSource  int           // the same, from one address: 64
-	AnonymousLifetime      time.Duration // then the connection ends: 1 min
+	HandshakeTimeout       time.Duration // default 10s
+	MaxHandshakes          int           // concurrent handshakes; default 512
+	MaxHandshakesPerSource int           // concurrent handshakes from one address; default 64
+	// HandshakePatience is how long a new handshake may wait for a free slot before it evicts the oldest
+	// handshake. The default is 1s.
+	HandshakePatience time.Duration
+	MaxConns          int // connections of trusted peers per protocol; default 16384
+	MaxConnsPerSource int // like MaxConns, but per source address; default 1024
+	// MaxAnonymous limits the connections on protocols with the Nobody policy. Removed nodes have a separate
+	// limit of the same size. The default is 256.
+	MaxAnonymous          int
+	MaxAnonymousPerSource int           // like MaxAnonymous, but per source address; default 64
+	AnonymousLifetime     time.Duration // maximum age of an anonymous connection; default 1m
 
-	// Linger is how long Recheck lets connections of a protocol be, so that a peer can still be told over them
-	// that it is out; 0: not at all. Only for protocols that ask Conn.Peer, which refuses at once, at each call.
+	// Linger is how long Recheck waits before it closes a connection, by protocol, so that the peer can still
+	// be told that it was removed. The default is to close immediately. Set it only for protocols that call
+	// Conn.Peer on every request, since Conn.Peer rejects the peer without delay.
 	Linger map[string]time.Duration
 }
 
@@ -78,17 +84,18 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// expiryCheck is how often Run looks for administrators whose credential has expired meanwhile.
+// expiryCheck is how often Run checks for connected administrators whose credentials have expired.
 const expiryCheck = 30 * time.Second
 
-// Port is the mesh port: one listener, told apart by ALPN into one net.Listener for each protocol.
+// Port is the mesh port. It demultiplexes one TCP listener by ALPN into a net.Listener for each protocol.
 type Port struct {
 	config    Config
 	metrics   *metrics
 	handshake ratelimit.Gate
 	patience  *patience
 	direct    strangers
-	// Connections of the entrance have bounds of their own: a flood there ends no direct one.
+	// Connections through the entrance have separate limits, so that a flood there cannot evict direct
+	// connections.
 	enteredHandshake ratelimit.Gate
 	entered          strangers
 	tracker          tracker
@@ -99,10 +106,10 @@ type Port struct {
 	perSource map[protoSource]int
 }
 
-// strangers bounds the open connections of those who are not trusted.
+// untrustedGates limits the open connections of untrusted peers.
 type strangers struct {
 	anonymous ratelimit.Gate
-	removed   ratelimit.Gate // nodes that were removed, apart from those who have proved nothing
+	removed   ratelimit.Gate // for removed nodes, so that anonymous peers cannot evict them
 }
 
 func newStrangers(c Config) strangers {
@@ -115,7 +122,7 @@ type protoSource struct {
 	source netip.Prefix
 }
 
-// proto is one registered protocol.
+// proto is a registered protocol. It implements net.Listener.
 type proto struct {
 	name   string
 	policy Policy
@@ -127,11 +134,11 @@ type proto struct {
 	addr   net.Addr
 
 	unregister func()        // idempotent
-	holds      atomic.Int64  // one while it is registered, and one for each handshake that has chosen it
-	delivered  chan struct{} // closed when nothing holds it: no more connections come
+	holds      atomic.Int64  // reference count: 1 while registered, plus 1 per pending handshake
+	delivered  chan struct{} // closed when holds reaches zero and no more connections can arrive
 }
 
-// NewPort makes a port. Register protocols by Listen, then Run it.
+// NewPort returns a Port. Register protocols with Listen, then call Run.
 func NewPort(c Config) (*Port, error) {
 	if c.Listener == nil || c.Identity == nil || c.Trust == nil {
 		return nil, fault.New(fault.Invalid, "mesh port: Listener, Identity and Trust are required")
@@ -151,36 +158,41 @@ func NewPort(c Config) (*Port, error) {
 	}, nil
 }
 
-// Addr is where the port listens.
+// Addr returns the address on which the port listens.
 func (p *Port) Addr() net.Addr { return p.config.Listener.Addr() }
 
-// Listen registers a protocol, an ALPN name, for the peers that policy admits. The connections that its
-// Accept returns are *Conn, handshake done. Closing the listener refuses the protocol from then on. Invalid
-// if the name is taken or the policy admits nobody.
+// Listen registers the ALPN protocol name, and returns a listener for the peers that policy admits. Its
+// Accept method returns *Conn values whose handshake is complete. After the listener is closed, the port
+// refuses the protocol. Listen returns an Invalid error if the name is already registered or the policy is
+// not valid.
 func (p *Port) Listen(name string, policy Policy) (net.Listener, error) {
 	if name == "" || !policy.valid() {
 		return nil, fault.New(fault.Invalid, "mesh port: protocol %q with policy %q", name, policy)
 	}
+
 	pr := &proto{name: name, policy: policy, ready: make(chan *Conn, 128), closed: make(chan struct{}),
 		delivered: make(chan struct{}), addr: p.Addr()}
 	pr.check = p.check(policy)
 	pr.config = &tls.Config{
 		MinVersion:             tls.VersionTLS13,
 		NextProtos:             []string{name},
-		SessionTicketsDisabled: true, // a resumed session would skip the certificate
+		SessionTicketsDisabled: true, // resumption would skip certificate verification
 		ClientAuth:             tls.NoClientCert,
 		GetCertificate:         func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return p.certificate() },
 	}
 	if policy != Nobody {
-		pr.config.ClientAuth = tls.RequireAnyClientCert // proof of possession; whose key it is, the record says
+		pr.config.ClientAuth = tls.RequireAnyClientCert // TLS proves key possession; the view identifies the owner
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.protos[name] != nil {
 		return nil, fault.New(fault.Invalid, "mesh port: protocol %q is already registered", name)
 	}
+
 	p.protos[name] = pr
 	pr.holds.Add(1)
+
 	pr.unregister = sync.OnceFunc(func() {
 		p.mu.Lock()
 		delete(p.protos, name)
@@ -192,11 +204,12 @@ func (p *Port) Listen(name string, policy Policy) (net.Listener, error) {
 		close(pr.closed)
 		pr.drain()
 	})
+
 	return pr, nil
 }
 
-// Accept returns the next verified connection, a *Conn; net.ErrClosed once the listener or the port is
-// closed.
+// Accept returns the next verified connection as a *Conn. It returns net.ErrClosed once the listener or the
+// port is closed.
 func (pr *proto) Accept() (net.Conn, error) {
 	select {
 	case c := <-pr.ready:
@@ -213,8 +226,8 @@ func (pr *proto) Accept() (net.Conn, error) {
 	}
 }
 
-// StopAccepting refuses the protocol, as Close does. But Accept still returns the connections whose handshake
-// has begun: in TLS 1.3 a client ends its half first, and sends a request at once.
+// StopAccepting refuses new connections like Close, but Accept still returns connections whose handshake has
+// already started. In TLS 1.3 the client finishes its handshake first, so it may already have sent a request.
 func (pr *proto) StopAccepting() { pr.unregister() }
 
 func (pr *proto) release() {
@@ -223,7 +236,7 @@ func (pr *proto) release() {
 	}
 }
 
-// drain ends what was delivered and will not be accepted any more.
+// drain closes the queued connections, which will never be accepted.
 func (pr *proto) drain() {
 	for {
 		select {
@@ -252,8 +265,8 @@ func (p *Port) check(policy Policy) check {
 	return func(cred *credential) (Info, error) {
 		view := p.config.Trust.Snapshot()
 		if view == nil && policy == ControlNode && p.config.Bundle != nil {
-			// A control node that has just joined gets its first view from those who are there already: over this
-			// port.
+			// A control node that has just joined receives its first view from the existing control nodes over this
+			// port, so it must verify them by certificate chain.
 			if bundle := p.config.Bundle(); bundle != nil {
 				return Info{}, bundle.verify(cred, "", p.config.Clock())
 			}
@@ -272,14 +285,13 @@ func (p *Port) holdsSessionKey(cred *credential) bool {
 
 func (p *Port) ownKey() ownKey {
 	if cert := p.config.Identity.Certificate(); cert != nil {
-		pub, _ := cert.Leaf.PublicKey.(ed25519.PublicKey) // Identity takes no other
+		pub, _ := cert.Leaf.PublicKey.(ed25519.PublicKey) // Identity accepts only Ed25519 keys
 		return ownKey(pub)
 	}
 	return nil
 }
 
-// configFor is the protocol's configuration for one connection, whose peer is held against from where it
-// came.
+// configFor returns the protocol's TLS configuration for conn, which also verifies the peer's source address.
 func (pr *proto) configFor(conn net.Conn) *tls.Config {
 	if pr.policy == Nobody {
 		return pr.config
@@ -289,11 +301,12 @@ func (pr *proto) configFor(conn net.Conn) *tls.Config {
 	return c
 }
 
-// Recheck ends the connections whose peer the current view no longer admits. Call it on each new view.
+// Recheck closes inbound connections whose peer the current view no longer admits. Call it whenever the view
+// changes.
 func (p *Port) Recheck() { p.tracker.recheck(p.config.Linger, p.config.Logger) }
 
-// Run accepts until ctx ends; then it closes the port and every protocol's listener. Connections that were
-// accepted belong to whoever accepted them, and go on.
+// Run accepts connections until ctx is done, then closes the port and all protocol listeners. Connections
+// already returned by Accept belong to the caller and stay open.
 func (p *Port) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	ctx, cancel := context.WithCancel(ctx)
@@ -301,11 +314,12 @@ func (p *Port) Run(ctx context.Context) error {
 	defer func() {
 		stop()
 		_ = p.config.Listener.Close()
-		cancel() // ends the handshakes in flight
+		cancel() // aborts handshakes in progress
 		wg.Wait()
 		p.closeAll()
 	}()
 	wg.Go(func() { p.watchExpiry(ctx) })
+
 	retry := wait.Backoff{First: 5 * time.Millisecond, Max: time.Second}
 	for {
 		raw, err := p.config.Listener.Accept()
@@ -317,14 +331,15 @@ func (p *Port) Run(ctx context.Context) error {
 			return nil
 		case errors.Is(err, net.ErrClosed):
 			return fault.New(fault.Internal, "mesh port: accept: %w", err)
-		case err != nil: // out of descriptors, most likely: wait for some to be freed
+		case err != nil: // probably out of file descriptors; wait for some to be freed
 			p.config.Logger.Warn("mesh port cannot accept", "error", err.Error())
 			_ = wait.Sleep(ctx, retry.Next())
 			continue
 		}
+
 		retry.Reset()
 		p.patience.wait(ctx, func() bool { return p.handshake.HasRoom(raw) })
-		// In the order of arrival: the one that gives way must be the oldest.
+		// Enter the gate before starting the goroutine, so that handshakes are evicted in arrival order.
 		leave, evicted := p.handshake.Enter(raw)
 		if evicted {
 			p.metrics.evicted.WithLabelValues("handshake").Inc()

@@ -9,30 +9,34 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The protocols by which a node asks a proxy for a connection to a proxy behind NAT. What follows the answer
-// is the TLS between those two.
+// ALPN protocols with which a node asks a proxy to relay a connection to a proxy behind NAT. After the
+// relay's response, the connection carries end-to-end TLS between the node and the proxy behind NAT.
 const (
-	ProtoRelay     = "iapmesh-relay/1"      // for ProtoProxy
-	ProtoRelayMesh = "iapmesh-relay-mesh/1" // for ProtoMesh
+	ProtoRelay     = "iapmesh-relay/1"      // relays ProtoProxy
+	ProtoRelayMesh = "iapmesh-relay-mesh/1" // relays ProtoMesh
 )
 
-// DialOver is Dial over a connection that a relay has joined to the node. It closes that one after an error.
+// DialOver is like Dial, but uses a connection that a relay has already established to the node. It closes
+// relayed on error.
 func (d *Dialer) DialOver(ctx context.Context, relayed net.Conn, proto, node string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()
 	return d.shake(ctx, relayed, proto, node)
 }
 
-// AdoptRelayed is Adopt for a connection to a proxy that passes on the bytes of a caller. After the greeting,
-// the caller shakes hands as if it had dialed from its address, and it alone counts for the protocol.
+// AdoptRelayed is like Adopt, but for a connection to a proxy that relays another caller's traffic. After the
+// greeting, the caller performs a TLS handshake as if it had dialed from its own address. The protocol's
+// policy applies to the caller, not to the relay.
 func (p *Port) AdoptRelayed(conn net.Conn, proto string, greeting []byte, caller netip.AddrPort) error {
 	c, err := Of(conn)
 	if err != nil {
 		return err
 	}
+
 	if _, err := p.check(Entrance)(c.cred); err != nil {
 		return err
 	}
+
 	pr := p.choose([]string{proto})
 	if pr == nil {
 		return fault.New(fault.Unavailable, "mesh port: no listener for protocol %q", proto)
@@ -41,7 +45,8 @@ func (p *Port) AdoptRelayed(conn net.Conn, proto string, greeting []byte, caller
 		pr.release()
 		return asUnavailable(err)
 	}
-	go func() { // for HandshakeTimeout at most
+
+	go func() { // runs for at most HandshakeTimeout
 		defer pr.release()
 		p.serveRelayed(&relayedConn{Conn: c, outer: c, caller: net.TCPAddrFromAddrPort(caller)}, pr)
 	}()
@@ -67,7 +72,7 @@ func (p *Port) serveRelayed(raw net.Conn, pr *proto) {
 	p.deliver(conn, pr)
 }
 
-// relayedConn is what lies under the TLS of a relayed caller.
+// relayedConn is the transport beneath a relayed caller's TLS connection.
 type relayedConn struct {
 	net.Conn
 	outer  *Conn
@@ -79,7 +84,7 @@ func (c *relayedConn) RemoteAddr() net.Addr { return c.caller }
 // NetConn returns the connection to the relay.
 func (c *relayedConn) NetConn() net.Conn { return c.outer }
 
-// Close does not wait for the relay, as that of TCP would not.
+// Close closes the connection without waiting for the relay, just as closing a TCP connection does not block.
 func (c *relayedConn) Close() error {
 	c.outer.sever()
 	return nil

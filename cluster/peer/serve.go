@@ -12,9 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-// serve takes one connection from its first byte to the listener of its protocol.
+// serve performs the handshake on a new connection, and delivers the connection to its protocol's listener.
 func (p *Port) serve(ctx context.Context, raw net.Conn, leave func()) {
 	defer leave()
+
 	conn, pr, err := p.shake(ctx, raw)
 	if pr != nil {
 		defer pr.release()
@@ -29,15 +30,17 @@ func (p *Port) serve(ctx context.Context, raw net.Conn, leave func()) {
 			"reason", err.Error())
 		return
 	}
+
 	p.metrics.handshakes.WithLabelValues(pr.name, "ok").Inc()
 	leave()
 	p.deliver(conn, pr)
 }
 
-// shake does the TLS handshake; the protocol is nil if none was found.
+// serverHandshake performs the TLS handshake. The returned protocol is nil if none was selected.
 func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.config.HandshakeTimeout)
 	defer cancel()
+
 	var found *proto
 	conn := tls.Server(raw, &tls.Config{
 		MinVersion: tls.VersionTLS13,
@@ -49,12 +52,13 @@ func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, erro
 			if len(hello.SupportedProtos) == 0 {
 				return nil, fault.New(fault.Invalid, "the client offered no protocol (ALPN)")
 			}
-			// A protocol that nobody offers makes the stack answer with the alert that RFC 7301 wants:
-			// no_application_protocol.
+			// Advertise a protocol that no client offers, so that crypto/tls sends the no_application_protocol
+			// alert required by RFC 7301.
 			return &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"iapmesh-none"},
 				GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return p.certificate() }}, nil
 		},
 	})
+
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return nil, found, err
 	}
@@ -64,7 +68,8 @@ func (p *Port) shake(ctx context.Context, raw net.Conn) (*tls.Conn, *proto, erro
 	return conn, found, nil
 }
 
-// choose picks the first registered protocol of the client's list. The caller must release it.
+// choose returns the first offered protocol that is registered, or nil. The caller must call release on the
+// result.
 func (p *Port) choose(offered []string) *proto {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -77,7 +82,7 @@ func (p *Port) choose(offered []string) *proto {
 	return nil
 }
 
-// deliver bounds, tracks and hands over a connection whose handshake is done.
+// deliver applies the connection limits to an established connection, tracks it, and queues it for Accept.
 func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	var cred *credential
 	if pr.policy != Nobody {
@@ -88,6 +93,7 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 		}
 		cred.arrivedOver(tc.NetConn())
 	}
+
 	others := &p.direct
 	if isEntered(tc.NetConn()) {
 		others = &p.entered
@@ -98,7 +104,8 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 	case Nobody:
 		bounded = &others.anonymous
 	case KnownNode:
-		// One that is removed while its connection is open comes back on a bounded one.
+		// Check a trusted node with the stricter AnyNode policy. If it is removed later, it is disconnected and
+		// must reconnect under the limits for removed nodes.
 		trusted := p.check(AnyNode)
 		if _, err := trusted(cred); err == nil {
 			check = trusted
@@ -106,12 +113,15 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 			bounded = &others.removed
 		}
 	}
+
 	if bounded == nil {
 		p.patience.earn()
 	}
+
 	c := newConn(tc, pr.name, cred, check)
 	release, ok := func() {}, true
-	// Proxies have as many as users have WebSockets, and these must not keep out the others.
+	// Connections between proxies are not limited. There is one for each user WebSocket, and a limit would let
+	// those crowd out other connections.
 	if pr.policy != Proxy && pr.policy != DialOut && pr.policy != Entrance {
 		release, ok = p.admit(c, bounded)
 	}
@@ -122,29 +132,31 @@ func (p *Port) deliver(tc *tls.Conn, pr *proto) {
 		_ = tc.NetConn().Close()
 		return
 	}
+
 	if err := p.tracker.add(c, release); err != nil {
 		return
 	}
 	pr.handOver(c)
 }
 
-// handOver has Accept return a connection.
+// handOver queues c to be returned by Accept.
 func (pr *proto) handOver(c *Conn) {
 	select {
 	case pr.ready <- c:
-	default: // nobody accepts: waiting here would only pile them up
+	default: // the queue is full, and blocking would only pile up connections
 		c.sever()
 		return
 	}
 	select {
-	case <-pr.closed: // while it was delivered
+	case <-pr.closed: // the listener was closed while c was being queued
 		pr.drain()
 	default:
 	}
 }
 
-// admit applies the bounds on open connections. Those of trusted peers are refused past the bound; others
-// pass a gate: they give way, oldest first, and end after a while anyway.
+// admit enforces the limits on open connections. A trusted peer is refused if the limit has been reached.
+// Untrusted peers go through the bounded gate instead, which evicts the oldest connection, and are
+// disconnected after AnonymousLifetime.
 func (p *Port) admit(c *Conn, bounded *ratelimit.Gate) (release func(), ok bool) {
 	raw := c.NetConn()
 	if bounded != nil {
@@ -155,12 +167,14 @@ func (p *Port) admit(c *Conn, bounded *ratelimit.Gate) (release func(), ok bool)
 		timer := time.AfterFunc(p.config.AnonymousLifetime, func() { _ = raw.Close() })
 		return func() { timer.Stop(); leave() }, true
 	}
+
 	from := protoSource{c.proto, ratelimit.Source(raw)}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.perSource[from] >= p.config.MaxConnsPerSource || p.verified[c.proto] >= p.config.MaxConns {
 		return nil, false
 	}
+
 	p.perSource[from]++
 	p.verified[c.proto]++
 	return sync.OnceFunc(func() { p.forget(from) }), true
@@ -182,8 +196,8 @@ func protoLabel(pr *proto) string {
 	return pr.name
 }
 
-// result is a refused handshake's label: the kind of our own refusals, failed where TLS or the network gave
-// up.
+// result returns the metric label for a failed handshake: the error kind if this node refused the peer, or
+// "failed" for TLS and network errors.
 func result(err error) string {
 	if own, ok := errors.AsType[*fault.Error](err); ok {
 		return own.Kind.String()

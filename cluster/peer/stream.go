@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Stream is a protocol's listener and dialer in one: what a raft stream layer is made of. A raft address is a
-// control node's mesh address.
+// Stream combines a listener and a dialer for one protocol, as needed for a Raft stream layer. A Raft address
+// is a control node's mesh address.
 type Stream struct {
 	net.Listener
 	dialer    *Dialer
@@ -18,24 +18,24 @@ type Stream struct {
 	advertise Address
 }
 
-// Address is a host:port as a net.Addr, for where others reach a node: a name, as often as not.
+// Address is a net.Addr that holds a node's advertised host:port. The host may be a DNS name.
 type Address string
 
-// Network is tcp.
+// Network returns "tcp".
 func (Address) Network() string  { return "tcp" }
 func (a Address) String() string { return string(a) }
 
-// NewStream joins the two. Others reach this node at advertise, host:port; empty means the listener's own
-// address.
+// NewStream returns a Stream that accepts from l and dials with d. advertise is the host:port at which other
+// nodes reach this node. If it is empty, the listener's address is used.
 func NewStream(l net.Listener, d *Dialer, proto, advertise string) *Stream {
 	advertise = cmp.Or(advertise, l.Addr().String())
 	return &Stream{Listener: l, dialer: d, proto: proto, advertise: Address(advertise)}
 }
 
-// Addr is what others reach this node by.
+// Addr returns this node's advertised address.
 func (s *Stream) Addr() net.Addr { return s.advertise }
 
-// Dial connects to a control node, which was last known to be at addr. See Dialer.Dial.
+// Dial connects to the control node whose last known address is addr. See Dialer.Dial.
 func (s *Stream) Dial(node, addr string, timeout time.Duration) (net.Conn, error) {
 	if timeout <= 0 {
 		return nil, fault.New(fault.Invalid, "dial %s: timeout %s", addr, timeout)

@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// DialUnverified connects under ProtoJoin to whoever answers at an address, and presents no certificate. The
-// server has only proved that it holds the key of its certificate. The caller sends nothing secret, and
-// believes nothing before it has verified this certificate.
+// DialUnverified connects to addr with ProtoJoin, without presenting a certificate or verifying the server.
+// The server proves only that it holds its certificate's private key. The caller must not send secrets, and
+// must not trust any response until it has verified that certificate.
 func (d *Dialer) DialUnverified(ctx context.Context, addr string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()

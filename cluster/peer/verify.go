@@ -15,25 +15,27 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// requirement is what a peer must be: admitted by policy and, if node is set, that node.
+// requirement describes an acceptable peer. The peer must be admitted by policy and, if node is set, have
+// that ID.
 type requirement struct {
 	policy Policy
 	node   string
-	self   ownKey // whose source does not count
+	self   ownKey // this node's key, which is exempt from source address checks
 }
 
-// credential is what a peer has proved by its handshake: that it holds the leaf's key. Whether that counts,
-// check says.
+// credential describes a peer that has proved possession of its leaf certificate's key in the handshake. A
+// check decides whether that peer is trusted.
 type credential struct {
 	pub     ed25519.PublicKey
 	id      keyring.ID
 	chain   []*x509.Certificate
 	inbound bool       // the peer dialed this side
-	source  netip.Addr // from where, if it did
-	entered bool       // through the entrance
+	source  netip.Addr // the peer's IP address, if inbound
+	entered bool       // the connection arrived through the entrance
 }
 
-// arrivedOver notes that the peer has dialed this side, and by which way.
+// arrivedOver marks the credential as inbound, and records its source address and whether it came through the
+// entrance.
 func (c *credential) arrivedOver(raw net.Conn) {
 	c.inbound, c.entered = true, isEntered(raw)
 	if tcp, ok := raw.RemoteAddr().(*net.TCPAddr); ok {
@@ -41,10 +43,10 @@ func (c *credential) arrivedOver(raw net.Conn) {
 	}
 }
 
-// check decides whether the holder of a credential may speak. A nil credential is that of an anonymous peer.
+// check decides whether to admit the holder of a credential. The credential is nil for an anonymous peer.
 type check func(*credential) (Info, error)
 
-// read reads the credential from a handshake.
+// readCredential extracts the peer's credential from the TLS connection state.
 func read(cs tls.ConnectionState) (*credential, error) {
 	if len(cs.PeerCertificates) == 0 {
 		return nil, fault.New(fault.Unauthenticated, "verify peer: it sent no certificate")
@@ -61,7 +63,7 @@ func read(cs tls.ConnectionState) (*credential, error) {
 	return &credential{pub: pub, id: id, chain: cs.PeerCertificates}, nil
 }
 
-// verifyConnection is the hook of crypto/tls that runs check in every handshake.
+// verifyConnection is a tls.Config.VerifyConnection callback that runs the check in every handshake.
 func (c check) verifyConnection(cs tls.ConnectionState) error {
 	cred, err := read(cs)
 	if err != nil {
@@ -71,7 +73,7 @@ func (c check) verifyConnection(cs tls.ConnectionState) error {
 	return err
 }
 
-// verifyFrom is verifyConnection for a peer that came over a connection.
+// verifyFrom is like verifyConnection, but for an inbound connection, whose origin it adds to the credential.
 func (c check) verifyFrom(raw net.Conn, cs tls.ConnectionState) error {
 	cred, err := read(cs)
 	if err != nil {
@@ -82,12 +84,12 @@ func (c check) verifyFrom(raw net.Conn, cs tls.ConnectionState) error {
 	return err
 }
 
-// byRecord decides whether the holder of a credential may speak, by the records of the view and by nothing
-// else.
+// byRecord decides whether to admit the holder of a credential, based only on the records in the view.
 func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now time.Time) (Info, error) {
 	if view == nil {
 		return Info{}, fault.New(fault.Unavailable, "verify peer: this node has no view of the mesh yet")
 	}
+
 	id, pub := cred.id, cred.pub
 	if id.TrustDomain != view.Mesh.TrustDomain {
 		return Info{}, fault.New(fault.Unauthenticated, "verify peer: its trust domain is %q, not %q",
@@ -96,8 +98,8 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	if id.Kind == keyring.KindAdmin {
 		return adminByRecord(view, cred, want, now)
 	}
-	// By the record that the certificate names, and not by whatever record has its key: so one key never speaks
-	// as two nodes.
+
+	// Look the node up by the ID in its certificate, not by key, so that one key can never act as two nodes.
 	node := view.Node(id.Node)
 	switch {
 	case node == nil || !pub.Equal(node.PublicKey):
@@ -112,9 +114,11 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 			node.ID, want.policy)
 	case cred.entered && !node.Addresses.DialOut:
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s: %w", node.ID, ErrNotForEntrance)
-	case cred.inbound && want.policy == Proxy && node.Private: // nothing bounds these connections
+	// Connections under the Proxy policy have no limit, so private nodes must not open them.
+	case cred.inbound && want.policy == Proxy && node.Private:
 		return Info{}, fault.New(fault.Denied, "verify peer: node/%s is private and may not send requests", node.ID)
 	}
+
 	if cred.inbound && !want.self.equals(pub) {
 		if err := view.AdmitsSource(node, cred.source); err != nil {
 			return Info{}, fmt.Errorf("verify peer: node/%s: %w", node.ID, err)
@@ -123,15 +127,15 @@ func byRecord(view *keyring.Snapshot, cred *credential, want requirement, now ti
 	return Info{Node: node}, nil
 }
 
-// ownKey is this party's own public key. A node that speaks to itself, as the leader does, comes from
-// whatever address its host picks.
+// ownKey is this node's own public key. A node that connects to itself, as the leader does, is exempt from
+// source address checks because the operating system may pick any local address.
 type ownKey ed25519.PublicKey
 
 func (k ownKey) equals(pub ed25519.PublicKey) bool {
 	return len(k) > 0 && ed25519.PublicKey(k).Equal(pub)
 }
 
-// refusedAdminError names the administrator whose certificate is no longer valid.
+// refusedAdminError is a verification error that identifies the revoked or expired administrator.
 type refusedAdminError struct {
 	error
 	admin *keyring.Admin
@@ -142,7 +146,8 @@ func (e *refusedAdminError) Unwrap() error { return e.error }
 func adminByRecord(view *keyring.Snapshot, cred *credential, want requirement, now time.Time) (Info, error) {
 	id, admin := cred.id, view.AdminByKey(cred.pub)
 
-	// Public keys are not secret, so a certificate that the mesh has not issued says nothing about its sender.
+	// Attribute a refusal to the administrator only if the mesh issued the certificate. Public keys are not
+	// secret, so anyone could put the administrator's key in a certificate.
 	attribute := func(err error) error {
 		if len(cred.chain) == 0 || view.IssuerOf(cred.chain[0]) == nil {
 			return err
@@ -183,24 +188,26 @@ func (p Policy) valid() bool {
 	return slices.Contains([]Policy{Nobody, AnyNode, KnownNode, ControlNode, Proxy, DialOut, Entrance, Admin}, p)
 }
 
-// Bundle verifies a server by chain, for a party that has no view yet: after the join until the first view,
-// and the command line. Certificate expiry is enforced. Only a control node will do, unless Node names
-// another, or AnyNode.
+// Bundle verifies a server by its certificate chain, including expiry. It is for clients that have no view,
+// such as the CLI or a node that has just joined. The server must be a control node, unless Node or AnyNode
+// is set.
 type Bundle struct {
 	Roots       *x509.CertPool
 	TrustDomain string
-	// For ClientTLS: the id of the node that must answer, whatever its role; empty: any control node.
+	// Node is the ID of the node that ClientTLS requires, whatever its role. If empty, any control node is
+	// accepted.
 	Node string
-	// Whichever node of the mesh answers will do: for what holds no secret and wants no answer that is believed.
+	// AnyNode accepts any node of the mesh. Use it only if the request contains no secrets and the response is
+	// not trusted.
 	AnyNode bool
-	Revoked []string         // ids of nodes that are refused, though their certificates have not expired yet
-	Clock   func() time.Time // for ClientTLS; nil: time.Now
+	Revoked []string         // IDs of nodes to reject even though their certificates have not expired
+	Clock   func() time.Time // used by ClientTLS; defaults to time.Now
 }
 
 func (b Bundle) verify(cred *credential, node string, now time.Time) error {
 	id := cred.id
 	switch {
-	case b.Roots == nil: // nil would mean the machine's own roots
+	case b.Roots == nil: // x509 would fall back to the system roots
 		return fault.New(fault.Unauthenticated, "verify server: there are no trusted root certificates")
 	case id.TrustDomain != b.TrustDomain:
 		return fault.New(fault.Unauthenticated, "verify server: its trust domain is %q, not %q",
@@ -213,6 +220,7 @@ func (b Bundle) verify(cred *credential, node string, now time.Time) error {
 		return fault.New(fault.Unauthenticated, "verify server: node/%s responded at the address of node/%s",
 			id.Node, node)
 	}
+
 	between := x509.NewCertPool()
 	for _, c := range cred.chain[1:min(len(cred.chain), keyring.MaxChain)] {
 		between.AddCert(c)
@@ -224,8 +232,9 @@ func (b Bundle) verify(cred *credential, node string, now time.Time) error {
 	return nil
 }
 
-// ClientTLS is the configuration by which a plain TLS client, such as a gRPC library, verifies a server by
-// the bundle and presents cert; nil presents none. The caller adds what it negotiates.
+// ClientTLS returns a configuration for a standard TLS client, such as a gRPC library, that verifies the
+// server against the bundle and presents cert. If cert is nil, no client certificate is presented. The caller
+// must set the ALPN protocols.
 func (b Bundle) ClientTLS(cert *tls.Certificate) *tls.Config {
 	clock := b.Clock
 	fallback.Clock(&clock)

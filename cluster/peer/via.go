@@ -6,15 +6,15 @@ import (
 	"net"
 )
 
-// Destination is to whom a connection shall lead, and for whom.
+// Destination describes the target of a connection opened by Via, and the caller that opens it.
 type Destination struct {
-	Node     string // empty: any control node
+	Node     string // if empty, any control node
 	Proto    string
-	Identity *Identity // of the caller; nil: it has none
+	Identity *Identity // the caller's identity, or nil if it has none
 }
 
-// Via returns a connection whose bytes another node passes on to the destination's mesh port. The caller does
-// the handshake over it, so that node can neither read nor change anything.
+// Via returns a connection that another node relays to the destination's mesh port. The caller performs the
+// TLS handshake over it, so the relaying node can neither read nor modify the traffic.
 type Via func(ctx context.Context, to Destination) (net.Conn, error)
 
 func (d *Dialer) dialVia(ctx context.Context, proto, node string) (*Conn, error) {
