@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	maxExplanation = 500 // bytes of a receiver's text, before escaping
+	maxExplanation = 500 // limit on a receiver's message, in bytes before escaping
 	redacted       = "[redacted]"
 
 	minSecretValue   = 6  // shorter parts of a URL, such as "v=1", would match ordinary text
@@ -25,8 +25,8 @@ const (
 // wordPattern matches the pieces of a secret that are long enough to recognize.
 var wordPattern = lazy.MustCompile(`[A-Za-z0-9]{6,}`)
 
-// explanation turns a receiver's text about a request into one short line for logs and status output.
-// Receivers often quote the request, so it removes the token, the URL's path and query, and recorded content.
+// explanation condenses a receiver's message about a request into one short line for logs and status output.
+// Receivers often quote the request, so it redacts the token, the URL's path and query, and recorded content.
 func explanation(text string, request *http.Request, sent []collect.Entry) string {
 	secrets, u := credentialsIn(request), request.URL
 	for _, part := range []string{u.RawQuery, u.EscapedPath(), u.Path} {
@@ -39,7 +39,7 @@ func explanation(text string, request *http.Request, sent []collect.Entry) strin
 	}
 	text = phrase.Clip(strings.Join(strings.Fields(text), " "), maxExplanation)
 
-	// A receiver may shorten or escape what it quotes, so look for pieces too.
+	// A receiver may truncate or escape what it quotes, so redact fragments of secrets too.
 	for _, e := range sent {
 		if c := e.Record.Content; c != nil {
 			secrets = append(secrets, c.Salt, base64.StdEncoding.EncodeToString(c.Data))
@@ -62,7 +62,7 @@ func credentialsIn(request *http.Request) []string {
 	for parameter := range strings.SplitSeq(request.URL.RawQuery, "&") {
 		value := parameter[strings.IndexByte(parameter, '=')+1:]
 		if len(value) >= minSecretValue {
-			decoded, _ := url.QueryUnescape(value) // empty if it is not valid
+			decoded, _ := url.QueryUnescape(value) // empty if the escaping is invalid
 			secrets = append(secrets, value, decoded)
 		}
 	}

@@ -1,5 +1,5 @@
-// Package export sends records of the audit log to receivers outside the mesh, in the formats that they
-// read. Which records a receiver has taken, and when it gets them again, is for package collect.
+// Package export sends audit records to external receivers in the formats that they support. Package collect
+// tracks which records a receiver has accepted and decides when to resend them.
 package export
 
 import (
@@ -21,31 +21,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// Config says where an aggregator sends all records that it stores: exactly one of the fields File to OTLP.
+// Config configures a destination to which an aggregator sends every record that it stores. Exactly one of
+// File, Stdout, Syslog, OCSF and OTLP must be set.
 type Config struct {
-	Name   string `yaml:"name"`   // after a restart, the export goes on where the one with this name was
-	File   string `yaml:"file"`   // absolute path; JSON lines
-	Stdout bool   `yaml:"stdout"` // JSON lines to standard output
-	Syslog string `yaml:"syslog"` // host:port of a receiver of RFC 5425: syslog over TLS
-	OCSF   string `yaml:"ocsf"`   // URL that takes JSON arrays of OCSF events
-	OTLP   string `yaml:"otlp"`   // URL that takes logs of OpenTelemetry in JSON; it mostly ends with /v1/logs
+	Name   string `yaml:"name"`   // identifies the export, so that it can resume after a restart
+	File   string `yaml:"file"`   // absolute path of a file to append JSON lines to
+	Stdout bool   `yaml:"stdout"` // write JSON lines to standard output
+	Syslog string `yaml:"syslog"` // host:port of a syslog-over-TLS receiver (RFC 5425)
+	OCSF   string `yaml:"ocsf"`   // URL that accepts JSON arrays of OCSF events
+	OTLP   string `yaml:"otlp"`   // URL that accepts OpenTelemetry logs as JSON; usually ends in /v1/logs
 
-	// The receiver also gets what only owners may read, such as the output of commands; else only its hash.
+	// Content also exports data that only owners may read, such as command output. If false, the receiver gets
+	// only a hash of that data.
 	Content bool `yaml:"content"`
 
-	Token credential.Credential `yaml:"token"` // bearer token for the URL, read for each batch; default: none
+	// Token is an optional bearer token for the URL. It is reread for each batch.
+	Token credential.Credential `yaml:"token"`
 	TLS   TLS                   `yaml:"tls"`
 }
 
-// TLS is how a receiver and the aggregator prove to each other who they are.
+// TLS configures how a receiver and the aggregator authenticate each other.
 type TLS = receiver.TLS
 
-// Validate reports all that is wrong, as of the field.
+// Validate reports all problems in the configuration. Field paths in the errors are prefixed with field.
 func (c *Config) Validate(field string) error {
 	errs := []error{fault.About(names.Valid(field+".name", c.Name), diag.Field.Ref(field+".name"))}
 	bad := func(name, format string, args ...any) {
 		errs = append(errs, diag.FieldError(field+name, format, args...))
 	}
+
 	given := 0
 	for _, set := range []bool{c.File != "", c.Stdout, c.Syslog != "", c.OCSF != "", c.OTLP != ""} {
 		if set {
@@ -55,6 +59,7 @@ func (c *Config) Validate(field string) error {
 	if given != 1 {
 		bad("", ": set exactly one of file, stdout, syslog, ocsf and otlp")
 	}
+
 	if c.File != "" && !filepath.IsAbs(c.File) {
 		bad(".file", " %.80q: must be an absolute path", c.File)
 	}
@@ -66,12 +71,14 @@ func (c *Config) Validate(field string) error {
 			errs = append(errs, receiver.ValidURL(field+to.field, to.url))
 		}
 	}
+
 	if c.Token != (credential.Credential{}) && c.OCSF == "" && c.OTLP == "" {
 		bad(".token", ": applies only to ocsf and otlp")
 	}
 	if c.TLS != (TLS{}) && (c.File != "" || c.Stdout) {
 		bad(".tls", ": applies only to syslog, ocsf and otlp")
 	}
+
 	errs = append(errs, receiver.ValidToken(field+".token", c.Token), c.TLS.Validate(field+".tls"))
 	return errors.Join(errs...)
 }
@@ -80,8 +87,8 @@ func (c *Config) transport() receiver.Transport {
 	return receiver.Transport{Token: c.Token, TLS: c.TLS}
 }
 
-// Check says what this machine lacks for a valid configuration to work, as far as that is seen without using
-// it.
+// Check reports whether this machine lacks anything that a valid configuration needs, such as a writable
+// directory. It does not send any records.
 func (c *Config) Check(field string) error {
 	if err := c.transport().Check(field); err != nil {
 		return err
@@ -97,11 +104,11 @@ func (c *Config) Check(field string) error {
 	return nil
 }
 
-// Sender sends records to a receiver. It returns nil once the receiver has taken all of them, or has dropped
-// some that must not be sent again.
+// Sender sends records to a receiver. It returns nil once the receiver has accepted all of them, or has
+// dropped some that must not be resent.
 type Sender func(context.Context, []collect.Entry) error
 
-// New makes the sender of a valid configuration.
+// New returns a Sender for c, which must be valid.
 func New(c Config, stdout io.Writer, logger *slog.Logger) Sender {
 	send := senderOf(c, stdout, logger)
 	return func(ctx context.Context, entries []collect.Entry) error {
@@ -115,11 +122,11 @@ func New(c Config, stdout io.Writer, logger *slog.Logger) Sender {
 	}
 }
 
-// isFullText reports whether the content of a record is a masked SQL statement with its password. No export
-// gets that, also not one that asks for content.
+// isFullText reports whether the record's content is the unmasked text of a masked SQL statement, including
+// its password. That content is never exported, even if Config.Content is set.
 func isFullText(r *audit.Record) bool { return r.Detail[audit.DetailEvent] == "full_text" }
 
-// senderOf makes a sender that writes the content which it is given.
+// senderOf returns the Sender for c's destination. The Sender does not filter record content.
 func senderOf(c Config, stdout io.Writer, logger *slog.Logger) Sender {
 	switch {
 	case c.Stdout:

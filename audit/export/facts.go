@@ -5,7 +5,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
-// factsOf returns what every format reports about a record. Nothing that a forged record claims is a fact.
+// factsOf returns the facts that every export format reports about a record. The claims of a forged record
+// are omitted.
 func factsOf(r *audit.Record) auditfacts.Facts {
 	if r.Kind == audit.KindForged {
 		return auditfacts.Facts{Action: string(r.Kind)}
@@ -13,8 +14,8 @@ func factsOf(r *audit.Record) auditfacts.Facts {
 	return auditfacts.Of(r)
 }
 
-// severity says how much attention a record needs. The values are OCSF's severity_id. Syslog and OTLP send
-// everything above severityInformational as a warning.
+// severity indicates how much attention a record needs. The values are OCSF's severity_id. Syslog and OTLP
+// send everything above severityInformational as a warning.
 type severity int
 
 const (

@@ -13,17 +13,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/receiver"
 )
 
-// endpoint takes POST requests with JSON. Any status of 200 to 299 says that it has taken the batch.
+// endpoint is an HTTP receiver that accepts JSON in POST requests. Any 2xx status means that it has accepted
+// the batch.
 type endpoint struct {
 	url       string
 	transport receiver.Transport
 }
 
-// answer is a receiver's response to a batch.
+// reply is a receiver's response to a batch.
 type answer struct {
 	status  int
 	body    []byte
-	request *http.Request // as it was sent, with its token
+	request *http.Request // the request as sent, including its token
 	sent    []collect.Entry
 }
 
@@ -39,7 +40,8 @@ func (a *answer) summary() string {
 	return status
 }
 
-// toHTTP posts batches. accepted inspects a successful response, and may be nil.
+// toHTTP returns a Sender that posts each batch to an endpoint. If accepted is not nil, it is called to
+// inspect each successful response.
 func toHTTP(
 	to endpoint, encode func([]collect.Entry) ([]byte, error), accepted func(context.Context, *answer) error,
 ) Sender {

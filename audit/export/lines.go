@@ -14,11 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// appendLine appends a record with its position, as `iapmesh query audit --output json` prints it:
+// appendLine appends a record and its ID as a JSON line, in the format of `iapmesh query audit --output
+// json`:
 //
 //	{"id":"px-1-x7k2/01988f0e5a3c9d21/42","record":{"kind":"decision",…}}
 func appendLine(b []byte, e collect.Entry) []byte {
-	id, _ := e.ID.MarshalText() // it cannot fail
+	id, _ := e.ID.MarshalText() // never fails
 	b = append(append(append(b, `{"id":"`...), id...), `","record":`...)
 	return append(e.Record.AppendWithContent(b), "}\n"...)
 }
@@ -30,10 +31,10 @@ func lines(entries []collect.Entry) (all []byte) {
 	return all
 }
 
-// toStream writes JSON lines. Whoever reads them may have stopped: then the writer is left behind when ctx
-// ends.
+// toStream returns a Sender that writes JSON lines to w. A write blocks if the reader has stalled, so the
+// Sender abandons the writing goroutine when ctx is canceled.
 func toStream(w io.Writer) Sender {
-	// If nobody reads standard output any more, the write fails. Without this, the signal would end the node.
+	// Catch SIGPIPE, so that writing to a closed standard output fails instead of killing the node.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	return func(ctx context.Context, entries []collect.Entry) error {
 		written := make(chan error, 1)
@@ -50,10 +51,11 @@ func toStream(w io.Writer) Sender {
 	}
 }
 
-// toFile appends JSON lines to a file. It opens the file each time, so that somebody can move it away.
+// toFile returns a Sender that appends JSON lines to a file. It reopens the file for each batch to support
+// log rotation.
 func toFile(path string) Sender {
 	return func(_ context.Context, entries []collect.Entry) error {
-		// Not blocking: a named pipe without a reader would hold up the end of the node.
+		// Use O_NONBLOCK, because a named pipe without a reader would otherwise block the node's shutdown.
 		f, err := os.OpenFile(path, os.O_RDWR|os.O_APPEND|os.O_CREATE|syscall.O_NONBLOCK, 0o600)
 		if err != nil {
 			return fault.New(fault.Unavailable, "%w", err)
@@ -65,7 +67,8 @@ func toFile(path string) Sender {
 	}
 }
 
-// appendSynced begins a new line if the last one is incomplete: after a power cut, or on a full disk.
+// appendSynced appends data to f and syncs it. It first adds a newline if a power failure or a full disk left
+// the last line incomplete.
 func appendSynced(f *os.File, data []byte) error {
 	info, err := f.Stat()
 	if err != nil {
@@ -74,6 +77,7 @@ func appendSynced(f *os.File, data []byte) error {
 	if !info.Mode().IsRegular() {
 		return errors.New("it is not a regular file")
 	}
+
 	if size := info.Size(); size > 0 {
 		last := make([]byte, 1)
 		if _, err := f.ReadAt(last, size-1); err != nil {
@@ -83,6 +87,7 @@ func appendSynced(f *os.File, data []byte) error {
 			data = append([]byte{'\n'}, data...)
 		}
 	}
+
 	if _, err := f.Write(data); err != nil {
 		return err
 	}

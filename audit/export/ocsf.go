@@ -13,7 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// event is an API Activity (class 6003) of OCSF 1.5.0, https://schema.ocsf.io/1.5.0/classes/api_activity.
+// event is an OCSF 1.5.0 API Activity event (class 6003). See
+// https://schema.ocsf.io/1.5.0/classes/api_activity.
 type event struct {
 	CategoryUID  int      `json:"category_uid"`
 	ClassUID     int      `json:"class_uid"`
@@ -24,13 +25,13 @@ type event struct {
 	StatusID     int      `json:"status_id"`
 	StatusCode   string   `json:"status_code,omitempty"`
 	StatusDetail string   `json:"status_detail,omitempty"`
-	Time         int64    `json:"time"` // milliseconds
+	Time         int64    `json:"time"` // Unix time in milliseconds
 	Count        uint64   `json:"count,omitempty"`
 	StartTime    int64    `json:"start_time,omitempty"`
 	EndTime      int64    `json:"end_time,omitempty"`
 	Metadata     struct {
 		Version   string `json:"version"`
-		UID       string `json:"uid"` // the record's position
+		UID       string `json:"uid"` // the audit record's ID
 		EventCode string `json:"event_code"`
 		Product   named  `json:"product"`
 	} `json:"metadata"`
@@ -41,7 +42,7 @@ type event struct {
 	} `json:"actor"`
 	API struct {
 		Operation string `json:"operation"`
-		Service   *named `json:"service,omitempty"` // the route
+		Service   *named `json:"service,omitempty"` // the route that was requested
 		Request   *uid   `json:"request,omitempty"`
 	} `json:"api"`
 	Source struct {
@@ -52,7 +53,7 @@ type event struct {
 	Resources []affected    `json:"resources,omitempty"`
 	Request   *httpRequest  `json:"http_request,omitempty"`
 	Response  *httpResponse `json:"http_response,omitempty"`
-	// The whole record, as `iapmesh query audit` shows it.
+	// Unmapped is the complete record, as shown by `iapmesh query audit`.
 	Unmapped json.RawMessage `json:"unmapped"`
 }
 
@@ -84,13 +85,13 @@ type httpResponse struct {
 	Code int `json:"code"`
 }
 
-// affected is a Resource Details object: something that a change applies to.
+// affected is an OCSF Resource Details object that identifies the target of a change.
 type affected struct {
 	Type string `json:"type"`
 	UID  string `json:"uid"`
 }
 
-// The numbers that OCSF gives to what a record says.
+// OCSF values for activity_id and status_id.
 const (
 	activityCreate, activityRead, activityUpdate, activityDelete, activityOther = 1, 2, 3, 4, 99
 	statusUnknown, statusSuccess, statusFailure                                 = 0, 1, 2
@@ -123,7 +124,7 @@ func eventOf(e collect.Entry) event {
 	return v
 }
 
-// setActor names the caller, or iapmesh itself for a record that no caller has caused.
+// setActor sets the actor to the caller, or to iapmesh itself if no caller triggered the record.
 func (v *event) setActor(f *auditfacts.Facts) {
 	if f.Subject == "" && !f.Source.IsValid() && f.Result != auditfacts.Refused {
 		v.Actor.AppName = "iapmesh"
@@ -139,7 +140,8 @@ func (v *event) setActor(f *auditfacts.Facts) {
 	}
 }
 
-// setSource names the caller's address or network, or else the node that wrote the record.
+// setSource sets the source to the caller's address or network, falling back to the node that wrote the
+// record.
 func (v *event) setSource(source netip.Prefix, node string) {
 	switch {
 	case source.IsSingleIP():
@@ -154,7 +156,7 @@ func (v *event) setSource(source netip.Prefix, node string) {
 func (v *event) setStatus(f *auditfacts.Facts) {
 	v.StatusCode, v.StatusDetail = string(f.Result), f.Reason
 
-	// The status of a decision says whether access was allowed, even if the application then failed.
+	// For a decision, the status reflects whether access was allowed, even if the application then failed.
 	switch {
 	case f.Result == auditfacts.Unknown:
 		v.StatusID = statusUnknown
@@ -165,7 +167,7 @@ func (v *event) setStatus(f *auditfacts.Facts) {
 	}
 }
 
-// setTargets names the route of a request, and the users, sessions, keys and routes that a change affects.
+// setTargets adds the route of a request, and the users, sessions, keys and routes that a change affects.
 func (v *event) setTargets(f *auditfacts.Facts) {
 	if f.Route != "" {
 		v.API.Service = &named{Name: f.Route}
@@ -184,7 +186,7 @@ func (v *event) setTargets(f *auditfacts.Facts) {
 	add("route", f.ChangedRoutes...)
 }
 
-// setSpan describes a record that counts refusals or missing records.
+// setSpan sets the count and time range for a record that aggregates refusals or missing records.
 func (v *event) setSpan(span *audit.Span) {
 	if span == nil {
 		return
@@ -196,7 +198,7 @@ func (v *event) setSpan(span *audit.Span) {
 	}
 }
 
-// setRequest describes the request that a record belongs to, if any.
+// setRequest adds the details of the HTTP request that the record belongs to, if any.
 func (v *event) setRequest(r *audit.Record) {
 	if r.RequestID != "" {
 		v.API.Request = &uid{r.RequestID}
@@ -209,7 +211,7 @@ func (v *event) setRequest(r *audit.Record) {
 	}
 
 	v.Request = &httpRequest{}
-	switch r.Method { // the schema allows no others; PATCH came with 1.6.0
+	switch r.Method { // the schema allows only these methods; PATCH was added in 1.6.0
 	case http.MethodConnect, http.MethodDelete, http.MethodGet, http.MethodHead, http.MethodOptions,
 		http.MethodPost, http.MethodPut, http.MethodTrace:
 		v.Request.Method = r.Method

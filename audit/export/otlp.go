@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// logRecord is a LogRecord of OTLP in JSON, https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding.
+// logRecord is the JSON encoding of an OTLP LogRecord. See
+// https://opentelemetry.io/docs/specs/otlp/#json-protobuf-encoding.
 type logRecord struct {
 	Time       string     `json:"timeUnixNano"`
 	Severity   int        `json:"severityNumber"`
@@ -33,8 +34,7 @@ type keyValue struct {
 
 type object map[string]any
 
-// logs encodes a batch as an ExportLogsServiceRequest. The body of a log record is the record of the audit
-// log.
+// logs encodes a batch as an ExportLogsServiceRequest. Each audit record becomes the body of one log record.
 func logs(entries []collect.Entry) ([]byte, error) {
 	const info, warn = 9, 13
 	records := make([]logRecord, len(entries))
@@ -65,7 +65,7 @@ func logs(entries []collect.Entry) ([]byte, error) {
 	}}})
 }
 
-// anyValue is a value of a record as an AnyValue of OTLP.
+// anyValue converts a value from a decoded record to an OTLP AnyValue.
 func anyValue(v any) object {
 	switch v := v.(type) {
 	case map[string]any:
@@ -92,11 +92,11 @@ func anyValue(v any) object {
 		}
 		return object{"doubleValue": v}
 	}
-	return object{"stringValue": v} // records have no other values
+	return object{"stringValue": v} // records contain no other types
 }
 
-// attributesOf returns a record's position and facts. The names follow OpenTelemetry's semantic conventions
-// where there is one.
+// attributesOf returns a record's ID and facts as attributes. The names follow OpenTelemetry's semantic
+// conventions where they exist.
 func attributesOf(id audit.ID, f *auditfacts.Facts) []keyValue {
 	var all []keyValue
 	add := func(key, value string) {
@@ -132,8 +132,8 @@ func attributesOf(id audit.ID, f *auditfacts.Facts) []keyValue {
 	return all
 }
 
-// reportRejected logs and counts the records that an OTLP receiver has dropped from a batch. The protocol
-// forbids sending them again, and does not say which records they are.
+// reportRejected returns a callback that logs and counts the records that an OTLP receiver has dropped from a
+// batch. The protocol forbids resending them, and does not identify them.
 func reportRejected(logger *slog.Logger, name string) func(context.Context, *answer) error {
 	return func(ctx context.Context, a *answer) error {
 		var response struct {

@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ack is what an aggregator has stored of a run.
+// ack records how much of a run an aggregator has stored.
 type ack struct {
-	Next uint64     // after the last record stored
-	Root audit.Hash // of the tree of that size
-	Note []byte     // the checkpoint, countersigned
+	Next uint64     // sequence number after the last stored record
+	Root audit.Hash // root of the tree over the first Next records
+	Note []byte     // the countersigned checkpoint
 }
 
 type position struct {
@@ -21,10 +21,12 @@ type position struct {
 	next uint64
 }
 
-// Acknowledge notes, durably, that an aggregator has stored all records of a run before next, whose tree has
-// this root, and frees the segments that hold nothing else. signed is the checkpoint with the aggregator's
-// countersignature. The root must be that of a checkpoint which a Reader has handed out: Invalid if there is
-// none of this size, Conflict if the root is another.
+// Acknowledge durably records that an aggregator has stored all records of run before next, and frees the
+// segments that are fully acknowledged. root is the root of the tree over those records, and signed is the
+// checkpoint with the aggregator's countersignature.
+//
+// The root must match a checkpoint that a Reader has returned. Acknowledge returns Invalid if there is no
+// checkpoint of that size, and Conflict if the root differs.
 func (s *Spool) Acknowledge(run audit.Run, next uint64, root audit.Hash, signed []byte) error {
 	s.mu.Lock()
 	want, ok := s.roots[position{run, next}]
@@ -38,17 +40,19 @@ func (s *Spool) Acknowledge(run audit.Run, next uint64, root audit.Hash, signed 
 			"%x", run, next, root[:8],
 			want[:8])
 	}
+
 	maps.DeleteFunc(s.roots, func(p position, _ audit.Hash) bool { return p.run == run && p.next < next })
-	if s.acks[run].Next >= next && next > 0 { // an idle checkpoint: nothing new is stored
+	if s.acks[run].Next >= next && next > 0 { // an idle checkpoint, which covers no new records
 		s.mu.Unlock()
 		return nil
 	}
 	s.mu.Unlock()
+
 	return s.settle(run, ack{Next: next, Root: root, Note: signed})
 }
 
-// settle notes, durably, that records of a run are no longer needed here, and frees the segments that hold
-// nothing else.
+// saveAck durably records that the records of run before stored.Next are no longer needed, and frees the
+// segments that hold no other records.
 func (s *Spool) settle(run audit.Run, stored ack) error {
 	s.mu.Lock()
 	s.acks[run] = stored
@@ -72,10 +76,11 @@ func (s *Spool) settle(run audit.Run, stored ack) error {
 	return s.discard(released)
 }
 
-// acksFile is the form of the file "acks": run → what is stored of it.
+// acksFile is the format of the "acks" file. It maps each run to its latest acknowledgment.
 type acksFile map[string]ack
 
-// Lag is for how long records have waited without an aggregator acknowledging any; 0 if none waits.
+// Lag returns how long records have been waiting without any acknowledgment from an aggregator, or 0 if no
+// records are waiting.
 func (s *Spool) Lag() time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()

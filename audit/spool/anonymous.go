@@ -11,18 +11,19 @@ import (
 )
 
 const (
-	// Unacknowledged records of anonymous requests may take the spool's size divided by anonymousShare. That
-	// leaves room for session recordings, which stop when the spool is half full.
+	// Unacknowledged records of anonymous requests may use 1/anonymousShare of the spool. That leaves room for
+	// session recordings, which stop when the spool is half full.
 	anonymousShare = 4
 
-	// The estimated size of an outcome record, without its host and path. It is charged with the decision,
-	// because a request that was admitted keeps its outcome.
+	// outcomeBytes is the estimated size of an outcome record, excluding its host and path. It is charged
+	// together with the decision, because the outcome of an admitted request is always recorded.
 	outcomeBytes = 512
 
-	// The share is tracked in so many charges, so that acknowledgements free it in small steps.
+	// chargesPerShare is the number of charges into which the anonymous share is divided, so that
+	// acknowledgments free it in small steps.
 	chargesPerShare = 64
 
-	// anonymousGap is the reason of a Gap for a request beyond the share.
+	// anonymousGap is the Gap reason for a request served while the anonymous share is exhausted.
 	anonymousGap = "anonymous"
 )
 
@@ -38,16 +39,16 @@ type anonymousBacklog struct {
 	bytes   int64
 }
 
-// charge is the size of some records of one segment.
+// charge is the space that a group of anonymous records in one segment uses.
 type charge struct {
 	seg   *segment
-	next  uint64 // the sequence number after the last of them
+	next  uint64 // sequence number after the group's last record
 	bytes int64
 }
 
 // AdmitsAnonymous returns an error of kind Exhausted while the records of requests without a subject fill
-// their share of the spool. Ask it before serving such a request. Append does not enforce the share, so a
-// request that was admitted keeps its records. To serve a request anyway, count a Gap with the reason
+// their share of the spool. Call it before serving such a request. Append does not enforce the share, so the
+// records of an admitted request are not dropped. To serve a request anyway, call Gap with the reason
 // "anonymous".
 func (s *Spool) AdmitsAnonymous() error {
 	if s.anonymous.full.Load() {
@@ -56,7 +57,8 @@ func (s *Spool) AdmitsAnonymous() error {
 	return nil
 }
 
-// anonymousCost returns how much of the share a record with a body of this size takes.
+// anonymousCost returns the number of bytes to charge to the anonymous share for r, whose body is size bytes
+// long.
 func anonymousCost(r *audit.Record, size int) int64 {
 	switch {
 	case r.Actor.Subject != "":
@@ -87,9 +89,11 @@ func (s *Spool) chargeAnonymous(c charge) {
 	b.charges = append(b.charges, c)
 }
 
-// chargeRecovered adds a record of an earlier run, so that a restart does not grant a second share.
+// chargeRecovered charges a record from an earlier run to the anonymous share, so that a restart does not
+// reset the share.
 func (s *Spool) chargeRecovered(seg *segment, f audit.Frame) {
-	// The search saves decoding most records. No value can contain this text, because quotes are escaped.
+	// The substring check avoids decoding most records. It cannot match inside a value, because quotes in
+	// values are escaped.
 	if f.Seq < s.acks[f.Run].Next || bytes.Contains(f.Body, []byte(`"actor":{"subject":`)) {
 		return
 	}
@@ -117,8 +121,8 @@ func (s *Spool) anonymousLimit() int64 {
 	return s.cfg.MaxBytes / anonymousShare
 }
 
-// postponesGap reports whether a count should keep growing before it is recorded. Otherwise, anonymous
-// requests beyond the share would add a gap record for each route every second.
+// postponesGap reports whether a gap should keep accumulating before it is recorded. Otherwise, anonymous
+// requests beyond their share would add a gap record for each route every second.
 func (s *Spool) postponesGap(gap *audit.Span) bool {
 	return gap.Reason == anonymousGap && s.anonymous.full.Load() && s.cfg.Now().Sub(gap.From).Abs() < time.Minute
 }

@@ -10,11 +10,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// commitLoop writes and syncs what was appended. It alone writes to segments.
+// commitLoop writes and syncs appended records until ctx is canceled. It is the only goroutine that writes to
+// segments.
 func (s *Spool) commitLoop(ctx context.Context) error {
 	ticker := time.NewTicker(checkpointEvery)
 	defer ticker.Stop()
 	defer s.linger.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -22,6 +24,7 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 			s.flushGaps(true)
 			s.closed = true
 			s.mu.Unlock()
+
 			if err := s.commit(); err != nil {
 				return err
 			}
@@ -36,22 +39,24 @@ func (s *Spool) commitLoop(ctx context.Context) error {
 		case <-s.due:
 			s.prove()
 		}
-		_ = s.commit() // an error poisons the spool, which reports it from there on
+		_ = s.commit() // an error poisons the spool, so later calls report it
 	}
 }
 
-// rests reports whether a checkpoint would say nothing new. As long as a record waits for an aggregator, it
-// is false: the answers to checkpoints are how a shipper notices that its aggregator hangs.
+// isIdle reports whether the periodic checkpoint can be skipped because nothing has changed. It returns false
+// while any record is unacknowledged, because a shipper detects a hung aggregator by the missing responses to
+// checkpoints.
 func (s *Spool) rests() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	idle := s.depth() == 0 && len(s.work.chunks) == 0 && len(s.gaps) == 0 && s.leaving == nil
-	// Aggregators store one idle checkpoint a minute, so the next must not reach them a moment too early.
+	// Aggregators store only one idle checkpoint per minute, so add a margin to keep the next one from arriving
+	// too early.
 	return idle && s.latest != nil && s.cfg.Now().Sub(s.signedAt).Abs() < idleEvery+checkpointEvery/2
 }
 
-// Hasten has all that was appended so far committed and covered by a checkpoint now, and not only at the end
-// of the second. The channel closes when that was done, or could not be.
+// Hasten requests an immediate commit and checkpoint of everything appended so far, instead of waiting for
+// the next one-second tick. The returned channel is closed when the attempt has finished, even if it failed.
 func (s *Spool) Hasten() <-chan struct{} {
 	done := make(chan struct{})
 	s.mu.Lock()
@@ -61,7 +66,7 @@ func (s *Spool) Hasten() <-chan struct{} {
 	return done
 }
 
-// prove commits what is left and signs a checkpoint over it.
+// commitAndSign commits all pending records and signs a checkpoint that covers them.
 func (s *Spool) prove() {
 	s.mu.Lock()
 	s.flushGaps(false)
@@ -77,15 +82,16 @@ func (s *Spool) prove() {
 	}
 }
 
-// commit writes and syncs what was appended until now.
+// commit writes and syncs everything that has been appended so far.
 func (s *Spool) commit() error {
-	runtime.Gosched() // whoever is about to append does so first, and shares this sync
+	runtime.Gosched() // let goroutines that are about to append share this sync
 	s.mu.Lock()
 	w, err := s.work, s.poison
 	if len(w.chunks) == 0 {
 		s.mu.Unlock()
 		return err
 	}
+
 	s.work, s.spare = s.spare, nil
 	if s.work == nil {
 		s.work = &work{}
@@ -113,6 +119,7 @@ func (s *Spool) commit() error {
 			s.notify()
 		}
 	}
+
 	b := w.batch
 	b.err = err
 	w.recycle()
@@ -122,7 +129,7 @@ func (s *Spool) commit() error {
 	return err
 }
 
-// recycle readies w for reuse, without the buffers that a burst has swollen.
+// recycle resets w for reuse, dropping buffers that grew too large during a burst.
 func (w *work) recycle() {
 	for i := range w.chunks {
 		w.chunks[i].seg = nil
@@ -133,11 +140,12 @@ func (w *work) recycle() {
 	w.batch, w.bytes, w.chunks = nil, 0, w.chunks[:0]
 }
 
-// write writes the chunks, lets the tree grow, and syncs each segment that was written to.
+// write writes the chunks, adds their leaves to the tree, and syncs each modified segment.
 func (s *Spool) write(w *work) error {
 	if s.cfg.Writing != nil {
 		defer s.cfg.Writing()()
 	}
+
 	for i := range w.chunks {
 		c := &w.chunks[i]
 		if c.edge > 0 {
@@ -147,6 +155,7 @@ func (s *Spool) write(w *work) error {
 					len(edge), c.edge)
 			}
 		}
+
 		if _, err := c.seg.file.WriteAt(c.buf, c.at); err != nil {
 			return err
 		}
@@ -157,6 +166,7 @@ func (s *Spool) write(w *work) error {
 			}
 			s.metrics.fsync.Observe(time.Since(start).Seconds())
 		}
+
 		for _, leaf := range c.leaves {
 			s.tree.Append(leaf)
 		}
@@ -164,19 +174,22 @@ func (s *Spool) write(w *work) error {
 	return nil
 }
 
-// checkpoint signs the tree as it is on disk. If it has grown since the last checkpoint, the note is put
-// among the frames too, so that what a spool holds can be proved without the process that wrote it.
+// checkpoint signs the tree of durable records. If the tree has grown since the last checkpoint, the
+// checkpoint is also written to the segment, so that the spool's contents can be verified after the process
+// has exited.
 func (s *Spool) checkpoint() {
 	signed, err := s.sign(s.run, s.tree)
 	if err != nil {
 		s.cfg.Logger.Error("cannot sign an audit checkpoint", "error", err)
 		return
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.poison != nil {
 		return
 	}
+
 	s.latest, s.signedAt = signed, s.cfg.Now()
 	frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: s.run, Seq: s.tree.Size(),
 		Body: signed})
@@ -184,6 +197,7 @@ func (s *Spool) checkpoint() {
 		s.persisted = s.tree.Size()
 		s.place(frame)
 	}
+
 	s.notify()
 }
 

@@ -17,36 +17,38 @@ import (
 
 const (
 	minSegment = 4 * audit.MaxFrame
-	noteRoom   = audit.FrameHeader + audit.MaxNote // kept free at the end of each segment for a checkpoint
+	noteRoom   = audit.FrameHeader + audit.MaxNote // reserved for a checkpoint at the end of each segment
 )
 
-// Config says where a spool lies, whose it is and how much it may take.
+// Config configures a spool's location, owner and size limits.
 type Config struct {
 	Dir string // created with mode 0700
-	// Node and Mesh name the tree; Node and Region are filled into records that leave them empty.
+	// Node and Mesh identify the log in checkpoints. Node and Region are the defaults for records that leave
+	// them empty.
 	Node, Region, Mesh string
 	Signer             audit.Signer
 
-	SegmentBytes int64 // of one segment file; 64 MiB if zero, at least 256 KiB and a little
-	MaxBytes     int64 // of all segments together; 1 GiB if zero, at least two segments
-	Reserve      int64 // room kept for denials, actions of the leader and gaps; 1/16 of a segment if zero
+	SegmentBytes int64 // size of a segment file; default 64 MiB, minimum slightly over 256 KiB
+	MaxBytes     int64 // total size of all segments; default 1 GiB, minimum two segments
+	Reserve      int64 // bytes reserved for denials, leader actions and gaps; default 1/16 of a segment
 
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: metrics are not registered
-	Now        func() time.Time      // time.Now if nil
+	Registerer prometheus.Registerer // if nil, metrics are not registered
+	Now        func() time.Time      // defaults to time.Now
 
-	// Writing is called before each write, and its result afterwards, to time them. It may be nil.
+	// Writing, if not nil, is called before each write, and the function that it returns is called afterwards.
+	// It is used to time writes.
 	Writing func() (done func())
-	// OpenFile opens segment files; nil is the operating system. Tests of failing disks replace it.
+	// OpenFile opens segment files. If nil, os.OpenFile is used. Tests override it to simulate disk failures.
 	OpenFile func(path string, flag int) (File, error)
 }
 
-// File is a segment's file.
+// File is an open segment file.
 type File interface {
 	io.ReaderAt
 	io.WriterAt
 	io.Closer
-	Sync() error // data and what is needed to find it: fdatasync where there is one
+	Sync() error // flushes data and essential metadata, with fdatasync where available
 }
 
 func (c *Config) fill() {
@@ -60,7 +62,8 @@ func (c *Config) fill() {
 	}
 }
 
-// Validate reports all that is wrong with the configuration. Zero sizes stand for their defaults.
+// Validate reports all problems in the configuration. Sizes that are zero are replaced with their defaults
+// first.
 func (c Config) Validate() error {
 	c.fill()
 	var errs []error
@@ -81,7 +84,7 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// ValidateSizes is the part of Validate that is about SegmentBytes and MaxBytes.
+// ValidateSizes is like Validate, but checks only SegmentBytes and MaxBytes.
 func (c Config) ValidateSizes() error {
 	c.fill()
 	var errs []error

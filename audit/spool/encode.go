@@ -15,9 +15,9 @@ func newEncoders() *sync.Pool {
 	return &sync.Pool{New: func() any { return &encoder{buf: make([]byte, 0, 2048)} }}
 }
 
-// encode returns a frame without its header, and the hash of the leaf: SHA-256(0x00 ‖ body), as
-// audit.LeafHash makes it. The byte before the body is the header's last, and still zero: so
-// frame[FrameHeader-1:] is what is hashed.
+// encode returns a frame whose header is still zeroed, and its leaf hash, SHA-256(0x00 ‖ body), as computed
+// by audit.LeafHash. The header's last byte serves as the 0x00 prefix, so frame[FrameHeader-1:] can be hashed
+// directly.
 func (e *encoder) encode(r *audit.Record) (frame []byte, leaf audit.Hash) {
 	var header [audit.FrameHeader]byte
 	e.buf = r.AppendWithContent(append(e.buf[:0], header[:]...))
@@ -30,7 +30,8 @@ func (e *encoder) encode(r *audit.Record) (frame []byte, leaf audit.Hash) {
 	return e.buf, sha256.Sum256(e.buf[audit.FrameHeader-1:])
 }
 
-// edgeSize is the size of the edge frame of a tree with n leaves: one hash for each bit that is set in n.
+// edgeSize returns the size of the edge frame for a tree with n leaves. The frame has one hash for each set
+// bit in n.
 func edgeSize(n uint64) int {
 	return audit.FrameHeader + 1 + bits.OnesCount64(n)*len(audit.Hash{})
 }

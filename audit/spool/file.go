@@ -12,8 +12,8 @@ import (
 
 type osFile struct{ *os.File }
 
-// Sync writes the data and the size. Segments are filled beforehand, so the file system's journal has nothing
-// to do.
+// Sync flushes the file's data and size. Segments are preallocated, so this does not involve the file
+// system's journal.
 func (f osFile) Sync() error { return atomicfile.SyncData(f.File) }
 
 func openFile(path string, flag int) (File, error) {
@@ -24,7 +24,7 @@ func openFile(path string, flag int) (File, error) {
 	return osFile{f}, nil
 }
 
-// readJSON leaves v as it is if there is no file.
+// readJSON decodes a JSON file into v. If the file does not exist, v is left unchanged.
 func readJSON(path string, v any) error {
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {

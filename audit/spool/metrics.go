@@ -5,7 +5,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// metrics are those of one spool.
 type metrics struct {
 	refused, gaps prometheus.Counter
 	fsync         prometheus.Histogram
@@ -18,6 +17,7 @@ func newMetrics(s *Spool) *metrics {
 		return auto.NewCounter(prometheus.CounterOpts{Namespace: "iapmesh", Subsystem: "audit_spool", Name: name,
 			Help: help})
 	}
+
 	m := &metrics{
 		refused: counter("refused_total", "Records refused because the spool was full, poisoned or closed."),
 		gaps:    counter("gaps_total", "Requests served without a record, by routes with on_failure: serve."),
@@ -27,6 +27,7 @@ func newMetrics(s *Spool) *metrics {
 		poisoned: auto.NewGauge(prometheus.GaugeOpts{Namespace: "iapmesh", Subsystem: "audit_spool",
 			Name: "poisoned", Help: "1 if a write or a sync has failed: nothing is recorded until restart."}),
 	}
+
 	gaugeFunc := func(name, help string, f func() float64) {
 		auto.NewGaugeFunc(prometheus.GaugeOpts{Namespace: "iapmesh", Subsystem: "audit_spool", Name: name,
 			Help: help}, f)

@@ -10,35 +10,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// readChunk bounds the frames of one Item: far below gRPC's limit of 4 MiB for a message.
+// readChunk limits the size of the frames in one Item. It is far below gRPC's 4 MiB message limit.
 const readChunk = 256 << 10
 
-// Item is what a Reader yields: consecutive frames of one run, or a checkpoint of it.
+// Item is a unit of data returned by a Reader: either consecutive frames of one run, or a checkpoint of that
+// run.
 type Item struct {
 	Run audit.Run
-	// Frames are verbatim; an edge frame comes first if records before First are no longer in the spool and the
-	// receiver lacks them.
+	// Frames holds the frames exactly as stored. It starts with an edge frame if the receiver lacks records
+	// before First that are no longer in the spool.
 	Frames     []byte
 	First      uint64
 	Count      int
-	Checkpoint []byte // a signed note
+	Checkpoint []byte // a checkpoint in signed note format
 }
 
-// Reader reads what is durable, oldest first, and then follows. It is for one goroutine.
+// Reader reads durable records, oldest first, and then waits for new ones. It is not safe for concurrent use.
 type Reader struct {
 	spool *Spool
-	had   map[audit.Run]uint64 // per run, how many records the receiver had at first
-	next  map[audit.Run]uint64 // per run, the record that it wants next
+	had   map[audit.Run]uint64 // per run, the number of records that the receiver had initially
+	next  map[audit.Run]uint64 // per run, the next record that the receiver needs
 	seg   *segment
 	off   int64
 	queue []Item
-	sent  []byte // the last checkpoint that did not come from a segment
+	sent  []byte // the last in-memory checkpoint that was returned
 
-	skips map[audit.Run]uint64 // per run, where to go on after records that another receiver has stored
-	tree  *audit.Tree          // over the records that are being skipped
+	skips map[audit.Run]uint64 // per run, the end of the records that another receiver has stored
+	tree  *audit.Tree          // tree over the records being skipped
 }
 
-// Runs lists the runs of which the spool holds records, oldest first.
+// Runs returns the runs that have records in the spool, oldest first.
 func (s *Spool) Runs() []audit.Run {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -51,26 +52,29 @@ func (s *Spool) Runs() []audit.Run {
 	return runs
 }
 
-// Reader yields what nobody has stored yet, to a receiver that has, of each run, the records before
-// next[run]. What another receiver has acknowledged is left out, with an edge in its place. A position beyond
-// what the spool has written makes it read that run from its oldest record that nobody has acknowledged: the
-// receiver will notice that it has another history.
+// Reader returns a Reader of the unacknowledged records, for a receiver that already has the records before
+// next[run] of each run. Records that another receiver has acknowledged are replaced with an edge.
+//
+// If a position is beyond what the spool has written, that run is read from its oldest unacknowledged record,
+// so that the receiver detects the diverging history.
 func (s *Spool) Reader(next map[audit.Run]uint64) *Reader {
 	r := &Reader{spool: s, had: map[audit.Run]uint64{}, next: map[audit.Run]uint64{},
 		skips: map[audit.Run]uint64{}}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	written := map[audit.Run]uint64{}
 	for _, seg := range s.segments {
 		written[seg.run] = seg.seqEnd
 	}
+
 	for run, end := range written {
 		has, named := next[run]
 		if has > end {
 			has, named = 0, false
 		}
 		switch stored := s.acks[run].Next; {
-		case stored > has && stored >= end && run != s.run: // nothing of it is left to send, not even its end
+		case stored > has && stored >= end && run != s.run: // nothing is left to send, not even the last checkpoint
 			r.had[run], r.next[run] = end+1, end
 		case stored > has:
 			r.had[run], r.next[run], r.skips[run] = stored, stored, stored
@@ -81,32 +85,33 @@ func (s *Spool) Reader(next map[audit.Run]uint64) *Reader {
 	return r
 }
 
-// skip follows the tree through records that another receiver has. At their end it returns the edge from
-// which this receiver can go on without them.
+// skip adds a frame that another receiver has stored to r.tree. After the last such record, it returns the
+// edge frame that lets this receiver continue without those records. Otherwise it returns nil.
 func (r *Reader) skip(f audit.Frame) []byte {
 	until, skipping := r.skips[f.Run]
 	switch {
 	case !skipping:
 		return nil
 	case f.Kind == audit.EdgeFrame:
-		r.tree, _ = f.Tree() // nil if it is damaged: then the next segment's edge serves
+		r.tree, _ = f.Tree() // nil if corrupt; the next segment's edge is used instead
 	case f.Kind == audit.RecordFrame && r.tree != nil && r.tree.Size() == f.Seq:
 		r.tree.Append(audit.LeafHash(f.Body))
 	}
 	if r.tree == nil || r.tree.Size() < until {
 		return nil
 	}
+
 	tree := r.tree
 	r.tree = nil
 	delete(r.skips, f.Run)
 	if tree.Size() > until {
-		return nil // records are missing here, and the segment's own edge says so
+		return nil // records are missing, which the segment's own edge already shows
 	}
 	return audit.AppendFrame(nil, audit.EdgeOf(f.Run, tree))
 }
 
-// Next waits for the next item. It returns ctx's error, or one of kind Internal if a segment in use cannot be
-// read.
+// Next blocks until the next item is available. It returns ctx's error if ctx is done, and an error of kind
+// Unavailable if the active segment cannot be read.
 func (r *Reader) Next(ctx context.Context) (Item, error) {
 	for {
 		if len(r.queue) > 0 {
@@ -114,6 +119,7 @@ func (r *Reader) Next(ctx context.Context) (Item, error) {
 			r.queue = r.queue[1:]
 			return item, nil
 		}
+
 		s := r.spool
 		s.mu.Lock()
 		r.advance()
@@ -123,6 +129,7 @@ func (r *Reader) Next(ctx context.Context) (Item, error) {
 			end = seg.end
 		}
 		s.mu.Unlock()
+
 		switch {
 		case seg != nil && r.off < end:
 			if err := r.read(seg, end); err != nil {
@@ -135,18 +142,19 @@ func (r *Reader) Next(ctx context.Context) (Item, error) {
 				return item, nil
 			}
 		}
+
 		if err := wait.For(ctx, changed); err != nil {
 			return Item{}, err
 		}
 	}
 }
 
-// advance moves to the segment that is to be read now. The caller holds the spool's mu.
+// advance moves to the next segment once the current one has been read. The caller must hold the spool's mu.
 func (r *Reader) advance() {
 	for _, seg := range r.spool.segments {
 		switch {
 		case seg.end == 0:
-			return // nothing durable in it yet
+			return // the segment has no durable frames yet
 		case r.seg == nil || seg.index > r.seg.index:
 			if r.seg != nil && !r.seg.dropped && r.off < r.seg.end {
 				return
@@ -159,12 +167,13 @@ func (r *Reader) advance() {
 	}
 }
 
-// read decodes a piece of a segment into the queue.
+// read decodes the next chunk of a segment and queues the resulting items.
 func (r *Reader) read(seg *segment, end int64) error {
 	buf := make([]byte, min(end-r.off, readChunk+audit.MaxFrame))
 	if _, err := seg.file.ReadAt(buf, r.off); err != nil {
 		return r.failed(seg, err)
 	}
+
 	var item Item
 	begin, at := 0, 0 // item.Frames will be buf[begin:at]
 	flush := func() {
@@ -174,16 +183,18 @@ func (r *Reader) read(seg *segment, end int64) error {
 		}
 		item = Item{}
 	}
+
 	for at < min(len(buf), readChunk) {
 		f, n, err := audit.DecodeFrame(buf[at:])
 		if err != nil && at > 0 && r.off+int64(len(buf)) < end {
-			break // the piece ends within this frame
+			break // the buffer ends in the middle of this frame
 		}
 		if err != nil || n == 0 {
 			flush()
 			r.off += int64(at)
 			return r.failed(seg, fmt.Errorf("segment %s at %d: %w", seg.path, r.off, err))
 		}
+
 		next, known := r.next[f.Run]
 		switch {
 		case f.Kind == audit.RecordFrame && f.Seq >= next:
@@ -201,7 +212,8 @@ func (r *Reader) read(seg *segment, end int64) error {
 			at += n
 			continue
 		}
-		// What is no part of the item: a checkpoint, or what the receiver has already.
+
+		// This frame does not belong in the item, because it is a checkpoint or the receiver already has it.
 		flush()
 		at += n
 		begin = at
@@ -214,16 +226,17 @@ func (r *Reader) read(seg *segment, end int64) error {
 			}
 		}
 	}
+
 	flush()
 	r.off += int64(at)
 	return nil
 }
 
-// checkpoint remembers the root that an acknowledgement must name.
+// checkpoint returns the Item for a signed checkpoint, and saves its root for Acknowledge to compare.
 func (r *Reader) checkpoint(run audit.Run, signed []byte) (Item, bool) {
 	s := r.spool
 	c, err := audit.OpenCheckpoint(signed, s.cfg.Node, s.cfg.Signer.Public())
-	if err != nil { // signed under a key that was replaced since: a later checkpoint covers the same records
+	if err != nil { // the signing key has been replaced; a later checkpoint covers the same records
 		s.cfg.Logger.Warn("cannot read an audit checkpoint: it is skipped", "run", run.String(), "error", err)
 		return Item{}, false
 	}
@@ -233,8 +246,9 @@ func (r *Reader) checkpoint(run audit.Run, signed []byte) (Item, bool) {
 	return Item{Run: run, Checkpoint: signed}, true
 }
 
-// failed handles a segment that cannot be read: one that was released meanwhile is left, one that is damaged
-// is cut off where the damage begins and its loss recorded, and one that is being written poisons the spool.
+// handleError handles a failure to read seg. If the segment has been released, the error is ignored. If it is
+// the active segment, the spool is poisoned. Otherwise the segment is truncated where the corruption starts,
+// and the lost records are reported as a gap.
 func (r *Reader) failed(seg *segment, err error) error {
 	s := r.spool
 	s.mu.Lock()
@@ -250,6 +264,7 @@ func (r *Reader) failed(seg *segment, err error) error {
 		}
 		return s.poisonWith(fmt.Errorf("read back: %w", err))
 	}
+
 	defer s.mu.Unlock()
 	reached := max(seg.first, min(r.next[seg.run], seg.seqEnd))
 	lost := seg.seqEnd - reached

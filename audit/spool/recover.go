@@ -20,26 +20,33 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// The file that names the spool's node also tells the format of all its files.
+// The owner file identifies the spool's node, and also holds the format version of all files in the spool.
 const (
 	ownerFile     = "owner"
 	formatVersion = 1
 )
 
-// Open locks the directory, reads what is in it and makes the spool ready for Append; Run must then be
-// started. The last process's run gets a last checkpoint over all that survived, and a new run begins, whose
-// first record names the run before it. No run is ever continued: the directory may be a copy, and then the
-// original may have written more of it. Errors: Invalid for the configuration and for a spool of a newer
-// format, Conflict if another process holds the directory.
+// Open locks the directory, recovers its contents and prepares the spool for Append. The caller must then
+// call Run.
+//
+// Open signs a final checkpoint over the surviving records of the previous run, and starts a new run whose
+// first record refers to the previous one. A run is never continued, because the directory may be a copy
+// whose original has written more of that run.
+//
+// Open returns Invalid if the configuration is invalid or the spool has a newer format, and Conflict if
+// another process has locked the directory.
 func Open(cfg Config) (*Spool, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg.fill()
-	// Before anything is written: frames of another format would look like a torn end, and be cut off.
+
+	// Check the format before writing anything. Frames in another format would look like a torn write and be
+	// truncated.
 	if err := fileformat.CheckFile(filepath.Join(cfg.Dir, ownerFile), formatVersion); err != nil {
 		return nil, fmt.Errorf("open audit spool: %w", err)
 	}
+
 	s := &Spool{
 		cfg: cfg, encoders: newEncoders(), work: &work{}, changed: make(chan struct{}),
 		wake: make(chan struct{}, 1), linger: time.NewTimer(0), due: make(chan struct{}, 1),
@@ -47,6 +54,7 @@ func Open(cfg Config) (*Spool, error) {
 		acks:    map[audit.Run]ack{}, roots: map[position]audit.Hash{}, gaps: map[gapKey]*audit.Span{},
 	}
 	s.work.batch = &batch{done: make(chan struct{}), enough: 1}
+
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fault.New(fault.Unavailable, "audit spool: %w", err)
 	}
@@ -55,9 +63,11 @@ func Open(cfg Config) (*Spool, error) {
 		return nil, err
 	}
 	s.unlock = unlock
+
 	if err := s.recover(); err != nil {
 		return nil, errors.Join(fmt.Errorf("open audit spool %s: %w", cfg.Dir, err), s.Close())
 	}
+
 	s.metrics = newMetrics(s)
 	wait.Signal(s.prepare)
 	wait.Signal(s.wake)
@@ -78,16 +88,18 @@ func (s *Spool) recover() error {
 	return s.beginRun(last)
 }
 
-// claim refuses the directory of another node, whose records this node could neither sign nor ship.
+// claim marks the directory as belonging to this node. It rejects another node's directory, whose records
+// this node could neither sign nor ship.
 func (s *Spool) claim() error {
 	type owner struct{ Mesh, Node string }
 	us, have := owner{s.cfg.Mesh, s.cfg.Node}, owner{}
 	if err := readJSON(s.path(ownerFile), &have); err != nil {
-		// A spool of another node would be refused by every aggregator, too.
+		// It is safe to continue, because aggregators would reject another node's records anyway.
 		s.cfg.Logger.Warn("the file that names the audit spool's node is damaged; writing it again", "error",
 			err)
 		have = owner{}
 	}
+
 	switch have {
 	case us:
 		return nil
@@ -103,7 +115,8 @@ func (s *Spool) claim() error {
 func (s *Spool) loadAcks() error {
 	file := acksFile{}
 	if err := readJSON(s.path("acks"), &file); err != nil {
-		// Without it records are shipped twice, which the aggregator notices; that is better than not to start.
+		// Continue without the file rather than fail to start. Records are then shipped twice, and the aggregator
+		// detects the duplicates.
 		s.cfg.Logger.Warn("cannot read which audit records the aggregator has; sending them again", "error", err)
 	}
 	for name, a := range file {
@@ -114,20 +127,21 @@ func (s *Spool) loadAcks() error {
 	return nil
 }
 
-// tailState is what the scan of the last segment found.
+// tailState is the result of scanning the last segment.
 type tailState struct {
 	run   audit.Run
 	tree  *audit.Tree
-	noted uint64 // size of the last checkpoint among the frames
+	noted uint64 // tree size of the last checkpoint in the segment
 }
 
-// loadSegments opens and scans all segments. What is damaged is logged and, where records are missing for
-// sure, counted as a gap.
+// loadSegments opens and scans all segments. It logs corruption, and records a gap where records are known to
+// be missing.
 func (s *Spool) loadSegments() (*tailState, error) {
-	names, err := filepath.Glob(s.path("*.segment")) // sorted
+	names, err := filepath.Glob(s.path("*.segment")) // Glob sorts the names
 	if err != nil {
 		return nil, err
 	}
+
 	var last *tailState
 	for _, name := range names {
 		index, err := strconv.ParseUint(strings.TrimSuffix(filepath.Base(name), ".segment"), 16, 64)
@@ -135,6 +149,7 @@ func (s *Spool) loadSegments() (*tailState, error) {
 			return nil, fault.New(fault.Invalid, "%s is not a segment of this spool", name)
 		}
 		s.index = max(s.index, index)
+
 		f, err := s.cfg.OpenFile(name, os.O_RDWR)
 		if err != nil {
 			return nil, err
@@ -143,17 +158,19 @@ func (s *Spool) loadSegments() (*tailState, error) {
 		if err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
+
 		seg := &segment{index: index, path: name, file: f, size: info.Size()}
 		state, err := seg.scan(s.chargeRecovered)
 		if err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
-		if state == nil { // prepared and never used, or damaged from its first byte
+		if state == nil { // preallocated but never used, or corrupt from the first byte
 			if err := errors.Join(f.Close(), os.Remove(name)); err != nil {
 				return nil, err
 			}
 			continue
 		}
+
 		if last != nil && last.run == seg.run && last.tree.Size() < seg.first {
 			s.damaged(s.segments[len(s.segments)-1], seg.first-last.tree.Size())
 		}
@@ -163,8 +180,8 @@ func (s *Spool) loadSegments() (*tailState, error) {
 	return last, nil
 }
 
-// damaged reports records that a segment has lost. The gap becomes a record of the run that is about to begin
-// or to go on.
+// reportLoss logs that a corrupt segment has lost records, and queues a gap record. The gap is recorded in
+// the current run or, during recovery, in the run that is about to start.
 func (s *Spool) damaged(seg *segment, lost uint64) {
 	s.cfg.Logger.Error("an audit segment is damaged", "segment", seg.path, "run", seg.run.String(), "after_seq",
 		seg.seqEnd, "lost", lost)
@@ -174,19 +191,20 @@ func (s *Spool) damaged(seg *segment, lost uint64) {
 	s.gaps[k] = &audit.Span{Count: lost, Reason: k.reason, From: now, To: now}
 }
 
-// scan reads the segment's frames, up to where they end or cease to be whole. A nil state: there is not even
-// an edge. It calls found for each record.
+// scan reads the segment's frames up to the end or the first invalid frame, and calls found for each record.
+// It returns a nil state if the segment does not start with an edge.
 func (seg *segment) scan(found func(*segment, audit.Frame)) (*tailState, error) {
 	r := audit.NewFrameReader(io.NewSectionReader(seg.file, 0, 1<<62))
 	var state *tailState
 	for {
 		f, err := r.Next()
-		if errors.Is(err, io.EOF) || fault.Is(err, fault.Invalid) { // Invalid: a torn write
+		if errors.Is(err, io.EOF) || fault.Is(err, fault.Invalid) { // Invalid indicates a torn write
 			break
 		}
 		if err != nil {
 			return nil, err
 		}
+
 		if state == nil {
 			tree, err := f.Tree()
 			if err != nil {
@@ -205,13 +223,14 @@ func (seg *segment) scan(found func(*segment, audit.Frame)) (*tailState, error) 
 		}
 		seg.end = r.Offset()
 	}
+
 	if state != nil {
 		seg.seqEnd = state.tree.Size()
 	}
 	return state, nil
 }
 
-// beginRun ends the last process's run, and begins a new one in a new segment.
+// beginRun finalizes the previous process's run, and starts a new run in a new segment.
 func (s *Spool) beginRun(last *tailState) error {
 	previous, tree := audit.Run(0), (*audit.Tree)(nil)
 	if last != nil {
@@ -229,9 +248,10 @@ func (s *Spool) beginRun(last *tailState) error {
 	return s.startRun(seg, previous, tree)
 }
 
-// startRun begins a run in an empty segment. Its first record names the run before it. The caller holds mu.
+// startRun starts a run in an empty segment. The run's first record refers to the previous run. The caller
+// must hold mu.
 func (s *Spool) startRun(seg *segment, previous audit.Run, before *audit.Tree) error {
-	// Searches use the version to tell when an older release, which recorded less, wrote the log.
+	// Searches use the version to detect logs written by an older release, which recorded less detail.
 	detail := map[string]string{"version": version.Current().Version}
 	if before != nil {
 		root := before.Root()
@@ -249,9 +269,9 @@ func (s *Spool) startRun(seg *segment, previous audit.Run, before *audit.Tree) e
 	return nil
 }
 
-// endRun signs what survived of a run. The checkpoint takes the place of the torn end, and what followed
-// there is cut off: it was never reported durable. So is the room that is left: else a node that starts again
-// and again would fill its directory with it.
+// endRun signs a final checkpoint over the surviving records of a run, and truncates the segment after it.
+// Any torn write is discarded, which is safe because it was never reported as durable. Truncation also frees
+// the unused space, which would otherwise fill the directory of a node that restarts repeatedly.
 func (s *Spool) endRun(last *tailState) error {
 	seg := s.segments[len(s.segments)-1]
 	end := seg.end
@@ -260,15 +280,17 @@ func (s *Spool) endRun(last *tailState) error {
 		if err != nil {
 			return err
 		}
+
 		frame := audit.AppendFrame(nil, audit.Frame{Kind: audit.CheckpointFrame, Run: last.run,
 			Seq: last.tree.Size(), Body: signed})
-		if end+int64(len(frame)) <= max(seg.size, s.cfg.SegmentBytes) { // segments may have been larger
+		if end+int64(len(frame)) <= max(seg.size, s.cfg.SegmentBytes) { // SegmentBytes may have shrunk
 			if _, err := seg.file.WriteAt(frame, end); err != nil {
 				return err
 			}
 			end += int64(len(frame))
 		}
 	}
+
 	if err := errors.Join(os.Truncate(seg.path, end), seg.file.Sync()); err != nil {
 		return err
 	}
@@ -276,8 +298,8 @@ func (s *Spool) endRun(last *tailState) error {
 	return nil
 }
 
-// newRun names a run that sorts after the one before it, also if the clock was set back. Copies of one
-// directory that start at the same time get different names.
+// newRun returns a run ID that sorts after previous, even if the clock was set back. The ID includes random
+// bits, so that copies of a directory that start at the same time get different IDs.
 func newRun(now time.Time, previous audit.Run) audit.Run {
 	var r [8]byte
 	rand.Read(r[6:]) // never fails

@@ -16,22 +16,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// The limits for one minute.
+// These limits apply per minute.
 const (
-	maxSources  = 1024 // counts by source, route and reason; further refusals are counted without them
-	maxOfSource = 60   // refusals of one source that are logged one by one
-	maxOfAll    = 3000 // refusals of all sources that are logged one by one
+	maxSources  = 1024 // counters by source, route and reason; further refusals share one counter
+	maxOfSource = 60   // individually logged refusals per source
+	maxOfAll    = 3000 // individually logged refusals across all sources
 )
 
-// appender is what Refusals needs of a Spool.
+// appender is the subset of Spool that Refusals uses.
 type appender interface {
 	Append(r *audit.Record) (Ticket, error)
 	AdmitsAnonymous() error
 }
 
-// Refusals records refused requests of users who are not authenticated. A flood of them cannot fill the
-// spool: in each minute, the first refusals of a source have a record each, and the others are one count per
-// source, route and reason. An IPv6 source is a /64 network, because one client can use all of its addresses.
+// Refusals records the refused requests of unauthenticated users, with a rate limit so that a flood cannot
+// fill the spool. Each minute, the first refusals from a source are recorded individually, and the rest are
+// aggregated by source, route and reason. An IPv6 source is a /64 network, because one client can use all of
+// its addresses.
 type Refusals struct {
 	to     appender
 	logger *slog.Logger
@@ -39,13 +40,13 @@ type Refusals struct {
 
 	mu     sync.Mutex
 	counts map[refusal]*audit.Span // guarded by mu
-	logged map[limited]int         // in this minute; guarded by mu
+	logged map[limited]int         // refusals logged in this minute; guarded by mu
 	all    int                     // the sum of logged; guarded by mu
 }
 
-// limited is what maxOfSource applies to. Denials of signed-in users, which have a record already, have a
-// limit of their own: a page that repeats a denied request must not hide why others behind the same address
-// cannot sign in.
+// limitKey identifies a counter to which maxOfSource applies. Denials of signed-in users, which are already
+// recorded, have a separate counter. Otherwise a page that retries a denied request could hide why other
+// users behind the same address cannot sign in.
 type limited struct {
 	source   netip.Prefix
 	recorded bool
@@ -54,18 +55,18 @@ type limited struct {
 type refusal struct {
 	source        netip.Prefix
 	route, reason string
-	key, caller   string // of a service token whose signature was valid
+	key, caller   string // set for a service token with a valid signature
 }
 
-// NewRefusals returns Refusals that write to s and to the log: an administrator finds the id from an error
-// page in both. Run must be started.
+// NewRefusals returns a Refusals that writes to both s and logger, so that an administrator can find the
+// request ID from an error page in either place. The caller must call Run.
 func NewRefusals(s *Spool, logger *slog.Logger) *Refusals {
 	return &Refusals{to: s, logger: logger, now: s.cfg.Now, counts: map[refusal]*audit.Span{},
 		logged: map[limited]int{}}
 }
 
-// Record records and logs one refusal, or only counts it if there were too many in this minute. A refusal
-// with a DecisionID has a record already, and is only logged. Record does not wait for the disk.
+// Record records and logs a refusal, or only counts it if this minute's limit has been reached. A refusal
+// with a DecisionID is already recorded, so it is only logged. Record does not wait for the disk.
 func (r *Refusals) Record(source netip.Addr, rec *audit.Record) {
 	recorded := !rec.DecisionID.IsZero()
 	if !r.mayLog(limited{ratelimit.Network(source), recorded}) {
@@ -90,7 +91,7 @@ func (r *Refusals) append(rec *audit.Record) error {
 	return err
 }
 
-// mayLog counts a refusal that is to be logged, and reports whether the limits allow it.
+// mayLog reports whether the limits allow logging another refusal for k, and counts it if so.
 func (r *Refusals) mayLog(k limited) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -102,12 +103,13 @@ func (r *Refusals) mayLog(k limited) bool {
 	return true
 }
 
-// Count counts one refusal.
+// Count adds a refusal to the aggregated counts without recording it individually.
 func (r *Refusals) Count(source netip.Addr, route, reason string) {
 	r.count(refusal{source: ratelimit.Network(source), route: route, reason: reason})
 }
 
-// countInstead counts a refusal whose record is not kept. Searches by route and by key still find the count.
+// countInstead counts a refusal that is not recorded individually. The count keeps the route and key, so that
+// searches for them still find it.
 func (r *Refusals) countInstead(source netip.Addr, rec *audit.Record, reason string) {
 	r.count(refusal{source: ratelimit.Network(source), route: rec.Route, reason: reason,
 		key: rec.Detail[auditfacts.DetailKey], caller: rec.Detail[auditfacts.DetailCaller]})
@@ -129,7 +131,8 @@ func (r *Refusals) count(k refusal) {
 	span.To = now
 }
 
-// Run appends the counts each minute, and once more when ctx ends; the spool's Run must end later.
+// Run appends the aggregated counts to the spool every minute, and once more when ctx is canceled. The spool
+// must keep running until Run returns.
 func (r *Refusals) Run(ctx context.Context) error {
 	for range wait.Ticks(ctx, time.Minute) {
 		r.flush()
@@ -138,12 +141,14 @@ func (r *Refusals) Run(ctx context.Context) error {
 	return nil
 }
 
-// flush appends the counts. If the spool refuses them, they are kept for the next minute.
+// flush appends the aggregated counts to the spool. Counts that the spool rejects are kept for the next
+// minute.
 func (r *Refusals) flush() {
 	r.mu.Lock()
 	counts := r.counts
 	r.counts, r.logged, r.all = map[refusal]*audit.Span{}, map[limited]int{}, 0
 	r.mu.Unlock()
+
 	keys := slices.SortedFunc(maps.Keys(counts), func(a, b refusal) int {
 		return cmp.Or(a.source.Addr().Compare(b.source.Addr()), cmp.Compare(a.route, b.route),
 			cmp.Compare(a.reason, b.reason), cmp.Compare(a.key, b.key))
@@ -153,6 +158,7 @@ func (r *Refusals) flush() {
 			r.flushTotal(keys[i:], counts)
 			return
 		}
+
 		rec := audit.Record{Kind: audit.KindRefusals, Time: counts[k].To, Route: k.route, SourceIP: k.text(),
 			Decision: audit.Deny, Refusals: counts[k]}
 		if k.key != "" {
@@ -166,7 +172,8 @@ func (r *Refusals) flush() {
 	}
 }
 
-// flushTotal appends one record for many counts, because anonymous requests have used up their share.
+// flushTotal appends a single record that sums the given counts. It is used when anonymous requests have
+// exhausted their share of the spool.
 func (r *Refusals) flushTotal(keys []refusal, counts map[refusal]*audit.Span) {
 	now := r.now()
 	total := &audit.Span{Reason: "several", From: now, To: now}

@@ -11,14 +11,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// repeatBatch is how many records are repeated between two acknowledgements.
+// repeatBatch is the number of records that Repeat copies before it saves its progress.
 const repeatBatch = 1000
 
-// Repeat gives records a new place, because an aggregator has others in theirs: those of a run from a record
-// on. This happens when a virtual machine is resumed from a snapshot with its memory: then two processes
-// write one run. If it is the present run, another one begins. Each record is appended again with the detail
-// "of", which names its first place, and the old run then counts as acknowledged. It waits while the spool
-// has no room.
+// Repeat appends the records of run again, starting at sequence number from, because an aggregator has stored
+// different records under their IDs. This happens when a virtual machine is resumed from a memory snapshot,
+// so that two processes write the same run.
+//
+// If run is the current run, a new run is started first. Each copy has the detail "of" set to the original
+// ID, and the old run is then treated as acknowledged. Repeat blocks while the spool is full.
 func (s *Spool) Repeat(ctx context.Context, run audit.Run, from uint64) error {
 	if err := s.leave(ctx, run, from); err != nil {
 		return err
@@ -37,8 +38,8 @@ func (s *Spool) Repeat(ctx context.Context, run audit.Run, from uint64) error {
 	return nil
 }
 
-// leave waits until the spool writes another run than this one. The new run's first record names this one up
-// to a size: what others hold, too.
+// leaveRun switches to a new run if run is the current one, and waits for the switch. The new run's first
+// record refers only to the first size records of run, which both histories share.
 func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 	s.mu.Lock()
 	left := s.run != run
@@ -46,10 +47,12 @@ func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 	if left {
 		return nil
 	}
+
 	shared, err := s.treeAt(run, size)
 	if err != nil {
 		return err
 	}
+
 	for {
 		s.mu.Lock()
 		left, closed := s.run != run, s.closed
@@ -63,11 +66,12 @@ func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 		case closed:
 			return fault.New(fault.Unavailable, "end run %s: the audit spool is closed", run)
 		}
+
 		if err := wait.For(ctx, s.Hasten()); err != nil {
 			return err
 		}
 		s.mu.Lock()
-		waits := s.run == run // for a segment
+		waits := s.run == run // still waiting for a free segment
 		s.mu.Unlock()
 		if !waits {
 			continue
@@ -78,15 +82,17 @@ func (s *Spool) leave(ctx context.Context, run audit.Run, size uint64) error {
 	}
 }
 
-// treeAt returns the tree over the first records of a run.
+// treeAt returns the tree over the first size records of run.
 func (s *Spool) treeAt(run audit.Run, size uint64) (*audit.Tree, error) {
 	s.mu.Lock()
 	segments := slices.Clone(s.segments)
 	s.mu.Unlock()
+
 	for _, seg := range segments {
 		if seg.run != run || size < seg.first || size > seg.seqEnd {
 			continue
 		}
+
 		frames := audit.NewFrameReader(io.NewSectionReader(seg.file, 0, 1<<62))
 		for tree := audit.NewTree(); ; {
 			f, err := frames.Next()
@@ -101,6 +107,7 @@ func (s *Spool) treeAt(run audit.Run, size uint64) (*audit.Tree, error) {
 			case f.Kind == audit.RecordFrame:
 				tree.Append(audit.LeafHash(f.Body))
 			}
+
 			if tree.Size() == size {
 				return tree, nil
 			}
@@ -109,7 +116,7 @@ func (s *Spool) treeAt(run audit.Run, size uint64) (*audit.Tree, error) {
 	return nil, fault.New(fault.NotFound, "run %s: the audit spool does not have record %d", run, size)
 }
 
-// repeat repeats the records of one segment.
+// repeat appends the unacknowledged records of seg again, starting at sequence number from.
 func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	s.mu.Lock()
 	from, end, size := max(from, s.acks[seg.run].Next), seg.seqEnd, seg.end
@@ -117,6 +124,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	if end <= from {
 		return nil
 	}
+
 	var last Ticket
 	settle := func(next uint64) error {
 		if last.spool != nil {
@@ -126,6 +134,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 		}
 		return s.settle(seg.run, ack{Next: next})
 	}
+
 	frames := audit.NewFrameReader(io.NewSectionReader(seg.file, 0, size))
 	for repeated := 1; ; {
 		f, err := frames.Next()
@@ -135,19 +144,22 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 		if err != nil {
 			return fault.New(fault.Unavailable, "repeat records of run %s: %w", seg.run, err)
 		}
+
 		if f.Kind != audit.RecordFrame || f.Seq < from {
 			continue
 		}
 		r, err := audit.Decode(f.Body)
 		if err != nil || r.Kind == audit.KindRun {
-			continue // the new run has a first record of its own
+			continue // the new run has its own first record
 		}
+
 		if r.Detail["of"] == "" {
 			if r.Detail == nil {
 				r.Detail = map[string]string{}
 			}
 			r.Detail["of"] = audit.ID{Node: s.cfg.Node, Run: seg.run.String(), Seq: f.Seq}.String()
 		}
+
 		if last, err = s.appendWaiting(ctx, &r); err != nil {
 			return err
 		}
@@ -159,7 +171,7 @@ func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	}
 }
 
-// appendWaiting appends a record, and waits for room if there is none.
+// appendWaiting appends a record, blocking while the spool is full.
 func (s *Spool) appendWaiting(ctx context.Context, r *audit.Record) (Ticket, error) {
 	for {
 		t, err := s.Append(r)
@@ -172,7 +184,7 @@ func (s *Spool) appendWaiting(ctx context.Context, r *audit.Record) (Ticket, err
 	}
 }
 
-// changeRun begins another run if Repeat wants one. Only the committing goroutine calls it.
+// changeRun starts a new run if Repeat has requested one. It must be called only by the commit goroutine.
 func (s *Spool) changeRun() {
 	for s.commit() == nil {
 		s.mu.Lock()
@@ -180,15 +192,16 @@ func (s *Spool) changeRun() {
 			s.mu.Unlock()
 			return
 		}
-		if len(s.work.chunks) > 0 { // appended meanwhile
+		if len(s.work.chunks) > 0 { // more records were appended since the commit
 			s.mu.Unlock()
 			continue
 		}
 		if len(s.ahead) == 0 {
 			s.mu.Unlock()
-			wait.Signal(s.prepare) // and it is tried again at the next checkpoint
+			wait.Signal(s.prepare) // the next checkpoint retries the switch
 			return
 		}
+
 		seg := s.ahead[0]
 		shared := s.leaving
 		s.ahead, s.latest, s.leaving = s.ahead[1:], nil, nil

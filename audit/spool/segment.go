@@ -14,31 +14,32 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// segment is one file of fixed size. Its fields below file are guarded by the spool's mu.
+// segment is a fixed-size file of frames. The fields after file are guarded by the spool's mu.
 type segment struct {
 	index uint64
 	path  string
 	file  File
-	size  int64 // of the file
+	size  int64 // file size in bytes
 
 	run     audit.Run
-	first   uint64 // of its first record
-	seqEnd  uint64 // after its last durable record
-	end     int64  // of its durable frames
-	dropped bool   // acknowledged; the file may already be another segment's
+	first   uint64 // sequence number of the first record
+	seqEnd  uint64 // sequence number after the last durable record
+	end     int64  // offset after the last durable frame
+	dropped bool   // acknowledged and released; another segment may have reused the file
 }
 
 func segmentName(index uint64) string { return fmt.Sprintf("%016x.segment", index) }
 
-// aheadBytes is how much room is prepared beside the tail: what arrives while another segment is being
-// prepared.
+// aheadBytes is how much space is preallocated beyond the tail segment. It absorbs the records that arrive
+// while another segment is being prepared.
 const aheadBytes = 16 << 20
 
-// prepareLoop keeps segments ready beside the tail: one, or several if they are small.
+// prepareLoop preallocates the next segment, or the next several if segments are small.
 func (s *Spool) prepareLoop(ctx context.Context) {
 	want := int(min(max(aheadBytes/s.cfg.SegmentBytes, 1), 4))
 	retry := time.NewTimer(0)
 	defer retry.Stop()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -46,6 +47,7 @@ func (s *Spool) prepareLoop(ctx context.Context) {
 		case <-s.prepare:
 		case <-retry.C:
 		}
+
 		s.mu.Lock()
 		held := s.held() + int64(len(s.ahead))*s.cfg.SegmentBytes
 		wanted := len(s.ahead) < want && s.poison == nil && held+s.cfg.SegmentBytes <= s.cfg.MaxBytes
@@ -53,35 +55,39 @@ func (s *Spool) prepareLoop(ctx context.Context) {
 		if !wanted {
 			continue
 		}
+
 		seg, err := s.newSegment()
 		s.mu.Lock()
 		if s.noRoom = err; err == nil {
 			s.ahead = append(s.ahead, seg)
 		}
 		s.mu.Unlock()
+
 		if err != nil {
 			s.cfg.Logger.Warn("cannot create another audit segment", "dir", s.cfg.Dir, "error", err)
 			retry.Reset(time.Second)
 		} else {
 			wait.Signal(s.prepare)
 		}
-		wait.Signal(s.wake) // gap records may have waited for room
+		wait.Signal(s.wake) // gap records may be waiting for space
 	}
 }
 
-// newSegment makes a segment: a spare file if there is one, filled with zeros and synced under a name that
-// Open discards, then renamed.
+// newSegment creates an empty segment, reusing the spare file if there is one. The file is filled with zeros
+// and synced under a temporary name that Open ignores, and then renamed.
 func (s *Spool) newSegment() (*segment, error) {
 	s.mu.Lock()
 	s.index++
 	index := s.index
 	s.mu.Unlock()
+
 	tmp, path := s.path("preparing"), s.path(segmentName(index))
-	_ = os.Rename(s.path("spare"), tmp) // usually there is none
+	_ = os.Rename(s.path("spare"), tmp) // usually there is no spare file
 	f, err := s.cfg.OpenFile(tmp, os.O_CREATE|os.O_RDWR)
 	if err != nil {
 		return nil, err
 	}
+
 	err = zero(f, 0, s.cfg.SegmentBytes)
 	if err == nil {
 		err = f.Sync()
@@ -93,7 +99,7 @@ func (s *Spool) newSegment() (*segment, error) {
 		err = atomicfile.SyncDir(s.cfg.Dir)
 	}
 	if err != nil {
-		// What is left of a file that did not fit gives its room back.
+		// Remove the partial file to free its space, in case the disk is full.
 		return nil, errors.Join(fmt.Errorf("prepare segment %s: %w", path, err), f.Close(), removeIfThere(tmp))
 	}
 	return &segment{index: index, path: path, file: f, size: s.cfg.SegmentBytes}, nil
@@ -118,11 +124,11 @@ func removeIfThere(path string) error {
 	return nil
 }
 
-// releasable takes the oldest segments off the list as far as they are acknowledged. The caller holds mu, and
-// discards them afterwards.
+// takeAcked removes the oldest fully acknowledged segments from the list and returns them. The caller must
+// hold mu, and must pass the result to discard afterwards.
 func (s *Spool) releasable() []*segment {
 	var released []*segment
-	// A segment that is followed by one with durable frames is itself written to its end.
+	// A segment is complete once the following segment has durable frames.
 	for len(s.segments) > 1 && s.segments[1].end > 0 {
 		seg := s.segments[0]
 		if seg.seqEnd > seg.first && s.acks[seg.run].Next < seg.seqEnd {
@@ -135,6 +141,7 @@ func (s *Spool) releasable() []*segment {
 	if len(released) == 0 {
 		return nil
 	}
+
 	held := map[audit.Run]bool{s.run: true}
 	for _, seg := range s.segments {
 		held[seg.run] = true
@@ -143,12 +150,13 @@ func (s *Spool) releasable() []*segment {
 	return released
 }
 
-// discard gives the files of released segments back, and keeps one as the spare: its blocks need not be found
-// again.
+// discard deletes the files of released segments. It keeps one file as a spare, so that the next segment can
+// reuse its disk blocks.
 func (s *Spool) discard(released []*segment) error {
 	if len(released) == 0 {
 		return nil
 	}
+
 	var errs []error
 	for _, seg := range released {
 		errs = append(errs, seg.file.Close())
@@ -158,6 +166,7 @@ func (s *Spool) discard(released []*segment) error {
 			errs = append(errs, os.Rename(seg.path, s.path("spare")))
 		}
 	}
+
 	errs = append(errs, atomicfile.SyncDir(s.cfg.Dir))
 	wait.Signal(s.prepare)
 	if err := errors.Join(errs...); err != nil {

@@ -15,73 +15,76 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// maxPending bounds what waits in memory for a disk that does not keep up.
+// maxPending limits the bytes buffered in memory when the disk cannot keep up.
 const maxPending = 16 << 20
 
-// Spool is a node's durable queue of records. All its methods may be called concurrently.
+// Spool is a node's durable queue of audit records. It is safe for concurrent use.
 type Spool struct {
 	cfg      Config
 	metrics  *metrics
 	unlock   func() error
 	encoders *sync.Pool
 
-	// of the committing goroutine alone, once Open has returned; it changes run with mu held
+	// After Open returns, these fields are owned by the commit goroutine, which holds mu when it changes run.
 	run       audit.Run
-	tree      *audit.Tree // over what is durable
-	persisted uint64      // size of the last checkpoint among the frames
+	tree      *audit.Tree // tree over the durable records
+	persisted uint64      // tree size of the last checkpoint written to a segment
 
-	wake    chan struct{} // commit now
-	linger  *time.Timer   // commit then
-	due     chan struct{} // a checkpoint now
-	prepare chan struct{} // another segment may be needed
+	wake    chan struct{} // requests an immediate commit
+	linger  *time.Timer   // triggers a delayed commit
+	due     chan struct{} // requests an immediate checkpoint
+	prepare chan struct{} // signals that another segment may be needed
 
 	anonymous anonymousBacklog
 
 	mu       sync.Mutex
 	segments []*segment  // oldest first; the last is the tail, to which frames are appended
-	ahead    []*segment  // prepared, to become the tail in turn
-	index    uint64      // of the segment made last
-	off      int64       // where in the tail the next frame goes
-	runName  string      // of run, as text
-	seq      uint64      // of the next record
-	leaving  *audit.Tree // begin another run, after so much of this one; nil: go on
-	work     *work       // appended, not yet taken by the committing goroutine
-	spare    *work       // to reuse
+	ahead    []*segment  // preallocated segments, in the order in which they will be used
+	index    uint64      // index of the most recently created segment
+	off      int64       // offset in the tail for the next frame
+	runName  string      // cached run.String()
+	seq      uint64      // sequence number of the next record
+	leaving  *audit.Tree // if not nil, start a new run that follows this prefix of the current run
+	work     *work       // appended frames that the commit goroutine has not taken yet
+	spare    *work       // recycled buffers for the next commit
 	poison   error
-	noRoom   error // why no segment could be prepared
+	noRoom   error // error from the last attempt to preallocate a segment
 	closed   bool
-	unseen   int           // bytes that became durable since readers were woken
+	unseen   int           // bytes that became durable since readers were last woken
 	latest   []byte        // the newest checkpoint
-	signedAt time.Time     // of latest
+	signedAt time.Time     // when latest was signed
 	changed  chan struct{} // closed and replaced to wake the readers
 	acks     map[audit.Run]ack
-	// Since when records have waited without any being acknowledged; zero: none waits.
+	// waitingSince is when records started waiting, or when the last acknowledgment arrived if that is later.
+	// It is zero if no records are waiting.
 	waits     time.Time
-	roots     map[position]audit.Hash // of checkpoints handed out and not acknowledged
+	roots     map[position]audit.Hash // roots of checkpoints awaiting acknowledgment
 	gaps      map[gapKey]*audit.Span
 	hastening []chan struct{} // closed after the next checkpoint
 }
 
-// work is what the next commit writes: chunks for one or more segments.
+// work holds the chunks that the next commit writes, for one or more segments.
 type work struct {
 	batch  *batch
 	chunks []chunk
 	bytes  int
 }
 
-// chunk is frames that follow each other in one segment.
+// chunk holds consecutive frames of one segment.
 type chunk struct {
 	seg    *segment
 	at     int64
-	edge   int // bytes at the beginning of buf kept for the edge frame, if the chunk opens its segment
+	edge   int // bytes reserved at the start of buf for the edge frame, if the chunk starts a segment
 	buf    []byte
 	leaves []audit.Hash
 }
 
-// Append gives the record its place; the Ticket tells when it is durable. It is written when somebody waits
-// for it or for another one, and within 25 ms if nobody does. Node, Region and Time are filled in where they
-// are empty. The record may be changed by the caller as soon as Append has returned. Errors: Exhausted if
-// there is no room, Unavailable if the spool is poisoned or closed; then nothing was recorded.
+// Append queues a record and returns a Ticket that reports when the record is durable. The record is written
+// as soon as a caller waits on any pending Ticket, and otherwise within 25 ms. Append fills in Node, Region
+// and Time if they are empty. The caller may modify r once Append returns.
+//
+// Append returns Exhausted if the spool is full, and Unavailable if it is poisoned or closed. In both cases
+// nothing is recorded.
 func (s *Spool) Append(r *audit.Record) (Ticket, error) {
 	s.complete(r)
 	e := s.encoders.Get().(*encoder)
@@ -117,7 +120,7 @@ func (s *Spool) complete(r *audit.Record) {
 	}
 }
 
-// Admits returns the error with which Append would refuse the record now; nil if it would take it.
+// Admits returns the error that Append would currently return for r, or nil if Append would accept it.
 func (s *Spool) Admits(r audit.Record) error {
 	s.complete(&r)
 	e := s.encoders.Get().(*encoder)
@@ -128,7 +131,8 @@ func (s *Spool) Admits(r audit.Record) error {
 	return s.admit(int64(len(frame)), s.keepFree(&r))
 }
 
-// keepFree is how much room a record must leave. A flood of one sort cannot take the room of those above it.
+// keepFree returns how many bytes must remain free after appending r. The reserves keep a flood of
+// low-priority records from crowding out higher-priority ones.
 func (s *Spool) keepFree(r *audit.Record) int64 {
 	switch {
 	case r.Kind == audit.KindGap || r.Kind == audit.KindRun:
@@ -141,8 +145,9 @@ func (s *Spool) keepFree(r *audit.Record) int64 {
 	return s.cfg.Reserve
 }
 
-// ofLeader reports whether a record is of what an administrator or the leader has done. Users and strangers
-// can cause any number of sign-outs and refusals, and viewers any number of searches, so these are not.
+// isLeaderAction reports whether r records an action by an administrator or the leader. Sign-outs, refusals
+// and searches are excluded, because users, unauthenticated clients and viewers can generate any number of
+// them.
 func ofLeader(r *audit.Record) bool {
 	switch r.Kind {
 	case audit.KindAdmin:
@@ -157,8 +162,8 @@ func ofLeader(r *audit.Record) bool {
 	return false
 }
 
-// admit reports whether a frame of n bytes fits and leaves keep bytes free. Only segments that exist count,
-// so that what was admitted can never meet a full disk.
+// admit returns an error unless a frame of n bytes fits and leaves keep bytes free. It counts only
+// preallocated segments, so that an admitted frame can never hit a full disk.
 func (s *Spool) admit(n, keep int64) error {
 	switch {
 	case s.poison != nil:
@@ -169,6 +174,7 @@ func (s *Spool) admit(n, keep int64) error {
 		return fault.New(fault.Exhausted, "audit spool: the disk is too slow: %d bytes wait to be written",
 			s.work.bytes)
 	}
+
 	fits := s.off+n <= s.capacity()
 	if room := s.room(); room-n < keep || (!fits && len(s.ahead) == 0) {
 		if s.noRoom != nil {
@@ -181,30 +187,32 @@ func (s *Spool) admit(n, keep int64) error {
 	return nil
 }
 
-// capacity is the end of the room for records in a segment.
+// capacity returns the offset at which the space for records ends in a segment.
 func (s *Spool) capacity() int64 { return s.cfg.SegmentBytes - noteRoom }
 
-// room is how many bytes of frames fit into the segments that exist.
+// room returns how many more bytes of frames fit into the preallocated segments.
 func (s *Spool) room() int64 {
 	room := s.capacity() - s.off
-	// Less what edges take, and what a segment loses because frames are not split.
+	// Subtract MaxFrame per segment to allow for its edge, and for space wasted because frames are not split.
 	room += int64(len(s.ahead)) * (s.capacity() - audit.MaxFrame)
 	return max(room, 0)
 }
 
-// place puts a frame at the end of the tail, or of the next segment if it does not fit. What is placed was
-// admitted, or is a checkpoint, for which each segment keeps room.
+// place queues a frame at the end of the tail segment, or in the next segment if it does not fit. The frame
+// must either have been admitted, or be a checkpoint, for which every segment reserves space.
 func (s *Spool) place(frame []byte) *chunk {
 	if s.off+int64(len(frame)) > s.capacity() && len(s.ahead) > 0 {
 		s.segments = append(s.segments, s.ahead[0])
 		s.ahead, s.off = s.ahead[1:], 0
 		wait.Signal(s.prepare)
 	}
+
 	tail := s.segments[len(s.segments)-1]
 	w := s.work
 	if len(w.chunks) == 0 {
 		s.linger.Reset(lingerFor)
 	}
+
 	if n := len(w.chunks); n == 0 || w.chunks[n-1].seg != tail {
 		w.chunks = grow(w.chunks)
 		c := &w.chunks[n]
@@ -216,6 +224,7 @@ func (s *Spool) place(frame []byte) *chunk {
 			tail.run, tail.first, tail.seqEnd = s.run, s.seq, s.seq
 		}
 	}
+
 	c := &w.chunks[len(w.chunks)-1]
 	c.buf = append(c.buf, frame...)
 	w.bytes += len(frame)
@@ -223,7 +232,7 @@ func (s *Spool) place(frame []byte) *chunk {
 	return c
 }
 
-// grow appends a chunk, reusing the buffers of one that was there before.
+// grow extends chunks by one element, reusing that element's old buffers if possible.
 func grow(chunks []chunk) []chunk {
 	if n := len(chunks); n < cap(chunks) {
 		chunks = chunks[:n+1]
@@ -233,8 +242,8 @@ func grow(chunks []chunk) []chunk {
 	return append(chunks, chunk{})
 }
 
-// Run commits what is appended, signs checkpoints and prepares segments, until ctx ends; then it commits what
-// is left and releases the directory. It returns an error only if that last part went wrong.
+// Run commits appended records, signs checkpoints and preallocates segments until ctx is canceled. It then
+// commits the remaining records and unlocks the directory. It returns an error only if this shutdown fails.
 func (s *Spool) Run(ctx context.Context) error {
 	var g errgroup.Group
 	stopped, stop := context.WithCancel(ctx)
@@ -246,6 +255,7 @@ func (s *Spool) Run(ctx context.Context) error {
 		s.prepareLoop(stopped)
 		return nil
 	})
+
 	err := g.Wait()
 	if closeErr := s.Close(); err == nil {
 		err = closeErr
@@ -256,8 +266,8 @@ func (s *Spool) Run(ctx context.Context) error {
 	return nil
 }
 
-// Close releases the directory of a spool that does not run, as if the process had been killed. Run calls it
-// at its end; it may be called again.
+// Close unlocks the directory of a spool that is not running. It commits nothing, as if the process had been
+// killed. Run calls Close before returning, and calling it again is safe.
 func (s *Spool) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -276,21 +286,21 @@ func (s *Spool) Close() error {
 	return err
 }
 
-// Healthy returns nil if ordinary records are accepted, else why not.
+// Healthy returns nil if the spool accepts ordinary records, and otherwise the reason why it does not.
 func (s *Spool) Healthy() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.admit(audit.MaxFrame, s.cfg.Reserve)
 }
 
-// RunName is the run that this spool writes, as IDs carry it.
+// RunName returns the name of the current run, as it appears in record IDs.
 func (s *Spool) RunName() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.runName
 }
 
-// Depth is the number of durable records that no aggregator has acknowledged.
+// Depth returns the number of durable records that no aggregator has acknowledged.
 func (s *Spool) Depth() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -306,7 +316,7 @@ func (s *Spool) depth() (n uint64) {
 	return n
 }
 
-// Fullness is the share of the room for records that is taken, from 0 to 1.
+// Fullness returns the fraction of the spool's capacity that is in use, from 0 to 1.
 func (s *Spool) Fullness() float64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -314,17 +324,17 @@ func (s *Spool) Fullness() float64 {
 	return float64(s.held()-tail.size+s.off) / float64(s.cfg.MaxBytes)
 }
 
-// MaxBytes is the size that all segments together may have.
+// MaxBytes returns the limit on the total size of all segments.
 func (s *Spool) MaxBytes() int64 { return s.cfg.MaxBytes }
 
-// Bytes is the size of the segments on disk.
+// Bytes returns the total size of the segments on disk.
 func (s *Spool) Bytes() int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.held() + int64(len(s.ahead))*s.cfg.SegmentBytes
 }
 
-// held is the size of the segments that hold records. The caller holds mu.
+// usedBytes returns the total size of the segments that hold records. The caller must hold mu.
 func (s *Spool) held() (n int64) {
 	for _, seg := range s.segments {
 		n += seg.size
@@ -332,7 +342,8 @@ func (s *Spool) held() (n int64) {
 	return n
 }
 
-// poisonWith stops the spool for good: after a write or a sync that failed, nobody knows what the disk holds.
+// poisonWith makes the spool reject all further records, because the state of the disk is unknown after a
+// failed write or sync.
 func (s *Spool) poisonWith(err error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -348,8 +359,9 @@ func (s *Spool) poisonWith(err error) error {
 
 func (s *Spool) path(name string) string { return filepath.Join(s.cfg.Dir, name) }
 
-// notify wakes the readers: at each checkpoint, before which an aggregator can prove nothing, and in between
-// only for as much as makes a good message. The caller holds mu.
+// notify wakes the readers. It is called at each checkpoint, because an aggregator cannot verify records
+// without one, and between checkpoints only when there is enough data to fill a message. The caller must hold
+// mu.
 func (s *Spool) notify() {
 	s.unseen = 0
 	close(s.changed)
@@ -358,6 +370,6 @@ func (s *Spool) notify() {
 
 const (
 	checkpointEvery = time.Second
-	idleEvery       = time.Minute           // between checkpoints, once an aggregator has all records
-	lingerFor       = 20 * time.Millisecond // leaves the disk 5 ms of the 25 that Append promises
+	idleEvery       = time.Minute           // checkpoint interval once all records are acknowledged
+	lingerFor       = 20 * time.Millisecond // leaves the disk 5 ms of the 25 ms that Append promises
 )

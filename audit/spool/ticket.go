@@ -10,25 +10,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// syncEvery is how long after another one a sync begins, unless as many wait for it before.
+// syncEvery is the minimum interval between the starts of two syncs, unless the second sync already has as
+// many waiters as the first.
 const syncEvery = time.Millisecond
 
-// batch is what one sync makes durable. err is set before done is closed.
+// batch is a group of records that one sync makes durable. err is set before done is closed.
 type batch struct {
 	done    chan struct{}
 	err     error
-	waiting atomic.Int64 // how many wait for it
-	// The sync begins when so many wait as waited for the one before, or at the time due if anybody does.
+	waiting atomic.Int64 // number of callers waiting for the sync
+	// The sync starts as soon as there are enough waiters (as many as the previous batch had), or at time due
+	// if there is at least one.
 	enough int64
 	due    time.Time
 }
 
-// next returns the batch after b, whose sync begins now.
+// next returns the batch that follows b. It is called when b's sync starts.
 func (b *batch) next() *batch {
 	return &batch{done: make(chan struct{}), enough: max(1, b.waiting.Load()), due: time.Now().Add(syncEvery)}
 }
 
-// Ticket is held for a record that was appended. The zero Ticket holds nothing: only Append makes one.
+// Ticket tracks whether an appended record is durable. Only Append creates valid Tickets; the zero value is
+// not usable.
 type Ticket struct {
 	spool *Spool
 	batch *batch
@@ -36,13 +39,13 @@ type Ticket struct {
 	seq   uint64
 }
 
-// ID names the record; it is known before the record is durable.
+// ID returns the record's ID, which is known before the record is durable.
 func (t Ticket) ID() audit.ID {
 	return audit.ID{Node: t.spool.cfg.Node, Run: t.run, Seq: t.seq}
 }
 
-// Done is closed once the record is on disk, or will never be: Err tells which. To call it has the record
-// written now, instead of within 25 ms.
+// Done returns a channel that is closed once the record is on disk or the write has failed; Err reports
+// which. Calling Done triggers the write, which could otherwise be delayed by up to 25 ms.
 func (t Ticket) Done() <-chan struct{} {
 	select {
 	case <-t.batch.done:
@@ -58,12 +61,12 @@ func (t Ticket) Done() <-chan struct{} {
 	return t.batch.done
 }
 
-// Err is nil if the record is on disk, of kind Unavailable if it could not be written. It must not be called
-// before Done is closed.
+// Err returns nil if the record is on disk, and an error of kind Unavailable if it could not be written. It
+// must not be called before Done is closed.
 func (t Ticket) Err() error { return t.batch.err }
 
-// Wait returns nil once the record is on disk, and an error of kind Unavailable if it could not be written or
-// ctx ended first. In that last case the record may still become durable.
+// Wait blocks until the record is on disk. It returns an error of kind Unavailable if the write fails or ctx
+// is done first. In the latter case, the record may still become durable.
 func (t Ticket) Wait(ctx context.Context) error {
 	select {
 	case <-t.Done():

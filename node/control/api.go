@@ -24,27 +24,29 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Local is what an administrator can ask of every node, whether or not it leads.
+// Local holds the administrative services that every node provides, whether or not it is the leader.
 type Local struct {
-	Members func() []*iapmeshv1.Member // as gossip sees them
+	Members func() []*iapmeshv1.Member // returns the members known through gossip
 	Deny    provision.Deny
-	// The sessions that the leader keeps. Nil on a node that cannot lead.
+	// Sessions serves the sessions stored by the leader. It is nil on a node that cannot become the leader.
 	Sessions iapmeshv1.SessionServiceServer
-	Access   iapmeshv1.AccessServiceServer // nil on a node that is no control node
+	Access   iapmeshv1.AccessServiceServer // nil except on control nodes
 }
 
-// Register puts the administrators' services on a server: these are all.
+// Register registers all services of the admin API on r.
 func (c *Controller) Register(r grpc.ServiceRegistrar, local Local) {
 	c.Tracker.Register(r, local.Members) // status, members, rollouts
-	c.Secrets.Register(r)                // the mesh's own keys
+	c.Secrets.Register(r)                // the mesh's internal keys
 	c.Provision.Register(r, local.Deny)  // provisioning keys, nodes, users, administrators
 	c.Restores.Register(r)               // snapshots
+
 	iapmeshv1.RegisterConfigServiceServer(r, &configServer{Controller: c})
 	iapmeshv1.RegisterConfigHistoryServiceServer(r, &configHistoryServer{controller: c})
 	iapmeshv1.RegisterRegionSecretServiceServer(r, &regionSecretServer{Controller: c})
 	iapmeshv1.RegisterControlServiceServer(r, c)
 	iapmeshv1.RegisterHistoryServiceServer(r, c)
 	iapmeshv1.RegisterAuditLossServiceServer(r, &auditLossServer{Controller: c})
+
 	if local.Sessions == nil {
 		local.Sessions = iapmeshv1.UnimplementedSessionServiceServer{}
 	}
@@ -134,7 +136,7 @@ func (s *configServer) DeleteSecret(
 	return &iapmeshv1.DeleteSecretResponse{Rollout: s.Rollout(at)}, nil
 }
 
-// GetLostCommits returns what the mesh has lost and an administrator has yet to settle.
+// GetLostCommits returns the record of lost commits that an administrator has not yet acknowledged.
 func (c *Controller) GetLostCommits(
 	ctx context.Context, _ *iapmeshv1.GetLostCommitsRequest,
 ) (*iapmeshv1.GetLostCommitsResponse, error) {
@@ -142,16 +144,16 @@ func (c *Controller) GetLostCommits(
 	return &iapmeshv1.GetLostCommitsResponse{Lost: lost}, err
 }
 
-// Administrator is who calls.
+// Administrator is the authenticated caller of an admin RPC.
 type Administrator struct {
-	Name string // as the audit log has it: admin/ana, <idp>/<subject> or service/<name>
+	Name string // as in the audit log: admin/ana, <idp>/<subject> or service/<name>
 	Role keyring.AdminRole
-	// Only for a session: at the console, or with a short-lived profile.
+	// Email and SessionID are set only for a console session or a short-lived profile.
 	Email, SessionID string
 }
 
-// Administrators checks every call on the administrators' port: who calls, whether their role is enough, and,
-// for all but a few calls, that this node leads. The services rely on it.
+// Administrators authenticates and authorizes every call on the admin port. For all but a few calls, it also
+// checks that this node is the leader. The services rely on these checks.
 type Administrators struct {
 	Controller *Controller
 	// Caller returns an error if the caller is not an administrator. Along with the error, it may return a
@@ -159,10 +161,11 @@ type Administrators struct {
 	Caller func(context.Context) (Administrator, error)
 }
 
-// authorize returns the caller if they may make the call now. req is nil for a stream.
+// authorize returns the caller if they are currently allowed to call method. req is nil for a stream.
 func (a *Administrators) authorize(ctx context.Context, method string, req any) (Administrator, error) {
 	by, err := a.Caller(ctx)
-	if by.signsOut(req) { // also without a role, because the session would work again if the role came back
+	// Allow signing out even without a role, because the session would work again if the role were restored.
+	if by.signsOut(req) {
 		return by, nil
 	}
 	if err != nil {
@@ -209,7 +212,8 @@ func (a *Administrators) check(call context.Context, method string, req any) (co
 	return txn.WithActor(ctx, audit.Actor{Subject: by.Name, Email: by.Email, SessionID: by.SessionID}), nil
 }
 
-// markWithoutLeader tells the caller of a read that this node knows no leader, so that its state may be old.
+// markWithoutLeader sets a trailer on reads if this node knows of no leader, to warn the caller that the
+// result may be stale.
 func (a *Administrators) markWithoutLeader(ctx context.Context, method string) {
 	isRead := strings.Contains(method, "/List") || strings.Contains(method, "/Get")
 	if rulesOf(method).AnsweredBy != rpctable.AnyNode || !isRead {
@@ -217,23 +221,23 @@ func (a *Administrators) markWithoutLeader(ctx context.Context, method string) {
 	}
 	var notLeader *txn.NotLeaderError
 	if _, err := a.Controller.RequireLeader(); errors.As(err, &notLeader) && notLeader.ID == "" {
-		_ = grpc.SetTrailer(ctx, metadata.Pairs(peer.NoLeaderTrailer, "1")) // within a call it cannot fail
+		_ = grpc.SetTrailer(ctx, metadata.Pairs(peer.NoLeaderTrailer, "1")) // cannot fail inside an RPC
 	}
 }
 
-// belowOwner reports whether an administrator calls who is no owner.
+// belowOwner reports whether the caller is an administrator without the owner role.
 func belowOwner(ctx context.Context) bool {
 	return txn.RequireOwner(ctx, "call") != nil
 }
 
-// signsOut reports whether a request ends nothing but the caller's own session.
+// signsOut reports whether req revokes only the caller's own session.
 func (a Administrator) signsOut(req any) bool {
 	r, ok := req.(*iapmeshv1.RevokeRequest)
 	return ok && r.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_SESSION && a.SessionID != "" &&
 		r.Value == a.SessionID
 }
 
-// Unary is the interceptor. It comes after all others.
+// Unary is the unary interceptor that authorizes admin calls. It must be the last in the chain.
 func (a *Administrators) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -243,16 +247,16 @@ func (a *Administrators) Unary(
 	}
 	resp, err := a.Controller.serveOnce(ctx, info.FullMethod, req, handler)
 	if outdated, ok := errors.AsType[*txn.OutdatedError](err); ok {
-		_ = grpc.SetTrailer(ctx, outdatedProxies(outdated)) // the error names them, too
+		_ = grpc.SetTrailer(ctx, outdatedProxies(outdated)) // best effort; the error also lists them
 	}
 	return resp, err
 }
 
-// maxOutdated bounds the proxies that one trailer names.
+// maxOutdated limits the number of proxies listed in one trailer.
 const maxOutdated = 100
 
-// outdatedProxies is a trailer that names the nodes that stand in the way of a change, if all of them are
-// proxies that can be quarantined without a look at the quorum.
+// outdatedProxies returns a trailer that lists the outdated nodes blocking a change. It returns nil unless
+// all of them are plain proxies, which can be quarantined without affecting the quorum.
 func outdatedProxies(e *txn.OutdatedError) metadata.MD {
 	var ids []string
 	for _, n := range e.Nodes {
@@ -264,7 +268,7 @@ func outdatedProxies(e *txn.OutdatedError) metadata.MD {
 	return metadata.Pairs(peer.OutdatedTrailer, strings.Join(ids[:min(len(ids), maxOutdated)], " "))
 }
 
-// Stream is the same for streams.
+// Stream is the streaming counterpart of Unary.
 func (a *Administrators) Stream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
@@ -289,17 +293,19 @@ type checkedStream struct {
 
 func (s checkedStream) Context() context.Context { return s.ctx }
 
-// maxRevoked bounds the control nodes that the trailer names: those whose certificates expire last.
+// maxRevoked limits the number of revoked control nodes listed in the trailer. The nodes whose certificates
+// expire last take priority.
 const maxRevoked = 64
 
-// revoked is a trailer that names the control nodes that are no longer trusted, so that clients do not ask
-// them any more, and on the leader those that are. It is nil on a node that is not a control node, or has no
-// view.
+// revokedTrailer returns a trailer that lists the control nodes that are no longer trusted, so that clients
+// stop contacting them. On the leader, it also lists the addresses of the trusted control nodes. It returns
+// nil if this node is not a control node or has no view.
 func (c *Controller) revoked() metadata.MD {
 	v := c.Source.Load()
 	if v == nil || c.Store == nil {
 		return nil
 	}
+
 	now := c.Clock.Confirmed()
 	var out []*keyring.Node
 	for _, n := range v.Keyring.Nodes {
@@ -308,15 +314,17 @@ func (c *Controller) revoked() metadata.MD {
 		}
 	}
 	slices.SortFunc(out, func(a, b *keyring.Node) int { return b.CertExpiresAt.Compare(a.CertExpiresAt) })
+
 	text := []string{v.Revision.String()}
 	for _, n := range out[:min(len(out), maxRevoked)] {
 		text = append(text, n.ID)
 	}
 	md := metadata.Pairs(peer.RevokedTrailer, strings.Join(text, " "))
-	if term, _ := c.Leading(); term != 0 { // the view of another node may be old
+
+	if term, _ := c.Leading(); term != 0 { // only on the leader, because other views may be stale
 		for _, n := range v.Keyring.ControlNodes() {
 			address := n.Addresses.Mesh
-			if n.ID == c.NodeID && c.address != "" { // its record follows a restart only after a moment
+			if n.ID == c.NodeID && c.address != "" { // the leader's own record lags briefly after a restart
 				address = c.address
 			}
 			if address != "" {
@@ -327,18 +335,19 @@ func (c *Controller) revoked() metadata.MD {
 	return md
 }
 
-// NameRevoked is the interceptor that adds this trailer.
+// NameRevoked is a unary interceptor that adds a trailer listing the control nodes that are no longer
+// trusted.
 func (c *Controller) NameRevoked(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	resp, err := handler(ctx, req)
 	if md := c.revoked(); md != nil {
-		_ = grpc.SetTrailer(ctx, md) // within a call it cannot fail
+		_ = grpc.SetTrailer(ctx, md) // cannot fail inside an RPC
 	}
 	return resp, err
 }
 
-// NameRevokedInStream is the same for streams.
+// NameRevokedInStream is the streaming counterpart of NameRevoked.
 func (c *Controller) NameRevokedInStream(
 	srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {

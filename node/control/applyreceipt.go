@@ -25,8 +25,9 @@ func (a *Applied) deleteResponse() *iapmeshv1.DeleteResourceResponse {
 		Kept: !a.changed()}
 }
 
-// complete stores the response for a retry. It lacks the findings about identity providers, which are
-// contacted after the commit. If it is too large, it loses the specs first, and then the list of changes.
+// complete stores the response in the call's receipt, so that a retry can return it. The stored response
+// lacks the findings about identity providers, which are contacted after the commit. If it is too large, the
+// specs are dropped first, and then the list of changes.
 func (a *applyRun) complete(ctx context.Context, s *keyring.Snapshot) {
 	if receipt.From(ctx) == nil {
 		return

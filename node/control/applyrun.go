@@ -13,16 +13,16 @@ import (
 )
 
 const (
-	// maxOvertaken is how often owners can invalidate the review of an editor's change before they have to
-	// wait for it. Without a limit, an owner's long Terraform run would starve every editor.
+	// maxOvertaken is how many times owners can invalidate the review of an editor's change before they must
+	// wait for that change. Without a limit, an owner's long Terraform run would starve every editor.
 	maxOvertaken = 3
 
-	maxReviews = 16 // of one change
+	maxReviews = 16 // maximum review attempts for one change
 )
 
 var errStaleReview = errors.New("the mesh changed during the review")
 
-// turn is a mutex whose waiters can give up. Its capacity is 1.
+// ctxMutex is a mutex whose waiters can be canceled. The channel must have capacity 1.
 type turn chan struct{}
 
 func (t turn) take(ctx context.Context) error {
@@ -36,9 +36,9 @@ func (t turn) take(ctx context.Context) error {
 
 func (t turn) release() { <-t }
 
-// applyRun is one call of Apply or Delete. Reviewing a change can take many seconds, so the review runs
-// without the write lock, which revocations need. The commit takes the lock, checks the caller's rights
-// again, and proceeds only if the configuration is still the one that was reviewed.
+// applyRun holds the state of one Apply or Delete call. Reviewing a change can take many seconds, so the
+// review runs without the write lock, which revocations need. The commit takes the lock, rechecks the
+// caller's permissions, and proceeds only if the configuration has not changed since the review.
 type applyRun struct {
 	controller *Controller
 	request
@@ -101,7 +101,8 @@ func (a *applyRun) review(ctx context.Context) (err error) {
 			return err
 		}
 
-		// Storing the blobs already uses the features, so a repeated review would miss this warning.
+		// Keep the first result. Storing the blobs marks the features as used, so a repeated review would miss
+		// this warning.
 		if a.rollback == nil {
 			a.rollback = rollbackFindings(c.Features, t.View, a.checked)
 		}
@@ -113,7 +114,7 @@ func (a *applyRun) review(ctx context.Context) (err error) {
 	return err
 }
 
-// commit puts the reviewed change in force, or returns errStaleReview.
+// commit commits the reviewed change. It returns errStaleReview if the review is out of date.
 func (a *applyRun) commit(ctx context.Context) (err error) {
 	c, by, how := a.controller, a.proposal.By, a.proposal.Request
 	if a.applied.changed() {
@@ -149,7 +150,8 @@ func (a *applyRun) commit(ctx context.Context) (err error) {
 	return err
 }
 
-// authorize reads the manifest and checks an editor's rights, which are never part of a cached review.
+// authorize reads the manifest and checks an editor's permissions. This check is never cached with the
+// review.
 func (a *applyRun) authorize(t *txn.Tx) (*iapmeshv1.Manifest, error) {
 	m, err := t.Manifest()
 	if err != nil {
@@ -163,7 +165,7 @@ func (a *applyRun) authorize(t *txn.Tx) (*iapmeshv1.Manifest, error) {
 	return m, a.editor.checkRequest(m, a.request)
 }
 
-// accept checks the reviewed change against the current nodes and features, and notes it as the result.
+// accept checks the reviewed change against the current nodes and features, and stores it in a.applied.
 func (a *applyRun) accept(t *txn.Tx) error {
 	checked := a.checked
 	if err := a.editor.checkResult(checked, a.controller.Features); err != nil {

@@ -21,21 +21,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lossPageBytes is where a page of accepted losses ends.
+// lossPageBytes is the size at which a page of accepted losses is considered full.
 const lossPageBytes = 1 << 20
 
-// nodeID matches the results of keyring.NodeID.
+// nodeID matches the IDs that keyring.NodeID generates.
 var nodeID = lazy.MustCompile(`^n-[a-z2-7]{16}$`)
 
-// auditLossServer keeps accepted losses in the replicated state. In the audit log they would be deleted for
-// their age, or be lost with the next disk.
+// auditLossServer stores accepted audit log losses in the replicated state. If they were stored in the audit
+// log itself, they could expire or be lost in the next disk failure.
 type auditLossServer struct {
 	iapmeshv1.UnimplementedAuditLossServiceServer
 	*Controller
 }
 
-// AcceptLoss implements AuditLossService. The leader does not look whether the records are missing: an
-// acceptance excuses nothing else.
+// AcceptLoss implements AuditLossService. The leader does not verify that the records are actually missing,
+// because accepting a loss has no effect on records that exist.
 func (s *auditLossServer) AcceptLoss(
 	ctx context.Context, req *iapmeshv1.AcceptLossRequest,
 ) (*iapmeshv1.AcceptLossResponse, error) {
@@ -49,12 +49,14 @@ func (s *auditLossServer) AcceptLoss(
 		return nil, fault.New(fault.Invalid, "%d ranges: must be 1 to %d; split larger losses across several calls",
 			len(req.Ranges), audit.MaxAccepted)
 	}
+
 	var loss *iapmeshv1.AcceptedLoss
 	_, err = s.Act(ctx, "accept the loss of audit records", func(t *txn.Tx) error {
 		have, err := t.Get(state.PrefixAuditLoss + req.Id)
 		if err != nil {
 			return err
 		}
+
 		if have == nil {
 			loss = &iapmeshv1.AcceptedLoss{Id: req.Id, Ranges: req.Ranges, By: txn.Caller(ctx),
 				At: state.Stamp(t.Now), Reason: req.Reason}
@@ -62,6 +64,7 @@ func (s *auditLossServer) AcceptLoss(
 			receipt.Complete(ctx, &iapmeshv1.AcceptLossResponse{Loss: loss})
 			return putLoss(t, loss)
 		}
+
 		if loss, err = decodeLoss(*have); err == nil && !slices.EqualFunc(loss.Ranges, req.Ranges,
 			func(a, b *iapmeshv1.LostRange) bool { return proto.Equal(a, b) }) {
 			err = fault.New(fault.Conflict, "another loss has the id %s", req.Id)
@@ -71,6 +74,7 @@ func (s *auditLossServer) AcceptLoss(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.AcceptLossResponse{Loss: loss}, nil
 }
 
@@ -88,9 +92,10 @@ func recordLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) {
 func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
 	for _, r := range loss.Ranges {
 		n := t.View.Keyring.Node(r.Node)
-		if n == nil && nodeID.MatchString(r.Node) { // a restore or lost commits may have forgotten it
+		if n == nil && nodeID.MatchString(r.Node) { // a restore or lost commits may have erased the node
 			n = &keyring.Node{Name: r.Node, State: keyring.NodeLeft}
 		}
+
 		_, err := audit.ParseRun(r.ToRun)
 		if err == nil && r.Run != "" {
 			_, err = audit.ParseRun(r.Run)
@@ -106,6 +111,7 @@ func putLoss(t *txn.Tx, loss *iapmeshv1.AcceptedLoss) error {
 			return fault.New(fault.Invalid, "node %s is still writing records, so its range needs an end", n.Name)
 		}
 	}
+
 	value, err := proto.Marshal(loss)
 	if err != nil {
 		return fault.New(fault.Invalid, "encode the loss: %w", err)
@@ -133,6 +139,7 @@ func (s *auditLossServer) ListAcceptedLosses(
 	if err != nil {
 		return nil, err
 	}
+
 	resp, size := &iapmeshv1.ListAcceptedLossesResponse{}, 0
 	for _, e := range entries {
 		if e.Key <= state.PrefixAuditLoss+req.After {
@@ -141,6 +148,7 @@ func (s *auditLossServer) ListAcceptedLosses(
 		if resp.More = size >= lossPageBytes; resp.More {
 			break
 		}
+
 		loss, err := decodeLoss(e)
 		if err != nil {
 			return nil, err

@@ -22,8 +22,8 @@ import (
 )
 
 // checkBases returns a Conflict if a resource no longer has the hash that the caller read, unless every
-// change since then came from the export that is being applied. The past manifests tell which export, and
-// which administrator, made each change (docs/decisions/0110).
+// change since then came from the export that is being applied. The past manifests record which export and
+// which administrator made each change (docs/decisions/0110).
 //
 // Export IDs are stored with past manifests, because the current manifest lacks deleted resources and must
 // fit in one commit.
@@ -53,8 +53,8 @@ func (c *Controller) checkBases(t *txn.Tx, current *iapmeshv1.Manifest, r reques
 	return walk.conflict()
 }
 
-// pastManifests lists the records of the manifests before the one that t has read, the oldest first. It also
-// returns the revision of that manifest.
+// pastManifests returns the records of all manifests older than the one that t has read, oldest first. It
+// also returns the revision of the manifest that t has read.
 func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, store.Revision, error) {
 	current, err := t.Get(state.PathManifest)
 	if err != nil || current == nil {
@@ -69,23 +69,23 @@ func (c *Controller) pastManifests(t *txn.Tx) ([]store.Entry, store.Revision, er
 	return slices.DeleteFunc(slices.Clone(entries), replacedMeanwhile), current.Revision, nil
 }
 
-// baseWalk follows resources with a stale base back through the past manifests. Its maps are keyed by
+// baseWalk traces resources with a stale base backward through the past manifests. Its maps are keyed by
 // kind/name.
 type baseWalk struct {
 	bases   map[string][]byte
 	exports map[string]string
 
-	// The author and the time of the manifest that the walk has reached.
+	// by and at are the author and time of the manifest that the walk has reached.
 	by string
 	at time.Time
 
-	stale   map[string][]byte // undecided resources, with their hash in that manifest; empty if absent
-	absent  map[string]bool   // the resources with a stale base that do not exist now
+	stale   map[string][]byte // undecided resources → their hash in that manifest, empty if absent
+	absent  map[string]bool   // resources with a stale base that no longer exist
 	foreign map[string]string // conflicting resources, with a description of the change
 
-	// fresh are the exported resources that still, or again, have their base, and that the apply changes. Each
-	// has a description of the newest change that was not from its export, or "". If the export has changed
-	// the resource before that, somebody has undone the export's change.
+	// fresh holds the exported resources that the apply changes and whose current hash equals their base. Each
+	// maps to a description of the newest change that did not come from its export, or to "". If the export
+	// changed the resource before that change, the export's change has been reverted.
 	fresh map[string]string
 }
 
@@ -116,13 +116,13 @@ func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
 	return w
 }
 
-// back undoes the change at a revision, and reports whether the walk should continue.
+// back steps the walk back over the change made at revision at, and reports whether to continue.
 func (w *baseWalk) back(past *iapmeshv1.PastManifest, at store.Revision) bool {
-	// An apply writes a manifest at the time at which it replaces the previous one.
+	// An apply gives its new manifest the same timestamp as the replacement of the previous one.
 	replacedAt, by := state.Time(past.ReplacedAt), w.by
 	switch {
 	case replacedAt.Before(w.at):
-		return false // a record is missing, and it could hide any change
+		return false // a history record is missing, so any change could have happened
 	case replacedAt.After(w.at):
 		by = "a restore"
 	}
@@ -143,7 +143,7 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest, at store.Revision) bool {
 			continue
 		}
 
-		// A deleted resource is in no file, so its deletion counts for each export of the same apply.
+		// A deleted resource appears in no file, so its deletion is attributed to every export in the same apply.
 		verb, export := "changed", w.exports[ref]
 		sameExport := before.ReplacedByExport == export
 		switch {
@@ -166,7 +166,8 @@ func (w *baseWalk) back(past *iapmeshv1.PastManifest, at store.Revision) bool {
 	return !w.done()
 }
 
-// noteFresh takes a change of a resource, which came from an export or from elsewhere.
+// noteFresh updates w.fresh for a past change to ref. export is the ID of the export that made the change, if
+// any.
 func (w *baseWalk) noteFresh(ref, export string, describe func() string) {
 	undone, fresh := w.fresh[ref]
 	switch {

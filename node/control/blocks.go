@@ -20,16 +20,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxNamedAccounts bounds the accounts that one warning names.
+// maxNamedAccounts limits the number of accounts listed in one warning.
 const maxNamedAccounts = 5
 
-// userIDWarnings are those of status about blocks and denies whose ids may have changed.
+// userIDWarnings returns status warnings about blocks and deny rules whose user IDs may have changed.
 func (c *Controller) userIDWarnings(ctx context.Context, v *state.View) []*iapmeshv1.Warning {
 	return c.ids.Warnings(ctx, v, c.Now())
 }
 
-// blockWarnings warns of blocked and revoked users who can sign in by a provider that an apply creates or
-// changes. An account begins with the name of its provider, so under another name it is another account.
+// blockWarnings warns about blocked or revoked users who could sign in through a provider that the apply
+// creates or changes. Account names are prefixed with the provider's name, so the same user has a different
+// account under a different provider name.
 func blockWarnings(
 	v *state.View, next *resource.Configuration, changes []*iapmeshv1.ResourceChange, now time.Time,
 ) (out finding.List) {
@@ -39,7 +40,8 @@ func blockWarnings(
 		if change.Kind != "IdentityProvider" || change.Action == "unchanged" || p == nil {
 			continue
 		}
-		open := map[string][]string{} // by the name of the other provider
+
+		open := map[string][]string{} // accounts not covered for p, by their provider's name
 		for subject, r := range revoked {
 			other, id, _ := strings.Cut(subject, "/")
 			same := revoked[p.Name+"/"+id]
@@ -50,6 +52,7 @@ func blockWarnings(
 				open[other] = append(open[other], subject)
 			}
 		}
+
 		for _, other := range slices.Sorted(maps.Keys(open)) {
 			list := phrase.Some(slices.Sorted(slices.Values(open[other])), maxNamedAccounts)
 			text := fmt.Sprintf("identity provider %[1]s: blocks and revocations for provider %[2]s do "+
@@ -62,8 +65,8 @@ func blockWarnings(
 	return out
 }
 
-// renameWarnings warns if a change deletes a DeviceAuthority or a Service that has blocks, and creates
-// another one. Blocks name the old resource, so they do not hold under the new name.
+// renameWarnings warns if a change deletes a DeviceAuthority or Service that has blocks, and creates another
+// of the same kind. Blocks refer to the old name, so they do not apply after a rename.
 func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out finding.List) {
 	for _, old := range changes {
 		kind, command := keyring.RevokeDevice, "device %s/ID"
@@ -101,8 +104,8 @@ func renameWarnings(v *state.View, changes []*iapmeshv1.ResourceChange) (out fin
 	return out
 }
 
-// mayShareUsers is false only if two providers are known to be different servers. other is nil if it was
-// deleted.
+// mayShareUsers reports whether two providers could have the same users. It returns false only if they are
+// known to be different servers. other is nil if that provider was deleted.
 func mayShareUsers(p, other *resource.IdentityProvider) bool {
 	if other == nil || p.UsesSAML() || other.UsesSAML() {
 		return true

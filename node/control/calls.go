@@ -13,17 +13,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordSearch stands for a RecordReading that reports a search. It has its own limit, so that a viewer's
-// searches cannot keep owners from reading recordings.
+// recordSearch is the rate limiter's name for RecordReading calls that report a search. They have their own
+// limit, so that a viewer's searches cannot prevent owners from reading recordings.
 const recordSearch = "RecordSearch"
 
-// searchLimit is the limit for recordSearch, whose records never use the spool's reserve.
-var searchLimit = rpctable.Limit{Every: 20 * time.Millisecond, Burst: 2000} // never written
+// searchLimit is the rate limit for recordSearch, whose records never use the spool's reserve.
+var searchLimit = rpctable.Limit{Every: 20 * time.Millisecond, Burst: 2000} // read-only
 
 type nodeCall struct{ node, call string }
 
-// Limit is the interceptor that applies the rules for nodes in rpctable. A call that fails has written
-// nothing and does not count, because nodes repeat it.
+// Limit is an interceptor that enforces rpctable's access rules and rate limits on calls from nodes. A failed
+// call has written nothing and does not count toward the limit, because nodes retry it.
 func (m *MeshServer) Limit(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -43,6 +43,7 @@ func (m *MeshServer) Limit(
 			return nil, fault.ToStatus(err)
 		}
 	}
+
 	if limit.Every == 0 {
 		return handler(ctx, req)
 	}
@@ -50,6 +51,7 @@ func (m *MeshServer) Limit(
 	if err != nil {
 		return nil, fault.ToStatus(err)
 	}
+
 	now := m.Controller.Now()
 	place := m.Controller.calls.Of(nodeCall{node, call}, rate.Every(limit.Every), limit.Burst).ReserveN(now, 1)
 	if wait := place.DelayFrom(now); wait > 0 {
@@ -59,6 +61,7 @@ func (m *MeshServer) Limit(
 		return nil, fault.ToStatus(fault.New(fault.Exhausted, "node %s is calling %s too often: retry in %s",
 			node, call, wait.Round(time.Second)))
 	}
+
 	resp, err := handler(ctx, req)
 	if err != nil {
 		place.CancelAt(now)

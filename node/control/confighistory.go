@@ -59,7 +59,7 @@ func (s *configHistoryServer) GetConfigChange(
 	return &iapmeshv1.GetConfigChangeResponse{Change: change}, nil
 }
 
-// store returns the state, once it includes the commits of all previous leaders.
+// store returns the storage engine, after waiting until it includes the commits of all previous leaders.
 func (s *configHistoryServer) store(ctx context.Context) (changelog.Store, error) {
 	if err := s.controller.CatchUp(ctx); err != nil {
 		return nil, err

@@ -29,29 +29,30 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxResources bounds one manifest.
+// MaxResources is the maximum number of resources in a manifest.
 const MaxResources = resource.MaxResources
 
-// Applied is what Apply did, or would do.
+// Applied describes what Apply changed or, in a dry run, would change.
 type Applied struct {
 	Changes  []*iapmeshv1.ResourceChange
 	Revision store.Revision
 	Digest   [32]byte
-	Warnings []string // of resource.Configuration and the identity providers
+	Warnings []string // from checking the configuration and the identity providers
 
-	findings  finding.List // the source of Warnings
-	widenings finding.List // the findings that say where this change widens access
+	findings  finding.List // the structured form of Warnings
+	widenings finding.List // findings about access that this change widens
 	adopted   []string     // kind/name of the unchanged resources that get a new owner
-	reapplied bool         // the history must record that this writer has applied unchanged resources
+	reapplied bool         // whether the history must record that this writer applied unchanged resources
 }
 
-// Apply makes resources part of the configuration, all or none: it compiles the whole that would result,
-// writes the blobs, then flips the manifest by one guarded commit. With a dry run it only says what would
-// change.
+// Apply atomically creates, updates and deletes resources in the configuration. It compiles the resulting
+// configuration, writes the blobs, and then replaces the manifest in one guarded commit. A dry run only
+// reports what would change.
 func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyRequest) (*Applied, error) {
 	if err := resource.CheckCount(len(req.Resources)); err != nil {
 		return nil, err
 	}
+
 	docs := make(map[resource.Ref]resource.Document, len(req.Resources))
 	var errs []error
 	for _, r := range req.Resources {
@@ -66,6 +67,7 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 		}
 		docs[ref] = doc
 	}
+
 	var remove []resource.Ref
 	for _, text := range slices.Compact(slices.Sorted(slices.Values(req.Delete))) {
 		kind, name, _ := strings.Cut(text, "/")
@@ -80,13 +82,14 @@ func (c *Controller) Apply(ctx context.Context, by string, req *iapmeshv1.ApplyR
 		errs = append(errs,
 			fault.New(fault.Invalid, "delete: %d resources, expected at most %d", len(remove), MaxResources))
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
 	return c.change(ctx, by, docs, remove, req)
 }
 
-// Delete takes a resource out of the configuration.
+// Delete removes a resource from the configuration.
 func (c *Controller) Delete(ctx context.Context, by string, ref resource.Ref) (*Applied, error) {
 	return c.change(ctx, by, nil, []resource.Ref{ref}, &iapmeshv1.ApplyRequest{})
 }
@@ -103,7 +106,7 @@ func (c *Controller) change(
 		return nil, err
 	}
 
-	// Editors and viewers take turns, which limits the CPU and memory that their reviews can use.
+	// Serialize calls from editors and viewers to limit the CPU and memory that their reviews can use.
 	if belowOwner(ctx) {
 		if err := c.nonOwnerChange.take(ctx); err != nil {
 			return nil, err
@@ -129,7 +132,8 @@ func (c *Controller) change(
 	for _, ch := range applied.Changes {
 		ch.Before, ch.After = c.shown(ctx, ch.Before), c.shown(ctx, ch.After)
 	}
-	// By a dry run, those who are no owners could have the leader connect to any address.
+	// Contact providers only for owners. Otherwise, a non-owner could use a dry run to make the leader connect
+	// to any address.
 	answers, skipped := c.checkDocuments(ctx, checked.config, set, func(resource.Ref) bool {
 		return !belowOwner(ctx)
 	})
@@ -139,28 +143,28 @@ func (c *Controller) change(
 	return applied, nil
 }
 
-// request is what Apply or Delete is to change.
+// request describes the change requested by Apply or Delete.
 type request struct {
 	set    map[resource.Ref]resource.Document
 	remove []resource.Ref
 	base   map[string][]byte
-	known  []identity.Identity // users, with whom names are compared
-	files  bool                // set is all that somebody's files hold
-	again  bool                // see resource.Change
+	known  []identity.Identity // known users, used to detect misspelled names
+	files  bool                // whether set is the complete contents of the caller's files
+	again  bool                // see resource.Change.Again
 
 	exports, owners map[string]string  // see ApplyRequest
-	proposal        changelog.Proposal // without its changes
-	editor          *editor            // nil unless zones bound the change
+	proposal        changelog.Proposal // Changes is not set
+	editor          *editor            // nil unless the change is restricted to zones
 
-	old map[resource.Ref]resource.Document // all that are stored
+	old map[resource.Ref]resource.Document // all currently stored resources
 }
 
-// maxID is the longest ID that a client can have stored with a resource.
+// maxID is the maximum length of an export or owner ID that a client can store with a resource.
 const maxID = 32
 
-// checkIDs limits a field of ApplyRequest that has an ID for each resource.
+// checkIDs enforces the size limits on an ApplyRequest field that maps resources to IDs.
 func checkIDs(field string, ids map[string]string) error {
-	if len(ids) > 2*MaxResources { // those to apply, and those to delete
+	if len(ids) > 2*MaxResources { // resources to apply plus resources to delete
 		return fault.New(fault.Invalid, "%s: %d entries, expected at most %d", field, len(ids), 2*MaxResources)
 	}
 	for ref, id := range ids {
@@ -173,24 +177,25 @@ func checkIDs(field string, ids map[string]string) error {
 	return nil
 }
 
-// checkedChange is what a request makes of a manifest. It stays valid as long as isOf reports true.
+// checkedChange is the reviewed result of applying a request to a manifest. It can be reused as long as
+// isValidFor reports true.
 type checkedChange struct {
 	from      *iapmeshv1.Manifest
-	before    [32]byte // the digest of the view's configuration, which can lag behind from
+	before    [32]byte // digest of the view's configuration, which may be older than from
 	regions   []string
-	docs      []resource.Document     // all that result, sorted
-	config    *resource.Configuration // of docs
+	docs      []resource.Document     // all resources after the change, sorted
+	config    *resource.Configuration // compiled from docs
 	changes   []*iapmeshv1.ResourceChange
 	features  []string
-	enables   []string // the features that no single resource shows
+	enables   []string // newly used features that cannot be derived from a single resource
 	findings  finding.List
 	widenings finding.List
 	action    action.Action
-	owners    owners   // of docs
-	adopted   []string // see Applied
+	owners    owners   // the owners of docs
+	adopted   []string // see Applied.adopted
 
 	reapplied     []*iapmeshv1.Resource // see changelog.Comparison
-	interruptions finding.List          // of sessions on other routes; see namedGroupFindings
+	interruptions finding.List          // sessions interrupted on other routes; see namedGroupFindings
 }
 
 func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*checkedChange, error) {
@@ -227,8 +232,8 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	}
 	out.findings = append(out.findings, impactFindings(t, out.config, r.known)...)
 
-	// Editors are only warned about asserted groups. Otherwise, a single route with assertion.groups: all could
-	// keep every team from naming or dropping a group.
+	// Editors only get a warning about asserted groups. Otherwise, a single route with assertion.groups: all
+	// could prevent every team from adding or removing a group in its rules.
 	interruptions, assertedGroups := c.namedGroupFindings(t, r, out.config)
 	change := crossroute.Change{Before: t.View.Config, After: out.config, Nodes: t.View.Keyring.TrustedNodes()}
 	out.interruptions = interruptions
@@ -236,7 +241,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 
 	out.findings = append(out.findings, zonecheck.Findings(t.View.Config, out.config, change.Nodes)...)
 
-	// Notices are not part of review, whose warnings make doctor fail.
+	// Notices are added here rather than in review, because review's warnings make doctor fail.
 	out.findings = append(out.findings, delegationNotices(t.View.Config, out.config)...)
 	for _, n := range notice.All(t.Ctx, out.config, t.View.Keyring, t.Now) {
 		out.findings = append(out.findings,
@@ -251,7 +256,7 @@ func (c *Controller) check(t *txn.Tx, from *iapmeshv1.Manifest, r request) (*che
 	return out, nil
 }
 
-// compile is the part of review that needs only the resources.
+// compile performs the part of review that depends only on the resources.
 func (c *Controller) compile(
 	ctx context.Context, v *state.View, now time.Time, r request,
 ) (_ *checkedChange, err error) {
@@ -269,7 +274,8 @@ func (c *Controller) compile(
 	if err := cmp.Or(resource.CheckCount(len(next)), checkTotalSize(old, next)); err != nil {
 		return nil, err
 	}
-	docs := make([]resource.Document, 0, len(next)) // sorted once: all later sorts are quick then
+
+	docs := make([]resource.Document, 0, len(next)) // sorted once here, which makes later sorts cheap
 	for _, ref := range slices.SortedFunc(maps.Keys(next), resource.Ref.Compare) {
 		docs = append(docs, next[ref])
 	}
@@ -277,6 +283,7 @@ func (c *Controller) compile(
 	if out.config, err = v.Config.Recompile(docs, out.regions); err != nil {
 		return nil, err
 	}
+
 	doubts, err := out.config.ReviewContext(ctx, resource.Change{
 		Docs: docs, Known: r.known, Before: v.Config, Now: now, Again: r.again,
 		Changed: func(ref resource.Ref) bool { return old[ref].Hash != next[ref].Hash },
@@ -284,11 +291,13 @@ func (c *Controller) compile(
 	if err != nil {
 		return nil, err
 	}
+
 	out.changes, out.findings = changes(old, next, r.set), slices.Concat(out.config.SignInFindings(), doubts)
 	if r.files {
 		out.findings = append(out.findings,
 			out.config.MissingPolicyFindings(func(ref resource.Ref) bool { return r.set[ref].Spec != nil })...)
 	}
+
 	out.widenings = out.config.WideningFindings(v.Config)
 	out.action = actionOfChanges(out.changes, out.config)
 	needed := feature.Union(endpointFeatures(out.config), crossroute.Features(out.config))
@@ -297,10 +306,11 @@ func (c *Controller) compile(
 	return out, nil
 }
 
-// maxTotalSize bounds the JSON of all resources, so that they fit into one answer to the command line.
+// maxTotalSize limits the total JSON size of all resources, so that they fit in a single response to the CLI.
 const maxTotalSize = 62 << 20
 
-// checkTotalSize lets a configuration that is too large shrink.
+// checkTotalSize returns an error if next exceeds maxTotalSize and is larger than old. An oversized
+// configuration can therefore still shrink.
 func checkTotalSize(old, next map[resource.Ref]resource.Document) error {
 	size := func(docs map[resource.Ref]resource.Document) (n int) {
 		for _, d := range docs {
@@ -330,7 +340,8 @@ func (c *Controller) featuresOf(changes []*iapmeshv1.ResourceChange) (used []str
 	return used
 }
 
-// endpointFeatures returns feature.MCPEndpoints if a node without it would open more paths of an MCP server.
+// endpointFeatures returns feature.MCPEndpoints if a node without that feature would allow access to more
+// paths of an MCP server than intended.
 func endpointFeatures(config *resource.Configuration) []string {
 	for _, r := range config.Routes {
 		if !config.Document(r.Ref()).ConventionalEndpoints {
@@ -348,8 +359,9 @@ func endpointFeatures(config *resource.Configuration) []string {
 	return nil
 }
 
-// usersFor returns the users with whom the names in an apply are compared. If they cannot be read, the apply
-// goes on with a warning: it may be the repair. Editors get no users, because suggestions would reveal them.
+// usersFor returns the known users against which the names in an apply are checked. If they cannot be read,
+// it returns a warning instead of failing, because the apply may be what fixes the problem. It returns no
+// users for editors, because spelling suggestions would reveal them.
 func (c *Controller) usersFor(
 	ctx context.Context, set map[resource.Ref]resource.Document, remove ...resource.Ref,
 ) (known []identity.Identity, unchecked finding.List) {
@@ -370,8 +382,8 @@ func (a *Applied) changed() bool {
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action != "unchanged" })
 }
 
-// putBlobs writes the resources first, each under its hash: they are content, so writing one twice changes
-// nothing.
+// putBlobs stores each resource under its hash, before the manifest is committed. Blobs are
+// content-addressed, so writing one twice has no effect.
 func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource.Document) error {
 	var todo []store.Entry
 	for _, ref := range slices.SortedFunc(maps.Keys(set), resource.Ref.Compare) {
@@ -379,6 +391,7 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 		todo = append(todo, state.PutBlob(d.Hash, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source}))
 	}
+
 	for len(todo) > 0 {
 		batch := txn.FirstBatch(todo)
 		_, err := c.Act(ctx, "store resources", func(t *txn.Tx) error {
@@ -397,6 +410,7 @@ func (c *Controller) putBlobs(ctx context.Context, set map[resource.Ref]resource
 		if err != nil {
 			return err
 		}
+
 		todo = todo[len(batch):]
 	}
 	return nil
@@ -415,12 +429,14 @@ func changes(old, next, set map[resource.Ref]resource.Document) []*iapmeshv1.Res
 		}
 		out = append(out, ch)
 	}
+
 	for ref, before := range old {
 		if _, kept := next[ref]; !kept {
 			out = append(out, &iapmeshv1.ResourceChange{Kind: ref.Kind, Name: ref.Name, Action: "delete",
 				Before: before.JSON})
 		}
 	}
+
 	slices.SortFunc(out, func(a, b *iapmeshv1.ResourceChange) int {
 		return strings.Compare(a.Kind+"/"+a.Name, b.Kind+"/"+b.Name)
 	})
@@ -441,7 +457,7 @@ func (a *Applied) summary() string {
 	return strings.Join(parts, ", ")
 }
 
-// manifest returns the manifest that puts the change in force.
+// manifest builds the manifest for the resulting configuration.
 func (c *checkedChange) manifest(by string, now time.Time) *iapmeshv1.Manifest {
 	m := &iapmeshv1.Manifest{By: by, At: state.Stamp(now)}
 	for _, d := range c.docs {

@@ -6,7 +6,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// consents are those of users to MCP clients; signins.SignIns has them.
+// consents manages the consents that users have given to MCP clients. signins.SignIns implements it.
 type consents interface {
 	ListConsents(context.Context, *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
 	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest,

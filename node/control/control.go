@@ -1,11 +1,12 @@
-// Package control is what the leader does. control.go puts its services together, leader.go lists the tasks
-// that it runs by itself, api.go lists what administrators can ask, and mesh.go what nodes can ask. The
-// work is in the packages below: txn writes the state, rollout knows which node serves which revision,
-// secrets keeps the mesh's own keys, provision admits and revokes, and restore brings a snapshot back. The
-// rules are in package keyring.
+// Package control implements the leader of the control plane. control.go wires up its services, leader.go
+// lists its background tasks, api.go registers the admin API, and mesh.go serves the API for nodes.
 //
-// Only the leader writes, fenced by its term. A refused request writes nothing. Each record that a decision
-// has read guards the commit, so what was decided on an old state is decided again.
+// Most of the work is done in subpackages: txn writes the state, rollout tracks which node serves which
+// revision, secrets manages the mesh's internal keys, provision admits and revokes nodes, and restore
+// restores snapshots. The rules are in package keyring.
+//
+// Only the leader writes, and its writes are fenced by its term. A rejected request writes nothing. Every
+// record that a decision reads becomes a guard on its commit, so a decision based on stale state is retried.
 package control
 
 import (
@@ -37,37 +38,39 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Config is what a Controller needs.
+// Config configures a Controller.
 type Config struct {
 	txn.Config
-	// When this process was started, as it reports; zero: every process may speak in this node's name.
+	// Started is the start time that this process sends in its reports. If zero, any process may report as this
+	// node.
 	Started time.Time
-	Address string         // where others reach this node's mesh port; empty: as its record says
-	Secrets seal.Member    // opens, as this node, the recipient groups that it is a member of
-	Voters  rollout.Voters // nil: the engine has none, and Engine says how it is
+	Address string         // advertised address of the mesh port; defaults to the node's record
+	Secrets seal.Member    // opens the recipient groups that this node belongs to
+	Voters  rollout.Voters // nil if the storage engine has no voters; Engine then reports its status
 	Engine  func(context.Context) *iapmeshv1.EngineStatus
-	// Nil: the engine begins no later epoch, and no snapshot is restored into it.
+	// Epochs advances the storage engine's epoch. If nil, snapshots cannot be restored into the engine.
 	Epochs restore.Epochs
-	// Reads the token of a session that is to be ended; nil: no token proves anything.
+	// Session reads the token of a session that is being ended. If nil, no token is accepted as proof.
 	Session provision.ReadToken
-	// Asks an identity provider whether users can sign in, at hosts with their ports, and returns what stands in
-	// the way; nil: nobody asks.
+	// CheckProvider probes an identity provider and returns the problems that would prevent users from signing
+	// in at hosts, which may include ports. If nil, providers are not checked.
 	CheckProvider func(ctx context.Context, p *resource.IdentityProvider, hosts []string) []string
-	// Fetches the keys of a service's platforms, and returns what went wrong; nil: nobody does.
+	// CheckService fetches the keys of a service's platforms and returns any problems. If nil, services are not
+	// checked.
 	CheckService func(ctx context.Context, s *resource.Service) []string
-	// See provision.Config.
+	// CheckCopies is passed on to provision.Config.CheckCopies.
 	CheckCopies func(context.Context, provision.Departure) error
-	Registerer  prometheus.Registerer // nil: no metrics
-	Random      io.Reader             // default crypto/rand
+	Registerer  prometheus.Registerer // if nil, metrics are not registered
+	Random      io.Reader             // defaults to crypto/rand
 
-	PromoteAfter time.Duration // how long a control candidate must have been steady; default 10 s
-	Tick         time.Duration // how often the leader looks; default 1 s
-	// Records that one node may add by the denials that it reports, for one restore and to one leader; default
-	// 100,000.
+	PromoteAfter time.Duration // how long a control node must be healthy before it can vote; default 10s
+	Tick         time.Duration // interval at which the leader runs its tasks; default 1s
+	// MaxRestoredDenials limits how many records one node may add by reporting denials, per restore and per
+	// leader. The default is 100,000.
 	MaxRestoredDenials int
 }
 
-// Controller answers requests while its node leads; on other nodes it refuses with Unavailable.
+// Controller serves requests while its node is the leader. On other nodes, it rejects them with Unavailable.
 type Controller struct {
 	iapmeshv1.UnimplementedControlServiceServer
 	iapmeshv1.UnimplementedHistoryServiceServer
@@ -76,7 +79,8 @@ type Controller struct {
 	Secrets   *secrets.Service
 	Provision *provision.Service
 	Restores  *restore.Service
-	// KnownUsers lists who has signed in lately, so that apply can warn of misspelt names; nil: nobody.
+	// KnownUsers lists the users who have signed in recently, so that Apply can warn about misspelled names. It
+	// may be nil.
 	KnownUsers func(context.Context) ([]identity.Identity, error)
 	// DeviceCertificate receives each unverified NodeReport.device_certificate. It may be nil.
 	DeviceCertificate func(der []byte)
@@ -86,20 +90,22 @@ type Controller struct {
 	ids           *userids.Checker
 	promoteAfter  time.Duration
 	address       string
-	calls         ratelimit.Buckets[nodeCall] // how often each node has called
-	// Node → the term in which it has reported a missing commit; leader's loop only.
+	calls         ratelimit.Buckets[nodeCall] // rate limiters by node and call
+	// reportedMissing maps each node to the term in which it reported a missing commit. Only the leader loop
+	// accesses it.
 	reportedMissing map[string]store.Term
-	lostJoinTerm    atomic.Uint64 // the last term in which a node without a record has raised that warning
+	// lostJoinTerm is the last term in which an unknown node triggered the warning about lost commits.
+	lostJoinTerm atomic.Uint64
 
-	// These are taken in this order, and before the write lock.
-	nonOwnerChange turn // held for the whole change or dry run of an editor or viewer
-	configChange   turn // keeps other changes to the configuration from committing; see applyRun
+	// These locks are acquired in this order, and before the write lock.
+	nonOwnerChange turn // held throughout an editor's or viewer's change or dry run
+	configChange   turn // blocks other configuration commits; see applyRun
 
-	voting      sync.Mutex           // held while the members of the engine are changed
-	stableSince map[string]time.Time // control node → since when it keeps up; guarded by voting
+	voting      sync.Mutex           // held while changing the storage engine's membership
+	stableSince map[string]time.Time // when each control node became healthy; guarded by voting
 }
 
-// New makes a Controller.
+// New returns a Controller. Call Run to start it.
 func New(cfg Config) *Controller {
 	fallback.Clock(&cfg.Now)
 	if cfg.Random == nil {
@@ -107,6 +113,7 @@ func New(cfg Config) *Controller {
 	}
 	cfg.PromoteAfter = cmp.Or(cfg.PromoteAfter, 10*time.Second)
 	cfg.Tick = cmp.Or(cfg.Tick, time.Second)
+
 	tracker := rollout.New(txn.New(cfg.Config), rollout.Config{Started: cfg.Started, Tick: cfg.Tick,
 		Registerer: cfg.Registerer, Voters: cfg.Voters, Engine: cfg.Engine})
 	keys := secrets.New(tracker, cfg.Secrets, cfg.Random)
@@ -117,11 +124,13 @@ func New(cfg Config) *Controller {
 		checkProvider: cfg.CheckProvider, checkService: cfg.CheckService, promoteAfter: cfg.PromoteAfter,
 		stableSince: map[string]time.Time{}, reportedMissing: map[string]store.Term{}, address: cfg.Address,
 	}
+
 	c.Provision = provision.New(tracker, keys, provision.Config{Session: cfg.Session,
 		Registerer: cfg.Registerer, KnownUsers: c.knownUsers, CheckCopies: cfg.CheckCopies})
 	c.ids = userids.New(cfg.Store, func(ctx context.Context, accounts ...string) ([]identity.Identity, error) {
-		return c.Provision.RelatedUsers(ctx, accounts...) // it is replaced after New
+		return c.Provision.RelatedUsers(ctx, accounts...) // a closure, because RelatedUsers is replaced after New
 	})
+
 	tracker.AddWarningSources(c.userIDWarnings, rollout.WithView(c.Provision.SilenceWarnings))
 	tracker.Leaving = c.Provision.ExplainLeaving
 	return c
@@ -135,20 +144,23 @@ func (c *Controller) knownUsers(ctx context.Context) ([]identity.Identity, error
 	return c.KnownUsers(ctx)
 }
 
-// Run seeks leadership and leads, until ctx ends.
+// Run campaigns for leadership and performs the leader's tasks while elected, until ctx is canceled.
 func (c *Controller) Run(ctx context.Context) error {
-	if c.Voters != nil { // the engine elects none that the mesh has removed
+	if c.Voters != nil { // an engine with voters never elects a removed node
 		return c.run(ctx)
 	}
+
 	for {
 		if _, err := c.Source.Wait(ctx, c.mayLead); err != nil {
 			return ctx.Err()
 		}
+
 		leading, stop := context.WithCancel(ctx)
 		go func() {
 			defer stop()
 			_, _ = c.Source.Wait(leading, func(v *state.View) bool { return !c.mayLead(v) })
 		}()
+
 		err := c.run(leading)
 		stop()
 		if ctx.Err() != nil || !errors.Is(err, context.Canceled) {
@@ -168,7 +180,7 @@ func (c *Controller) run(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		c.Lead(term, cancel)
-		defer c.Processes.PromptAll() // the answer to their reports names the next leader
+		defer c.Processes.PromptAll() // the responses to the prompted reports name the next leader
 		defer c.Lead(0, nil)
 		return c.loop(ctx)
 	})

@@ -34,13 +34,13 @@ func (a Administrator) zones(v *state.View) []string {
 	return adminsession.ZonesOf(v.Config, v.AdminSessions()[a.SessionID])
 }
 
-// authorizeKey is the context key of the function that authorizes a session's call again.
+// authorizeKey is the context key for the function that reauthorizes a call made with a session.
 type authorizeKey struct{}
 
 // belowViewer reports whether the caller is only an editor, and so must not learn about users or keys.
 func belowViewer(ctx context.Context) bool { return !txn.HasRole(ctx, keyring.Viewer) }
 
-// editor checks one attempt at a change by a caller whose right to write comes from Zones.
+// editor checks one attempt at a change by a caller whose write permission comes from Zone resources.
 type editor struct {
 	view  *state.View
 	zones []string
@@ -50,8 +50,9 @@ type editor struct {
 	warnings finding.List
 }
 
-// editorOf authorizes the caller again, and returns nil unless zones bound the change. The role with which
-// the call was admitted does not count, because even an owner may have become an editor since.
+// editorOf reauthorizes the caller and returns an editor, or nil if the change is not restricted to zones. It
+// does not rely on the role with which the call was admitted, because even an owner may have been demoted to
+// an editor since then.
 func editorOf(t *txn.Tx, dryRun bool) (*editor, error) {
 	authorize, ok := t.Ctx.Value(authorizeKey{}).(func() (Administrator, error))
 	if !ok {
@@ -71,8 +72,8 @@ func editorOf(t *txn.Tx, dryRun bool) (*editor, error) {
 	return e, nil
 }
 
-// checkRequest applies the zones' bounds. If the view is older than the manifest that the transaction has
-// read, Act discards the result and decides again.
+// checkRequest checks that a request stays within the editor's zones. If the view is older than the manifest
+// that the transaction has read, Act discards the result and retries.
 func (e *editor) checkRequest(m *iapmeshv1.Manifest, r request) error {
 	if e == nil {
 		return nil
@@ -93,7 +94,7 @@ func (e *editor) checkRequest(m *iapmeshv1.Manifest, r request) error {
 	})))
 }
 
-// checkResult refuses the consequences that only the compiled configuration shows.
+// checkResult rejects the violations that are visible only in the compiled configuration.
 func (e *editor) checkResult(change *checkedChange, features feature.Table) error {
 	if e == nil {
 		return nil
@@ -120,7 +121,7 @@ func (e *editor) checkResult(change *checkedChange, features feature.Table) erro
 	return e.enforce(errors.Join(errs...))
 }
 
-// enforce returns the violations, or keeps them as warnings.
+// enforce returns violations, unless e.warnOnly is set, in which case it stores them as warnings.
 func (e *editor) enforce(violations error) error {
 	if violations == nil || !e.warnOnly {
 		return violations
@@ -133,10 +134,10 @@ func (e *editor) enforce(violations error) error {
 	return nil
 }
 
-// mayApply reports whether the caller is an editor whose request is within bounds so far.
+// mayApply reports whether the caller is an editor whose request has no violations so far.
 func (e *editor) mayApply() bool { return e != nil && len(e.warnings) == 0 }
 
-// routes returns the objects, such as "route/shop.web", of the editor's routes before and after a change.
+// routes returns references, such as "route/shop.web", to the editor's routes before and after a change.
 func (e *editor) routes(after *resource.Configuration) map[string]bool {
 	own := map[string]bool{}
 	for _, r := range slices.Concat(e.view.Config.Routes, after.Routes) {
@@ -147,8 +148,8 @@ func (e *editor) routes(after *resource.Configuration) map[string]bool {
 	return own
 }
 
-// checkMetadata limits what a request stores besides its routes. An oversized record of a change would be
-// dropped, and the history of every resource would end there.
+// checkMetadata limits the metadata that a request stores along with its routes. An oversized change record
+// would be dropped, which would truncate the history of every resource.
 func checkMetadata(r request) error {
 	for ref, d := range r.set {
 		if len(d.Source) > maxEditorSource || strings.ContainsFunc(d.Source, unicode.IsControl) {
@@ -164,8 +165,8 @@ func checkMetadata(r request) error {
 	return nil
 }
 
-// featuresForEditors returns the features that rule out no release which could still run the mesh: the
-// features in use, and all features of the release that introduced editors.
+// featuresForEditors returns the features that editors may use because they cannot prevent a rollback: the
+// features already in use, and all features of the release that introduced editors.
 func featuresForEditors(table feature.Table, v *state.View) []string {
 	for _, f := range table {
 		if f.Name == feature.ZoneEditors {

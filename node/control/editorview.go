@@ -16,8 +16,8 @@ import (
 // hiddenHeaderValue is what editors see instead of a value in request_headers.
 const hiddenHeaderValue = "(hidden from zone editors)"
 
-// adjustFindings adds a viewer's violations to a result. For a caller who is only an editor, it keeps only
-// the findings about the editor's own routes.
+// adjustFindings tailors the findings in applied to the caller. For a viewer, it adds the zone violations as
+// warnings. For a caller who is only an editor, it keeps only the findings about the editor's own routes.
 func (e *editor) adjustFindings(ctx context.Context, applied *Applied, after *resource.Configuration) {
 	if e == nil {
 		return
@@ -35,8 +35,9 @@ func (e *editor) adjustFindings(ctx context.Context, applied *Applied, after *re
 	applied.widenings = slices.DeleteFunc(applied.widenings, hidden)
 }
 
-// editorsMaySee lists the findings that reveal no user, block or key, as long as the review is not given the
-// known users. Any other code is hidden, including future ones.
+// editorsMaySee reports whether findings with this code may be shown to editors. The listed codes reveal no
+// user, block or key, as long as the review is not given the known users. All other codes are hidden,
+// including future ones.
 func editorsMaySee(code string) bool {
 	switch code {
 	case diag.FindingRoutePublic, diag.FindingRouteMorePublic, diag.FindingAddressPublic,
@@ -50,8 +51,8 @@ func editorsMaySee(code string) bool {
 	return false
 }
 
-// hideRequestHeaders replaces the values in a spec's request_headers if the caller is only an editor. Any of
-// them may be a credential, and editors cannot set the field. An empty value, which removes a header, stays.
+// hideRequestHeaders masks the values in a spec's request_headers if the caller is only an editor. Any value
+// may be a credential, and editors cannot set the field. Empty values, which remove a header, are not masked.
 func hideRequestHeaders(ctx context.Context, spec []byte) []byte {
 	if !belowViewer(ctx) || !bytes.Contains(spec, []byte(`"request_headers"`)) {
 		return spec
@@ -68,7 +69,7 @@ func hideRequestHeaders(ctx context.Context, spec []byte) []byte {
 	}
 
 	var headers map[string]string
-	_ = json.Unmarshal(route.Headers, &headers) // whatever is not decoded is not shown
+	_ = json.Unmarshal(route.Headers, &headers) // values that fail to decode are omitted
 	for name, value := range headers {
 		if value != "" {
 			headers[name] = hiddenHeaderValue
@@ -79,7 +80,8 @@ func hideRequestHeaders(ctx context.Context, spec []byte) []byte {
 	return bytes.ReplaceAll(spec, route.Headers, hidden)
 }
 
-// refuseHiddenHeaders keeps an owner who applies an editor's export from overwriting the real values.
+// refuseHiddenHeaders rejects routes that contain the hiddenHeaderValue placeholder, so that an owner who
+// applies an editor's export does not overwrite the real values.
 func refuseHiddenHeaders(set map[resource.Ref]resource.Document) error {
 	for ref, d := range set {
 		route, ok := d.Spec.(*resource.Route)

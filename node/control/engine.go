@@ -19,9 +19,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// EndWrites ends all changes to this engine, so that another one can continue from its state in the
-// returned epoch. With resume, it takes changes again; no other engine may have continued then. The same
-// call again changes nothing.
+// EndWrites makes this storage engine read-only, so that another engine can take over its state in the
+// returned epoch. If req.Resume is set, it re-enables writes instead, which is safe only if no other engine
+// has taken over. The call is idempotent.
 func (c *Controller) EndWrites(
 	ctx context.Context, req *iapmeshv1.EndWritesRequest,
 ) (*iapmeshv1.EndWritesResponse, error) {
@@ -32,12 +32,14 @@ func (c *Controller) EndWrites(
 		if err != nil {
 			return err
 		}
+
 		now := t.View.Revision.Epoch
 		act, until := action.EndWrites, now+1
 		epoch = max(until, m.EngineEpoch)
 		if req.Resume {
 			act, until, epoch = action.ResumeWrites, now, 0
 		}
+
 		if req.Resume == (now < m.EngineEpoch) {
 			m.EngineEpoch = until
 			t.Put(state.PutMesh(m))
@@ -50,10 +52,11 @@ func (c *Controller) EndWrites(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.EndWritesResponse{Epoch: epoch}, nil
 }
 
-// signInRecords is where a leader keeps who is signed in; signins.SignIns is one.
+// signInRecords exports the leader's sign-in records. signins.SignIns implements it.
 type signInRecords interface {
 	Export(context.Context) (iter.Seq2[store.Entry, error], error)
 }
@@ -73,19 +76,23 @@ func (e SignInExport) ExportSignIns(
 	if err := e.Controller.CatchUp(ctx); err != nil {
 		return err
 	}
+
 	records, err := e.Of.Export(ctx)
 	if err != nil {
 		return err
 	}
+
 	if _, err := e.Controller.Act(ctx, "export sign-ins", func(t *txn.Tx) error {
 		t.Record(action.ExportSignIns, txn.Caller(ctx), nil)
 		return nil
 	}); err != nil {
 		return err
 	}
+
 	send := func(part *iapmeshv1.SnapshotEntries) error {
 		return stream.Send(&iapmeshv1.ExportSignInsResponse{Entries: part})
 	}
+
 	var batch []store.Entry
 	for record, err := range records {
 		if err != nil {
@@ -101,22 +108,23 @@ func (e SignInExport) ExportSignIns(
 	return state.SendEntries(batch, send)
 }
 
-// exportBatch is how many records of sign-ins are held at a time.
+// exportBatch is the number of sign-in records buffered in memory during an export.
 const exportBatch = 900
 
-// newEngine is an engine that no node uses yet.
+// newEngine is a storage engine that no node uses yet.
 type newEngine interface {
 	store.Store
 	restore.Epochs
 }
 
-// Fill writes a whole state into an engine that holds no mesh, and checks that it is there. The record of
-// the mesh comes last: without it, no node uses the engine, so an interrupted call can be repeated.
+// Fill writes a complete state into a storage engine that contains no mesh, and verifies it. The mesh record
+// is written last. No node uses an engine without that record, so an interrupted call can safely be retried.
 func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry) error {
 	have, at, err := readWithoutMesh(ctx, s)
 	if err != nil {
 		return err
 	}
+
 	if at.Epoch < epoch {
 		if at, err = s.AdvanceEpoch(ctx, epoch); err != nil {
 			return fmt.Errorf("begin epoch %d: %w", epoch, err)
@@ -137,12 +145,14 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 		return fault.New(fault.Invalid, "the state has no mesh ID")
 	}
 	mesh, rest := entries[i], slices.DeleteFunc(slices.Clone(entries), isMesh)
+
 	empty := []store.Guard{{Key: state.PathMesh}}
 	for batch := range slices.Chunk(leftOver(have, rest), store.MaxOps) {
 		if _, err := s.Commit(ctx, store.Txn{Guards: empty, Deletes: batch}); err != nil {
 			return fmt.Errorf("clean up after an earlier attempt: %w", err)
 		}
 	}
+
 	for todo := rest; len(todo) > 0; {
 		batch := txn.FirstBatch(todo)
 		if _, err := s.Commit(ctx, store.Txn{Guards: empty, Puts: batch}); err != nil {
@@ -150,6 +160,7 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 		}
 		todo = todo[len(batch):]
 	}
+
 	if have, _, err = readWithoutMesh(ctx, s); err != nil {
 		return err
 	}
@@ -159,16 +170,18 @@ func Fill(ctx context.Context, s newEngine, epoch uint64, entries []store.Entry)
 			"the new engine's %d records do not match the old engine's %d: run the "+
 				"migration again", len(have), len(rest))
 	}
+
 	_, err = s.Commit(ctx, store.Txn{Guards: empty, Puts: []store.Entry{mesh}})
 	return err
 }
 
-// useAnotherPrefix is the advice for a store that is in use. Only etcd can be, because a command that creates
-// a mesh requires an empty data directory.
+// useAnotherPrefix is the advice shown when a store already contains a mesh. This can happen only with etcd,
+// because commands that create a mesh require an empty data directory.
 const useAnotherPrefix = "set store.prefix to an unused prefix, such as /iapmesh-2/, and grant the etcd " +
 	"user access to it. Keep the existing keys, because running nodes may need them"
 
-// readWithoutMesh reads all that an engine holds, and refuses one that holds a mesh.
+// readWithoutMesh returns all entries in a storage engine. It returns Conflict if the engine already contains
+// a mesh.
 func readWithoutMesh(ctx context.Context, s store.Store) ([]store.Entry, store.Revision, error) {
 	at, err := s.Sync(ctx)
 	if err == nil {

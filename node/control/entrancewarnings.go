@@ -11,13 +11,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// entranceWarnings names the proxies that a change may cut off by removing the entrance. Only a node's own
-// file says whether it uses that, so these are all that dial out.
+// entranceWarnings warns about the proxies that a change may disconnect by removing the tunnel endpoint
+// (entrance). Only a node's local config file shows whether it uses the endpoint, so the warning lists all
+// proxies that dial out.
 func entranceWarnings(v *state.View, next *resource.Configuration) finding.List {
 	open := func(s *resource.Settings) bool { return s != nil && s.Entrance != "" }
 	if !open(v.Config.Settings) || open(next.Settings) {
 		return nil
 	}
+
 	var sites []string
 	objects := []string{finding.Object(v.Config.Settings.Ref().String())}
 	for _, n := range v.Keyring.TrustedNodes() {
@@ -28,6 +30,7 @@ func entranceWarnings(v *state.View, next *resource.Configuration) finding.List 
 	if len(sites) == 0 {
 		return nil
 	}
+
 	slices.Sort(sites)
 	text := "Settings: without entrance, every proxy that uses the tunnel endpoint is disconnected " +
 		"from the mesh until you add it again. These proxies dial out: " +

@@ -10,20 +10,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Forgotten is what one control node had committed, and the mesh lost because other control nodes forgot
-// it.
+// Forgotten describes commits that one control node still had, but that the mesh lost because other control
+// nodes lost them.
 type Forgotten struct {
-	After, Until revision.Revision // the last commit that both states share; the last one that was forgotten
+	After, Until revision.Revision // the last commit shared by both states, and the last lost commit
 	Denials      []keyring.Denial
 }
 
-// FindForgotten compares a state that was set aside with the present one. Both have the same history up to
-// the last entry that they share; what was written later was lost.
+// FindForgotten compares a discarded state with the current one to find the lost commits. Both states have
+// the same history up to their last common entry, and anything written to the discarded state after that was
+// lost.
 func FindForgotten(lost, present []store.Entry) *Forgotten {
 	have := make(map[string]store.Entry, len(present))
 	for _, e := range present {
 		have[e.Key] = e
 	}
+
 	f := &Forgotten{}
 	for _, e := range lost {
 		if p, ok := have[e.Key]; ok && p.Revision.Same(e.Revision) && bytes.Equal(p.Value, e.Value) &&
@@ -34,10 +36,12 @@ func FindForgotten(lost, present []store.Entry) *Forgotten {
 			f.Until = e.Revision
 		}
 	}
+
 	newer := slices.DeleteFunc(slices.Clone(lost),
 		func(e store.Entry) bool { return !f.After.Before(e.Revision) })
-	v, _ := state.Build(newer, f.Until) // a record that cannot be decoded holds no denial
+	v, _ := state.Build(newer, f.Until) // undecodable records yield no denials
 	f.Denials = v.Keyring.Denials()
+
 	for _, k := range v.Keyring.Keys {
 		if k.State == keyring.KeySuspended {
 			f.Denials = append(f.Denials, keyring.Denial{Kind: keyring.DenyKey, Value: k.ID, State: string(k.State),
@@ -50,6 +54,7 @@ func FindForgotten(lost, present []store.Entry) *Forgotten {
 				Reason: n.Reason, At: n.StateSince})
 		}
 	}
+
 	for _, r := range v.Keyring.Revocations[keyring.RevokeSession] {
 		f.Denials = append(f.Denials, keyring.Denial{Kind: keyring.DenySession, Value: r.Value, Reason: r.Reason,
 			By: r.By, At: r.At})

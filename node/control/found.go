@@ -17,19 +17,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Bootstrap is what init commits: the mesh, its authority, its first node, administrator and key.
+// Bootstrap is the initial state that init commits: the mesh, its CA, and its first node, administrator and
+// key.
 type Bootstrap struct {
 	Mesh         keyring.Mesh
 	Authority    *keyring.Authority
 	AuthorityKey ed25519.PrivateKey
 	Node         *keyring.Node
-	SealingKey   seal.SealingKey // of the node
+	SealingKey   seal.SealingKey // the first node's sealing key
 	Admin        *keyring.Admin
-	Keys         []keyring.Key // the first is the bootstrap key, under whose id the first node counts
-	Features     []string      // that the mesh uses from its start
+	Keys         []keyring.Key // Keys[0] is the bootstrap key, to which the first node is attributed
+	Features     []string      // the features that the mesh uses from the start
 }
 
-// Found commits the first state of a mesh into an empty store. A store that holds a mesh is refused.
+// Found commits the initial state of a mesh to an empty store. It returns Conflict if the store already
+// contains a mesh.
 func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	v := &state.View{Keyring: keyring.NewSnapshot(store.Revision{}, keyring.Contents{
 		Mesh: f.Mesh, Nodes: map[string]*keyring.Node{f.Node.ID: f.Node},
@@ -43,6 +45,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	if have != nil {
 		return fault.New(fault.Conflict, "create a mesh: the store already holds a mesh: %s", useAnotherPrefix)
 	}
+
 	keys := secrets.New(nil, seal.Member{}, rand.Reader)
 	t.Put(state.PutMesh(f.Mesh))
 	t.Put(state.PutAuthority(f.Authority))
@@ -55,6 +58,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	for i := range f.Keys {
 		t.Put(state.PutKey(&f.Keys[i]))
 	}
+
 	if err := provision.FirstSessionKey(t, f.Node); err != nil {
 		return err
 	}
@@ -64,6 +68,7 @@ func Found(ctx context.Context, s store.Store, f Bootstrap) error {
 	if err := storeAuthorityKey(t, f); err != nil {
 		return err
 	}
+
 	if _, err := s.Commit(ctx, t.Txn(0)); err != nil {
 		return fmt.Errorf("create a mesh: %w", err)
 	}

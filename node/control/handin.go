@@ -20,16 +20,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxHandIn bounds the denials of one call, and those that are listed in all.
+// MaxHandIn limits the number of denials in one HandIn call, and also in the record of lost commits.
 const MaxHandIn = 1000
 
-// HandIn puts denials in force again that a control node had committed and the mesh forgot. The rules are
-// those for an administrator who asks for them, so a node that the quorum needs cannot be revoked. The last
-// owner can. A second call with the same denials changes nothing. Only control nodes may call it, because a
-// compromised proxy could deny everybody.
+// HandIn reapplies denials that a control node had committed but the mesh has lost. It follows the same rules
+// as a request from an administrator, so a node that the quorum needs cannot be revoked, but the last owner
+// can. The call is idempotent. Only control nodes may call it, because a compromised proxy could otherwise
+// lock everyone out.
 //
-// An error of kind Unavailable says that this node does not lead, or does not know yet whether the quorum
-// needs a node. The caller tries again.
+// It returns Unavailable if this node is not the leader, or does not know yet whether the quorum needs a
+// node. The caller should then retry.
 func (c *Controller) HandIn(
 	ctx context.Context, node string, req *iapmeshv1.HandInRequest,
 ) (revision.Revision, error) {
@@ -38,7 +38,7 @@ func (c *Controller) HandIn(
 		return none, err
 	}
 
-	// The caller may have noticed a restore of etcd before this node has.
+	// Sync first, because the caller may have noticed an etcd restore before this node did.
 	at, err := c.Store.Sync(ctx)
 	if err != nil {
 		return none, err
@@ -56,6 +56,7 @@ func (c *Controller) HandIn(
 		return none, fault.New(fault.Invalid, "report lost commits: %d denials, "+
 			"expected at most %d", len(req.Denials), MaxHandIn)
 	}
+
 	lost := &iapmeshv1.LostCommits{After: req.After, Until: req.Until}
 	var undecided []error
 	for i, d := range state.DenialsOf(req.Denials) {
@@ -67,10 +68,13 @@ func (c *Controller) HandIn(
 		if err != nil {
 			req.Denials[i].Problem = err.Error()
 		}
-		if err != nil || d.Kind != keyring.DenySession { // there may be many, and people do not know their ids
+		// List a session only on failure, because sessions can be numerous and their IDs mean nothing to
+		// administrators.
+		if err != nil || d.Kind != keyring.DenySession {
 			lost.Denials = append(lost.Denials, req.Denials[i])
 		}
 	}
+
 	if err := errors.Join(append(undecided, c.keepLost(ctx, lost))...); err != nil {
 		return none, err
 	}
@@ -81,7 +85,7 @@ func (c *Controller) HandIn(
 }
 
 func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial) error {
-	if c.Source.Followed().Keyring.Refuses(d) { // the view also has denials that are only in memory
+	if c.Source.Followed().Keyring.Refuses(d) { // not the view, which also has uncommitted denials
 		return nil
 	}
 
@@ -93,7 +97,7 @@ func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial
 	return err
 }
 
-// keepLost adds lost commits to the record that administrators have not read yet.
+// recordLost merges more into the record of lost commits that is awaiting an administrator's review.
 func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) error {
 	if !state.RevisionOf(more.After).Before(state.RevisionOf(more.Until)) {
 		return nil
@@ -106,13 +110,14 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 		}
 		if lost != nil && more.After == nil && len(more.Denials) == 0 &&
 			!laterLoss(state.RevisionOf(more.Until), state.RevisionOf(lost.Until)) {
-			return nil // a mere report of a loss adds nothing to its record
+			return nil // the loss is already recorded, and this report adds nothing
 		}
 
 		before := proto.CloneOf(lost)
 		if lost == nil {
 			lost = &iapmeshv1.LostCommits{After: more.After, Until: more.Until, NoticedAt: state.Stamp(t.Now)}
 		}
+
 		found := lost.After == nil && !laterLoss(state.RevisionOf(lost.Until), state.RevisionOf(more.Until))
 		if found || state.RevisionOf(more.After).Before(state.RevisionOf(lost.After)) {
 			lost.After = more.After
@@ -120,6 +125,7 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 		if state.RevisionOf(lost.Until).Before(state.RevisionOf(more.Until)) {
 			lost.Until = more.Until
 		}
+
 		for _, d := range more.Denials {
 			same := func(have *iapmeshv1.Denial) bool { return have.Kind == d.Kind && have.Value == d.Value }
 			if i := slices.IndexFunc(lost.Denials, same); i >= 0 {
@@ -128,6 +134,7 @@ func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) 
 				lost.Denials = append(lost.Denials, d)
 			}
 		}
+
 		if before != nil && proto.Equal(before, lost) {
 			return nil
 		}
@@ -145,7 +152,7 @@ func putLost(t *txn.Tx, lost *iapmeshv1.LostCommits) error {
 	return nil
 }
 
-// SettleLostCommits deletes the record of lost commits, which an administrator has read.
+// SettleLostCommits deletes the record of lost commits after an administrator has reviewed it.
 func (c *Controller) SettleLostCommits(
 	ctx context.Context, _ *iapmeshv1.SettleLostCommitsRequest,
 ) (*iapmeshv1.SettleLostCommitsResponse, error) {
@@ -158,12 +165,14 @@ func (c *Controller) SettleLostCommits(
 		if err == nil && lost == nil {
 			err = fault.New(fault.NotFound, "there are no lost commits to confirm")
 		}
-		if err == nil && len(t.View.VoidAccessRequests()) > 0 { // without the record, they would count again
+		// Deleting the record now would make the voided access requests valid again.
+		if err == nil && len(t.View.VoidAccessRequests()) > 0 {
 			err = fault.New(fault.Unavailable, "the leader is still ending memberships: try again")
 		}
+
 		t.Delete(state.PathLostCommits)
 		detail := map[string]string{"until": state.RevisionOf(lost.GetUntil()).String()}
-		if lost.GetAfter() != nil { // their denials were found, so later leaders need not look for them
+		if lost.GetAfter() != nil { // the denials were recovered, so later leaders can skip them
 			detail["after"] = state.RevisionOf(lost.After).String()
 		}
 		t.Record(action.SettleLostCommits, txn.Caller(ctx), detail)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// impactFindings returns what a new configuration means for administrators, keys and nodes.
+// impactFindings returns findings about the impact of a new configuration on administrators, keys and nodes.
 func impactFindings(t *txn.Tx, after *resource.Configuration, users []identity.Identity) finding.List {
 	change := impact.Change{Before: t.View.Config, After: after, Keyring: t.View.Keyring, Now: t.Now,
 		Users: users}

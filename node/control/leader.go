@@ -10,22 +10,24 @@ import (
 )
 
 const (
-	// wrongClockFor is how long a leader whose clock is wrong waits before it gives up: where all machines were
-	// suspended together, all clocks jump, and each node reports that within a second.
+	// badClockGrace is how long a leader whose clock appears wrong waits before it steps down. If all machines
+	// were suspended together, all clocks jump, and each node reports its new time within a second.
 	wrongClockFor = 3 * time.Second
-	// clockTicks is how many ticks a new leader waits for the clocks of others: it may be the only one left.
+	// clockTicks is how many ticks a new leader waits for other nodes to report their clocks. The wait is
+	// limited because the leader may be the only node left.
 	clockTicks = 10
 )
 
-// task is a part of the leader's own work. It commits by itself, and changes nothing where nothing is due.
-// Whether the time for something has come, it asks Clock.Confirmed: TestNoTaskReadsTheWallClock holds that.
+// task is a background job of the leader. It makes its own commits, and changes nothing if no work is due. It
+// must use Clock.Confirmed to decide what is due, which TestNoTaskReadsTheWallClock enforces.
 type task struct {
 	name string
 	run  func(context.Context, *state.View) error
 	when trigger
 }
 
-// tasks lists all that the leader does by itself, in this order. schedule.go explains the triggers.
+// tasks returns the leader's background tasks in the order in which they run. The triggers are described in
+// schedule.go.
 func (c *Controller) tasks() []task {
 	return []task{
 		{"write pending audit records", c.WritePending, onTick},
@@ -63,20 +65,24 @@ func (c *Controller) tasks() []task {
 	}
 }
 
-// loop runs a round at each tick and each new view; in a small mesh also at each report that has news. A
-// task that fails is logged and tried again. A leader whose clock is wrong does nothing and, if that lasts,
-// ends with an error: then another one leads. So does a leader that lacks a feature in use.
+// loop runs a round of tasks on every tick and every new view, and in a small mesh also whenever a node
+// reports a change. Failed tasks are logged and retried.
+//
+// A leader whose clock is wrong runs no tasks. If that persists, or if the leader lacks a feature that is in
+// use, loop returns an error so that another node can take over.
 func (c *Controller) loop(ctx context.Context) error {
 	ticker := time.NewTicker(c.Tick)
 	defer ticker.Stop()
+
 	r := c.newRounds()
 	for ticked := true; ; {
 		changed, reported := c.Source.Changed(), c.Reports.Changed()
 		if err := r.next(ctx, ticked); err != nil {
 			return err
 		}
+
 		if !r.schedule.small() {
-			reported = nil // the next tick finds what has come
+			reported = nil // new reports are picked up at the next tick
 		}
 		ticked = false
 		select {
@@ -90,26 +96,27 @@ func (c *Controller) loop(ctx context.Context) error {
 	}
 }
 
-// rounds are those of one term.
+// rounds runs the leader's tasks during one term.
 type rounds struct {
 	*Controller
 	schedule *schedule
-	quiet    *slog.Logger // tasks are tried again with every round
+	quiet    *slog.Logger // suppresses repeated messages, because tasks are retried every round
 	began    time.Time
-	right    time.Time // when the clock was last right
+	right    time.Time // when the clock last passed its check
 }
 
 func (c *Controller) newRounds() *rounds {
 	return &rounds{c, newSchedule(c.tasks()), quietlog.New(c.Logger), time.Now(), time.Now()}
 }
 
-// next runs the tasks that are due. An error ends the term.
+// next runs the tasks that are due. If it returns an error, the leader steps down.
 func (r *rounds) next(ctx context.Context, ticked bool) error {
 	v := r.Source.Load()
 	if v != nil && r.CheckFeatures(v) != nil {
 		return r.CheckFeatures(v)
 	}
-	r.WriteTime() // so that it is known if the clock is set back
+
+	r.WriteTime() // record the time, to detect when the clock is set back
 	mayAct := v != nil && (r.MeasuresClocks(v) || time.Since(r.began) > clockTicks*r.Tick)
 	if err := r.CheckClock(); err == nil {
 		r.right = time.Now()
@@ -119,6 +126,7 @@ func (r *rounds) next(ctx context.Context, ticked bool) error {
 	if v == nil {
 		return nil
 	}
+
 	r.DisputeClock(v)
 	r.schedule.observe(v, r.Reports.Heard(), ticked)
 	r.schedule.run(ticked, func(t task) bool {

@@ -16,11 +16,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxLoopSearch bounds the routes that are followed from one upstream.
+// maxLoopSearch limits the number of routes that are followed from one upstream.
 const maxLoopSearch = 32
 
-// loopWarnings names changed routes whose upstreams appear to lead back to them through the mesh. Unchanged
-// routes are left out: with split-horizon DNS such a route works, and proxies report the loops that occur.
+// loopWarnings warns about changed routes whose upstreams appear to lead back to them through the mesh.
+// Unchanged routes are skipped, because such a route can work with split-horizon DNS, and proxies report the
+// loops that actually occur.
 func loopWarnings(
 	v *state.View, next *resource.Configuration, changes []*iapmeshv1.ResourceChange,
 ) (out finding.List) {
@@ -44,12 +45,12 @@ func loopWarnings(
 	return out
 }
 
-// loopFinder follows upstreams through the mesh, without asking DNS.
+// loopFinder follows upstreams through the mesh without resolving DNS names.
 type loopFinder struct {
 	config    *resource.Configuration
 	regions   []string
 	addresses map[string]bool // host:port of the proxies' HTTPS listeners
-	ports     map[string]bool // of these addresses
+	ports     map[string]bool // the ports in addresses
 }
 
 func newLoopFinder(v *state.View, config *resource.Configuration) loopFinder {
@@ -81,7 +82,8 @@ func (f loopFinder) pathTo(goal, from *resource.Route, seen map[string]bool) []s
 	return nil
 }
 
-// nextRoute returns the route that gets what a route sends to an upstream, or nil if that leaves the mesh.
+// nextRoute returns the route that would receive the requests that route forwards to u, or nil if u is
+// outside the mesh.
 func (f loopFinder) nextRoute(route *resource.Route, u resource.Upstream) *resource.Route {
 	at, err := url.Parse(strings.ToLower(u.URL))
 	if err != nil || at.Scheme != "https" {

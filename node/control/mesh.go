@@ -18,7 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CommitDenial implements MeshService. Any node may hand one over: the administrator's signature counts.
+// CommitDenial implements MeshService. Any node may submit a denial, because the administrator's signature is
+// what authorizes it.
 func (m *MeshServer) CommitDenial(
 	ctx context.Context, req *iapmeshv1.CommitDenialRequest,
 ) (*iapmeshv1.CommitDenialResponse, error) {
@@ -28,18 +29,19 @@ func (m *MeshServer) CommitDenial(
 	return &iapmeshv1.CommitDenialResponse{}, m.Controller.Provision.CommitDenial(ctx, req.Denial)
 }
 
-// PointToLeader is the interceptor that names the leader in a trailer if this node does not lead.
+// PointToLeader is a unary interceptor that adds the leader's ID and address as a trailer when a call fails
+// because this node is not the leader.
 func PointToLeader(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
 	resp, err := handler(ctx, req)
 	if md := leaderOf(err); md != nil {
-		_ = grpc.SetTrailer(ctx, md) // the error says it, too
+		_ = grpc.SetTrailer(ctx, md) // best effort; the error also names the leader
 	}
 	return resp, err
 }
 
-// PointStreamToLeader is the same for streams.
+// PointStreamToLeader is the streaming counterpart of PointToLeader.
 func PointStreamToLeader(
 	srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
@@ -58,14 +60,14 @@ func leaderOf(err error) metadata.MD {
 	return metadata.Pairs(peer.LeaderTrailer, e.ID+" "+e.Address)
 }
 
-// signIns are those that the leader keeps; signins.SignIns is one.
+// signIns is the leader's store of user sign-ins. signins.SignIns implements it.
 type signIns interface {
 	Keep(ctx context.Context, node *keyring.Node, in *iapmeshv1.SignIn) error
 	Renew(ctx context.Context, sessionID, host, secret string) (*iapmeshv1.RenewSessionResponse, error)
 	End(ctx context.Context, sessionID string) error
 }
 
-// grants are those of MCP clients; signins.SignIns has them.
+// grants manages the grants of MCP clients. signins.SignIns implements it.
 type grants interface {
 	UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error)
 }
@@ -77,32 +79,36 @@ type MeshServer struct {
 	iapmeshv1.UnimplementedGrantServiceServer
 	iapmeshv1.UnimplementedConsentServiceServer
 	Controller *Controller
-	// Caller says which node calls: its certificate's, by record.
+	// Caller returns the ID of the calling node, based on its certificate and its node record.
 	Caller func(context.Context) (string, error)
-	// Source says from where: what a key's scope is held against.
+	// Source returns the caller's IP address, against which a key's scope is checked.
 	Source func(context.Context) (netip.Addr, error)
-	// Follower serves one follower.
+	// Follower serves the Follow stream of one node.
 	Follower func(node string, stream grpc.BidiStreamingServer[iapmeshv1.FollowRequest,
 		iapmeshv1.FollowResponse]) error
-	// QuorumRound returns after a round to a quorum that began after the call: what the leader's age stands on.
+	// QuorumRound blocks until a round trip to a quorum, started after the call, has completed. The age of the
+	// leader's view is measured from such a round.
 	QuorumRound func(context.Context) error
-	// SignIns keeps users' sign-ins and renews their sessions.
+	// SignIns stores users' sign-ins and renews their sessions.
 	SignIns signIns
-	// EndEarlier is signins.SignIns.EndEarlier. Nil: a sign-out ends only the sessions that the proxy names.
+	// EndEarlier ends a browser's other sign-ins; see signins.SignIns.EndEarlier. If nil, a sign-out ends only
+	// the sessions that the proxy specifies.
 	EndEarlier func(ctx context.Context, id string, revoke func(id string) error) error
-	// RenewUndelivered is signins.SignIns.RenewUndelivered. If it is nil, an unknown sign-in counts as ended.
+	// RenewUndelivered renews a sign-in that may not have reached the leader yet; see
+	// signins.SignIns.RenewUndelivered. If nil, an unknown sign-in is treated as ended.
 	RenewUndelivered func(ctx context.Context, node string, req *iapmeshv1.RenewSessionRequest) (
 		*iapmeshv1.RenewSessionResponse, error)
-	// RenewOpen is signins.SignIns.RenewOpen. Nil: a call ends with its token.
+	// RenewOpen renews the session of a call that is still open; see signins.SignIns.RenewOpen. If nil, a call
+	// ends when its token expires.
 	RenewOpen func(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error)
-	// Grants rotates the refresh tokens of MCP clients. GrantService needs it.
+	// Grants rotates the refresh tokens of MCP clients. It is required for GrantService.
 	Grants grants
-	// Consents lists and ends them for users. ConsentService needs it.
+	// Consents lists and ends users' consents. It is required for ConsentService.
 	Consents consents
-	// Providers answers identity providers, below the path /<provider>/.
+	// Providers handles requests from identity providers under the path /<provider>/.
 	Providers http.Handler
-	// Barrier returns once a quorum stores everything that the leader had stored before the call. Nil: no
-	// control node votes.
+	// Barrier blocks until a quorum has stored everything that the leader had stored before the call. It is nil
+	// if the storage engine has no voters.
 	Barrier func(context.Context) error
 }
 
@@ -132,7 +138,8 @@ func (m *MeshServer) RecoverOwner(
 	return m.Controller.Provision.RecoverOwner(ctx, node, req)
 }
 
-// RelayJoin implements MeshService. Only control nodes terminate joins, so only they may relay one.
+// RelayJoin implements MeshService. Only control nodes accept join connections, so only they may relay a
+// join.
 func (m *MeshServer) RelayJoin(
 	ctx context.Context, req *iapmeshv1.RelayJoinRequest,
 ) (*iapmeshv1.JoinResponse, error) {
@@ -140,6 +147,7 @@ func (m *MeshServer) RelayJoin(
 	if err != nil {
 		return nil, err
 	}
+
 	v, err := m.Controller.View()
 	if err != nil {
 		return nil, err
@@ -147,16 +155,17 @@ func (m *MeshServer) RelayJoin(
 	if !v.Keyring.IsControl(node) {
 		return nil, fault.New(fault.Denied, "node %s is not a control node and cannot relay joins", node)
 	}
+
 	resp, err := m.Controller.Provision.Admit(ctx, req)
 	if errors.Is(err, keyring.ErrNotYetActive) || errors.Is(err, keyring.ErrAwaitsConfirmation) ||
 		errors.Is(err, keyring.ErrRestoring) || errors.Is(err, keyring.ErrNotYetSilent) {
-		// The joiner is to come again, not the node that relays it.
+		// Mark the result as final for the relaying node. The joining node is the one that should retry.
 		_ = grpc.SetTrailer(ctx, metadata.Pairs(peer.DecidedTrailer, "1"))
 	}
 	return resp, err
 }
 
-// present is Caller for calls that an expired node may not make before it has renewed its certificate.
+// unexpiredCaller is like Caller, but rejects an expired node, which must renew its certificate first.
 func (m *MeshServer) present(ctx context.Context) (string, error) {
 	node, err := m.Caller(ctx)
 	if err != nil {
@@ -225,12 +234,15 @@ func (m *MeshServer) EndSession(
 	if err != nil {
 		return nil, err
 	}
+
 	at, err := m.Controller.Provision.EndSession(ctx, node, req)
 	if err != nil {
 		return nil, err
 	}
+
 	if m.EndEarlier != nil {
-		err := m.EndEarlier(ctx, req.SessionId, func(id string) (err error) { // within the bounds of this node
+		// The calling node's limits also apply to these revocations.
+		err := m.EndEarlier(ctx, req.SessionId, func(id string) (err error) {
 			at, err = m.Controller.Provision.EndSession(ctx, node, &iapmeshv1.EndSessionRequest{SessionId: id})
 			return err
 		})
@@ -238,13 +250,16 @@ func (m *MeshServer) EndSession(
 			return nil, fmt.Errorf("end the earlier sessions of a browser: %w", err)
 		}
 	}
-	if err := m.SignIns.End(ctx, req.SessionId); err != nil { // the session is revoked: nobody can renew it
+
+	// A failure is harmless, because the session is already revoked and cannot be renewed.
+	if err := m.SignIns.End(ctx, req.SessionId); err != nil {
 		m.Controller.Logger.WarnContext(ctx, "sign-in not deleted yet", "session_id", req.SessionId, "error", err)
 	}
 	return &iapmeshv1.EndSessionResponse{Revision: state.RevisionProto(at)}, nil
 }
 
-// proxy returns the record of the proxy that calls. Where this node does not lead, its error says who does.
+// callingProxy returns the record of the calling node, which must be a proxy or a control node. If this node
+// is not the leader, the error identifies the leader.
 func (m *MeshServer) proxy(ctx context.Context) (*keyring.Node, error) {
 	node, err := m.present(ctx)
 	if err != nil {
@@ -282,14 +297,17 @@ func (m *MeshServer) RenewSession(
 	if !m.Controller.Source.Load().SpeaksFor(node, req.Host) {
 		return nil, fault.New(fault.Denied, "node %s is private, and has no route on host %.80q", node.ID, req.Host)
 	}
-	if req.Undelivered != nil && m.RenewUndelivered != nil && !node.Private { // it can cause a revocation
+
+	// Private nodes may not use RenewUndelivered, because it can cause a revocation.
+	if req.Undelivered != nil && m.RenewUndelivered != nil && !node.Private {
 		return m.RenewUndelivered(ctx, node.ID, req)
 	}
 	if req.ForOpenCall && m.RenewOpen != nil {
 		return m.RenewOpen(ctx, req.SessionId, req.Host)
 	}
+
 	resp, err := m.SignIns.Renew(ctx, req.SessionId, req.Host, req.Secret)
-	if resp.GetOpenOnly() && req.KnowsOpenOnly { // a proxy of 0.2 would give the browser a token for it
+	if resp.GetOpenOnly() && req.KnowsOpenOnly { // a 0.2 proxy would wrongly issue a token to the browser
 		return resp, nil
 	}
 	if err != nil {
@@ -316,6 +334,7 @@ func (m *MeshServer) Leave(
 	if err != nil {
 		return nil, err
 	}
+
 	if end := req.GetAuditLogEnd(); end != nil {
 		m.Controller.Reports.HearAuditLogEnd(node, end)
 	}
@@ -324,6 +343,7 @@ func (m *MeshServer) Leave(
 	if err != nil {
 		return nil, err
 	}
+
 	if n := m.Controller.Source.Load().Keyring.Nodes[node]; n != nil && n.HasRole(keyring.RoleControl) {
 		m.Controller.settleVoters(ctx)
 	}

@@ -15,18 +15,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// correctDates dates back the records that were written while the clock was ahead, once it is right again.
-// Else a key would not be valid yet, and rotations and the ends of memberships would wait for as long as the
-// clock was wrong by.
+// correctDates backdates the records that were written while the clock was ahead, once the clock has been
+// corrected. Otherwise keys would not be valid yet, and rotations and membership expirations would be delayed
+// by the size of the clock error.
 func (c *Controller) correctDates(ctx context.Context, _ *state.View) error {
-	// It reads the state as it is stored: a view also shows the signed denials that are not committed yet.
+	// Read the stored state, because the view also contains signed denials that are not committed yet.
 	if now := c.Clock.Read(); !now.Retracted() || len(corrected(c.Source.Followed(), now)) == 0 {
 		return nil
 	}
 	_, err := c.Act(ctx, "correct dates", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
 		for _, e := range txn.FirstBatch(corrected(c.Source.Followed(), c.Clock.Read())) {
-			if _, err := t.Get(e.Key); err != nil { // guards it
+			if _, err := t.Get(e.Key); err != nil { // reading the key guards the commit
 				return err
 			}
 			t.Put(e)
@@ -36,13 +36,14 @@ func (c *Controller) correctDates(ctx context.Context, _ *state.View) error {
 	return err
 }
 
-// redating corrects the times of one record.
+// redating corrects the timestamps of one record.
 type redating struct {
 	clock.Reading
 	changed bool
 }
 
-// event moves a time of the future to the present, and the deadlines that were counted from it by as much.
+// event moves a misdated future timestamp to the current time, and shifts the deadlines derived from it by
+// the same amount.
 func (r *redating) event(at *time.Time, deadlines ...*time.Time) {
 	if !r.Misdated(*at) {
 		return
@@ -56,13 +57,13 @@ func (r *redating) event(at *time.Time, deadlines ...*time.Time) {
 	*at, r.changed = now, true
 }
 
-// end corrects a deadline that was set to life after some moment.
+// end corrects a deadline that was computed by adding life to a possibly misdated timestamp.
 func (r *redating) end(deadline *time.Time, life time.Duration) {
 	began := deadline.Add(-life)
 	r.event(&began, deadline)
 }
 
-// redate appends the records that correct changes.
+// redate calls correct on a copy of each record in all, and appends the modified records to out.
 func redate[T any](out []store.Entry, now clock.Reading, all map[string]*T, put func(*T) store.Entry,
 	correct func(*redating, *T),
 ) []store.Entry {
@@ -78,7 +79,7 @@ func redate[T any](out []store.Entry, now clock.Reading, all map[string]*T, put 
 	return out
 }
 
-// corrected returns the records with times of the future, as they should be.
+// correctedRecords returns corrected versions of all records that have misdated future timestamps.
 func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
 	k := v.Keyring
 	out = redate(out, now, k.Keys, state.PutKey, func(r *redating, key *keyring.Key) {
@@ -92,33 +93,40 @@ func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
 			r.event(new(next.NotBefore), &key.GraceUntil)
 		}
 	})
+
 	out = redate(out, now, k.Nodes, state.PutNode, func(r *redating, n *keyring.Node) {
 		r.event(&n.EnrolledAt)
 		r.event(&n.StateSince)
 	})
+
 	out = redate(out, now, k.Admins, state.PutAdmin, func(r *redating, a *keyring.Admin) {
 		r.event(&a.CreatedAt)
 		r.event(&a.RevokedAt)
 		r.end(&a.ExpiresAt, keyring.AdminLife)
 	})
+
 	out = redate(out, now, k.SigningKeys, state.PutSigningKey, func(r *redating, key *keyring.SigningKey) {
 		r.event(&key.AnnouncedAt)
 		r.event(&key.ActiveAt)
 		r.event(&key.StateSince, &key.RetireAt)
 	})
+
 	out = redate(out, now, k.Authorities, state.PutAuthority, func(r *redating, a *keyring.Authority) {
 		r.event(&a.CreatedAt)
 		r.event(&a.ActiveAt)
 		r.event(&a.RetiredAt)
 	})
+
 	out = redate(out, now, k.Groups, state.PutRecipientGroup, func(r *redating, g *keyring.RecipientGroup) {
 		r.event(&g.RotatedAt)
 	})
+
 	for _, kind := range k.Revocations {
 		out = redate(out, now, kind, state.PutRevocation, func(r *redating, x *keyring.Revocation) {
 			r.event(&x.At, &x.ExpiresAt)
 		})
 	}
+
 	for key, at := range k.Lifted {
 		if now.Misdated(at) {
 			kind, value, _ := strings.Cut(key, "/")
@@ -126,6 +134,7 @@ func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
 			out = append(out, state.PutLifted(lifted, "leader", now.Latest))
 		}
 	}
+
 	ring, r := k.GossipRing, redating{Reading: now}
 	r.event(&ring.BegunAt)
 	r.event(&ring.Since)
@@ -135,16 +144,19 @@ func corrected(v *state.View, now clock.Reading) (out []store.Entry) {
 	return append(out, correctedRequests(v, now)...)
 }
 
-// beganByClock reports whether the leader has set the beginning of a key, and not an administrator.
+// startSetByLeader reports whether a key's NotBefore came from the leader's clock rather than from an
+// administrator.
 func beganByClock(k *keyring.Key) bool { return k.NotBefore.Equal(k.CreatedAt) || k.ProposedBy != "" }
 
-// correctedRequests leaves out the requests that are void: one that is written again would count again.
+// correctedRequests returns corrected versions of the misdated access requests. It skips void requests,
+// because rewriting one would make it valid again.
 func correctedRequests(v *state.View, now clock.Reading) (out []store.Entry) {
 	void := v.VoidAccessRequests()
 	for _, request := range v.AccessRequests() {
 		if _, isVoid := void[request]; isVoid {
 			continue
 		}
+
 		asked, answered, ends := state.Time(request.AskedAt), state.Time(request.AnsweredAt),
 			state.Time(request.EndsAt)
 		r := redating{Reading: now}
@@ -154,6 +166,7 @@ func correctedRequests(v *state.View, now clock.Reading) (out []store.Entry) {
 			r.event(&asked)
 			r.event(&answered, &ends)
 		}
+
 		if r.changed {
 			request = proto.CloneOf(request)
 			request.AskedAt, request.AnsweredAt = state.Stamp(asked), state.Stamp(answered)

@@ -11,19 +11,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// noteMissingCommits stores that a node has seen a commit which the leader does not have, so that status
-// warns until an administrator confirms it. A node proves nothing and may be stolen: its report puts no
-// denial in force, and counts once in a term.
+// noteMissingCommits records that a node has seen a commit that the leader does not have, so that status
+// shows a warning until an administrator confirms it. The report cannot be verified and the node may be
+// compromised, so the report never applies a denial and is accepted only once per term.
 func (c *Controller) noteMissingCommits(ctx context.Context, v *state.View) error {
 	began, err := c.Inherited(ctx)
 	if err != nil {
 		return err
 	}
+
 	for _, n := range v.Keyring.Nodes {
 		report, _ := c.Reports.Get(n.ID)
 		if !n.Trusted() || c.reportedMissing[n.ID] == began.Term {
 			continue
 		}
+
 		for _, at := range []*iapmeshv1.Revision{report.GetRevision(), report.GetReplaced()} {
 			seen := state.RevisionOf(at)
 			missing, err := c.lacksCommit(ctx, v, began, seen)
@@ -33,6 +35,7 @@ func (c *Controller) noteMissingCommits(ctx context.Context, v *state.View) erro
 			if !missing {
 				continue
 			}
+
 			if err := c.keepMissing(ctx, n, seen); err != nil {
 				return err
 			}
@@ -50,19 +53,21 @@ func (c *Controller) lacksCommit(
 	ctx context.Context, v *state.View, began txn.Inherited, seen revision.Revision,
 ) (bool, error) {
 	switch {
-	case seen.Epoch != v.Revision.Epoch: // a restore or a move has replaced the history
+	case seen.Epoch != v.Revision.Epoch: // a restore or migration has replaced the history
 		return false, nil
-	case seen.Term != 0 && seen.Term < uint64(began.Term): // a leader begins with all commits of earlier ones
+	// A new leader starts with all commits from earlier terms.
+	case seen.Term != 0 && seen.Term < uint64(began.Term):
 		last := began.Revision
 		return last.Epoch == seen.Epoch && (last.Before(seen) || last.Index < seen.Index), nil
 	case !v.Revision.Before(seen):
 		return false, nil
 	}
-	latest, err := c.Store.Sync(ctx) // the node may only be faster than the leader's own view
+	latest, err := c.Store.Sync(ctx) // the node may just be ahead of the leader's own view
 	return err == nil && latest.Before(seen), err
 }
 
-// keepMissing writes the record of lost commits without After, unless it tells of that loss already.
+// recordMissing writes a record of lost commits with After unset, unless the existing record already covers
+// this loss.
 func (c *Controller) keepMissing(ctx context.Context, by *keyring.Node, seen revision.Revision) error {
 	_, err := c.Act(ctx, "keep that commits may be lost", func(t *txn.Tx) error {
 		t.Record(action.NoteMissingCommits, "leader",
@@ -77,8 +82,8 @@ func (c *Controller) keepMissing(ctx context.Context, by *keyring.Node, seen rev
 	return err
 }
 
-// laterLoss reports whether a lost commit is of a later leader than another one. Nodes have seen different
-// commits of one loss, so the index does not tell.
+// laterLoss reports whether lost commit a was made by a later leader than lost commit b. It ignores the
+// index, because nodes may have seen different commits from the same loss.
 func laterLoss(a, b revision.Revision) bool {
 	a.Index, b.Index = 0, 0
 	return b.Before(a)

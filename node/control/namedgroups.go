@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// namedGroupFindings warns if a change of the named groups affects sessions on other routes.
+// namedGroupFindings warns if changing the set of groups that rules refer to affects sessions on other
+// routes.
 func (c *Controller) namedGroupFindings(
 	t *txn.Tx, r request, next *resource.Configuration,
 ) (interruptions, assertedGroups finding.List) {

@@ -10,22 +10,26 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// settleNameIDDefaults ends an upgrade from 0.2 when its last node is gone. The SAML providers of that moment
-// are asked as 0.2 asked them for ever, and later ones as in a new mesh.
+// settleNameIDDefaults completes an upgrade from 0.2 once the last 0.2 node is gone. The SAML providers that
+// exist at that point permanently keep 0.2's default NameID format, and providers added later use the default
+// of a new mesh.
 func (c *Controller) settleNameIDDefaults(ctx context.Context, v *state.View) error {
 	due := func(v *state.View) bool {
 		of02 := func(n *keyring.Node) bool { return len(n.Features) == 0 }
 		return v.NameIDDefaults(c.Clock.Confirmed()).Upgrading && v.Problem == nil &&
 			!slices.ContainsFunc(v.Keyring.TrustedNodes(), of02)
 	}
+
 	if !due(v) {
 		return nil
 	}
+
 	_, err := c.Act(ctx, "record how SAML providers are asked", func(t *txn.Tx) error {
 		t.Upkeep(action.OfUpgrade)
 		if _, err := t.Manifest(); err != nil || !due(t.View) {
 			return err
 		}
+
 		defaults := t.View.NameIDDefaults(t.Now)
 		defaults.Upgrading = false
 		for name, p := range t.View.Config.Providers {

@@ -23,9 +23,10 @@ const rejoinAfter = 5 * time.Second
 // maxNodeCertificate limits the size of a certificate in a status request. A real one has about 500 bytes.
 const maxNodeCertificate = 4 << 10
 
-// AnswerStatus is the leader's part of EnrollService.MembershipStatus. It notes whether the caller has
-// stopped serving, and answers a node whose view belongs to a history that the mesh has lost. It returns nil
-// if the node's record is the answer, or if this node does not lead. ekm is the connection's keying material.
+// AnswerStatus is the leader's part of EnrollService.MembershipStatus. It records whether the caller has
+// stopped serving, and responds to a node whose view belongs to a history that the mesh has lost. It returns
+// nil if the response should be built from the node's record, or if this node is not the leader. ekm is the
+// connection's exported keying material.
 func (c *Controller) AnswerStatus(
 	ctx context.Context, req *iapmeshv1.MembershipStatusRequest, ekm [32]byte,
 ) *iapmeshv1.MembershipStatusResponse {
@@ -55,12 +56,14 @@ func (c *Controller) AnswerStatus(
 	return nil
 }
 
-// repeatQuarantine answers with the current time instead of the record's. A node ignores a quarantine that is
-// older than its own record, and the mesh may have lost the commit that released it.
+// repeatQuarantine returns a quarantine response stamped with the current time instead of the record's time.
+// A node ignores a quarantine that is older than its own record, and the mesh may have lost the commit that
+// released the node.
 func (c *Controller) repeatQuarantine(ctx context.Context, id string) *iapmeshv1.MembershipStatusResponse {
-	now := c.Now() // before the view, so that a later release has a later time
+	now := c.Now() // read before the view, so that any later release has a later timestamp
 
-	// Without a quorum, the record must still be the answer before the node begins to serve.
+	// Use a short timeout, so that even without a quorum the node gets the response based on its record before
+	// it starts serving.
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	v := c.latestView(ctx)
@@ -81,8 +84,9 @@ func signedBy(key ed25519.PublicKey, req *iapmeshv1.MembershipStatusRequest, ekm
 		ed25519.Verify(key, keyring.MembershipMessage(ekm, req.NodeId), req.Signature)
 }
 
-// latestView returns a view with all commits, confirmed by a quorum, or nil. Only such a view proves that
-// something is missing: a deposed leader, or the old engine after a migration, would stop healthy nodes.
+// latestView returns a view that a quorum has confirmed to include all commits, or nil. Only such a view
+// proves that something is missing. Without this check, a deposed leader or the old engine after a migration
+// could stop healthy nodes.
 func (c *Controller) latestView(ctx context.Context) *state.View {
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()
@@ -98,8 +102,9 @@ func (c *Controller) latestView(ctx context.Context) *state.View {
 	return v
 }
 
-// checkEpoch returns an error if a node's view is from a later epoch than the state, as when a disk was put
-// back to before a restore. Such a node follows no change, yet its revision would acknowledge all of them.
+// checkEpoch returns an error if a node's view is from a later epoch than the leader's state, for example
+// because a disk was rolled back to before a restore. Such a node applies no changes, yet its revision would
+// appear to acknowledge all of them.
 func (c *Controller) checkEpoch(ctx context.Context, seen *iapmeshv1.Revision) error {
 	if seen.GetEpoch() <= c.Source.Revision().Epoch {
 		return nil
@@ -110,8 +115,8 @@ func (c *Controller) checkEpoch(ctx context.Context, seen *iapmeshv1.Revision) e
 	return fault.New(fault.Denied, "%s", report.ReasonLostEpoch)
 }
 
-// answerUnknown tells a node that has no record to stop serving. The caller need not prove anything for this
-// answer, because it may have a certificate from a CA that the mesh has lost.
+// answerUnknown tells a node that has no record to stop serving. The caller does not have to authenticate,
+// because its certificate may be from a CA that the mesh has lost.
 func (c *Controller) answerUnknown(
 	ctx context.Context, req *iapmeshv1.MembershipStatusRequest, ekm [32]byte,
 ) *iapmeshv1.MembershipStatusResponse {
@@ -147,7 +152,8 @@ func (c *Controller) answerUnknown(
 	return resp
 }
 
-// certified describes the caller if it holds the key of a node certificate that the mesh can verify.
+// verifyCaller returns a description of the calling node if it holds the key of a node certificate that the
+// mesh can verify, and nil otherwise.
 func (c *Controller) certified(
 	v *state.View, req *iapmeshv1.MembershipStatusRequest, ekm [32]byte,
 ) *keyring.Node {
@@ -162,7 +168,7 @@ func (c *Controller) certified(
 	if keyring.NodeID(key) != req.NodeId || !signedBy(key, req, ekm) {
 		return nil
 	}
-	if n := c.UnknownNode(req.NodeId); n != nil { // it stays named if the CA is rotated meanwhile
+	if n := c.UnknownNode(req.NodeId); n != nil { // verified earlier, so a CA rotation does not matter
 		return n
 	}
 
@@ -173,8 +179,8 @@ func (c *Controller) certified(
 	return &keyring.Node{ID: req.NodeId, Name: req.Name, Region: id.Region, PublicKey: key}
 }
 
-// lostState returns NodeRevoked or NodeQuarantined if the last restore or the lost commits list a node as
-// such, and otherwise an empty state.
+// lostState returns NodeRevoked or NodeQuarantined if the last restore or the lost commits list the node in
+// that state. Otherwise it returns an empty state.
 func lostState(v *state.View, lost *iapmeshv1.LostCommits, id string) (found keyring.NodeState) {
 	denials := state.DenialsOf(lost.GetDenials())
 	if r := v.Keyring.Restoration; r != nil {
@@ -193,8 +199,9 @@ func lostState(v *state.View, lost *iapmeshv1.LostCommits, id string) (found key
 	return found
 }
 
-// noteLostJoin raises the warning about lost commits, once in a term, if no restore explains why a node has
-// no record. The node may be the only witness of the loss, and discards its view when it rejoins.
+// noteLostJoin raises the warning about lost commits, at most once per term, if no restore explains why a
+// node has no record. The node may hold the only evidence of the loss, and it discards its view when it
+// rejoins.
 func (c *Controller) noteLostJoin(
 	ctx context.Context, v *state.View, n *keyring.Node, seen *iapmeshv1.Revision,
 ) {
@@ -207,6 +214,6 @@ func (c *Controller) noteLostJoin(
 	c.Logger.Warn("a node has connected that the leader has no record of: commits may be lost", "peer", n.ID,
 		"reporter", n.Name)
 	if err := c.keepMissing(ctx, n, state.RevisionOf(seen)); err != nil {
-		c.lostJoinTerm.Store(0) // the node asks again
+		c.lostJoinTerm.Store(0) // retry on the node's next request
 	}
 }

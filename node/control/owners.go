@@ -7,9 +7,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// owners has the owner of each resource that has one. An owner is an ID that a client chooses, such as the
-// Terraform provider for one resource in its state. It protects against a mistaken deletion by an earlier
-// owner, and is no access control: a request that names no owner is never checked (docs/decisions/0111).
+// owners maps resources to their owners. An owner is an ID that a client chooses, such as the ID that the
+// Terraform provider assigns to one resource in its state. It protects against accidental deletion by a
+// previous owner. It is not access control, because a request that names no owner is never checked
+// (docs/decisions/0111).
 type owners map[resource.Ref]string
 
 func ownersOf(m *iapmeshv1.Manifest) owners {
@@ -22,7 +23,7 @@ func ownersOf(m *iapmeshv1.Manifest) owners {
 	return o
 }
 
-// removable returns refs without the resources that belong to somebody other than the claimed owner.
+// removable returns refs without the resources whose current owner differs from the claimed owner.
 func (o owners) removable(refs []resource.Ref, claimed map[string]string) []resource.Ref {
 	return slices.DeleteFunc(slices.Clone(refs), func(ref resource.Ref) bool {
 		claim, named := claimed[ref.String()]
@@ -30,8 +31,8 @@ func (o owners) removable(refs []resource.Ref, claimed map[string]string) []reso
 	})
 }
 
-// assign gives the applied resources their claimed owners. It returns kind/name of the resources for which
-// that is the only change.
+// assign sets the claimed owners on the applied resources. It returns the kind/name of each resource whose
+// only change is the new owner.
 func (o owners) assign(changes []*iapmeshv1.ResourceChange, claimed map[string]string) (adopted []string) {
 	for _, ch := range changes {
 		ref := resource.Ref{Kind: ch.Kind, Name: ch.Name}

@@ -18,14 +18,15 @@ import (
 )
 
 const (
-	// checkFor is how long an administrator waits for identity providers and platforms that do not answer.
+	// checkTimeout limits how long an administrator waits for unresponsive identity providers and platforms.
 	checkFor = 5 * time.Second
-	// maxChecked bounds the providers and services that one apply asks about.
+	// maxChecked limits the number of providers and services that one apply checks.
 	maxChecked = 20
 )
 
-// checkDocuments says what keeps docs, which are in force, from working: a secret that is not there, or what
-// an identity provider or the platform of a service answers, if it may be asked.
+// checkDocuments returns the problems that would keep docs from working, such as a missing secret or an error
+// from an identity provider or a service's platform. It contacts external servers only for the resources that
+// mayAsk allows.
 func (c *Controller) checkDocuments(
 	ctx context.Context, config *resource.Configuration, docs map[resource.Ref]resource.Document,
 	mayAsk func(resource.Ref) bool,
@@ -34,9 +35,11 @@ func (c *Controller) checkDocuments(
 	if view == nil {
 		return nil, nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, checkFor)
 	defer cancel()
 	out = slices.Concat(secretWarnings(view.Keyring, docs), c.webhookWarnings(view.Keyring, docs))
+
 	var mu sync.Mutex // guards out
 	var wait sync.WaitGroup
 	asked := 0
@@ -53,6 +56,7 @@ func (c *Controller) checkDocuments(
 			out = append(out, finding.About(diag.FindingIssuerCheck, ref, warnings...)...)
 		})
 	}
+
 	for ref := range docs {
 		switch p, s := config.Providers[ref.Name], config.Services[ref.Name]; {
 		case !mayAsk(ref):
@@ -64,6 +68,7 @@ func (c *Controller) checkDocuments(
 			ask(ref, func() []string { return c.checkService(ctx, s) })
 		}
 	}
+
 	wait.Wait()
 	slices.SortFunc(out, byText)
 	slices.SortFunc(skipped, byText)
@@ -72,7 +77,7 @@ func (c *Controller) checkDocuments(
 
 func byText(a, b *iapmeshv1.Finding) int { return cmp.Compare(a.Text, b.Text) }
 
-// namedSecrets are the secrets that a resource refers to; some may be empty.
+// namedSecrets returns the names of the secrets that a resource refers to. Some names may be empty.
 func namedSecrets(d resource.Document) (names []string) {
 	switch spec := d.Spec.(type) {
 	case *resource.IdentityProvider:
@@ -94,8 +99,8 @@ func namedSecrets(d resource.Document) (names []string) {
 	return names
 }
 
-// signInHosts are where users may reach the sign-in host: at the usual port, or at one at which proxies
-// listen.
+// signInHosts returns the addresses at which users may reach the sign-in host: on the default port, or on a
+// port on which proxies listen.
 func signInHosts(settings *resource.Settings, s *keyring.Snapshot) []string {
 	if settings == nil || settings.SignInHost == "" {
 		return nil

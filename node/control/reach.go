@@ -14,15 +14,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A control node whose disk was put back has forgotten commits that it had acknowledged, and must not vote.
-// It cannot know that by itself: the others record how far its log had come, and say so when it starts.
+// A control node whose disk was rolled back has lost commits that it had acknowledged, and must not vote. It
+// cannot detect this by itself, so the other nodes record its last log index and tell it when it starts.
 
-// recordLogReach writes down how far the logs of control nodes have come, by their own reports.
+// recordLogReach stores the last log index that each control node has reported.
 func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 	before, err := c.reach(ctx)
 	if err != nil {
 		return err
 	}
+
 	now := map[string]uint64{}
 	for _, n := range v.Keyring.ControlNodes() {
 		id := n.ID
@@ -37,10 +38,12 @@ func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 	if maps.Equal(now, before) {
 		return nil
 	}
+
 	value, err := proto.MarshalOptions{Deterministic: true}.Marshal(&iapmeshv1.LogReach{Index: now})
 	if err != nil {
 		return fault.New(fault.Internal, "encode %s: %w", state.PathLogReach, err)
 	}
+
 	_, err = c.Act(ctx, "record how far logs reach", func(t *txn.Tx) error {
 		t.Upkeep(action.OfHistory)
 		t.Put(store.Entry{Key: state.PathLogReach, Value: value})
@@ -49,7 +52,7 @@ func (c *Controller) recordLogReach(ctx context.Context, v *state.View) error {
 	return err
 }
 
-// reach is what this node knows of how far each control node's log has come.
+// logReach returns the recorded log index of each control node, as known to this node.
 func (c *Controller) reach(ctx context.Context) (map[string]uint64, error) {
 	e, err := c.Store.Get(ctx, state.PathLogReach)
 	if fault.Is(err, fault.NotFound) {
@@ -73,6 +76,7 @@ func (m *MeshServer) BeforeVote(
 	if err != nil {
 		return nil, err
 	}
+
 	c := m.Controller
 	v, err := c.View()
 	if err != nil {
@@ -81,10 +85,12 @@ func (m *MeshServer) BeforeVote(
 	if !v.Keyring.IsControl(node) {
 		return nil, fault.New(fault.Denied, "node %s is not a control node and cannot vote", node)
 	}
+
 	reach, err := c.reach(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.BeforeVoteResponse{Reached: reach[node]}
 	if c.Leader != nil {
 		out.LeaderId, out.LeaderAddress = c.Leader()

@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// regionWarnings names the regions of changed routes that the mesh does not know: neither by a node, nor by a
-// private key, nor by Settings.
+// regionWarnings warns about changed routes that refer to an unknown region. A region is known if a node, a
+// provisioning key for private proxies, or Settings refers to it.
 func regionWarnings(
 	v *state.View, next *resource.Configuration, changes []*iapmeshv1.ResourceChange,
 ) (out finding.List) {
@@ -39,6 +39,7 @@ func regionWarnings(
 			if slices.Contains(known, u.Region) {
 				continue
 			}
+
 			known = append(known, u.Region) // one warning for each region
 			effect := "proxies in other regions connect to its upstreams directly"
 			if next.DelegatedZones[r.Zone] != nil {

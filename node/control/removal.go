@@ -11,9 +11,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// actionOfChanges says whether a change of the configuration provably lets nobody in. after is what results.
-// Whatever is created or updated counts as a grant, but for a route whose rules only get stricter. So does
-// the deletion of a policy or of a temporary group: a rule may refuse by them.
+// actionOfChanges returns action.ApplyRemoval if the changes provably grant no new access, and action.Apply
+// otherwise. after is the resulting configuration.
+//
+// Every create or update is treated as a grant, except for a route whose rules only become stricter. Deleting
+// a policy or a temporary group is also treated as a grant, because a rule may deny access based on it.
 func actionOfChanges(changes []*iapmeshv1.ResourceChange, after *resource.Configuration) action.Action {
 	for _, ch := range changes {
 		switch {
@@ -29,8 +31,8 @@ func actionOfChanges(changes []*iapmeshv1.ResourceChange, after *resource.Config
 	return action.ApplyRemoval
 }
 
-// onlyStricter reports whether a route has only lost items of allow and gained items of deny. Both are
-// canonical JSON.
+// onlyStricter reports whether the only changes to a route are removed allow rules and added deny rules. Both
+// arguments are canonical JSON.
 func onlyStricter(before, after []byte) bool {
 	var was, is map[string]json.RawMessage
 	if json.Unmarshal(before, &was) != nil || json.Unmarshal(after, &is) != nil ||
@@ -44,7 +46,7 @@ func onlyStricter(before, after []byte) bool {
 	return maps.EqualFunc(was, is, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
 }
 
-// hasItems reports whether a list of JSON has all items of another one. Either may be absent.
+// hasItems reports whether the JSON array list contains all items of wanted. Either array may be absent.
 func hasItems(list, wanted json.RawMessage) bool {
 	var have, want []json.RawMessage
 	if len(list) > 0 && json.Unmarshal(list, &have) != nil {
@@ -60,8 +62,9 @@ func hasItems(list, wanted json.RawMessage) bool {
 	return !slices.ContainsFunc(want, func(item json.RawMessage) bool { return !set[string(item)] })
 }
 
-// hostsStayServed reports whether another route may get the requests of a deleted one. A wildcard
-// stands for its hosts: routes that name one of them had its requests before.
+// hostsStayServed reports whether another route may receive the requests of a deleted route. A wildcard host
+// is looked up as is, because routes for the specific hosts that it covers were already receiving those
+// hosts' requests.
 func hostsStayServed(deleted []byte, after *resource.Configuration) bool {
 	var route struct{ Hosts []string }
 	if json.Unmarshal(deleted, &route) != nil {

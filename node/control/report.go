@@ -22,17 +22,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// quorumTimeout bounds the quorum round for a report.
+// quorumTimeout limits how long a report waits for a quorum round.
 const quorumTimeout = 15 * time.Second
 
-// Report implements MeshService. Each report is answered by a pong. For a control node, its age counts from a
-// quorum round that began after the report arrived. Other nodes ask the node that they follow. Only one
-// process can report for a node: a second one gets a SecondProcessError.
+// Report implements MeshService. It responds to each report with a pong. For a control node, the pong's age
+// is measured from a quorum round that started after the report arrived. Other nodes get their age from the
+// node that they follow. Only one process can report for a node, and a second process gets a
+// SecondProcessError.
 func (m *MeshServer) Report(
 	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse],
 ) error {
 	ctx, cancel := context.WithCancel(stream.Context())
 	defer cancel()
+
 	node, err := m.Caller(ctx)
 	if err != nil {
 		return err
@@ -41,6 +43,7 @@ func (m *MeshServer) Report(
 	if err != nil {
 		return err
 	}
+
 	s := &reportStream{server: m, stream: stream, node: node, source: source}
 	defer s.end()
 	return rpc.Receive(stream, func(req *iapmeshv1.ReportRequest) error {
@@ -51,16 +54,16 @@ func (m *MeshServer) Report(
 	})
 }
 
-// reportStream is the reports of one process.
+// reportStream is the stream of reports from one node process.
 type reportStream struct {
 	server   *MeshServer
 	node     string
 	source   netip.Addr
 	expander report.Expander
-	held     *rollout.Process // nil: no report was accepted yet
+	held     *rollout.Process // nil until the first report is accepted
 
 	mu     sync.Mutex
-	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse] // nil once it has ended
+	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse] // nil after end
 }
 
 func (s *reportStream) end() {
@@ -90,7 +93,7 @@ func (s *reportStream) prompt(ctx context.Context) {
 	}
 }
 
-// hear checks a report and keeps it.
+// receive validates a report and stores it.
 func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) error {
 	if size := proto.Size(req.Report) + proto.Size(req.Brief); size > rollout.MaxReport {
 		return fault.New(fault.Invalid, "report: %d bytes, expected at most %d", size, rollout.MaxReport)
@@ -98,14 +101,17 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	if err := feature.Validate(req.Report.GetFeatures()); err != nil {
 		return err
 	}
+
 	whole, err := s.expander.Expand(req)
 	if err != nil {
 		return err
 	}
-	// By the view of now: a node that was revoked meanwhile is heard no more.
+
+	// Reauthenticate against the current view, in case the node was revoked after it opened the stream.
 	if _, err := s.server.Caller(ctx); err != nil {
 		return err
 	}
+
 	c := s.server.Controller
 	if _, err := c.RequireLeader(); err != nil {
 		if invalid := c.Provision.Heard.Hear(s.node, whole.Addresses); invalid != nil {
@@ -113,12 +119,13 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 		}
 		return err
 	}
+
 	if s.held != nil {
 		err = c.Processes.Heard(s.node, s.held)
 	} else {
 		s.held, err = c.Hold(ctx, s.node, s.source.String(), state.Time(whole.StartedAt))
 		if err == nil && req.TakesPrompts {
-			go s.prompt(ctx) // ends with the stream
+			go s.prompt(ctx) // exits when the stream closes
 		}
 	}
 	if err != nil {
@@ -136,22 +143,22 @@ func (s *reportStream) hear(ctx context.Context, req *iapmeshv1.ReportRequest) e
 	return s.keep(ctx, whole)
 }
 
-// keep refuses to answer a node that lacks a feature in use: to a node, an answer means that it may serve.
-// Its report is kept all the same, and the leader quarantines it by that. A node in a lost epoch gets no
-// answer either.
+// save stores a report. It returns an error if the node lacks a feature in use or is in a lost epoch, because
+// a node treats any response as permission to serve. The report is stored even then, and the leader uses it
+// to quarantine a node that lacks a feature.
 func (s *reportStream) keep(ctx context.Context, whole *iapmeshv1.NodeReport) error {
 	c := s.server.Controller
 	v, err := c.View()
 	if err != nil {
 		return err
 	}
-	if whole.GetAuditLogEnd().GetClosed() { // its last: the node has stopped
+	if whole.GetAuditLogEnd().GetClosed() { // the final report of a node that has stopped
 		c.Reports.HearFinal(s.node, whole)
 		return nil
 	}
 	err = cmp.Or(provision.CheckNodeFeatures(v, whole.Features), c.checkEpoch(ctx, whole.Revision))
 	if err != nil {
-		whole.Revision, whole.Problem = nil, err.Error() // 0.2 acknowledges what it cannot read
+		whole.Revision, whole.Problem = nil, err.Error() // 0.2 acknowledges revisions that it cannot read
 	}
 	c.Reports.Set(s.node, whole)
 	return err
@@ -169,7 +176,7 @@ func (s *reportStream) answer(ctx context.Context, req *iapmeshv1.ReportRequest)
 	return resp
 }
 
-// confirmed asks a quorum whether this node still leads.
+// stillLeader reports whether a quorum confirms that this node is still the leader.
 func (s *reportStream) confirmed(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
 	defer cancel()

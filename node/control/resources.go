@@ -19,9 +19,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// documents reads what the manifest lists. Blobs never change, so they need no guard: the manifest's is
-// enough. Resources for which raw is true may get no Spec: so one that this program cannot decode can still
-// be listed, replaced and deleted.
+// documents reads the resources that a manifest lists. Blobs are immutable, so the guard on the manifest is
+// sufficient. Resources for which raw returns true may be left without a Spec, so that a resource that this
+// version cannot decode can still be listed, replaced and deleted.
 func (c *Controller) documents(
 	ctx context.Context, m *iapmeshv1.Manifest, raw func(resource.Ref) bool,
 ) (map[resource.Ref]resource.Document, error) {
@@ -30,6 +30,7 @@ func (c *Controller) documents(
 	if v := c.Source.Load(); v != nil {
 		decoded = v.Config
 	}
+
 	for _, e := range m.Entries {
 		if len(e.Hash) != 32 {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: hash of %d bytes", e.Kind, e.Name, len(e.Hash))
@@ -40,6 +41,7 @@ func (c *Controller) documents(
 			docs[ref] = d
 			continue
 		}
+
 		entry, err := c.Store.Get(ctx, state.BlobPath([32]byte(e.Hash)))
 		if err != nil {
 			return nil, err
@@ -48,6 +50,7 @@ func (c *Controller) documents(
 		if err := proto.Unmarshal(entry.Value, &p); err != nil {
 			return nil, fault.New(fault.Internal, "decode %s: %w", entry.Key, err)
 		}
+
 		d := resource.Document{JSON: p.Spec, Hash: [32]byte(e.Hash), Source: p.Source}
 		if !raw(ref) {
 			if d, err = resource.FromJSON(ref, p.Spec, p.Source); err != nil {
@@ -77,7 +80,8 @@ func (c *Controller) Resources(
 	return c.resourcesOf(ctx, m, kind, name)
 }
 
-// PastResources is Resources for the configuration that an audit record names.
+// PastResources is like Resources, but returns the past configuration whose manifest digest appears in an
+// audit record.
 func (c *Controller) PastResources(
 	ctx context.Context, req *iapmeshv1.GetResourcesRequest,
 ) (*iapmeshv1.GetResourcesResponse, error) {
@@ -104,6 +108,7 @@ func (c *Controller) resourcesOf(
 	if err != nil {
 		return nil, err
 	}
+
 	hashes := map[resource.Ref][32]byte{}
 	out := &iapmeshv1.GetResourcesResponse{Hashes: map[string][]byte{}, Manifest: m}
 	for _, ref := range slices.SortedFunc(maps.Keys(docs), resource.Ref.Compare) {
@@ -115,6 +120,7 @@ func (c *Controller) resourcesOf(
 			out.Hashes[ref.String()] = d.Hash[:]
 		}
 	}
+
 	digest := resource.Digest(hashes)
 	out.ManifestDigest = digest[:]
 	if len(out.Resources) == 0 && name != "" {
@@ -123,8 +129,9 @@ func (c *Controller) resourcesOf(
 	return out, nil
 }
 
-// shown is a spec as the caller may see it. Apply refuses private keys, but older releases stored them, and
-// old configurations are kept. Only owners get them, as from a snapshot, and only with an audit record.
+// redactSpec returns spec without the parts that the caller may not see. Apply rejects private keys, but
+// older releases stored them, and old configurations are kept. Only owners can see such keys, as they could
+// from a snapshot, and only if an audit record is written.
 func (c *Controller) shown(ctx context.Context, spec []byte) []byte {
 	spec = hideRequestHeaders(ctx, spec)
 	if !privatekeys.In(spec) {

@@ -47,7 +47,8 @@ func (c *Controller) serveOnce(
 
 	c.loadReceipt(ctx, call)
 	resp, err := attempt()
-	// The error can come from an earlier attempt that has just committed, or from a commit that was in doubt.
+	// The error may be caused by an earlier attempt that has just committed, or by a commit whose outcome was
+	// unknown.
 	if err != nil && c.loadReceipt(ctx, call) {
 		resp, err = attempt()
 	}
@@ -57,13 +58,13 @@ func (c *Controller) serveOnce(
 		if call.Changed() {
 			changed = rpc.MaybeChanged
 		}
-		_ = grpc.SetTrailer(ctx, metadata.Pairs(rpc.ChangedTrailer, changed)) // within a call it cannot fail
+		_ = grpc.SetTrailer(ctx, metadata.Pairs(rpc.ChangedTrailer, changed)) // cannot fail inside an RPC
 	}
 	return resp, err
 }
 
-// loadReceipt reports whether it has found a receipt that is new to the attempt. A failure is harmless,
-// because each commit looks for the receipt again.
+// loadReceipt reports whether it has found a receipt that this attempt has not seen before. A failure is
+// harmless, because each commit checks for the receipt again.
 func (c *Controller) loadReceipt(ctx context.Context, call *receipt.Call) bool {
 	if c.CatchUp(ctx) != nil {
 		return false
@@ -92,7 +93,7 @@ func (c *Controller) withRollout(resp proto.Message, at store.Revision) proto.Me
 	return resp
 }
 
-// expireReceipts returns the leader's task that deletes the receipts which no retry can ask for anymore.
+// expireReceipts returns a leader task that deletes the receipts that are too old to be needed by a retry.
 func (c *Controller) expireReceipts() func(context.Context, *state.View) error {
 	var expiry receipt.Expiry
 	return func(ctx context.Context, _ *state.View) error {

@@ -10,8 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// compareWithHistory finds the change's reverts and handovers. It does nothing with a storage engine that
-// cannot read the history.
+// compareWithHistory adds findings if the change reverts earlier edits or takes over another writer's
+// resources. It does nothing if the storage engine cannot read the history.
 func (c *checkedChange) compareWithHistory(ctx context.Context, s store.Reader, r request) error {
 	history, ok := s.(changelog.Store)
 	if !ok {
@@ -34,13 +34,14 @@ func (c *checkedChange) compareWithHistory(ctx context.Context, s store.Reader, 
 	return nil
 }
 
-// forHistory returns the parts of a request that are kept with the replaced manifest.
+// forHistory returns the parts of a request that are stored in the history with the replaced manifest.
 func (c *checkedChange) forHistory(req *iapmeshv1.ApplyRequest) *iapmeshv1.ApplyRequest {
 	return &iapmeshv1.ApplyRequest{Reason: req.Reason, Exports: req.Exports, Via: changelog.Via(req),
 		Resources: c.reapplied}
 }
 
-// resourceWriters returns nil with a storage engine that cannot read the history.
+// resourceWriters looks up in the history who has written the resources. It returns nil if the storage engine
+// cannot read the history.
 func resourceWriters(ctx context.Context, s store.Reader) (*iapmeshv1.ResourceWriters, error) {
 	history, ok := s.(changelog.Store)
 	if !ok {

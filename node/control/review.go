@@ -12,8 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// review makes the configuration that results from a request, and all that apply says of it without asking
-// other servers. Apply and Review both come here, so doctor repeats each warning that is added.
+// review compiles the configuration that results from a request, and collects all warnings that do not
+// require contacting other servers. Both Apply and Review call it, so doctor also reports any warning that is
+// added here.
 func (c *Controller) review(
 	ctx context.Context, v *state.View, now time.Time, r request,
 ) (*checkedChange, error) {
@@ -30,8 +31,9 @@ func (c *Controller) review(
 	return out, nil
 }
 
-// Review returns what Apply would warn of if it got the resources of a view again, and what it could not
-// check. It works without a leader. It asks no identity provider, because doctor does that from each region.
+// Review returns the warnings that Apply would give if the resources in v were applied again, and the checks
+// that it had to skip. It works without a leader. It does not contact identity providers, because doctor does
+// that from each region.
 func (c *Controller) Review(ctx context.Context, v *state.View) (warnings, unchecked []string) {
 	findings, skipped := c.ReviewFindings(ctx, v)
 	return finding.Texts(findings), finding.Texts(skipped)

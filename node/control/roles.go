@@ -14,7 +14,7 @@ import (
 // rulesOf returns the rules for an administrator's call. An RPC of the API that has no role in the table
 // needs an owner and the leader.
 func rulesOf(method string) rpctable.Row {
-	if !strings.HasPrefix(method, "/iapmesh.") { // health and reflection
+	if !strings.HasPrefix(method, "/iapmesh.") { // the gRPC health and reflection services
 		return rpctable.Row{Role: keyring.Viewer, AnsweredBy: rpctable.AnyNode}
 	}
 
@@ -39,7 +39,7 @@ func neededRole(rules rpctable.Row, req any) keyring.AdminRole {
 	return rules.Role
 }
 
-// actionOf names a call in words: "revoke key".
+// actionOf converts a method name to lowercase words, such as "revoke key" for RevokeKey.
 func actionOf(method string) string {
 	var out strings.Builder
 	for i, r := range path.Base(method) {

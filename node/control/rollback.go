@@ -21,9 +21,9 @@ type lostRollback struct {
 	features []string // used by the change, but missing from the release; empty if no rollback is lost
 }
 
-// findLostRollback returns the newest release that using these features rules out. An upgrade can skip
-// releases, so all releases since the mesh's creation count. A mesh that has not recorded the version that
-// created it may be of any age.
+// findLostRollback returns the newest release to which the mesh could no longer roll back after using these
+// features. An upgrade can skip releases, so all releases since the mesh's creation are considered. A mesh
+// that has not recorded the version that created it may be arbitrarily old.
 func findLostRollback(table feature.Table, before *state.View, features []string) lostRollback {
 	releases := []string{"0.2", version.PreviousRelease} // 0.2 has no features, and 0.1 needs a migration
 	for _, f := range table {
@@ -45,7 +45,8 @@ func findLostRollback(table feature.Table, before *state.View, features []string
 	return lostRollback{}
 }
 
-// findings describes the loss, if there is one. refs are the objects that use the features, as "Route/db".
+// findings returns a warning if a rollback is lost. refs are the objects that use the features, such as
+// "Route/db".
 func (l lostRollback) findings(refs ...string) finding.List {
 	if len(l.features) == 0 {
 		return nil
@@ -62,7 +63,7 @@ func (l lostRollback) findings(refs ...string) finding.List {
 	return finding.List{f}
 }
 
-// rollbackFindings warns if a configuration change ends a rollback that is still possible.
+// rollbackFindings warns if a configuration change prevents a rollback that is currently possible.
 func rollbackFindings(table feature.Table, before *state.View, change *checkedChange) finding.List {
 	lost := findLostRollback(table, before, change.features)
 	if len(lost.features) == 0 {

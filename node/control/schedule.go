@@ -8,35 +8,36 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// trigger is a set of events after which a task runs. It only makes the task run sooner: each task also runs
-// in its turn, so a trigger that is missing costs at most maxTurn ticks. See docs/decisions/0081.
+// trigger is a set of events that cause a task to run. Triggers only make a task run sooner. Every task also
+// runs periodically, so a missing trigger delays it by at most maxTurn ticks. See docs/decisions/0081.
 type trigger uint16
 
 const (
-	onTick        trigger = 1 << iota // for tasks whose cost does not grow with the mesh
-	onView                            // any new view
-	onNodes                           // the record of a node has changed
-	onDistrust                        // that of a node which is or was revoked or quarantined
-	onSigningKeys                     // the record of a signing key
-	onGroups                          // that of a recipient group
-	onAcks                            // a node has reported another revision
-	onNews                            // a node has begun to report, or reports other features or addresses
-	// atOnce runs the task with the view that triggers it, and not at the next tick. It is for what a revocation
-	// needs.
+	onTick        trigger = 1 << iota // every tick; for tasks whose cost does not grow with the mesh
+	onView                            // there is a new view
+	onNodes                           // a node record has changed
+	onDistrust                        // the record of a node that is or was revoked or quarantined has changed
+	onSigningKeys                     // a signing key has changed
+	onGroups                          // a recipient group has changed
+	onAcks                            // a node has reported a new revision
+	onNews                            // a node has started reporting, or reported new features or addresses
+	// immediate runs the task as soon as a view triggers it, instead of at the next tick. It is for tasks that
+	// a revocation depends on.
 	atOnce
 
-	inTurn trigger = 0 // for tasks that only time makes due
+	inTurn trigger = 0 // no trigger; for tasks that depend only on time
 )
 
-// maxTurn is after how many ticks a task of the largest mesh runs without a trigger.
+// maxTurn is the maximum number of ticks between two runs of a task. It applies to the largest meshes.
 const maxTurn = 10
 
-// schedule decides which tasks a round runs. In a small mesh, a round costs little, and runs all.
+// schedule decides which tasks run in each round. In a small mesh, rounds are cheap, so every round runs all
+// tasks.
 type schedule struct {
 	tasks   []task
-	pending []bool // by task: it has to run
+	pending []bool // whether each task is due, indexed like tasks
 	ticks   int
-	turn    int // ticks between two runs without a trigger; 0: the mesh is small
+	turn    int // ticks between periodic runs; 0 in a small mesh
 	view    *state.View
 	heard   rollout.Heard
 }
@@ -45,7 +46,8 @@ func newSchedule(tasks []task) *schedule {
 	return &schedule{tasks: tasks, pending: make([]bool, len(tasks))}
 }
 
-// observe notes what has happened since the last round. The turns of the tasks are spread over the ticks.
+// observe marks tasks as pending based on the events since the last round. Periodic runs are staggered across
+// ticks.
 func (s *schedule) observe(v *state.View, heard rollout.Heard, ticked bool) {
 	first, events := s.view == nil, s.events(v, heard, ticked)
 	s.view, s.heard, s.turn = v, heard, min(v.Keyring.CountTrusted()/txn.LargeMesh, maxTurn)
@@ -63,11 +65,13 @@ func (s *schedule) events(v *state.View, heard rollout.Heard, ticked bool) (even
 	if s.view == nil {
 		return 0
 	}
+
 	add := func(t trigger, happened bool) {
 		if happened {
 			events |= t
 		}
 	}
+
 	add(onTick, ticked)
 	add(onView, v != s.view)
 	add(onNodes, !v.Keyring.SameNodes(s.view.Keyring))
@@ -82,7 +86,7 @@ func (s *schedule) events(v *state.View, heard rollout.Heard, ticked bool) (even
 
 func (s *schedule) small() bool { return s.turn == 0 }
 
-// run calls do for each task that is due. One for which do returns false stays due.
+// run calls do for each task that is due. A task remains due if do returns false.
 func (s *schedule) run(ticked bool, do func(task) (done bool)) {
 	for i, t := range s.tasks {
 		if s.pending[i] && (ticked || s.small() || t.when&atOnce != 0) {

@@ -10,8 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ServeProvider implements MeshService. The handler has to authenticate the request, because the proxy that
-// forwards it may have made it up.
+// ServeProvider implements MeshService. The handler must authenticate the request, because the proxy that
+// forwards it could have forged it.
 func (m *MeshServer) ServeProvider(
 	ctx context.Context, req *iapmeshv1.ServeProviderRequest,
 ) (*iapmeshv1.ServeProviderResponse, error) {
@@ -27,12 +27,12 @@ func (m *MeshServer) ServeProvider(
 	}
 	w := &answerWriter{header: http.Header{}}
 	m.serve(w, r)
-	w.WriteHeader(http.StatusOK) // unless the handler has
+	w.WriteHeader(http.StatusOK) // no effect if the handler has set a status
 	return w.resp, nil
 }
 
-// serve calls the handler, and recovers from a panic: the provider would repeat the request, and so stop one
-// leader after the other.
+// serve calls the Providers handler and recovers from panics. Otherwise, the provider would retry the request
+// and crash one leader after another.
 func (m *MeshServer) serve(w *answerWriter, r *http.Request) {
 	defer func() {
 		if why := recover(); why != nil {
@@ -45,7 +45,7 @@ func (m *MeshServer) serve(w *answerWriter, r *http.Request) {
 	m.Providers.ServeHTTP(w, r)
 }
 
-// answerWriter is an http.ResponseWriter that keeps the answer in memory.
+// responseBuffer is an http.ResponseWriter that buffers the response in memory.
 type answerWriter struct {
 	header http.Header
 	resp   *iapmeshv1.ServeProviderResponse // nil until the status is known

@@ -36,7 +36,8 @@ func (a *Administrators) serveSessionStream(
 	return err
 }
 
-// awaitSessionEnd returns why the caller may no longer call the method, or nil when ctx ends.
+// awaitSessionEnd blocks until the caller is no longer authorized to call method, and returns the reason. It
+// returns nil if ctx is canceled first.
 func (a *Administrators) awaitSessionEnd(ctx context.Context, method string) error {
 	for range wait.ChangesAndTicks(ctx, a.Controller.Source.Changed, sessionExpiryCheck) {
 		if _, err := a.authorize(ctx, method, nil); err != nil {

@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// signInLoopWarnings names the routes that put an identity provider behind its own sign-in. The warning is
+// signInLoopWarnings warns about routes that put an identity provider behind its own sign-in. The warning is
 // not repeated while both resources are unchanged, because the provider's DNS name may bypass the mesh.
 func signInLoopWarnings(
 	v *state.View, next *resource.Configuration, changes []*iapmeshv1.ResourceChange, now time.Time,
@@ -54,7 +54,7 @@ func signInLoopWarnings(
 	return out
 }
 
-// providerEntryURL returns the first URL of a provider that a sign-in needs, or "" if it is unknown.
+// providerEntryURL returns the first provider URL that is accessed during a sign-in, or "" if it is unknown.
 func providerEntryURL(p *resource.IdentityProvider) string {
 	switch {
 	case p.Product() == resource.GitHub:
@@ -72,7 +72,7 @@ func providerEntryURL(p *resource.IdentityProvider) string {
 	return metadata.SignInURL()
 }
 
-// routeRequiring returns the route that asks visitors of a URL to sign in with the provider, or nil.
+// routeRequiring returns the route that requires visitors of a URL to sign in with the provider, or nil.
 func (f loopFinder) routeRequiring(provider string, at *url.URL, now time.Time) *resource.Route {
 	r := policy.Request{Anonymous: true, Method: http.MethodGet, Now: now, SourceIP: netip.IPv4Unspecified(),
 		Host: strings.TrimSuffix(strings.ToLower(at.Hostname()), "."), Path: path.Clean("/" + at.Path)}
@@ -82,7 +82,8 @@ func (f loopFinder) routeRequiring(provider string, at *url.URL, now time.Time) 
 		return nil
 	}
 
-	// The sample request cannot stand for every network and hour, so such rules count as public.
+	// One sample request cannot represent every network and time of day, so treat a route as public if it
+	// allows anyone under such conditions.
 	publicToSome := slices.ContainsFunc(route.Allow, func(it policy.Item) bool {
 		return it.Anyone && len(it.IPs)+len(it.Hours) > 0
 	})

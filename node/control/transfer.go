@@ -20,18 +20,19 @@ import (
 )
 
 const (
-	// transferPoll is how often the old leader looks whether another has been elected.
+	// transferPoll is how often the old leader checks whether a new leader has been elected.
 	transferPoll = 20 * time.Millisecond
-	// demotedWithin is how long it then waits until the new leader has taken its vote, if they are only two.
+	// demoteTimeout is how long the old leader waits to be demoted when a transfer has left exactly two voters.
 	demotedWithin = 5 * time.Second
-	// receiptWithin is how long a transfer waits for its receipt. The leader may be unable to commit.
+	// receiptTimeout is how long a transfer waits for its receipt to be stored. The wait is limited because the
+	// leader may be unable to commit.
 	receiptWithin = time.Second
 )
 
-// TransferLeadership makes another control node the leader: the one that is named, or the live one that is
-// least behind. One that does not vote gets a vote for it, and then makes the number of voters odd again. The
-// call returns once that one leads. Nothing happens if the named node leads already, or if the node that
-// should give up leadership does not lead.
+// TransferLeadership transfers leadership to the requested control node or, by default, to the most
+// up-to-date live one. A nonvoter is promoted first, and as the new leader it then restores an odd number of
+// voters. The call returns once the new leader has been elected. It does nothing if the requested node is
+// already the leader, or if the node that should step down is not the leader.
 func (c *Controller) TransferLeadership(
 	ctx context.Context, req *iapmeshv1.TransferLeadershipRequest,
 ) (*iapmeshv1.TransferLeadershipResponse, error) {
@@ -39,17 +40,20 @@ func (c *Controller) TransferLeadership(
 	if err != nil {
 		return nil, err
 	}
+
 	begun := &iapmeshv1.TransferLeadershipResponse{From: req.From}
-	receipt.Earlier(ctx, begun) // a retry must not move the leadership a second time
+	receipt.Earlier(ctx, begun) // a retry must not transfer leadership a second time
 	if begun.From != "" && begun.From != c.NodeID {
 		return &iapmeshv1.TransferLeadershipResponse{From: begun.From, Leader: c.NodeID}, nil
 	}
-	// Which would end in the middle; it would go on, but only when somebody repeats it.
+
+	// A transfer would interrupt a running restore, which would resume only if an administrator repeated it.
 	if !c.Restores.Writing.TryLock() {
 		return nil, fault.New(fault.Conflict,
 			"transfer leadership: a restore or another transfer is in progress")
 	}
 	defer c.Restores.Writing.Unlock()
+
 	if c.Voters == nil {
 		if err := c.resign(ctx, req.To); err != nil {
 			return nil, err
@@ -69,6 +73,7 @@ func (c *Controller) TransferLeadership(
 			return nil, err
 		}
 	}
+
 	leader, err := c.awaitAnother(ctx, term)
 	if err != nil {
 		return nil, err
@@ -77,7 +82,8 @@ func (c *Controller) TransferLeadership(
 	return &iapmeshv1.TransferLeadershipResponse{From: c.NodeID, Leader: leader}, nil
 }
 
-// handOver has the engine elect a member.
+// handOver asks the storage engine to transfer leadership to a member, promoting the member first if
+// necessary.
 func (c *Controller) handOver(ctx context.Context, to rollout.Voter) error {
 	if to.Voter {
 		return c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address)
@@ -88,15 +94,17 @@ func (c *Controller) handOver(ctx context.Context, to rollout.Voter) error {
 	if err := c.Voters.TransferLeadershipTo(ctx, to.ID, to.Address); err != nil {
 		return err
 	}
-	// The caller may want to stop this node, and of two voters neither can stop.
+	// Wait for the number of voters to change from two. The caller may want to stop this node, and with two
+	// voters, stopping either one loses the quorum.
 	c.awaitServers(ctx, demotedWithin, func(servers []rollout.Voter) bool {
 		return len(slices.DeleteFunc(servers, func(s rollout.Voter) bool { return !s.Voter })) != 2
 	})
 	return nil
 }
 
-// announceTransfer records the request while this node still leads; to is empty if etcd chooses. The transfer
-// goes on in any case: it is the way out for a leader that cannot write.
+// announceTransfer writes the audit record for the request while this node is still the leader. to is empty
+// if etcd chooses the successor. The transfer proceeds even if the write fails, because it is how a leader
+// that cannot write is replaced.
 func (c *Controller) announceTransfer(ctx context.Context, to string) {
 	by, detail := txn.Caller(ctx), map[string]string{"from": c.NodeID, "to": to}
 	if _, err := c.ActConcurrently(ctx, "transfer leadership", func(t *txn.Tx) error {
@@ -113,7 +121,7 @@ func (c *Controller) announceTransfer(ctx context.Context, to string) {
 	}
 }
 
-// resign gives up leadership where etcd decides who is next: whichever control node asks first.
+// resign gives up leadership on etcd, where the first control node to campaign becomes the next leader.
 func (c *Controller) resign(ctx context.Context, to string) error {
 	v, err := c.View()
 	if err != nil {
@@ -134,8 +142,8 @@ func (c *Controller) resign(ctx context.Context, to string) error {
 		"transfer leadership: no other control node is live")
 }
 
-// successor returns the member that is to lead next: the one with this id or name or, if ref is empty, the
-// one with the newest view. Voters come first.
+// successor returns the member that should become the leader. If ref is not empty, it is that member's ID or
+// name. Otherwise successor picks the member with the newest view, preferring voters.
 func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Voter, err error) {
 	v, err := c.View()
 	if err != nil {
@@ -145,6 +153,7 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 	if err != nil {
 		return best, err
 	}
+
 	if ref != "" {
 		n, err := v.Keyring.FindNode(ref)
 		if err != nil {
@@ -159,6 +168,7 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 		}
 		return servers[i], c.electable(v, servers[i])
 	}
+
 	var newest revision.Revision
 	for _, s := range servers {
 		if s.ID == c.NodeID || c.electable(v, s) != nil {
@@ -170,14 +180,15 @@ func (c *Controller) successor(ctx context.Context, ref string) (best rollout.Vo
 			best, newest = s, served
 		}
 	}
+
 	if best.ID == "" {
 		err = fault.New(fault.Conflict, "transfer leadership: no other control node is a live voter")
 	}
 	return best, err
 }
 
-// electable returns an error for a member that cannot win an election now. The mesh would have no leader
-// until another voter wins.
+// electable returns an error if a member cannot currently win an election. Transferring leadership to such a
+// member would leave the mesh without a leader until another voter wins.
 func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 	n := v.Keyring.Nodes[s.ID]
 	switch {
@@ -195,7 +206,8 @@ func (c *Controller) electable(v *state.View, s rollout.Voter) error {
 	return nil
 }
 
-// awaitAnother waits until another node leads, or this one leads again in a later term.
+// awaitNewLeader waits for another node to become the leader and returns its ID. It returns Unavailable if
+// this node is reelected in a later term instead.
 func (c *Controller) awaitAnother(ctx context.Context, led store.Term) (string, error) {
 	for range wait.NowAndTicks(ctx, transferPoll) {
 		if id, _ := c.Leader(); id != "" && id != c.NodeID {

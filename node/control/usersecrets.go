@@ -63,7 +63,7 @@ func (s *regionSecretServer) DeleteRegionSecret(
 	return &iapmeshv1.DeleteRegionSecretResponse{Rollout: s.Rollout(at)}, nil
 }
 
-// warningsOfSet says what an administrator who has just set a secret may not expect.
+// warningsOfSet returns warnings for an administrator who has just set a secret.
 func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out finding.List) {
 	v := c.Source.Load()
 	s, object := v.Keyring, diag.Secret.Ref(secret.Name)
@@ -73,9 +73,11 @@ func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out
 		}
 	}
 	slices.SortFunc(out, byText)
+
 	if groups := feature.Union(copiesOf(s)[secret.Name], []string{secret.Group}); isAlsoShared(groups) {
 		out = append(out, finding.New(diag.FindingSecretShared, alsoShared(secret.Name), object))
 	}
+
 	region, selector := keyring.RegionOfGroup(secret.Group)
 	if region != "" && proxyGroups(s)[secret.Group] == nil {
 		text := fmt.Sprintf("region %s has no proxy with the route selector %q: the secret is used "+
@@ -85,7 +87,7 @@ func (c *Controller) warningsOfSet(before *state.View, secret secrets.Name) (out
 	return append(out, findLostRollback(c.Features, before, v.FeaturesInUse()).findings(object)...)
 }
 
-// copiesOf lists, by the names that resources use, the recipient groups that have a secret.
+// copiesOf maps the name of each user-defined secret to the recipient groups that have a copy of it.
 func copiesOf(s *keyring.Snapshot) map[string][]string {
 	out := map[string][]string{}
 	for _, secret := range s.Secrets {
@@ -105,7 +107,7 @@ func alsoShared(name string) string {
 		"the global copy: delete it with \"iapmesh delete secret %[1]s\"", name)
 }
 
-// proxyGroups has one trusted proxy for each region and route selector, by their recipient group.
+// proxyGroups maps the recipient group of each region and route selector to one of its trusted proxies.
 func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 	out := map[string]*keyring.Node{}
 	for _, n := range s.Nodes {
@@ -116,9 +118,10 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 	return out
 }
 
-// lacking lists the recipient groups in which a resource needs a secret that only these groups have. A route
-// needs it only for the proxies that connect to its application, as planUpstreams of node/proxy decides.
-// The copy for all regions is of no use to a private one, nor as the password of a role.
+// groupsLacking returns the recipient groups in which resource d needs the named secret but lacks it, given
+// that the groups in have hold a copy. A route needs the secret only on the proxies that connect to its
+// application, as determined by planUpstreams in node/proxy. The copy for all regions cannot be used in a
+// private region, or as the password of a role.
 func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
 	shared, private := slices.Contains(have, keyring.GroupProxies), false
@@ -128,6 +131,7 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 	case !ok:
 		return []string{keyring.GroupProxies}
 	}
+
 	hasProxy := (&state.View{Keyring: s}).ProxyRegions()
 	role := slices.Contains(slices.Collect(maps.Values(route.AccountSecrets())), name)
 	forAll := role || slices.Contains(slices.Collect(maps.Values(route.SecretHeaders)), name)
@@ -140,6 +144,7 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 			groups, private = append(groups, group), private || n.Private
 		}
 	}
+
 	if len(have) == 0 && !private && !role {
 		return []string{keyring.GroupProxies}
 	}
@@ -147,7 +152,8 @@ func lacking(s *keyring.Snapshot, d resource.Document, name string, have []strin
 	return groups
 }
 
-// secretWarnings names the secrets that docs lack, and those of a region that every proxy has all the same.
+// secretWarnings warns about secrets that docs need but that are missing, and about regional secrets that
+// also have a copy for all regions.
 func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document) (out finding.List) {
 	copies := copiesOf(s)
 	for ref, d := range docs {
@@ -176,7 +182,7 @@ func secretWarnings(s *keyring.Snapshot, docs map[resource.Ref]resource.Document
 	return out
 }
 
-// webhookWarnings names the temporary groups among docs whose webhook has no usable URL.
+// webhookWarnings warns about the temporary groups in docs whose webhook has no usable URL.
 func (c *Controller) webhookWarnings(
 	s *keyring.Snapshot, docs map[resource.Ref]resource.Document,
 ) (out finding.List) {
@@ -195,8 +201,8 @@ func (c *Controller) webhookWarning(s *keyring.Snapshot, g *resource.TemporaryGr
 	return nil
 }
 
-// DeleteSecret deletes a secret that an administrator has set for all regions. It is a Conflict while a
-// resource refers to it, unless the regions that need it have their own.
+// DeleteSecret deletes a secret that an administrator has set for all regions. It returns Conflict if a
+// resource refers to the secret, unless the regions that need it have their own copies.
 func (c *Controller) DeleteSecret(ctx context.Context, by, name string) (store.Revision, error) {
 	return c.deleteSecret(ctx, by, secrets.Name{Group: keyring.GroupProxies, Name: name})
 }
@@ -216,6 +222,7 @@ func (c *Controller) deleteSecret(
 			return cmp.Or(err, fault.About(fault.New(fault.NotFound, "there is no secret %.80q%s", name, where),
 				diag.Secret.Ref(name)))
 		}
+
 		m, err := t.Manifest()
 		if err != nil {
 			return err
@@ -224,6 +231,7 @@ func (c *Controller) deleteSecret(
 		if err != nil {
 			return err
 		}
+
 		for ref, d := range docs {
 			if !slices.Contains(namedSecrets(d), name) {
 				continue
@@ -231,7 +239,7 @@ func (c *Controller) deleteSecret(
 			before := lacking(s, d, name, append(slices.Clip(others), secret.Group))
 			for _, group := range lacking(s, d, name, others) {
 				switch region, _ := keyring.RegionOfGroup(group); {
-				case slices.Contains(before, group): // this copy was of no use there
+				case slices.Contains(before, group): // this group could not use the deleted copy anyway
 				case region != "":
 					return fault.WithCode(fault.New(fault.Conflict, "secret %s: %s refers to it, and proxies in %s "+
 						"connect to the application: change or delete that resource first", name, ref, region), diag.ErrorInUse,
@@ -243,6 +251,7 @@ func (c *Controller) deleteSecret(
 				}
 			}
 		}
+
 		t.Delete(path)
 		t.Record(action.DeleteSecret, by, secret.AddTo(map[string]string{}))
 		receipt.Complete(ctx)

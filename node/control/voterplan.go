@@ -5,20 +5,21 @@ import (
 	"slices"
 )
 
-// MaxVoters bounds the voters: more would make each commit wait for more.
+// MaxVoters is the maximum number of voters. More voters would make each commit wait for more
+// acknowledgments.
 const MaxVoters = 7
 
-// condition is what the leader knows of a control node.
+// condition is the health of a control node as seen by the leader.
 type condition int
 
 const (
-	down    condition = iota // it is silent, out of reach, or far behind
-	unheard                  // the same, but this leader is too new to tell
+	down    condition = iota // not reporting, unreachable or far behind
+	unheard                  // looks down, but the leader was elected too recently to be sure
 	up
-	steady // it has been up for PromoteAfter
+	steady // up for at least PromoteAfter
 )
 
-// seat is a member of the engine.
+// seat describes a member of the storage engine's cluster for planning voter changes.
 type seat struct {
 	id, address, region string
 	leads, votes        bool
@@ -27,10 +28,12 @@ type seat struct {
 
 func (s seat) isUp() bool { return s.leads || s.condition >= up }
 
-// nextVoterChange returns the one member that is to get or lose its vote now, on the way to bestVoters; nil:
-// none. No change takes the leader's vote, or leaves the voters that are up without a majority.
+// nextVoterChange returns the next member to promote or demote in order to converge on bestVoters, or nil if
+// no change should be made now. It never demotes the leader, and never leaves the healthy voters without a
+// majority.
 func nextVoterChange(seats []seat) *seat {
 	best := bestVoters(seats)
+
 	var promote, demote *seat
 	voters, votersUp, unheardVoter, mayJoin := 0, 0, false, false
 	for i, s := range seats {
@@ -40,6 +43,7 @@ func nextVoterChange(seats []seat) *seat {
 		case !wanted && s.votes && (demote == nil || s.condition < demote.condition):
 			demote = &seats[i]
 		}
+
 		switch {
 		case !s.votes:
 			mayJoin = mayJoin || s.condition == unheard || s.condition == up
@@ -51,9 +55,11 @@ func nextVoterChange(seats []seat) *seat {
 			unheardVoter = unheardVoter || s.condition == unheard
 		}
 	}
+
 	if demote != nil && demote.isUp() {
 		votersUp--
 	}
+
 	switch {
 	case demote == nil:
 		return promote
@@ -61,20 +67,21 @@ func nextVoterChange(seats []seat) *seat {
 		if unheardVoter {
 			return nil
 		}
-		return promote // first, so that the mesh never has fewer voters that are up
+		return promote // promote first, so that the number of healthy voters never drops
 	case promote == nil && mayJoin && voters < MaxVoters:
-		return nil // it will make the number odd without a loss of copies
+		return nil // wait for the joining member, which makes the count odd without losing a replica
 	case unheardVoter && len(best) > 1:
-		return nil // it may be the one that is down
+		return nil // wait, because the unheard voter may turn out to be the one that is down
 	case 2*votersUp <= voters-1:
 		return promote
 	}
 	return demote
 }
 
-// bestVoters chooses among the voters and the steady members. Their number is odd, because an even one bears
-// no more losses than the odd one below it, and has more to lose. The leader comes first, then those that are
-// up, then the regions with the fewest voters, then those that vote already.
+// bestVoters chooses the ideal set of voters from the current voters and the steady members. The set has an
+// odd size, because one more voter would tolerate no more failures and could itself fail. It prefers, in
+// order, the leader, members that are not down, members in the regions with the fewest voters, and current
+// voters.
 func bestVoters(seats []seat) (best []seat) {
 	pool := slices.DeleteFunc(slices.Clone(seats), func(s seat) bool {
 		return !s.votes && s.condition != steady

@@ -12,19 +12,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// answerWithin is how long the leader waits for the answer to a heartbeat before it gives a vote.
+// heartbeatTimeout is how long the leader waits for a member to respond to a heartbeat before promoting it.
 const answerWithin = 3 * time.Second
 
-// keepVoters is the leader's task for the members of the engine. It uses its own, newest view.
+// reconcileVoters is the leader task that manages the storage engine's membership. It ignores the view that
+// it is passed, and loads the latest one.
 func (c *Controller) keepVoters(ctx context.Context, _ *state.View) error {
-	if c.Voters == nil || !c.voting.TryLock() { // a transfer may need two voters for a moment
+	if c.Voters == nil || !c.voting.TryLock() { // a running transfer may briefly need two voters
 		return nil
 	}
 	defer c.voting.Unlock()
 	return c.changeVoters(ctx)
 }
 
-// settleVoters does the same at once. After a control node has left, its caller may stop the next one.
+// reconcileVotersNow is like reconcileVoters, but waits for the lock instead of skipping the run. Leave calls
+// it, because an operator may stop the next control node as soon as one has left.
 func (c *Controller) settleVoters(ctx context.Context) {
 	if c.Voters == nil {
 		return
@@ -36,9 +38,11 @@ func (c *Controller) settleVoters(ctx context.Context) {
 	}
 }
 
-// changeVoters makes the engine's members follow the state, and gives and takes votes by nextVoterChange.
+// changeVoters syncs the storage engine's membership with the replicated state, and then promotes and demotes
+// members as chosen by nextVoterChange.
 func (c *Controller) changeVoters(ctx context.Context) error {
-	// The engine may know a member that an old view does not: a new leader whose view lags would put it out.
+	// Catch up first. Otherwise, a new leader with a stale view would remove members that the view does not
+	// contain yet.
 	if err := c.CatchUp(ctx); err != nil {
 		return err
 	}
@@ -46,12 +50,14 @@ func (c *Controller) changeVoters(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	demoter, canDemote := c.Voters.(rollout.Demoter)
-	if !canDemote { // then each vote stays
+	if !canDemote { // the engine cannot demote, so pin all current voters
 		for i := range seats {
 			seats[i].leads = seats[i].votes
 		}
 	}
+
 	for s := nextVoterChange(seats); s != nil && (canDemote || !s.votes); s = nextVoterChange(seats) {
 		if s.votes {
 			c.Logger.Info("control node no longer votes", "peer", s.id, "peer_region", s.region)
@@ -67,13 +73,14 @@ func (c *Controller) changeVoters(ctx context.Context) error {
 	return nil
 }
 
-// followMembers removes the nodes that are no longer trusted from the engine, sends its log to new control
-// nodes, and tells it of new addresses. It returns the members afterwards.
+// followMembers removes untrusted nodes from the storage engine, adds new control nodes as nonvoters, and
+// updates changed addresses. It returns the resulting members.
 func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []seat, err error) {
 	servers, err := c.Voters.Servers(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	have := map[string]rollout.Voter{}
 	for _, s := range servers {
 		if n := v.Keyring.Nodes[s.ID]; n != nil && n.Trusted() {
@@ -86,6 +93,7 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 			return nil, err
 		}
 	}
+
 	nodes := v.Keyring.ControlNodes()
 	for id := range have {
 		if !v.Keyring.IsControl(id) {
@@ -93,11 +101,13 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 		}
 	}
 	slices.SortFunc(nodes, keyring.CompareNodes)
+
 	for _, n := range nodes {
 		s, known := have[n.ID]
 		active := n.State == keyring.NodeActive && n.HasRole(keyring.RoleControl) && n.Addresses.Mesh != ""
 		member := seat{id: n.ID, address: n.Addresses.Mesh, region: n.Region, leads: n.ID == c.NodeID,
 			votes: s.Voter}
+
 		switch {
 		case !active && !known:
 			continue
@@ -121,7 +131,7 @@ func (c *Controller) followMembers(ctx context.Context, v *state.View) (seats []
 	return seats, nil
 }
 
-// moveMember tells the engine where a member is now.
+// moveMember updates a member's address in the storage engine.
 func (c *Controller) moveMember(ctx context.Context, s rollout.Voter, address string) error {
 	c.Logger.Info("control node has another address", "peer", s.ID, "from", s.Address, "to", address)
 	if s.Voter {
@@ -130,7 +140,7 @@ func (c *Controller) moveMember(ctx context.Context, s rollout.Voter, address st
 	return c.Voters.AddNonvoter(ctx, s.ID, address)
 }
 
-// conditionOf also notes since when a member has kept up without a break.
+// conditionOf returns a member's health, and tracks in stableSince how long it has been continuously healthy.
 func (c *Controller) conditionOf(v *state.View, s rollout.Voter) condition {
 	if !c.keepsUp(v, s) {
 		delete(c.stableSince, s.ID)
@@ -149,7 +159,7 @@ func (c *Controller) conditionOf(v *state.View, s rollout.Voter) condition {
 	return up
 }
 
-// keepsUp reports whether a member reports, is reached, and is not far behind.
+// keepsUp reports whether a member is sending reports, is reachable, and is not far behind.
 func (c *Controller) keepsUp(v *state.View, s rollout.Voter) bool {
 	report, _ := c.Reports.Get(s.ID)
 	served := state.RevisionOf(report.GetRevision())
@@ -157,8 +167,9 @@ func (c *Controller) keepsUp(v *state.View, s rollout.Voter) bool {
 		served.Index+1000 >= v.Revision.Index
 }
 
-// promote gives a member a vote, once it has answered again. It counts as live for 15 s after it has stopped,
-// and a second voter that has stopped could not be demoted again: nothing is committed without it.
+// promote makes a member a voter after it has responded to a fresh heartbeat. The check is needed because a
+// node appears live for 15s after it has stopped. If a stopped node became the second voter, nothing could be
+// committed, not even its demotion.
 func (c *Controller) promote(ctx context.Context, id, address string) error {
 	asked := time.Now()
 	if !c.awaitServers(ctx, answerWithin, func(servers []rollout.Voter) bool {
@@ -173,7 +184,8 @@ func (c *Controller) promote(ctx context.Context, id, address string) error {
 	return c.Voters.AddVoter(ctx, id, address)
 }
 
-// awaitServers reports whether the members of the engine become as wanted within a time.
+// awaitServers polls the storage engine's members until wanted returns true, and reports whether that
+// happened before the timeout.
 func (c *Controller) awaitServers(
 	ctx context.Context, within time.Duration, wanted func([]rollout.Voter) bool,
 ) bool {

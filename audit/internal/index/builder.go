@@ -7,20 +7,20 @@ import (
 	"sync"
 )
 
-// Builder is the index of one segment, in memory. It has one part. One goroutine adds to it while others may
-// search it.
+// Builder is the in-memory index of one segment, and has a single part. One goroutine may add to it while
+// others search it.
 type Builder struct {
 	mu     sync.RWMutex
-	fields [256]map[string]int32 // by the first byte of a term: its place in lists
+	fields [256]map[string]int32 // term → index in lists, sharded by the term's first byte
 	lists  []list
 	layout Layout
 }
 
-// list is postings that grow.
+// list is a growing postings list.
 type list struct {
-	data     []byte // the runs before the last one
-	after    uint32 // where these end
-	from, to uint32 // the last run
+	data     []byte // all runs except the last, encoded
+	after    uint32 // the row at which the runs in data end
+	from, to uint32 // the rows of the last run, [from, to)
 	count    uint32
 }
 
@@ -31,7 +31,7 @@ func (l *list) postings() Postings {
 	return Postings{Count: l.count, data: appendRun(slices.Clip(l.data), l.after, l.from, l.to)}
 }
 
-// Add says that a row has a term. Rows come in their order.
+// Add records that row contains term. Rows must be added in ascending order.
 func (b *Builder) Add(term []byte, row uint32) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -45,7 +45,7 @@ func (b *Builder) Add(term []byte, row uint32) {
 	}
 }
 
-// Max keeps the largest of the numbers that a term is given, in place of rows.
+// Max stores a number for term instead of a list of rows. It keeps the largest n that it is called with.
 func (b *Builder) Max(term []byte, n uint32) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -66,7 +66,7 @@ func (b *Builder) list(term []byte) *list {
 	return &b.lists[at]
 }
 
-// SetLayout says where the rows are that were added so far.
+// SetLayout records the location of the rows added so far.
 func (b *Builder) SetLayout(l Layout) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -80,11 +80,11 @@ func (b *Builder) Layout(int) (Layout, error) {
 	return b.layout, nil
 }
 
-// Scan implements Index. visit must not call a method of the Builder, apart from those that take
-// Postings.
+// Scan implements Index. visit must not call the Builder's methods, except those that take Postings.
 func (b *Builder) Scan(r Range, visit func([]byte, []Postings)) error {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
+
 	field, one := b.fields[r.From[0]], make([]Postings, 1)
 	if r == Exactly(r.From) {
 		if at, known := field[r.From]; known {
@@ -93,6 +93,7 @@ func (b *Builder) Scan(r Range, visit func([]byte, []Postings)) error {
 		}
 		return nil
 	}
+
 	var buffer []byte
 	for term, at := range field {
 		if term >= r.From && term < r.To {
@@ -109,16 +110,18 @@ func (*Builder) AddRows(to Set, p Postings) error { return p.eachRun(to.AddRange
 // CountAmong implements Index.
 func (*Builder) CountAmong(s Set, p Postings) (uint32, error) { return p.countAmong(s) }
 
-// each calls visit for all terms, in their order.
+// each calls visit for every term in sorted order.
 func (b *Builder) each(visit func(term []byte, p Postings)) {
 	b.mu.RLock()
 	defer b.mu.RUnlock()
+
 	type entry struct {
 		term string
 		at   int32
 	}
 	var entries []entry
 	var buffer []byte
+
 	for _, field := range b.fields {
 		entries = slices.Grow(entries[:0], len(field))
 		for term, at := range field {
@@ -132,7 +135,7 @@ func (b *Builder) each(visit func(term []byte, p Postings)) {
 	}
 }
 
-// Write writes the index as a File whose one part is p.
+// Write writes the index to out as a File with p as its only part.
 func (b *Builder) Write(out io.Writer, p Part) error {
 	w := newWriter(out)
 	layout, _ := b.Layout(0)

@@ -13,12 +13,12 @@ import (
 	"sort"
 )
 
-// File is what is kept in memory of an index file: its parts, and the first term of each page.
+// File is the in-memory metadata of an index file: its parts and the first term of each page.
 type File struct {
 	Parts []Part
 
 	size    int64
-	layouts []chunk // by part
+	layouts []chunk // indexed by part
 	pages   []page
 }
 
@@ -27,13 +27,13 @@ type page struct {
 	chunk
 }
 
-// maxChunk and maxRows are far more than a file has.
+// maxChunk and maxRows are sanity limits, far above the sizes in any valid file.
 const (
 	maxChunk = 256 << 20
 	maxRows  = 1 << 26
 )
 
-// Open reads the footer of a file of that size.
+// Open reads the footer of an index file of the given size.
 func Open(source io.ReaderAt, size int64) (*File, error) {
 	f := &File{size: size}
 	r := f.Reader(source)
@@ -44,11 +44,13 @@ func Open(source io.ReaderAt, size int64) (*File, error) {
 	if string(end[4:]) != magic {
 		return nil, ErrDamaged
 	}
+
 	n := int64(binary.BigEndian.Uint32(end))
 	footer, err := r.read(chunk{size - int64(trailer) - crc32.Size - n, int(n)})
 	if err != nil {
 		return nil, err
 	}
+
 	d := decoder{rest: footer}
 	for parts := d.uint(); parts > 0 && d.err == nil; parts-- {
 		p := Part{string(d.bytes()), string(d.bytes()), uint32(d.uint()), d.period()}
@@ -60,6 +62,7 @@ func Open(source io.ReaderAt, size int64) (*File, error) {
 	for len(d.rest) > 0 {
 		f.pages = append(f.pages, page{string(d.bytes()), d.chunk()})
 	}
+
 	if d.err != nil {
 		return nil, d.err
 	}
@@ -68,19 +71,19 @@ func Open(source io.ReaderAt, size int64) (*File, error) {
 
 func (d *decoder) chunk() chunk { return chunk{int64(d.uint()), int(min(d.uint(), math.MaxInt32))} }
 
-// Reader searches a File. It is for one goroutine.
+// Reader searches a File. It is not safe for concurrent use.
 type Reader struct {
 	*File
 	source io.ReaderAt
 
-	ahead   []byte // what readAhead has read last
+	ahead   []byte // the data that readAhead last fetched
 	aheadAt int64
 }
 
-// Reader returns the Index that reads the file from source.
+// Reader returns an Index that reads the file's contents from source.
 func (f *File) Reader(source io.ReaderAt) *Reader { return &Reader{File: f, source: source} }
 
-// readAt reads into a buffer, if that is large enough.
+// readAt reads size bytes at offset, reusing buffer if it is large enough.
 func (r *Reader) readAt(buffer []byte, offset int64, size int) ([]byte, error) {
 	if offset < 0 || size > maxChunk || int64(size) > r.size-offset {
 		return nil, ErrDamaged
@@ -104,7 +107,7 @@ func (r *Reader) read(c chunk) ([]byte, error) {
 	return c.verify(b)
 }
 
-// verify returns the chunk with which b begins.
+// verify checks the checksum of the chunk at the start of b and returns the chunk's data.
 func (c chunk) verify(b []byte) ([]byte, error) {
 	if len(b)-crc32.Size < c.size || checksum(b[:c.size]) != binary.BigEndian.Uint32(b[c.size:]) {
 		return nil, ErrDamaged
@@ -112,10 +115,11 @@ func (c chunk) verify(b []byte) ([]byte, error) {
 	return b[:c.size], nil
 }
 
-// aheadBytes cost about as much to copy as a system call costs.
+// aheadBytes is the read-ahead size. Copying this many bytes costs about as much as a system call.
 const aheadBytes = 8 << 10
 
-// readAhead is read for small chunks that follow each other closely. The result holds until the next call.
+// readAhead is like read, but is optimized for small chunks that are close together. The result is valid
+// until the next call.
 func (r *Reader) readAhead(c chunk) (_ []byte, err error) {
 	size := int64(c.size) + crc32.Size
 	if c.offset < r.aheadAt || c.offset-r.aheadAt > int64(len(r.ahead))-size {
@@ -174,10 +178,10 @@ func (r *Reader) load(p *Postings) (err error) {
 	return err
 }
 
-// cursor reads the terms of a file in their order.
+// cursor iterates over the terms of a file in sorted order.
 type cursor struct {
 	file        *Reader
-	page        int // the next one
+	page        int // index of the next page to read
 	entries     decoder
 	term, value []byte
 	buffer      []Postings
@@ -191,6 +195,7 @@ func (c *cursor) advance() {
 	if c.ended {
 		return
 	}
+
 	begins := len(c.entries.rest) == 0
 	if begins {
 		if c.page == len(c.file.pages) {
@@ -204,8 +209,10 @@ func (c *cursor) advance() {
 		}
 		c.entries, c.page = decoder{rest: data}, c.page+1
 	}
+
 	shared, suffix := c.entries.uint(), c.entries.bytes()
-	// A term that is out of its order, or a page that the footer misnames, would not be found.
+	// Reject a term that is out of order, and a page whose first term differs from the footer's entry. Searches
+	// would miss such terms.
 	if c.value = c.entries.bytes(); c.entries.err != nil || shared > uint64(len(c.term)) ||
 		bytes.Compare(suffix, c.term[shared:]) <= 0 ||
 		begins && (shared > 0 || string(suffix) != c.file.pages[c.page-1].first) {
@@ -215,7 +222,7 @@ func (c *cursor) advance() {
 	c.term = append(c.term[:shared], suffix...)
 }
 
-// postings are those of the term. They hold until the next call.
+// postings returns the postings of the current term. They are valid until the next call.
 func (c *cursor) postings() []Postings {
 	all, value := c.buffer[:0], c.value
 	for at := 0; at < len(value); {
@@ -223,6 +230,7 @@ func (c *cursor) postings() []Postings {
 		part, at = uintAt(value, at)
 		count, at = uintAt(value, at)
 		n, at = uintAt(value, at)
+
 		all = append(all, Postings{Part: int(part), Count: uint32(count)})
 		switch p := &all[len(all)-1]; {
 		case p.Count == 1:
@@ -235,16 +243,18 @@ func (c *cursor) postings() []Postings {
 				p.data = value[at-int(n) : at : at]
 			}
 		}
+
 		if at > len(value) || part >= uint64(len(c.file.Parts)) {
 			c.end(ErrDamaged)
 			return nil
 		}
 	}
+
 	c.buffer = all
 	return all
 }
 
-// loadedPostings are postings with their data.
+// loadedPostings is like postings, but also loads any data that is stored outside the page.
 func (c *cursor) loadedPostings() []Postings {
 	all := c.postings()
 	for i := range all {
@@ -259,7 +269,7 @@ func (c *cursor) loadedPostings() []Postings {
 // Digest is a hash over the layout, the terms and the postings of a part.
 type Digest [sha256.Size]byte
 
-// digester makes a Digest.
+// digester computes a Digest.
 type digester struct {
 	hash.Hash
 	buffer []byte
@@ -276,7 +286,7 @@ func (d *digester) add(term []byte, p Postings) {
 	d.Write(d.buffer)
 }
 
-// Digest returns that of its part.
+// Digest returns the digest of the Builder's only part.
 func (b *Builder) Digest() Digest {
 	layout, _ := b.Layout(0)
 	d := newDigester(layout)
@@ -284,7 +294,7 @@ func (b *Builder) Digest() Digest {
 	return Digest(d.Sum(nil))
 }
 
-// Check reads all of the file again, and so compares all its checksums.
+// Check rereads the entire file and verifies all of its checksums.
 func (f *File) Check(source io.ReaderAt) error {
 	stored, err := Open(source, f.size)
 	if err != nil {
@@ -303,7 +313,7 @@ func (f *File) Check(source io.ReaderAt) error {
 	return c.err
 }
 
-// Digests reads the whole file, and returns those of its parts.
+// Digests reads the entire file and returns the digest of each part.
 func (r *Reader) Digests() ([]Digest, error) {
 	var parts []*digester
 	for part := range r.Parts {
@@ -313,12 +323,14 @@ func (r *Reader) Digests() ([]Digest, error) {
 		}
 		parts = append(parts, newDigester(layout))
 	}
+
 	c := cursor{file: r}
 	for c.advance(); !c.ended; c.advance() {
 		for _, p := range c.loadedPostings() {
 			parts[p.Part].add(c.term, p)
 		}
 	}
+
 	var all []Digest
 	for _, d := range parts {
 		all = append(all, Digest(d.Sum(nil)))

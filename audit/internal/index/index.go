@@ -1,9 +1,9 @@
-// Package index finds records of the audit log without reading them. It maps terms to rows: a row is the
-// number of a record within its segment. What the terms mean is left to the caller.
+// Package index implements an inverted index for finding audit records without reading them. It maps terms to
+// rows, where a row is the position of a record within its segment. The caller defines what the terms mean.
 //
-// A Builder indexes one segment in memory, and can be searched while it grows. A File holds the index of one
-// or many segments, its parts, and never changes. Merge makes one File of several, so that a search asks few
-// files however long the log is. An index is derived from the log, and can always be built again.
+// A Builder indexes one segment in memory, and can be searched while it grows. A File is the immutable index
+// of one or more segments, called its parts. Merge combines several Files into one, so that a search reads
+// few files regardless of the log's length. An index is derived from the log, and can always be rebuilt.
 package index
 
 import (
@@ -11,29 +11,29 @@ import (
 	"errors"
 )
 
-// ErrDamaged is in the error of a file that could be read, and is not what was written.
+// ErrDamaged indicates that an index file is readable but corrupt.
 var ErrDamaged = errors.New("the index is damaged")
 
-// Index is a Builder or a File.
+// Index is a searchable index. It is implemented by Builder and by the Reader of a File.
 type Index interface {
-	// Scan calls visit for each term of a range, in any order, with its postings in the order of the parts.
-	// Both arguments hold until visit returns; a Postings value stays valid.
+	// Scan calls visit for each term in r, in any order, with the term's postings sorted by part. Both slices
+	// are valid only until visit returns, but a copied Postings value remains valid.
 	Scan(r Range, visit func(term []byte, postings []Postings)) error
-	// AddRows adds the rows of postings to a set, as far as it has room for them.
+	// AddRows adds the rows in p to a set, ignoring rows beyond the set's size.
 	AddRows(to Set, p Postings) error
-	// CountAmong counts the rows of postings that a set has.
+	// CountAmong returns the number of rows in p that are also in s.
 	CountAmong(s Set, p Postings) (uint32, error)
-	// Layout returns where the rows of a part are.
+	// Layout returns the location of a part's rows in its segment.
 	Layout(part int) (Layout, error)
 }
 
-// Range is the terms From ≤ term < To, which all have the same first byte.
+// Range is the range of terms with From ≤ term < To. All of them must have the same first byte.
 type Range struct{ From, To string }
 
-// Exactly is the range of one term.
+// Exactly returns the range that contains only term.
 func Exactly(term string) Range { return Range{term, term + "\x00"} }
 
-// Prefix is the range of the terms that begin with prefix, whose first byte is not 0xff.
+// Prefix returns the range of terms that start with prefix. The first byte of prefix must not be 0xff.
 func Prefix(prefix string) Range {
 	to := []byte(prefix)
 	for to[len(to)-1] == 0xff {
@@ -46,10 +46,10 @@ func Prefix(prefix string) Range {
 // Has reports whether a term is in the range.
 func (r Range) Has(term []byte) bool { return string(term) >= r.From && string(term) < r.To }
 
-// Period is the times From ≤ t < To, in microseconds since 1970. The zero value is empty.
+// Period is the time interval From ≤ t < To, in microseconds since the Unix epoch. The zero value is empty.
 type Period struct{ From, To int64 }
 
-// With returns the period that also has another one.
+// With returns the smallest period that covers both p and o.
 func (p Period) With(o Period) Period {
 	switch {
 	case p == Period{}:
@@ -62,43 +62,46 @@ func (p Period) With(o Period) Period {
 
 // Part describes the index of one segment.
 type Part struct {
-	Name   string // of the segment
-	Writer string // what was known of its node, as far as that changes how records are read
+	Name string // the segment's name
+	// Writer encodes what was known about the segment's node at indexing time, to the extent that it affects
+	// how records are interpreted.
+	Writer string
 	Rows   uint32
-	Period Period // of the records
+	Period Period // the time range of the records
 }
 
-// Layout says where the rows of a segment are.
+// Layout describes where the rows of a segment are stored.
 type Layout struct {
 	Blocks []Block
-	End    int64  // of what was indexed, in bytes
-	Note   []byte // the last checkpoint; nil: there is none
+	End    int64  // byte offset at which the indexed data ends
+	Note   []byte // the last checkpoint, or nil if there is none
 }
 
-// Block is a stretch of a segment that is read at once. It ends where the next one begins.
+// Block is a range of a segment that is read as a unit. It ends where the next block starts.
 type Block struct {
 	Offset  int64
-	Row     uint32 // of its first record
-	Seq     uint64 // of that record
+	Row     uint32 // row of the first record
+	Seq     uint64 // sequence number of the first record
 	Period  Period
-	Redated bool // one of its records counts as older than it says
+	Redated bool // whether any record's future timestamp was corrected to an earlier time
 }
 
-// Postings are the rows of one part that have a term.
+// Postings lists the rows of one part that contain a term.
 //
-// They are encoded as runs: a uvarint with twice the distance from the end of the run before, plus one if the
-// run has several rows; then a uvarint with their number.
+// The rows are run-length encoded. Each run starts with a uvarint holding twice the distance from the end of
+// the previous run, plus one if the run has several rows. In that case, a second uvarint holds the number of
+// rows.
 type Postings struct {
 	Part  int
 	Count uint32
 
 	only   uint32 // the row, if Count is 1
-	data   []byte // else the runs, or nil: they are in the file
+	data   []byte // the encoded runs if Count is not 1; nil until loaded from the file
 	offset int64
 	size   int
 }
 
-// Max returns the number of a term that was made with Builder.Max.
+// Max returns the number that Builder.Max stored for the term.
 func (p Postings) Max() uint32 { return p.only }
 
 func appendRun(b []byte, after, from, to uint32) []byte {
@@ -108,7 +111,7 @@ func appendRun(b []byte, after, from, to uint32) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(b, uint64(from-after)<<1|1), uint64(to-from))
 }
 
-// eachRun visits the runs of rows. data must be there.
+// eachRun calls visit for each run of rows. p.data must be loaded.
 func (p Postings) eachRun(visit func(from, to uint32)) error {
 	if p.Count == 1 {
 		visit(p.only, p.only+1)
@@ -126,39 +129,44 @@ func (p Postings) eachRun(visit func(from, to uint32)) error {
 	return d.err
 }
 
-// countAmong does not use eachRun, which costs several times as much: a summary reads a number for each
-// record of a part.
+// countAmong counts the rows in p that are also in s. It avoids eachRun, which is several times slower,
+// because a summary decodes one number for every record of a part.
 func (p Postings) countAmong(s Set) (n uint32, err error) {
 	if p.Count == 1 {
 		return s.bit(p.only), nil
 	}
+
 	var head, length uint64
 	var end uint32
 	at, data := 0, p.data
 	for at < len(data) {
-		if at+1 < len(data) && data[at]&data[at+1] < 0x80 { // one byte or two; a branch would often be mispredicted
+		// Decode a uvarint of one or two bytes without a branch, which would often be mispredicted.
+		if at+1 < len(data) && data[at]&data[at+1] < 0x80 {
 			more := uint64(data[at] >> 7)
 			head, at = uint64(data[at]&0x7f)|uint64(data[at+1])<<7&-more, at+1+int(more)
 		} else {
 			head, at = uintAt(data, at)
 		}
+
 		from := end + uint32(head>>1)
 		if head&1 == 0 {
 			n, end = n+s.bit(from), from+1
 			continue
 		}
+
 		length, at = uintAt(data, at)
 		end = from + uint32(length)
 		n += s.CountRange(from, end)
 	}
+
 	if at > len(data) {
 		return 0, ErrDamaged
 	}
 	return n, nil
 }
 
-// uintAt reads a uvarint, and returns where the next one begins. That is beyond len(b) if there is none. It
-// is for loops in which a decoder costs too much.
+// uintAt decodes the uvarint at b[at:] and returns the offset after it. If there is no valid uvarint, that
+// offset is greater than len(b). Hot loops use uintAt because a decoder is too slow.
 func uintAt(b []byte, at int) (v uint64, next int) {
 	for shift := 0; at < len(b) && shift < 64; shift += 7 {
 		c := b[at]
@@ -169,7 +177,7 @@ func uintAt(b []byte, at int) (v uint64, next int) {
 	return 0, len(b) + 1
 }
 
-// decoder reads varints and byte strings. After an error, it reads zeros.
+// decoder reads varints and byte strings. After an error, all reads return zero values.
 type decoder struct {
 	rest []byte
 	err  error

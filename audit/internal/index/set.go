@@ -2,16 +2,16 @@ package index
 
 import "math/bits"
 
-// Set is a set of rows, one bit for each. Sets that are combined have the same size.
+// Set is a bitmap of rows. Sets that are combined must have the same size.
 type Set struct {
 	words []uint64
 	size  uint32
 }
 
-// NewSet returns an empty set with room for the rows below size.
+// NewSet returns an empty set that can hold the rows in [0, size).
 func NewSet(size uint32) Set { return Set{make([]uint64, (uint64(size)+63)/64), size} }
 
-// AddRange adds the rows from ≤ row < to, as far as the set has room for them.
+// AddRange adds the rows in [from, to), ignoring rows beyond the set's size.
 func (s Set) AddRange(from, to uint32) {
 	for to = min(to, s.size); from < to; {
 		n := min(64-from%64, to-from)
@@ -33,31 +33,31 @@ func (s Set) bit(row uint32) uint32 {
 // Clear removes all rows.
 func (s Set) Clear() { clear(s.words) }
 
-// Intersect keeps the rows that another set has, too.
+// Intersect removes the rows that are not in o.
 func (s Set) Intersect(o Set) {
 	for i, w := range o.words {
 		s.words[i] &= w
 	}
 }
 
-// Subtract removes the rows of another set.
+// Subtract removes the rows that are in o.
 func (s Set) Subtract(o Set) {
 	for i, w := range o.words {
 		s.words[i] &^= w
 	}
 }
 
-// Union adds the rows of another set.
+// Union adds the rows that are in o.
 func (s Set) Union(o Set) {
 	for i, w := range o.words {
 		s.words[i] |= w
 	}
 }
 
-// Count is the number of its rows.
+// Count returns the number of rows in the set.
 func (s Set) Count() uint32 { return s.CountRange(0, s.size) }
 
-// CountRange is the number of its rows from ≤ row < to.
+// CountRange returns the number of the set's rows that are in [from, to).
 func (s Set) CountRange(from, to uint32) (count uint32) {
 	for to = min(to, s.size); from < to; {
 		n := min(64-from%64, to-from)

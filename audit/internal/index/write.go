@@ -8,18 +8,20 @@ import (
 	"io"
 )
 
-// A file is a row of chunks, each followed by its CRC-32C, and then the size of the last chunk in 4 bytes and
-// magic. Numbers are uvarints, and a byte string is its length and its bytes. A chunk is one of these:
+// An index file is a sequence of chunks, each followed by its CRC-32C. It ends with the size of the last
+// chunk (4 bytes) and the magic string. Numbers are uvarints, and byte strings are length-prefixed. There are
+// four kinds of chunks:
 //
-//	layout    of a part
-//	postings  that are too long to stand in their page
-//	page      entries in the order of their terms: the length of the prefix that the term shares with the one
-//	          before, the rest of the term, and as one byte string, for each part that has the term: the
-//	          part, the count, and then the one row, or the size of the postings and these or their offset
-//	footer    the last one: the number of parts; for each its Part and the place of its layout; then for
-//	          each page its first term and its place
+//   - A layout chunk holds the Layout of a part.
+//   - A postings chunk holds postings that are too long to be inlined in their page.
+//   - A page holds entries sorted by term. An entry consists of the length of the prefix shared with the
+//     previous term, the rest of the term, and a byte string. For each part that contains the term, that
+//     string holds the part number, the row count, and then either the only row, or the size of the postings
+//     followed by their data or their offset.
+//   - The footer is the last chunk. It holds the number of parts, then each Part with the location of its
+//     layout, then the first term and location of each page.
 //
-// A file of another format has another magic, and counts as damaged: it is built again.
+// A file in another format has a different magic string, so it is treated as corrupt and rebuilt.
 const (
 	magic     = "iapmidx1"
 	trailer   = 4 + len(magic)
@@ -27,7 +29,7 @@ const (
 	maxInline = 12
 )
 
-// chunk is a place in a file, without the checksum.
+// chunk is the location of a chunk in a file, excluding its checksum.
 type chunk struct {
 	offset int64
 	size   int
@@ -35,14 +37,14 @@ type chunk struct {
 
 func checksum(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Castagnoli)) }
 
-// writer writes a file. Its errors show in close.
+// writer writes an index file. Write errors are reported by close.
 type writer struct {
 	out          *bufio.Writer
 	offset       int64
 	partCount    uint64
-	parts, pages []byte // for the footer
+	parts, pages []byte // encoded footer entries
 	page, value  []byte
-	last         []byte // the term before, within page
+	last         []byte // the previous term in the current page
 }
 
 func newWriter(out io.Writer) *writer { return &writer{out: bufio.NewWriterSize(out, 64<<10)} }
@@ -64,7 +66,8 @@ func (w *writer) addPart(p Part, l Layout) {
 	w.partCount++
 }
 
-// addTerm takes the next term in order, with postings whose data is there.
+// addTerm writes a term and its postings. Terms must be added in sorted order, and the postings' data must be
+// loaded.
 func (w *writer) addTerm(term []byte, postings []Postings) {
 	w.value = w.value[:0]
 	for _, p := range postings {
@@ -78,6 +81,7 @@ func (w *writer) addTerm(term []byte, postings []Postings) {
 			w.value = appendUints(w.value, uint64(len(p.data)), w.write(p.data))
 		}
 	}
+
 	if len(w.page) == 0 {
 		w.pages, w.last = appendBytes(w.pages, term), w.last[:0]
 	}
@@ -85,6 +89,7 @@ func (w *writer) addTerm(term []byte, postings []Postings) {
 	for shared < min(len(term), len(w.last)) && term[shared] == w.last[shared] {
 		shared++
 	}
+
 	w.page = appendBytes(appendBytes(appendUints(w.page, uint64(shared)), term[shared:]), w.value)
 	if w.last = append(w.last[:0], term...); len(w.page) >= pageBytes {
 		w.endPage()
@@ -105,10 +110,10 @@ func (w *writer) close() error {
 	return w.out.Flush()
 }
 
-// Merge writes one File with those parts of others for which keep is true.
+// Merge combines files into a single File, including only the parts for which keep returns true.
 func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error {
 	w := newWriter(out)
-	numbers := make([][]int, len(files)) // by file and part: its new number, or -1
+	numbers := make([][]int, len(files)) // [file][part] → new part number, or -1 if dropped
 	cursors := make([]*cursor, len(files))
 	for i, f := range files {
 		for part, p := range f.Parts {
@@ -122,9 +127,11 @@ func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error
 			numbers[i][part] = int(w.partCount)
 			w.addPart(p, layout)
 		}
+
 		cursors[i] = &cursor{file: f}
 		cursors[i].advance()
 	}
+
 	var term []byte
 	var postings []Postings
 	for {
@@ -140,6 +147,7 @@ func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error
 		if least == nil {
 			return w.close()
 		}
+
 		term, postings = append(term[:0], least.term...), postings[:0]
 		for i, c := range cursors {
 			if c.ended || !bytes.Equal(c.term, term) {
@@ -152,6 +160,7 @@ func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error
 			}
 			c.advance()
 		}
+
 		if len(postings) > 0 {
 			w.addTerm(term, postings)
 		}

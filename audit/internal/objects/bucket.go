@@ -26,20 +26,22 @@ import (
 )
 
 const (
-	attempts    = 3                // of a request that may succeed when it is repeated
-	patience    = 15 * time.Second // for one attempt, and a second more for each slowestRate bytes
+	attempts    = 3                // maximum tries for a retryable request
+	patience    = 15 * time.Second // plus one second per slowestRate bytes
 	slowestRate = 128 << 10
-	maxPage     = 4 << 20   // bytes of one page of a listing: 1,000 keys of at most 1 KiB
-	maxListed   = 5_000_000 // objects per kind; more count as an outage, and nothing is deleted
-	maxRefusal  = 16 << 10  // bytes of the description of an error
+	maxPage     = 4 << 20 // bytes per listing page: 1,000 keys of at most 1 KiB
+	// maxListed limits the number of objects of one kind. A longer listing is treated as an outage, so nothing
+	// is deleted.
+	maxListed  = 5_000_000
+	maxRefusal = 16 << 10 // bytes read from an error response
 )
 
 // signer authenticates a request whose body has the given SHA-256, in hex.
 type signer func(r *http.Request, bodyHash string) error
 
-// Bucket is a Store in S3-compatible object storage. It uses PutObject, GetObject, ListObjectsV2 and
-// DeleteObject: https://docs.aws.amazon.com/AmazonS3/latest/API/. Its errors are Unavailable, whatever the
-// storage says: they are never the fault of the person who searches.
+// Bucket is a Store backed by S3-compatible object storage. It uses PutObject, GetObject, ListObjectsV2 and
+// DeleteObject (https://docs.aws.amazon.com/AmazonS3/latest/API/). Its errors are Unavailable regardless of
+// the storage's response, because they are never the fault of the user who runs a search.
 type Bucket struct {
 	name, base, prefix string
 	client             *http.Client
@@ -47,11 +49,12 @@ type Bucket struct {
 	writeHeader        http.Header
 }
 
-// NewBucket makes a client, and sends nothing yet. Its errors are Invalid.
+// NewBucket returns a client for the bucket without sending any request. Its errors are of kind Invalid.
 func NewBucket(c BucketConfig) (*Bucket, error) {
 	if err := c.Validate("bucket"); err != nil {
 		return nil, err
 	}
+
 	sign, err := newSigner(c)
 	if err != nil {
 		return nil, err
@@ -60,6 +63,7 @@ func NewBucket(c BucketConfig) (*Bucket, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	base, prefix := c.location()
 	client := &http.Client{
 		CheckRedirect: receiver.NoRedirect,
@@ -70,28 +74,29 @@ func NewBucket(c BucketConfig) (*Bucket, error) {
 			DisableCompression:     true,
 			MaxResponseHeaderBytes: 64 << 10,
 			MaxIdleConnsPerHost:    16,
-			IdleConnTimeout:        15 * time.Second, // AWS closes them after 20 s
+			IdleConnTimeout:        15 * time.Second, // AWS closes idle connections after 20s
 		},
 	}
 	return &Bucket{name: c.URL, base: base, prefix: prefix, client: client, sign: sign,
 		writeHeader: c.writeHeader()}, nil
 }
 
-// Close closes the connections that are not in use.
+// Close closes idle connections.
 func (b *Bucket) Close() { b.client.CloseIdleConnections() }
 
-// request is one call of the S3 API.
+// request describes one S3 API call.
 type request struct {
-	method, name string // no name: it is about the bucket
+	method, name string // name is empty for a request on the bucket itself
 	query        url.Values
 	header       http.Header
-	body         io.ReaderAt // nil: none
+	body         io.ReaderAt // nil if there is no body
 	bodyHash     string
-	size         int64                      // of the body or the response
-	read         func(*http.Response) error // of a success; nil: nothing is to be read
+	size         int64                      // size of the request or response body
+	read         func(*http.Response) error // consumes a successful response; may be nil
 }
 
-// Put implements Store. It is the only write, and is one request.
+// Put implements Store. It uploads the object in a single request, and is the only method that writes
+// objects.
 func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
 	strong, weak := sha256.New(), md5.New() //nolint:gosec // see the import
 	if _, err := io.CopyN(io.MultiWriter(strong, weak), io.NewSectionReader(content, 0, o.Size),
@@ -107,7 +112,7 @@ func (b *Bucket) Put(ctx context.Context, o Object, content io.ReaderAt) error {
 	}))
 }
 
-// Open implements Store. Each read is one request.
+// Open implements Store. Each read sends one request.
 func (b *Bucket) Open(ctx context.Context, o Object) (Reader, error) { return &ranges{ctx, b, o}, nil }
 
 type ranges struct {
@@ -123,6 +128,7 @@ func (r *ranges) ReadAt(p []byte, at int64) (int, error) {
 	if len(p) == 0 {
 		return 0, end
 	}
+
 	span := fmt.Sprintf("%d-%d", at, at+int64(len(p))-1)
 	err := r.bucket.do(r.ctx, request{
 		method: http.MethodGet, name: r.object.Name, size: int64(len(p)),
@@ -137,14 +143,15 @@ func (r *ranges) ReadAt(p []byte, at int64) (int, error) {
 			return err
 		},
 	})
+
 	if err != nil {
 		return 0, r.bucket.failed("read "+r.object.Name, err)
 	}
 	return len(p), end
 }
 
-// clip shortens a buffer for a read at an offset to the size of the object. The error is what ReadAt returns
-// when it has filled the result.
+// clip truncates p so that a read at the given offset stays within an object of the given size. It also
+// returns the error that ReadAt must return after filling the buffer.
 func clip(p []byte, at, size int64) ([]byte, error) {
 	switch {
 	case at < 0:
@@ -155,7 +162,8 @@ func clip(p []byte, at, size int64) ([]byte, error) {
 	return p, nil
 }
 
-// listPage is a response to ListObjectsV2. Its name keeps another document from reading as an empty bucket.
+// listPage is a ListObjectsV2 response. XMLName prevents an unrelated XML document from being decoded as an
+// empty bucket.
 type listPage struct {
 	XMLName               xml.Name `xml:"ListBucketResult"`
 	IsTruncated           bool
@@ -166,7 +174,7 @@ type listPage struct {
 	}
 }
 
-// List implements Store. It returns all pages or an error.
+// List implements Store. It fetches all pages, and never returns a partial listing.
 func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 	var all []Object
 	query := url.Values{"list-type": {"2"}, "prefix": {b.prefix + prefix}}
@@ -179,15 +187,17 @@ func (b *Bucket) List(ctx context.Context, prefix string) ([]Object, error) {
 		if err != nil {
 			return nil, b.failed("list", err)
 		}
+
 		for _, o := range page.Contents {
-			// A key that ends with a slash is a folder, which consoles make.
+			// Skip keys that end with a slash. They are folder placeholders created by storage consoles.
 			if name, ok := strings.CutPrefix(o.Key, b.prefix); ok && !strings.HasSuffix(o.Key, "/") {
 				all = append(all, Object{Name: name, Size: o.Size})
 			}
 		}
+
 		switch listed += max(len(page.Contents), 1); {
 		case !page.IsTruncated:
-			// Some storage sorts folder by folder.
+			// Some implementations sort each directory separately, so sort again by full name.
 			slices.SortFunc(all, func(x, y Object) int { return cmp.Compare(x.Name, y.Name) })
 			return slices.Compact(all), nil
 		case page.NextContinuationToken == "" || page.NextContinuationToken == query.Get("continuation-token"):
@@ -208,14 +218,15 @@ func (b *Bucket) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-// refusal is a response with an error.
+// apiError is an error response from the S3 API.
 type refusal struct {
 	status       int
 	ofWrite      bool
 	Code, Region string
 }
 
-// Error leaves out the storage's message, which can quote the request and the key's id.
+// Error implements error. It omits the storage's own message, which may quote the request and the access key
+// ID.
 func (r *refusal) Error() string {
 	text := strings.TrimSpace(fmt.Sprintf("status %d %s", r.status, word(r.Code)))
 	switch {
@@ -233,7 +244,7 @@ func (r *refusal) Error() string {
 	return text
 }
 
-// word returns a text from outside if it is one harmless word.
+// word returns the untrusted string text if it is a single harmless word, and "" otherwise.
 func word(text string) string {
 	if !regionName.MatchString(text) {
 		return ""
@@ -241,8 +252,9 @@ func word(text string) string {
 	return text
 }
 
-// failed says what was being done. It keeps only the text of the cause: a missing file with credentials must
-// not read as a missing object, nor a response that breaks off as the end of the object.
+// wrapErr annotates err with the bucket and the operation. It generally keeps only the message of the cause,
+// so that callers cannot mistake a missing credentials file for a missing object, or a truncated response for
+// the end of the object.
 func (b *Bucket) failed(doing string, err error) error {
 	var refused *refusal
 	switch {
@@ -258,7 +270,7 @@ func (b *Bucket) failed(doing string, err error) error {
 	return fault.New(fault.Unavailable, "bucket %s: %s: %w", b.name, doing, err)
 }
 
-// do sends a request, and repeats it if the network or the storage has failed.
+// do sends a request, retrying after network errors, server errors and throttling.
 func (b *Bucket) do(ctx context.Context, r request) error {
 	for attempt := 1; ; attempt++ {
 		err := b.try(ctx, r)
@@ -276,6 +288,7 @@ func (b *Bucket) do(ctx context.Context, r request) error {
 func (b *Bucket) try(ctx context.Context, r request) error {
 	ctx, cancel := context.WithTimeout(ctx, patience+time.Duration(r.size/slowestRate)*time.Second)
 	defer cancel()
+
 	address := b.base + "?" + r.query.Encode()
 	if r.name != "" {
 		address = b.base + escape(b.prefix+r.name)
@@ -284,6 +297,7 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 	if r.body != nil && r.size > 0 {
 		body = io.NewSectionReader(r.body, 0, r.size)
 	}
+
 	req, err := http.NewRequestWithContext(ctx, r.method, address, body)
 	if err != nil {
 		return err
@@ -294,6 +308,7 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 	if r.header != nil {
 		req.Header = r.header.Clone()
 	}
+
 	if err := b.sign(req, cmp.Or(r.bodyHash, fmt.Sprintf("%x", sha256.Sum256(nil)))); err != nil {
 		return err
 	}
@@ -302,19 +317,21 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 		return err
 	}
 	defer response.Body.Close()
+
 	if response.StatusCode/100 != 2 {
 		refused := &refusal{status: response.StatusCode, ofWrite: r.method == http.MethodPut,
 			Region: response.Header.Get("X-Amz-Bucket-Region")}
-		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused) // else the status tells
+		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused) // best effort
 		return refused
 	}
+
 	if r.read == nil {
 		return nil
 	}
 	return r.read(response)
 }
 
-// escape writes a key as its signature has it: "day=1/a" is "day%3D1/a".
+// escape percent-encodes a key in the form used for signing. For example, "day=1/a" becomes "day%3D1/a".
 func escape(key string) string {
 	return strings.NewReplacer("%2F", "/", "+", "%20").Replace(url.QueryEscape(key))
 }

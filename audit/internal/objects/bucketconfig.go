@@ -13,20 +13,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// BucketConfig names a bucket of S3-compatible object storage. It names secrets, and holds none.
+// BucketConfig configures a bucket in S3-compatible object storage. It holds only references to secrets.
 type BucketConfig struct {
 	URL      string `yaml:"url"`      // s3://BUCKET or s3://BUCKET/PREFIX
-	Region   string `yaml:"region"`   // required for AWS; with an endpoint, us-east-1 if empty
-	Endpoint string `yaml:"endpoint"` // https://HOST; empty: AWS
-	CAFile   string `yaml:"ca_file"`  // PEM; empty: the system's CAs
+	Region   string `yaml:"region"`   // required for AWS; defaults to us-east-1 if Endpoint is set
+	Endpoint string `yaml:"endpoint"` // https://HOST; defaults to AWS
+	CAFile   string `yaml:"ca_file"`  // PEM file; defaults to the system's CAs
 
-	// Both or none; none: the credentials that the AWS SDK finds. They are read for each request.
+	// AccessKeyID and SecretAccessKey must be set together, and are reread for each request. If both are unset,
+	// the AWS SDK's default credential chain is used.
 	AccessKeyID     credential.Credential `yaml:"access_key_id"`
 	SecretAccessKey credential.Credential `yaml:"secret_access_key"`
 
-	// AES256, aws:kms or aws:kms:dsse, for each object that is written; empty: the bucket's default.
+	// ServerSideEncryption is applied to every uploaded object, and is AES256, aws:kms or aws:kms:dsse. If
+	// empty, the bucket's default applies.
 	ServerSideEncryption string `yaml:"server_side_encryption"`
-	KMSKeyID             string `yaml:"kms_key_id"` // empty: the key that the storage manages
+	KMSKeyID             string `yaml:"kms_key_id"` // defaults to the storage provider's managed key
 }
 
 var (
@@ -35,11 +37,12 @@ var (
 	kmsKeyID   = lazy.MustCompile(`^[\w:/.=@+-]{1,512}$`)
 )
 
-// Validate reports all that is wrong, as of the field.
+// Validate reports all problems in the configuration. Field paths in the errors are prefixed with field.
 func (c BucketConfig) Validate(field string) error {
 	var errs []error
 	bad := func(name, text string) { errs = append(errs, diag.FieldError(field+name, "%s", text)) }
-	if !bucketURL.MatchString(c.URL) { // not quoted: a URL can hold a password
+
+	if !bucketURL.MatchString(c.URL) { // do not quote the URL, which may contain a password
 		bad(".url",
 			": must have the form s3://BUCKET or s3://BUCKET/PREFIX, with letters, digits and . _ - in PREFIX")
 	}
@@ -47,6 +50,7 @@ func (c BucketConfig) Validate(field string) error {
 		bad(".region",
 			": set the region of the bucket, such as eu-west-1. For storage other than AWS, set endpoint")
 	}
+
 	if c.Endpoint != "" {
 		u, err := url.Parse(c.Endpoint)
 		if err != nil || u.Host == "" || strings.TrimSuffix(c.Endpoint, "/") != u.Scheme+"://"+u.Host {
@@ -55,6 +59,7 @@ func (c BucketConfig) Validate(field string) error {
 			errs = append(errs, receiver.ValidURL(field+".endpoint", c.Endpoint))
 		}
 	}
+
 	switch kms := c.ServerSideEncryption == "aws:kms" || c.ServerSideEncryption == "aws:kms:dsse"; {
 	case !kms && c.ServerSideEncryption != "" && c.ServerSideEncryption != "AES256":
 		bad(".server_side_encryption", ": must be AES256, aws:kms or aws:kms:dsse")
@@ -64,6 +69,7 @@ func (c BucketConfig) Validate(field string) error {
 	case !kmsKeyID.MatchString(c.KMSKeyID):
 		bad(".kms_key_id", ": must be the id, the alias (alias/NAME) or the ARN of a key")
 	}
+
 	if none := (credential.Credential{}); (c.AccessKeyID == none) != (c.SecretAccessKey == none) {
 		bad("", ": access_key_id and secret_access_key must be set together")
 	}
@@ -71,15 +77,17 @@ func (c BucketConfig) Validate(field string) error {
 		receiver.ValidToken(field+".secret_access_key", c.SecretAccessKey))...)
 }
 
-// Check says what this machine lacks for a valid configuration to work, as far as that is seen without
-// sending a request.
+// Check reports whether this machine lacks anything that a valid configuration needs, such as a readable
+// credentials file. It does not send any request.
 func (c BucketConfig) Check(field string) error {
 	var errs []error
 	if _, err := NewBucket(c); err != nil {
 		errs = append(errs, diag.FieldError(field, ": %w", err))
 	}
 	check := func(name string, secret credential.Credential) {
-		if secret.File == "" { // variables and credentials are the service's, not the checker's
+		// Check only files. Environment variables and systemd credentials are visible to the service, but not to
+		// the process that runs this check.
+		if secret.File == "" {
 			return
 		}
 		if _, err := secret.Read(); err != nil {
@@ -91,7 +99,7 @@ func (c BucketConfig) Check(field string) error {
 	return errors.Join(errs...)
 }
 
-// writeHeader is what each write says beside its content.
+// writeHeader returns the encryption headers that are sent with every upload.
 func (c BucketConfig) writeHeader() http.Header {
 	header := http.Header{}
 	if c.ServerSideEncryption != "" {
@@ -105,8 +113,8 @@ func (c BucketConfig) writeHeader() http.Header {
 
 func (c BucketConfig) region() string { return cmp.Or(c.Region, "us-east-1") }
 
-// location returns the URL of the bucket, and what the keys of its objects begin with. Both end with a slash,
-// unless the prefix is empty.
+// location returns the bucket's URL and the key prefix of its objects. Both end with a slash, unless the
+// prefix is empty.
 func (c BucketConfig) location() (base, prefix string) {
 	m := bucketURL.FindStringSubmatch(c.URL)
 	name := m[1]
@@ -120,7 +128,7 @@ func (c BucketConfig) location() (base, prefix string) {
 	switch {
 	case c.Endpoint != "":
 		return strings.TrimSuffix(c.Endpoint, "/") + "/" + name + "/", prefix
-	case strings.Contains(name, "."): // AWS has no certificate for such a host
+	case strings.Contains(name, "."): // AWS's certificate does not cover bucket names with dots
 		return "https://" + host + "/" + name + "/", prefix
 	}
 	return "https://" + name + "." + host + "/", prefix

@@ -7,14 +7,14 @@ import (
 	"sync"
 )
 
-// cacheBlock is the unit in which objects are read and kept. A request for it takes hardly longer than one
-// for a single byte.
+// cacheBlock is the unit in which objects are fetched and cached. Fetching a block takes barely longer than
+// fetching a single byte.
 const cacheBlock = 64 << 10
 
 const readAhead = 1 << 20
 
-// Cache is a Store that keeps in memory what was last read from another one. It can answer for an object that
-// somebody else has deleted meanwhile.
+// Cache is an in-memory LRU cache in front of another Store. It may still serve an object that another client
+// has deleted.
 type Cache struct {
 	Store
 	limit int64
@@ -22,7 +22,7 @@ type Cache struct {
 	mu     sync.Mutex
 	bytes  int64
 	blocks map[blockKey]*list.Element
-	used   list.List // of block; the one that was used last is in front
+	used   list.List // block values, most recently used first
 }
 
 type blockKey struct {
@@ -35,10 +35,11 @@ type block struct {
 	data []byte
 }
 
-// cost counts the bookkeeping, too, so that many tiny objects stay within the limit.
+// cost returns the block's memory use. It includes bookkeeping overhead, so that many tiny objects cannot
+// exceed the limit.
 func (b block) cost() int64 { return int64(len(b.data)+len(b.key.object.Name)) + 200 }
 
-// NewCache wraps a store, and keeps at most limit bytes.
+// NewCache returns a Cache for s that holds at most limit bytes.
 func NewCache(s Store, limit int64) *Cache {
 	return &Cache{Store: s, limit: limit, blocks: map[blockKey]*list.Element{}}
 }
@@ -65,7 +66,7 @@ func (c *Cache) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-// Clear forgets all that was read.
+// Clear empties the cache.
 func (c *Cache) Clear() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -116,7 +117,7 @@ func (r *cached) ReadAt(p []byte, at int64) (int, error) {
 		data := r.cache.get(blockKey{r.object, next / cacheBlock})
 		if data == nil {
 			first, last := next/cacheBlock, (at+int64(len(p))-1)/cacheBlock
-			if r.cache.get(blockKey{r.object, first - 1}) != nil { // somebody reads it from beginning to end
+			if r.cache.get(blockKey{r.object, first - 1}) != nil { // sequential access, so read ahead
 				last = max(last, first+min(readAhead, r.cache.limit/16)/cacheBlock)
 			}
 			var err error
@@ -139,7 +140,7 @@ func (r *cached) load(first, last int64) ([]byte, error) {
 		return nil, err
 	}
 	for rest := data; len(rest) > 0; first++ {
-		part := make([]byte, min(len(rest), cacheBlock)) // a slice of data would keep all of it in memory
+		part := make([]byte, min(len(rest), cacheBlock)) // copy, because a subslice would pin all of data
 		rest = rest[copy(part, rest):]
 		r.cache.add(block{blockKey{r.object, first}, part})
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
-// Dir is a Store in the directory of this name, which Put creates.
+// Dir is a Store backed by the named directory. Put creates the directory if necessary.
 type Dir string
 
 func (d Dir) path(name string) string { return filepath.Join(string(d), filepath.FromSlash(name)) }
@@ -36,7 +36,7 @@ func (d Dir) Put(_ context.Context, o Object, content io.ReaderAt) error {
 	return f.Replace()
 }
 
-// makeDir is os.MkdirAll for directories that must be there after a power cut.
+// makeDir is like os.MkdirAll, but syncs new directories so that they survive a power failure.
 func makeDir(path string) error {
 	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -71,11 +71,12 @@ func (d Dir) List(_ context.Context, prefix string) ([]Object, error) {
 	return all, err
 }
 
-// Tidy removes what a Put has left behind because its process ended. No Put may run meanwhile.
+// Tidy removes temporary files left behind by a process that exited during Put. It must not run concurrently
+// with Put.
 func (d Dir) Tidy() error {
 	return d.walk(func(o Object, unfinished bool) {
 		if unfinished {
-			_ = os.Remove(d.path(o.Name)) // it only takes room
+			_ = os.Remove(d.path(o.Name)) // best effort; a leftover file only wastes space
 		}
 	})
 }

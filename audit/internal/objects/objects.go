@@ -1,5 +1,5 @@
-// Package objects stores files that never change, in a directory or in a bucket: the packs and the index of
-// the audit log.
+// Package objects stores immutable files, namely the audit log's packs and index files, in a directory or a
+// bucket.
 package objects
 
 import (
@@ -7,27 +7,28 @@ import (
 	"io"
 )
 
-// Object is a stored file. Slashes separate the parts of its name.
+// Object identifies a stored file. Its name is a slash-separated path.
 type Object struct {
 	Name string
 	Size int64
 }
 
-// Store holds objects. One name always stands for the same content. An error that is about a missing object
-// matches fs.ErrNotExist; no other error does.
+// Store holds immutable objects, so a name always refers to the same content. An error matches fs.ErrNotExist
+// if and only if the object is missing.
 type Store interface {
-	// Put stores an object. If it returns nil, the object is durable. Nobody ever sees a part of it.
+	// Put stores an object atomically, so readers never see a partial object. If it returns nil, the object is
+	// durable.
 	Put(ctx context.Context, o Object, content io.ReaderAt) error
-	// Open returns a reader of the object, which works until ctx ends. That the object is missing may only
-	// show when it is read.
+	// Open returns a reader for the object that is valid until ctx is done. A missing object may not be
+	// reported until the first read.
 	Open(ctx context.Context, o Object) (Reader, error)
-	// List returns the objects whose names begin with prefix, in order of name.
+	// List returns the objects whose names start with prefix, sorted by name.
 	List(ctx context.Context, prefix string) ([]Object, error)
-	// Delete removes an object. That it is missing is no error.
+	// Delete removes an object. Deleting a missing object is not an error.
 	Delete(ctx context.Context, name string) error
 }
 
-// Reader reads parts of an object, also for several goroutines at once.
+// Reader provides random access to an object. It is safe for concurrent use.
 type Reader interface {
 	io.ReaderAt
 	io.Closer

@@ -17,13 +17,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/credential"
 )
 
-// newSigner returns what signs requests with AWS Signature Version 4. It looks for no credentials yet.
+// newSigner returns a signer that uses AWS Signature Version 4. Credentials are not loaded until a request is
+// signed.
 func newSigner(c BucketConfig) (signer, error) {
 	credentials := c.credentials
 	if c.AccessKeyID == (credential.Credential{}) {
 		credentials = (&defaultChain{region: c.region()}).credentials
 	}
-	s := v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true }) // S3 escapes only once
+	// S3 paths are escaped only once.
+	s := v4.NewSigner(func(o *v4.SignerOptions) { o.DisableURIPathEscaping = true })
 	return func(r *http.Request, bodyHash string) error {
 		key, err := credentials(r.Context())
 		if err != nil {
@@ -42,13 +44,13 @@ func (c BucketConfig) credentials(context.Context) (key aws.Credentials, err err
 	return key, err
 }
 
-// defaultChain finds credentials as all programs for AWS do: in the environment, in ~/.aws, or from the role
-// of the pod or the machine.
+// defaultChain finds credentials with the standard AWS credential chain: the environment, ~/.aws, or the role
+// of the pod or machine.
 type defaultChain struct {
 	region string
 
 	mu       sync.Mutex
-	provider aws.CredentialsProvider // it renews what expires; nil: not loaded yet
+	provider aws.CredentialsProvider // nil until first use; refreshes expiring credentials
 }
 
 func (d *defaultChain) credentials(ctx context.Context) (aws.Credentials, error) {
@@ -62,7 +64,8 @@ func (d *defaultChain) credentials(ctx context.Context) (aws.Credentials, error)
 		d.provider = loaded.Credentials
 	}
 	key, err := d.provider.Retrieve(ctx)
-	if process := new(processcreds.ProviderError); errors.As(err, &process) { // it quotes the program's output
+	// Replace this error, because it quotes the output of the credential process.
+	if process := new(processcreds.ProviderError); errors.As(err, &process) {
 		err = errors.New("the AWS profile's credential_process failed: run it manually to see why")
 	}
 	return key, err

@@ -14,25 +14,26 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// ErrDamaged is in the error of a pack that could be read, and is not what was written.
+// ErrDamaged indicates that a pack is readable but corrupt.
 var ErrDamaged = errors.New("the pack is damaged")
 
-// maxBlock is more than a block has, in bytes and so in rows.
+// maxBlock is an upper bound on the size of a block in bytes, and therefore also on its number of rows.
 const maxBlock = 2*MaxBlockBytes + 2*audit.MaxFrame
 
-// Reader reads a pack as its segment. It keeps one block, and is for one goroutine.
+// Reader reads a pack as the bytes of the original segment. It caches one block, and is not safe for
+// concurrent use.
 type Reader struct {
 	source  *source
 	layout  layout
-	columns [4]parquet.Pages // as readColumns has them
+	columns [4]parquet.Pages // in the order of readColumns
 	others  []parquet.ColumnChunk
 	values  [4][]parquet.Value
 	block   []byte
-	loaded  int   // the number of block; -1: none
-	damage  error // of the last block that was read as zeros
+	loaded  int   // index of the cached block, or -1
+	damage  error // error for the last corrupt block, which was read as zeros
 }
 
-// source remembers why reading failed: that says nothing of the file.
+// source records I/O errors, so that they are not mistaken for corruption of the file.
 type source struct {
 	io.ReaderAt
 	err error
@@ -46,23 +47,25 @@ func (s *source) ReadAt(p []byte, offset int64) (int, error) {
 	return n, err
 }
 
-// explain returns why f failed: the source's error, or ErrDamaged.
+// classify calls f and classifies any error or panic. It returns the source's I/O error if there was one,
+// passes fileformat.ErrNewer through, and reports everything else as ErrDamaged.
 func (s *source) explain(f func() error) (err error) {
 	defer func() {
-		if failure := recover(); failure != nil { // the library trusts numbers in a file that has no checksum
+		// The Parquet library can panic, because it trusts numbers in the file that no checksum covers.
+		if failure := recover(); failure != nil {
 			err = fmt.Errorf("%v", failure)
 		}
 		switch {
 		case err != nil && s.err != nil:
 			err, s.err = s.err, nil
 		case err != nil && !errors.Is(err, fileformat.ErrNewer):
-			err = fmt.Errorf("%w: %s", ErrDamaged, err.Error()) // not %w: it may be io.EOF
+			err = fmt.Errorf("%w: %s", ErrDamaged, err.Error()) // do not wrap err, which may be io.EOF
 		}
 	}()
 	return f()
 }
 
-// Open reads the metadata of a pack of that size.
+// Open reads the metadata of a pack of the given size.
 func Open(file io.ReaderAt, size int64) (*Reader, error) {
 	r := &Reader{source: &source{ReaderAt: file}, loaded: -1}
 	if err := r.source.explain(func() error { return r.open(size) }); err != nil {
@@ -76,6 +79,7 @@ func (r *Reader) open(size int64) error {
 	if err != nil {
 		return err
 	}
+
 	text, _ := f.Lookup(layoutKey)
 	l := &r.layout
 	if err := json.Unmarshal([]byte(text), l); err != nil {
@@ -84,6 +88,7 @@ func (r *Reader) open(size int64) error {
 	if err := fileformat.Check(l.Version, formatVersion); err != nil {
 		return err
 	}
+
 	if len(l.Rows) < 2 || len(l.Rows) != len(l.Offsets) || l.Rows[0] != 0 || l.Offsets[0] != 0 ||
 		len(f.RowGroups()) != 1 {
 		return errors.New("it has no list of blocks")
@@ -93,13 +98,15 @@ func (r *Reader) open(size int64) error {
 			return fmt.Errorf("block %d has %d rows and %d bytes", i, rows, n)
 		}
 	}
+
 	for i, number := range readColumns() {
 		column := f.RowGroups()[0].ColumnChunks()[number]
-		if _, err := column.OffsetIndex(); err != nil { // else each seek reads from the beginning
+		if _, err := column.OffsetIndex(); err != nil { // without the index, every seek rereads from the start
 			return err
 		}
 		r.columns[i] = column.Pages()
 	}
+
 	for number, column := range f.RowGroups()[0].ColumnChunks() {
 		if read := readColumns(); !slices.Contains(read[:], number) {
 			r.others = append(r.others, column)
@@ -108,7 +115,7 @@ func (r *Reader) open(size int64) error {
 	return nil
 }
 
-// CheckOtherColumns reads the columns that ReadAt does not, so that their checksums are compared.
+// CheckOtherColumns verifies the checksums of the columns that ReadAt does not read.
 func (r *Reader) CheckOtherColumns() error {
 	for _, column := range r.others {
 		if err := r.source.explain(func() error { return r.readPages(column) }); err != nil {
@@ -132,23 +139,24 @@ func (r *Reader) readPages(column parquet.ColumnChunk) error {
 	return nil
 }
 
-// Close gives its buffers back.
+// Close releases the Reader's buffers.
 func (r *Reader) Close() {
 	for _, pages := range r.columns {
-		_ = pages.Close() // they were only read
+		_ = pages.Close() // read-only, so errors do not matter
 	}
 }
 
-// Size is that of the segment.
+// Size returns the size of the original segment in bytes.
 func (r *Reader) Size() int64 { return r.layout.Offsets[len(r.layout.Offsets)-1] }
 
-// ReadAt reads bytes of the segment. A damaged block reads as zeros, like a damaged part of a disk: the
-// blocks after it can be read, and verification finds that records are missing.
+// ReadAt reads bytes of the original segment. A corrupt block reads as zeros, like a bad disk sector, so
+// later blocks remain readable and verification detects the missing records.
 func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
 	for n < len(p) {
 		if offset < 0 || offset >= r.Size() {
 			return n, io.EOF
 		}
+
 		i, exact := slices.BinarySearch(r.layout.Offsets, offset)
 		if !exact {
 			i--
@@ -159,13 +167,14 @@ func (r *Reader) ReadAt(p []byte, offset int64) (n int, err error) {
 		} else if err != nil {
 			return n, err
 		}
+
 		copied := copy(p[n:], r.block[offset-r.layout.Offsets[i]:])
 		n, offset = n+copied, offset+int64(copied)
 	}
 	return n, nil
 }
 
-// Damage returns nil unless ReadAt has read a damaged block.
+// Damage returns the error for the last corrupt block that ReadAt encountered, or nil if there was none.
 func (r *Reader) Damage() error { return r.damage }
 
 func (r *Reader) load(block int) error {
@@ -180,10 +189,11 @@ func (r *Reader) load(block int) error {
 	return err
 }
 
-// assemble makes the frames of a block from its pages.
+// assemble reconstructs the frames of a block from its column pages.
 func (r *Reader) assemble(block int) error {
 	first := r.layout.Rows[block]
 	rows, size := int(r.layout.Rows[block+1]-first), int(r.layout.Offsets[block+1]-r.layout.Offsets[block])
+
 	for i, column := range r.columns {
 		if err := column.SeekToRow(first); err != nil {
 			return err
@@ -192,12 +202,13 @@ func (r *Reader) assemble(block int) error {
 		if err != nil {
 			return err
 		}
-		defer parquet.Release(page) // the values lie in it
+		defer parquet.Release(page) // deferred because the values point into the page
 		r.values[i] = slices.Grow(r.values[i][:0], rows)[:rows]
 		if n, err := page.Values().ReadValues(r.values[i]); n < rows {
 			return errors.Join(fmt.Errorf("block %d has %d of %d rows", block, n, rows), err)
 		}
 	}
+
 	r.block = slices.Grow(r.block[:0], size)
 	for i, seq := range r.values[0] {
 		record, actor := r.values[1][i].ByteArray(), r.values[2][i].ByteArray()
@@ -205,6 +216,7 @@ func (r *Reader) assemble(block int) error {
 			r.block = append(r.block, r.values[3][i].ByteArray()...)
 			continue
 		}
+
 		start := len(r.block)
 		r.block = append(r.block, make([]byte, audit.FrameHeader)...)
 		if len(actor) > 0 {
@@ -215,6 +227,7 @@ func (r *Reader) assemble(block int) error {
 		r.block = append(r.block, record...)
 		audit.Frame{Run: r.layout.Run, Seq: seq.Uint64()}.Seal(r.block[start:])
 	}
+
 	if len(r.block) != size {
 		return fmt.Errorf("block %d has %d of %d bytes", block, len(r.block), size)
 	}

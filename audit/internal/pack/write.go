@@ -1,9 +1,10 @@
-// Package pack turns a closed segment of the audit log into a Parquet file, and reads it back as the same
-// bytes. So all proofs stay valid, and SQL engines can read the records. docs/audit-log.md has the columns.
+// Package pack converts a closed audit log segment to a Parquet file, and reads the file back as the same
+// bytes. All proofs therefore stay valid, and SQL engines can query the records. The columns are described in
+// docs/audit-log.md.
 //
-// Each record is a row. What lies between records, such as checkpoints, edges and damaged bytes, is in rows
-// of its own. The columns that hold the bytes are cut into blocks of one page each, so that a reader
-// decompresses little more than it needs.
+// Each record is a row. Data between records, such as checkpoints, edges and corrupt bytes, is stored in
+// separate rows. The columns that hold the segment's bytes are split into blocks of one page each, so that a
+// reader decompresses little more than it needs.
 //
 // The actor has its own column, because user IDs compress poorly in small blocks. A small custom JSON decoder
 // keeps conversion cheap.
@@ -21,20 +22,20 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// MaxBlockBytes is the largest size of blocks that a Writer may be given.
+// MaxBlockBytes is the maximum value of Segment.BlockBytes.
 const MaxBlockBytes = 512 << 10
 
-// Segment is what a pack is made of.
+// Segment is the audit log segment from which a Writer builds a pack.
 type Segment struct {
 	io.ReaderAt
 	Node string
 	Run  audit.Run
-	// A block ends before the first record that begins this far from its start. Larger blocks compress better,
-	// and cost more to read.
+	// BlockBytes is the target block size. A block ends before the first record that starts at least this many
+	// bytes into it. Larger blocks compress better, but are more expensive to read.
 	BlockBytes int64
 }
 
-// row is the schema. Only Seq, Record, Actor and Frames are read back.
+// row is the Parquet schema of a pack. Only Seq, Record, Actor and Frames are read back.
 type row struct {
 	Node     string `parquet:"node,dict"`
 	Run      string `parquet:"run,dict"`
@@ -46,24 +47,26 @@ type row struct {
 	Subject  string `parquet:"subject,optional,dict"`
 	Email    string `parquet:"email,optional,dict"`
 	SourceIP string `parquet:"source_ip,optional,dict"`
-	Record   string `parquet:"record,optional,plain"` // the body of the frame, with emptyActor if Actor is set
+	Record   string `parquet:"record,optional,plain"` // frame body, with emptyActor if Actor is set
 	Actor    string `parquet:"actor,optional,dict"`
-	Frames   []byte `parquet:"frames,optional,plain"` // whole frames, or damaged bytes
+	Frames   []byte `parquet:"frames,optional,plain"` // complete frames, or corrupt bytes
 }
 
-// readColumns are the numbers of the columns that are read back.
+// readColumns returns the indexes of the columns that are needed to reconstruct the segment.
 func readColumns() [4]int { return [...]int{2, 10, 11, 12} }
 
-// The actor of a record is the same for a whole session, and is half of what compression leaves of the
-// record. So it is cut out, byte for byte, and stored once for each pack.
+// A record's actor is the same throughout a session, yet accounts for half of the compressed record. It is
+// therefore extracted verbatim and stored once per pack.
 const (
 	actorField = `"actor":`
 	emptyActor = actorField + "{}"
-	// Beyond it, actors are stored as they come: a reader must read the whole dictionary.
+	// maxDictionary limits the dictionary's size, because a reader must load all of it. Beyond the limit,
+	// actors are stored without dictionary encoding.
 	maxDictionary = 4 << 20
 )
 
-// cutActor returns a body with emptyActor, and the actor. Both are JSON. An unusual body stays whole.
+// cutActor splits a body into a record that contains emptyActor and the original actor, both as JSON. If the
+// body cannot be split safely, it is returned unchanged with an empty actor string.
 func cutActor(body []byte) (record, actor string) {
 	before, rest, _ := bytes.Cut(body, []byte(actorField+"{"))
 	inner, after, found := bytes.Cut(rest, []byte("}"))
@@ -74,11 +77,12 @@ func cutActor(body []byte) (record, actor string) {
 	return string(before) + emptyActor + string(after), "{" + string(inner) + "}"
 }
 
-// layout stands in the metadata of the file, as JSON.
+// layout describes the blocks of a pack. It is stored as JSON in the file's metadata.
 type layout struct {
 	Version uint64    `json:"version"`
 	Run     audit.Run `json:"run"`
-	// Where each block begins among the rows and in the segment, and then where the last one ends.
+	// Rows and Offsets hold the first row and the segment offset of each block, followed by the end of the last
+	// block.
 	Rows    []int64 `json:"rows"`
 	Offsets []int64 `json:"offsets"`
 }
@@ -88,18 +92,18 @@ const (
 	formatVersion = 1
 )
 
-// Writer makes a pack.
+// Writer writes a pack.
 type Writer struct {
 	file    *parquet.GenericWriter[row]
 	segment Segment
 	run     string
 	layout  layout
-	rows    []row // of the block that is being filled
-	done    int64 // bytes of the segment that are in rows
-	next    int64 // the record after the last one
+	rows    []row // rows of the current block
+	done    int64 // number of segment bytes converted to rows so far
+	next    int64 // sequence number of the next record
 }
 
-// NewWriter begins the pack of a segment.
+// NewWriter returns a Writer that writes the pack of s to out.
 func NewWriter(out io.Writer, s Segment) *Writer {
 	file := parquet.NewGenericWriter[row](out, parquet.Compression(&parquet.Zstd),
 		parquet.PageBufferSize(4*MaxBlockBytes), parquet.DataPageStatistics(false),
@@ -109,8 +113,8 @@ func NewWriter(out io.Writer, s Segment) *Writer {
 		layout: layout{Version: formatVersion, Run: s.Run, Rows: []int64{0}, Offsets: []int64{0}}}
 }
 
-// Add takes the next record of the segment: its frame, where that begins, and the record as it is to be read,
-// or nil if the body is none.
+// Add adds the next record of the segment, whose frame f starts at offset. r is the record as queries should
+// see it, or nil if the frame's body is not a valid record.
 func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 	if err := w.copyUntil(offset); err != nil {
 		return err
@@ -118,6 +122,7 @@ func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 	if err := w.endBlock(w.segment.BlockBytes); err != nil {
 		return err
 	}
+
 	next := row{Node: w.segment.Node, Run: w.run, Seq: int64(f.Seq)}
 	if r != nil {
 		next.Time, next.Kind, next.Route, next.Decision = r.Time.UnixMicro(), string(r.Kind), r.Route, r.Decision
@@ -125,18 +130,19 @@ func (w *Writer) Add(offset int64, f audit.Frame, r *audit.Record) error {
 	}
 	if r != nil && utf8.Valid(f.Body) {
 		next.Record, next.Actor = cutActor(f.Body)
-	} else { // SQL engines refuse a whole file for one text that is not valid
+	} else { // SQL engines reject an entire file if one string is invalid UTF-8
 		next.Frames = audit.AppendFrame(nil, f)
 	}
+
 	w.rows, w.next = append(w.rows, next), next.Seq+1
 	w.done += int64(audit.FrameHeader + len(f.Body))
 	return nil
 }
 
-// copyUntil takes the bytes up to an offset, among which is no record.
+// copyUntil stores the segment's bytes up to offset as raw rows. Those bytes must not contain a record.
 func (w *Writer) copyUntil(offset int64) error {
 	for w.done < offset {
-		if err := w.endBlock(2 * MaxBlockBytes); err != nil { // an idle node writes nothing but checkpoints
+		if err := w.endBlock(2 * MaxBlockBytes); err != nil { // an idle node writes only checkpoints
 			return err
 		}
 		frames := make([]byte, min(offset-w.done, audit.MaxBody))
@@ -149,7 +155,7 @@ func (w *Writer) copyUntil(offset int64) error {
 	return nil
 }
 
-// endBlock ends the block if it has at least that many bytes.
+// endBlock flushes the current block if its size in bytes has reached least.
 func (w *Writer) endBlock(least int64) error {
 	l := &w.layout
 	last := len(l.Rows) - 1
@@ -169,7 +175,7 @@ func (w *Writer) endBlock(least int64) error {
 	return nil
 }
 
-// Close ends the pack of a segment of that size.
+// Close finishes the pack. size is the total size of the segment.
 func (w *Writer) Close(size int64) error {
 	if err := w.copyUntil(size); err != nil {
 		return err
@@ -185,7 +191,7 @@ func (w *Writer) Close(size int64) error {
 	return w.file.Close()
 }
 
-// Compare fails unless the pack reads as the segment of that size.
+// Compare returns an error unless the pack reads back as exactly the given segment of size bytes.
 func (r *Reader) Compare(segment io.ReaderAt, size int64) error {
 	if r.Size() != size {
 		return fmt.Errorf("the pack has %d bytes of a segment of %d", r.Size(), size)
