@@ -2,24 +2,27 @@ package keyring
 
 import "time"
 
-// A factory's holiday is longer than LeftAfter. So the leave_after of a private key may be longer than a day,
-// and then takes the place of LeftAfter. While such a node is expired, it is absent: it serves nobody before
-// it has the present state, and so nothing waits for it. See docs/decisions/0085.
+// A remote site, such as a factory on holiday, can be powered off for longer than LeftAfter. A private key (a
+// provisioning key for private proxies) may therefore set leave_after to more than a day, and that value then
+// replaces LeftAfter. Such a node is called absent while it is expired. An absent node serves no requests
+// until it has the current state, so nothing needs to wait for it. See docs/decisions/0085.
 
-// MaxAbsence bounds Key.LeaveAfter of a private key.
+// MaxAbsence is the maximum Key.LeaveAfter for a provisioning key that enrolls private proxies.
 const MaxAbsence = 365 * 24 * time.Hour
 
-// listenFor is how long a leader must have listened in vain before an absent node leaves: the mesh itself may
-// have been off.
+// minListenTime is how long a leader must wait for a report from an absent node before marking it as left,
+// because the whole mesh may have been powered off.
 const listenFor = time.Hour
 
-// ReasonReturnedLate is the reason of an active node that only its key has kept from leaving.
+// ReasonReturnedLate is the Node.Reason of a node that came back after more than LeftAfter, and would have
+// left the mesh if its key did not allow a longer absence.
 const ReasonReturnedLate = "returned after more than seven days"
 
-// AllowsAbsence reports whether the key's leave_after takes the place of LeftAfter.
+// AllowsAbsence reports whether the key's leave_after setting overrides LeftAfter.
 func (k *Key) AllowsAbsence() bool { return k.Private && k.LeaveAfter > MaxLeaveAfter }
 
-// AllowedAbsence is how long a node may be silent by the key to which it is bound; 0: the key does not say.
+// AllowedAbsence returns how long the key that n is bound to allows n to be silent. It returns 0 if the key
+// does not allow an extended absence.
 func (s *Snapshot) AllowedAbsence(n *Node) time.Duration {
 	if !n.Private {
 		return 0
@@ -30,11 +33,12 @@ func (s *Snapshot) AllowedAbsence(n *Node) time.Duration {
 	return 0
 }
 
-// Absent reports whether a node has been silent for a day, and its key allows that.
+// Absent reports whether n has expired after a day of silence and its key allows an extended absence.
 func (s *Snapshot) Absent(n *Node) bool { return n.State == NodeExpired && s.AllowedAbsence(n) != 0 }
 
-// LeavesAt is Node.LeavesAt, by the node's key. An absence is counted from the record, not anew by each
-// leader: otherwise elections would keep a stolen disk valid for ever.
+// LeavesAt is like Node.LeavesAt, but honors the absence that the node's key allows. The absence is measured
+// from the time in the node's record and does not restart with each new leader. Otherwise, repeated elections
+// would keep a stolen disk valid forever.
 func (s *Snapshot) LeavesAt(n *Node, silentSince time.Time) time.Time {
 	if !s.Absent(n) {
 		return n.LeavesAt(silentSince)
@@ -46,7 +50,7 @@ func (s *Snapshot) LeavesAt(n *Node, silentSince time.Time) time.Time {
 	return at
 }
 
-// SweepNode is the function of that name, by the node's key.
+// SweepNode is like the package-level SweepNode, but honors the absence that the node's key allows.
 func (s *Snapshot) SweepNode(n Node, silentSince, now time.Time) (after Node, changed, returnUse bool) {
 	switch {
 	case !s.Absent(&n):
@@ -57,8 +61,9 @@ func (s *Snapshot) SweepNode(n Node, silentSince, now time.Time) (after Node, ch
 	return n.to(NodeLeft, ReasonSilent, now), true, false
 }
 
-// ReleaseNode is the function of that name. A node that may be absent, and has not renewed its certificate
-// for a day, is absent after it: an active node gets the state without a return that anybody sees.
+// ReleaseNode is like the package-level ReleaseNode, but honors the absence that the node's key allows. If
+// the key allows an absence and the node's certificate has been expired for a day, the node becomes absent
+// instead of active. As an active node, it would receive the state again without its return being noticed.
 func (s *Snapshot) ReleaseNode(n Node, now time.Time) (Node, error) {
 	after, err := ReleaseNode(n, now)
 	if err == nil && s.AllowedAbsence(&n) != 0 && now.Sub(n.CertExpiresAt) >= ExpireAfter {
@@ -67,7 +72,8 @@ func (s *Snapshot) ReleaseNode(n Node, now time.Time) (Node, error) {
 	return after, err
 }
 
-// RecoverNode is the function of that name, and says how long the node was away at least.
+// RecoverNode is like the package-level RecoverNode, but also returns a lower bound on how long the node was
+// away.
 func (s *Snapshot) RecoverNode(n Node, now time.Time) (after Node, away time.Duration, returned bool) {
 	if after, returned = RecoverNode(n, now); !returned {
 		return after, 0, false

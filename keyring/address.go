@@ -10,24 +10,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// The limits of a block.
+// Limits on the e-mail addresses in a block.
 const (
 	MaxBlockedAddresses = 8
-	MaxSpared           = 100 // accounts for one address. If more have it, it does not name one person
-	maxAddress          = 512 // bytes
+	// MaxSpared limits the exempt accounts per address. An address that is shared by more accounts does not
+	// identify one person.
+	MaxSpared  = 100
+	maxAddress = 512 // in bytes
 )
 
-// BlockedAddress is a verified e-mail address of a blocked user. Other accounts that have it are refused,
-// too, so the block still holds when the user gets another id (docs/decisions/0067).
+// BlockedAddress is a verified e-mail address of a blocked user. Other accounts with the same address are
+// also refused, so the block still applies if the user gets a new ID (docs/decisions/0067).
 type BlockedAddress struct {
-	Email        string `json:"email"`
-	AllProviders bool   `json:"all_providers,omitempty"` // false: only at the provider of the blocked account
-	// Spared are other accounts that were known with the address. Without them, a user could lock a colleague
-	// out by taking their address.
+	Email string `json:"email"`
+	// If AllProviders is false, the address is blocked only at the blocked account's identity provider.
+	AllProviders bool `json:"all_providers,omitempty"`
+	// Spared lists the other accounts that were already known to have this address, which are exempt from the
+	// block. Without the exemption, a user could lock out a colleague by adopting the colleague's address.
 	Spared []string `json:"spared,omitempty"`
 }
 
-// Validate returns an error of kind Invalid if a block cannot hold the address.
+// Validate returns an Invalid error if the address cannot be stored in a block.
 func (a BlockedAddress) Validate() error {
 	if a.Email == "" {
 		return fault.New(fault.Invalid, "email: is empty")
@@ -45,33 +48,37 @@ func (a BlockedAddress) Validate() error {
 	return validText("email", a.Email, maxAddress)
 }
 
-// Matches reports whether the address, in the block of an account, refuses who.
+// Matches reports whether this address refuses the user who. account is the blocked account that the address
+// belongs to.
 func (a BlockedAddress) Matches(account string, who *identity.Identity) bool {
 	return a.Email == strings.ToLower(who.Email) && a.reaches(account, who.Subject) &&
 		!slices.Contains(a.Spared, who.Subject)
 }
 
-// reaches reports whether the address, in the block of an account, counts at the provider of another one.
+// appliesTo reports whether this address, which belongs to the blocked account, is also blocked at the other
+// account's identity provider.
 func (a BlockedAddress) reaches(account, other string) bool {
 	return a.AllProviders ||
 		identity.Identity{Subject: account}.Provider() == identity.Identity{Subject: other}.Provider()
 }
 
-// includes reports whether a is the same address as b, at the same providers or more.
+// includes reports whether a has the same e-mail address as b and applies to at least the same identity
+// providers.
 func (a BlockedAddress) includes(b BlockedAddress) bool {
 	return a.Email == b.Email && (a.AllProviders || !b.AllProviders)
 }
 
-// covers reports whether a refuses everybody whom b refuses, in the block of an account.
+// covers reports whether a refuses every user that b refuses, given that both belong to the block on account.
 func (a BlockedAddress) covers(account string, b BlockedAddress) bool {
 	return a.includes(b) && !slices.ContainsFunc(a.Spared, func(other string) bool {
 		return b.reaches(account, other) && !slices.Contains(b.Spared, other)
 	})
 }
 
-// BlockedAddresses are the addresses of one block; empty: it has none. It is a string so that Revocation and
-// Denial can be compared with ==. Make it with With. It has a line for each address, with tabs between the
-// e-mail address, true or false for AllProviders, and the spared accounts.
+// BlockedAddresses is the set of e-mail addresses in one block. The zero value is the empty set; use With to
+// add addresses. The set is encoded as a string so that Revocation and Denial can be compared with ==. Each
+// address is one line of tab-separated fields: the e-mail address, AllProviders as true or false, and the
+// spared accounts.
 type BlockedAddresses string
 
 // List returns the addresses, sorted.
@@ -87,12 +94,14 @@ func (as BlockedAddresses) List() (list []BlockedAddress) {
 	return list
 }
 
-// With returns the addresses of the block of an account, after more were added. They refuse everybody whom
-// either did. It leaves out an address that is not valid, and new ones beyond MaxBlockedAddresses.
+// With returns the set with more addresses added, for the block on the given account. The result refuses
+// every user that either the set or the added addresses refuse. Invalid addresses, and new addresses beyond
+// MaxBlockedAddresses, are dropped.
 func (as BlockedAddresses) With(account string, more ...BlockedAddress) BlockedAddresses {
 	if len(more) == 0 || !isUser(RevokeSubject, account) {
 		return as
 	}
+
 	list := as.List()
 	for _, a := range more {
 		a.Email = strings.ToLower(a.Email)
@@ -106,6 +115,7 @@ func (as BlockedAddresses) With(account string, more ...BlockedAddress) BlockedA
 			list = append(list, a)
 		}
 	}
+
 	lines := make([]string, len(list))
 	for i, a := range list {
 		fields := append([]string{a.Email, strconv.FormatBool(a.AllProviders)}, a.Spared...)
@@ -115,8 +125,9 @@ func (as BlockedAddresses) With(account string, more ...BlockedAddress) BlockedA
 	return BlockedAddresses(strings.Join(lines, ""))
 }
 
-// Include reports whether all of the others are among the addresses, at the same providers or more. It does
-// not compare whom they spare: the leader may know more accounts than whoever asked for the block.
+// Include reports whether the set contains every address in others, for at least the same identity providers.
+// It ignores the spared accounts, because the leader may know of more accounts than the client that requested
+// the block.
 func (as BlockedAddresses) Include(others ...BlockedAddress) bool {
 	list := as.List()
 	for _, b := range others {
@@ -128,13 +139,13 @@ func (as BlockedAddresses) Include(others ...BlockedAddress) bool {
 	return true
 }
 
-// Refuses reports whether the revocation is for a user: by their account, or by their verified address.
+// Refuses reports whether the revocation matches the user, either by account or by verified e-mail address.
 func (r *Revocation) Refuses(who *identity.Identity) bool {
 	return r.Kind == RevokeSubject && (r.Value == who.Subject || slices.ContainsFunc(r.Addresses.List(),
 		func(a BlockedAddress) bool { return a.Matches(r.Value, who) }))
 }
 
-// blockedAddresses are the addresses, unless the block was lifted.
+// blockedAddresses returns the block's e-mail addresses, or none if the block has been lifted.
 func (r *Revocation) blockedAddresses() BlockedAddresses {
 	if !r.Block {
 		return ""
@@ -142,7 +153,7 @@ func (r *Revocation) blockedAddresses() BlockedAddresses {
 	return r.Addresses
 }
 
-// indexAddresses lists the revocations that have each e-mail address.
+// indexAddresses indexes the user revocations by e-mail address.
 func indexAddresses(users map[string]*Revocation) map[string][]*Revocation {
 	index := map[string][]*Revocation{}
 	for _, r := range users {
@@ -154,7 +165,7 @@ func indexAddresses(users map[string]*Revocation) map[string][]*Revocation {
 	return index
 }
 
-// BlockOf returns the block that keeps a user or a service out; nil if none does.
+// BlockOf returns the block that applies to a user or service, or nil if there is none.
 func (s *Snapshot) BlockOf(who *identity.Identity) *Revocation {
 	if r := s.Blocked(who.Subject); r != nil {
 		return r
@@ -167,8 +178,9 @@ func (s *Snapshot) BlockOf(who *identity.Identity) *Revocation {
 	return nil
 }
 
-// RevocationOf returns the revocation that refuses a user's session with that id, minted at a revision; nil
-// if none does. It may be that of the session's device.
+// RevocationOf returns the revocation that refuses the user's session, or nil if there is none. id is the
+// session ID, and minted is the revision at which the session was issued. The result may be a revocation of
+// the session's device.
 func (s *Snapshot) RevocationOf(who *identity.Identity, id string, minted revision.Revision) *Revocation {
 	if r := s.Revoked(id, who.Subject, minted); r != nil {
 		return r

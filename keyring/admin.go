@@ -12,31 +12,32 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// AdminRole is what an administrator may do.
+// AdminRole determines what an administrator may do.
 type AdminRole string
 
-// The roles. Each may do all that the one before it may. An operator ends sessions, does what can be undone,
-// and never gets a key.
+// The administrator roles. Each role has all the permissions of the previous role. An operator can revoke
+// sessions and make reversible changes, but can never obtain a key.
 const (
 	Viewer   AdminRole = "viewer"
 	Operator AdminRole = "operator"
 	Owner    AdminRole = "owner"
 )
 
-// Editor is the role of a session that only Zones name. It is not among AdminRoles, so it includes no other
-// role, and a stored profile cannot have it.
+// Editor is the role of an administrator session whose only permissions come from zones. It is not in
+// AdminRoles, so it includes no other role, and a stored profile cannot have it.
 const Editor AdminRole = "editor"
 
-// AdminRoles lists the roles, the least first.
+// AdminRoles returns the roles in order of increasing privilege.
 func AdminRoles() []AdminRole { return []AdminRole{Viewer, Operator, Owner} }
 
-// Includes reports whether the role may do what another one may. An unknown role may do nothing.
+// Includes reports whether r has all the permissions of other. An unknown role has no permissions.
 func (r AdminRole) Includes(other AdminRole) bool {
 	own, needed := slices.Index(AdminRoles(), r), slices.Index(AdminRoles(), other)
 	return needed >= 0 && own >= needed
 }
 
-// Require refuses somebody with this role what needs another one: Denied.
+// Require returns a Denied error unless r includes the needed role. name and action describe the caller and
+// the operation in the error message.
 func (r AdminRole) Require(needed AdminRole, name, action string) error {
 	if r.Includes(needed) {
 		return nil
@@ -46,7 +47,7 @@ func (r AdminRole) Require(needed AdminRole, name, action string) error {
 		diag.ErrorRoleRequired, diag.AdminRole.Ref(string(needed)))
 }
 
-// NeededRole is the role that an administrator needs to refuse something of this kind.
+// NeededRole returns the role that an administrator needs to issue a denial of this kind.
 func (k DenialKind) NeededRole() AdminRole {
 	if k == DenySession || k == DenySubject || k == DenyDevice {
 		return Operator
@@ -54,13 +55,14 @@ func (k DenialKind) NeededRole() AdminRole {
 	return Owner
 }
 
-// AdminLife is the life of an administrator's certificate and record.
+// AdminLife is the lifetime of an administrator's certificate and record.
 const AdminLife = 90 * 24 * time.Hour
 
-// AdminID names an administrator's credential: "u-" and 16 characters of a-z and 2-7.
+// AdminID derives the ID of an administrator's credential from its public key. The ID is "u-" followed by 16
+// characters from a-z and 2-7.
 func AdminID(pub ed25519.PublicKey) string { return derivedID("u-", "iapmesh/admin-id/v1", pub) }
 
-// NewAdmin makes the record of a credential that is valid for 90 days.
+// NewAdmin returns the record for a new administrator credential that is valid for 90 days.
 func NewAdmin(name string, role AdminRole, pub ed25519.PublicKey, now time.Time) (Admin, error) {
 	if err := names.Valid("administrator's name", name); err != nil {
 		return Admin{}, err
@@ -75,8 +77,8 @@ func NewAdmin(name string, role AdminRole, pub ed25519.PublicKey, now time.Time)
 		ExpiresAt: now.Add(AdminLife)}, nil
 }
 
-// RecoveredAdmin makes the record of an owner whom no administrator has issued: somebody had the keys of this
-// control node.
+// RecoveredAdmin returns the record for an owner credential that was recovered using the keys of the given
+// control node, rather than issued by an administrator.
 func RecoveredAdmin(name string, pub ed25519.PublicKey, on *Node, now time.Time) (Admin, error) {
 	if !on.Trusted() || !on.HasRole(RoleControl) {
 		return Admin{}, fault.New(fault.Denied, "node %s is not a trusted control node", on.Name)
@@ -86,7 +88,8 @@ func RecoveredAdmin(name string, pub ed25519.PublicKey, on *Node, now time.Time)
 	return a, err
 }
 
-// RecoveredOn returns the name of the control node of RecoveredAdmin; empty for other administrators.
+// RecoveredOn returns the name of the control node on which RecoveredAdmin created the credential. It returns
+// "" for all other credentials.
 func (a *Admin) RecoveredOn() string {
 	if name, recovered := legacy.RecoveredOn(a.Reason); recovered && names.Valid("node", name) == nil {
 		return name
@@ -94,7 +97,7 @@ func (a *Admin) RecoveredOn() string {
 	return ""
 }
 
-// Check says why the credential does not count now: Denied.
+// Check returns a Denied error if the credential is revoked or expired.
 func (a *Admin) Check(now time.Time) error {
 	switch {
 	case !a.RevokedAt.IsZero():
@@ -107,7 +110,7 @@ func (a *Admin) Check(now time.Time) error {
 	return nil
 }
 
-// MayRestore says why the administrator cannot begin a restore now: Denied.
+// MayRestore returns a Denied error unless the administrator is currently allowed to start a restore.
 func (a *Admin) MayRestore(now time.Time) error {
 	if err := a.Check(now); err != nil {
 		return err
@@ -115,7 +118,7 @@ func (a *Admin) MayRestore(now time.Time) error {
 	return a.Role.Require(Owner, "administrator "+a.Name, "restore")
 }
 
-// RenewAdmin prolongs a credential that still counts to 90 days from now.
+// RenewAdmin extends a still-valid credential so that it expires 90 days from now.
 func RenewAdmin(a Admin, now time.Time) (Admin, error) {
 	if err := a.Check(now); err != nil {
 		return a, err
@@ -124,7 +127,7 @@ func RenewAdmin(a Admin, now time.Time) (Admin, error) {
 	return a, nil
 }
 
-// RevokeAdmin revokes a credential, for good.
+// RevokeAdmin permanently revokes a credential.
 func RevokeAdmin(a Admin, reason string, now time.Time) (Admin, error) {
 	if !a.RevokedAt.IsZero() {
 		return a, nil
@@ -132,7 +135,7 @@ func RevokeAdmin(a Admin, reason string, now time.Time) (Admin, error) {
 	if err := validText("reason", reason, MaxReason); err != nil {
 		return a, err
 	}
-	if a.RecoveredOn() != "" { // a revocation must not hide it
+	if a.RecoveredOn() != "" { // keep the evidence that the credential was recovered
 		reason = strings.TrimSuffix(a.Reason+"; "+reason, "; ")
 		reason = strings.ToValidUTF8(reason[:min(len(reason), MaxReason)], "")
 	}

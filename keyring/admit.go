@@ -14,20 +14,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// JoinFacts are what a key's scope is held against when a node asks to join.
+// JoinFacts describes a node's join request, which is checked against the scope of the provisioning key.
 type JoinFacts struct {
-	Now         time.Time
-	Node, Name  string // who joins, for RecentUses
-	Roles       []Role
-	Region      string
-	SourceIP    netip.Addr
-	ActiveNodes int      // that take a place under the key now: Snapshot.CountActive
-	Voucher     *Voucher // of a token that was verified by the key's rule, and has admitted no other node
+	Now        time.Time
+	Node, Name string // ID and name of the joining node, recorded in Key.RecentUses
+	Roles      []Role
+	Region     string
+	SourceIP   netip.Addr
+	// ActiveNodes is the number of nodes that currently count toward the key's MaxActive limit. See
+	// Snapshot.CountActive.
+	ActiveNodes int
+	// Voucher identifies a token that was verified against the key's token rule and has not admitted any other
+	// node.
+	Voucher *Voucher
 }
 
-// AdmitJoin consumes one use of the key for a node, or says which rule refuses it: Denied, or Exhausted for
-// uses and active nodes. The caller has verified the signatures and answered a repeated join (ResumeJoin)
-// before, and commits the returned key together with the node, guarded by the key's revision.
+// AdmitJoin checks a join against the key's rules and consumes one use of the key. If a rule refuses the
+// join, the error names that rule. The error is Exhausted for the limits on uses and active nodes, and Denied
+// otherwise.
+//
+// The caller must first verify the signatures and handle a retried join with ResumeJoin. It must then commit
+// the returned key together with the node, guarded by the key's revision.
 func AdmitJoin(k Key, f JoinFacts) (Key, error) {
 	if err := validRoles("roles", f.Roles); err != nil {
 		return k, err
@@ -35,6 +42,7 @@ func AdmitJoin(k Key, f JoinFacts) (Key, error) {
 	if err := names.ValidRegion(f.Region); err != nil {
 		return k, err
 	}
+
 	for _, rule := range []func(*Key, *JoinFacts) error{
 		ruleToken, ruleState, ruleNotBefore, ruleExpiresAt, ruleMaxUses, ruleGrants, ruleRegions,
 		ruleSourceCIDRs, ruleMaxActive,
@@ -43,6 +51,7 @@ func AdmitJoin(k Key, f JoinFacts) (Key, error) {
 			return k, err
 		}
 	}
+
 	if k.Uses < math.MaxUint32 {
 		k.Uses++
 	}
@@ -56,12 +65,13 @@ func AdmitJoin(k Key, f JoinFacts) (Key, error) {
 	return k, nil
 }
 
-// ErrNotYetActive refuses a join by a key whose rotation is not complete: soon it will do.
+// ErrNotYetActive is returned for a join with a new key whose rotation has not completed yet. A retry will
+// succeed shortly.
 var ErrNotYetActive = errors.New("it becomes active in a moment")
 
 func (k *Key) usedUp() bool { return k.MaxUses != 0 && k.Uses >= k.MaxUses }
 
-// over reports whether t has passed for sure, whatever the skew.
+// over reports whether t is set and has definitely passed, allowing for clock skew.
 func over(t, now time.Time) bool { return !t.IsZero() && !now.Before(t.Add(Skew)) }
 
 func refuse(k *Key, format string, args ...any) error {
@@ -92,7 +102,7 @@ func ruleState(k *Key, f *JoinFacts) error {
 		if k.AwaitsApproval() {
 			return refuseUnapproved(k)
 		}
-		if k.Proposed() { // the joiner got it from where the rotator has just put it
+		if k.Proposed() { // The joining node read the key from where the rotator just stored it.
 			return fault.New(fault.Unavailable, "key %s: %w and replaces key %s: try again", k.ID, ErrNotYetActive,
 				k.Predecessor)
 		}
@@ -122,7 +132,8 @@ func ruleMaxUses(k *Key, _ *JoinFacts) error {
 	return nil
 }
 
-// exhausted says by whom and when: the last three uses.
+// exhausted returns the error for a key with no uses left. The message lists the node and time of the last
+// three uses.
 func exhausted(k *Key) error {
 	last := k.RecentUses[max(0, len(k.RecentUses)-3):]
 	if len(last) == 0 {
@@ -177,8 +188,8 @@ func ruleMaxActive(k *Key, f *JoinFacts) error {
 	return nil
 }
 
-// ReturnUse gives back the use of a join that was never confirmed. Call it once, in the commit that makes the
-// node left.
+// ReturnUse refunds the key use consumed by a join that was never confirmed. Call it exactly once, in the
+// commit that marks the node as left.
 func ReturnUse(k Key, node string, now time.Time) Key {
 	k.RecentUses = slices.DeleteFunc(slices.Clone(k.RecentUses), func(u Use) bool { return u.Node == node })
 	if k.Uses > 0 {

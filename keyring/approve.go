@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// AwaitsApproval reports whether the key waits for a second administrator: Pending with NeedsApproval, as
-// opposed to what is pending for another reason.
+// AwaitsApproval reports whether the key is waiting for a second administrator's approval. It returns false
+// for a key that is pending for any other reason.
 func (k *Key) AwaitsApproval() bool {
 	return k.State == KeyPending && k.NeedsApproval && k.ApprovedAt.IsZero()
 }
@@ -19,18 +19,23 @@ func refuseUnapproved(k *Key) error {
 	return fault.WithCode(err, diag.ErrorKeyAwaitsApproval)
 }
 
-// ApproveRequest is a second administrator's word for a key.
+// ApproveRequest is a second administrator's approval of a key.
 type ApproveRequest struct {
-	Predecessor *Key // of a successor: the key that it is to succeed
+	Predecessor *Key // the key being replaced, if the approved key is a successor
 	By          string
 	Now         time.Time
 }
 
-// ApproveKey activates a key that awaits an approval. By whoever issued it, or named the rotator that made
-// it: Denied. What awaits none, or whose time was over before anybody approved it, is a Conflict. A successor
-// takes over with that: the returned predecessor begins its grace. It has stood as it was until now, so that
-// it may have been suspended, revoked or rotated otherwise; then it has no place to give up, and that is a
-// Conflict. A rotator's proposal stays pending: it takes over once its secret is kept (CompleteRotation).
+// ApproveKey activates a key that is awaiting approval. It returns Denied if the approver issued the key or
+// chose the rotator that created it. It returns Conflict if the key is not awaiting approval or has already
+// expired.
+//
+// If the key is a successor, it takes over on approval, and the returned predecessor starts its grace period.
+// Until then the predecessor is unaffected, so it may have been suspended, revoked or replaced by another key
+// in the meantime. In that case ApproveKey returns Conflict.
+//
+// A key proposed by a rotator stays pending after approval. It takes over once its secret has been stored
+// (see CompleteRotation).
 func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err error) {
 	switch {
 	case !k.AwaitsApproval():
@@ -47,6 +52,7 @@ func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err er
 		return k, nil, fault.New(fault.Conflict, "key %s: approve: it expired at %s: issue another key",
 			k.ID, stamp(k.ExpiresAt))
 	}
+
 	if err := validText("approved_by", r.By, MaxBy); err != nil {
 		return k, nil, err
 	}
@@ -54,6 +60,7 @@ func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err er
 		k.ApprovedBy, k.ApprovedAt = r.By, r.Now
 		return k, nil, nil
 	}
+
 	if k.Predecessor != "" {
 		p := r.Predecessor
 		switch {
@@ -67,6 +74,7 @@ func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err er
 		retired := retire(*p, &k, k.ApprovalGrace, r.Now)
 		predecessor = &retired
 	}
+
 	approved = k
 	approved.ApprovedBy, approved.ApprovedAt = r.By, r.Now
 	approved, err = ActivateKey(approved, r.Now)
@@ -76,9 +84,9 @@ func ApproveKey(k Key, r ApproveRequest) (approved Key, predecessor *Key, err er
 	return approved, predecessor, nil
 }
 
-// FindAwaiting returns the key that awaits an approval and has that id or name, or is to succeed the key that
-// has. NotFound if there is no such key, Conflict if none of it awaits an approval, or Invalid if more than
-// one does.
+// FindAwaiting returns the key awaiting approval that ref identifies, either by the key's own ID or name or
+// by its predecessor's ID. It returns NotFound if no key matches, Conflict if no matching key is awaiting
+// approval, and Invalid if several are.
 func (s *Snapshot) FindAwaiting(ref string) (*Key, error) {
 	var known *Key
 	var awaiting []*Key
@@ -91,6 +99,7 @@ func (s *Snapshot) FindAwaiting(ref string) (*Key, error) {
 			awaiting = append(awaiting, k)
 		}
 	}
+
 	switch {
 	case known == nil:
 		return nil, fault.About(fault.New(fault.NotFound, "there is no key with the id or name %.80q", ref),
@@ -104,7 +113,8 @@ func (s *Snapshot) FindAwaiting(ref string) (*Key, error) {
 	return awaiting[0], nil
 }
 
-// SuccessorAwaiting returns the key that is to succeed another once it is approved; nil if there is none.
+// SuccessorAwaiting returns the key that will replace the key with the given ID once it is approved, or nil
+// if there is none.
 func (s *Snapshot) SuccessorAwaiting(id string) *Key {
 	var found []*Key
 	for _, k := range s.Keys {

@@ -17,16 +17,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The lifetimes of certificates, and by how much they begin before they are issued, for clocks that lag.
+// Certificate lifetimes. BackDate is how far a certificate's validity starts before its issue time, to
+// tolerate slow clocks.
 const (
 	AuthorityLife = 10 * 365 * 24 * time.Hour
 	NodeCertLife  = 24 * time.Hour
 	BackDate      = 5 * time.Minute
 )
 
-// NewAuthority makes a root of the mesh: Ed25519, self-signed, ten years. It is active, as the first of a
-// mesh is; PrepareAuthority takes one as the next. A nil random is crypto/rand. The private key is the
-// caller's to keep, as a secret of recipient group control.
+// NewAuthority creates a self-signed Ed25519 root CA that is valid for ten years. The CA is returned in the
+// active state, for use as a mesh's first CA. To add it to an existing mesh, pass it to PrepareAuthority. If
+// random is nil, crypto/rand is used. The caller must store the private key as a secret in the control
+// recipient group.
 func NewAuthority(
 	random io.Reader, now time.Time, trustDomain string,
 ) (Authority, ed25519.PrivateKey, error) {
@@ -37,15 +39,18 @@ func NewAuthority(
 	if err != nil {
 		return Authority{}, nil, fault.New(fault.Invalid, "trust domain: %w", err)
 	}
+
 	seed := make([]byte, ed25519.SeedSize)
 	if _, err := io.ReadFull(random, seed); err != nil {
 		return Authority{}, nil, fmt.Errorf("generate CA key: %w", err)
 	}
 	key := ed25519.NewKeyFromSeed(seed)
+
 	serial, err := newSerial(random)
 	if err != nil {
 		return Authority{}, nil, err
 	}
+
 	template := &x509.Certificate{
 		SerialNumber:          serial,
 		Subject:               pkix.Name{CommonName: "iapmesh root " + td.Name()},
@@ -54,7 +59,7 @@ func NewAuthority(
 		URIs:                  []*url.URL{td.ID().URL()},
 		IsCA:                  true,
 		BasicConstraintsValid: true,
-		MaxPathLen:            1, // another authority, cross-signed, and its leaves
+		MaxPathLen:            1, // allows one cross-signed CA between this root and a leaf
 		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 	}
 	cert, err := sign(template, template, key.Public().(ed25519.PublicKey), key)
@@ -65,7 +70,7 @@ func NewAuthority(
 		CreatedAt: now, ActiveAt: now}, key, nil
 }
 
-// newSerial is 127 random bits, never zero.
+// newSerial returns a random, nonzero 127-bit serial number.
 func newSerial(random io.Reader) (*big.Int, error) {
 	b := make([]byte, 16)
 	if _, err := io.ReadFull(random, b); err != nil {
@@ -89,15 +94,15 @@ func sign(
 	return cert, nil
 }
 
-// CrossSign makes next's root trusted by those who trust authority alone: a certificate of next's key, signed
-// by authority, for the chain of a server whose certificate next issued. So pins outlive a change of CA. A
-// retired authority still signs others' keys; its path length of zero keeps a cross certificate from signing
-// a further one.
+// CrossSign returns a certificate for next's key, signed by authority. A server whose certificate was issued
+// by next includes it in its chain, so that clients that trust only authority can verify the server. This
+// lets pins survive a CA rotation. A retired CA can still cross-sign. The cross certificate has a path length
+// of zero, so it cannot be chained to another cross certificate.
 //
-// If only the old CA signed the new one, chains would keep growing, and a new key could not verify a node
-// that has not yet renewed its certificate. The mesh does not know which CA a key pins, so it keeps a CA
-// while any key could depend on it. A chain has up to two certificates per CA, which is why a mesh has at
-// most four CAs.
+// Cross-signing goes both ways. If only the old CA signed the new one, chains would keep growing, and a new
+// provisioning key could not verify a node that has not yet renewed its certificate. The mesh does not know
+// which CA a key pins, so it keeps a CA while any key could depend on it. A chain has up to two certificates
+// per CA, which is why a mesh has at most four CAs.
 func CrossSign(
 	authority Authority, caKey ed25519.PrivateKey, next Authority, now time.Time,
 ) (*x509.Certificate, error) {
@@ -108,15 +113,17 @@ func CrossSign(
 	if !ok || !next.Certificate.IsCA {
 		return nil, fault.New(fault.Invalid, "cross-sign: the next certificate is not an Ed25519 CA")
 	}
+
 	serial, err := newSerial(rand.Reader)
 	if err != nil {
 		return nil, err
 	}
 	return sign(&x509.Certificate{
-		SerialNumber:          serial,
-		Subject:               next.Certificate.Subject,
-		SubjectKeyId:          next.Certificate.SubjectKeyId,
-		AuthorityKeyId:        authority.Certificate.SubjectKeyId, // all roots bear one name: this tells them apart
+		SerialNumber: serial,
+		Subject:      next.Certificate.Subject,
+		SubjectKeyId: next.Certificate.SubjectKeyId,
+		// All roots have the same subject name, so only the key ID identifies the issuer.
+		AuthorityKeyId:        authority.Certificate.SubjectKeyId,
 		NotBefore:             now.Add(-BackDate),
 		NotAfter:              earlier(authority.Certificate.NotAfter, next.Certificate.NotAfter),
 		URIs:                  next.Certificate.URIs,

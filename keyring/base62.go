@@ -5,11 +5,12 @@ import (
 	"strings"
 )
 
-// base62Digits is the alphabet of docs/protocols.md. math/big has lower case first, which is another
-// alphabet.
+// base62Digits is the base62 alphabet specified in docs/protocols.md. It differs from the math/big alphabet,
+// which puts lowercase letters first.
 const base62Digits = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
-// base62 writes the big-endian number b with width digits, left-padded. b must fit.
+// base62 encodes the big-endian number b as width digits, padded on the left with zeros. b must fit in width
+// digits.
 func base62(b []byte, width int) string {
 	out := make([]byte, width)
 	n, sixtyTwo, digit := new(big.Int).SetBytes(b), big.NewInt(62), new(big.Int)
@@ -20,8 +21,8 @@ func base62(b []byte, width int) string {
 	return string(out)
 }
 
-// parseBase62 reads a big-endian number of size bytes; false if a digit is foreign or the number needs more
-// bytes.
+// parseBase62 decodes s into a big-endian number of size bytes. It returns false if s contains an invalid
+// digit or the number does not fit.
 func parseBase62(s string, size int) ([]byte, bool) {
 	n, sixtyTwo := new(big.Int), big.NewInt(62)
 	for i := range len(s) {

@@ -12,11 +12,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxCSR bounds a certificate request; one for an Ed25519 key takes about 200 bytes.
+// MaxCSR is the maximum size of a certificate request in bytes. A request for an Ed25519 key is about 200
+// bytes.
 const MaxCSR = 4 << 10
 
-// ParseCSR reads a PKCS #10 request (DER) for an Ed25519 key and checks that it is signed by that key. Of the
-// request only the key counts; names are the mesh's to give. Errors are Invalid.
+// ParseCSR parses a DER-encoded PKCS #10 request for an Ed25519 key and verifies that it is signed by that
+// key. Only the request's public key is used, because the mesh assigns all names. All errors are Invalid.
 func ParseCSR(der []byte) (*x509.CertificateRequest, error) {
 	if len(der) == 0 || len(der) > MaxCSR {
 		return nil, fault.New(fault.Invalid, "certificate request: it has %d bytes, must have 1 to %d", len(der),
@@ -47,7 +48,7 @@ func csrKey(csr *x509.CertificateRequest) (ed25519.PublicKey, error) {
 	return pub, validPublicKey("certificate request", pub)
 }
 
-// NewCSR makes a request for the key.
+// NewCSR creates a DER-encoded certificate request for key.
 func NewCSR(key ed25519.PrivateKey) ([]byte, error) {
 	if len(key) != ed25519.PrivateKeySize {
 		return nil, fault.New(fault.Invalid, "certificate request: %d bytes are not an Ed25519 private key",
@@ -64,18 +65,19 @@ func NewCSR(key ed25519.PrivateKey) ([]byte, error) {
 // can verify a control node without knowing its ID. Nodes and the CLI ignore DNS names and use [ParseID].
 const ControlName = "control.iapmesh.internal"
 
-// NodeTemplate is what a node's certificate says.
+// NodeTemplate specifies the contents of a node certificate.
 type NodeTemplate struct {
 	TrustDomain string
 	Region      string
-	NodeID      string // also the first DNS name, so that a TLS client can ask for this node
-	Control     bool   // adds ControlName
+	NodeID      string // also used as the first DNS name, so that a TLS client can verify this node
+	Control     bool   // whether to add ControlName to the DNS names
 	Now         time.Time
-	ValidSince  time.Time // an earlier time from which it is valid; zero: Now
+	ValidSince  time.Time // optional earlier start of validity; defaults to Now
 }
 
-// IssueNode issues a node's certificate for the key in the request: 24 hours, back-dated by 5 minutes, for
-// client and server. authority is active, or prepared; a retired one issues nothing.
+// IssueNode issues a node certificate for the public key in csr. The certificate is valid for 24 hours,
+// backdated by 5 minutes, and usable for both client and server authentication. authority must be active or
+// prepared; a retired CA cannot issue certificates.
 func IssueNode(
 	authority Authority, caKey ed25519.PrivateKey, csr *x509.CertificateRequest, t NodeTemplate,
 ) (*x509.Certificate, error) {
@@ -103,15 +105,16 @@ func IssueNode(
 	})
 }
 
-// AdminTemplate is what an administrator's certificate says.
+// AdminTemplate specifies the contents of an administrator certificate.
 type AdminTemplate struct {
 	TrustDomain string
 	Name        string
 	Now         time.Time
-	NotAfter    time.Time // zero: AdminLife from Now
+	NotAfter    time.Time // defaults to Now plus AdminLife
 }
 
-// IssueAdmin issues an administrator's certificate: 90 days, for clients only.
+// IssueAdmin issues an administrator certificate. It is valid for 90 days by default, and only for client
+// authentication.
 func IssueAdmin(
 	authority Authority, caKey ed25519.PrivateKey, csr *x509.CertificateRequest, t AdminTemplate,
 ) (*x509.Certificate, error) {
@@ -140,6 +143,7 @@ func issue(
 	if a.State == AuthorityRetired {
 		return nil, fault.New(fault.Invalid, "CA %s is retired", a.Serial)
 	}
+
 	pub, err := csrKey(csr)
 	if err != nil {
 		return nil, err
@@ -147,6 +151,7 @@ func issue(
 	if pub.Equal(caKey.Public()) {
 		return nil, fault.New(fault.Invalid, "certificate request: it is for the CA's own key")
 	}
+
 	uri, err := id.URI()
 	if err != nil {
 		return nil, err
@@ -154,6 +159,7 @@ func issue(
 	if own := a.Certificate.URIs; len(own) != 1 || own[0].Host != uri.Host {
 		return nil, fault.New(fault.Invalid, "trust domain %s does not match CA %s", id.TrustDomain, a.Serial)
 	}
+
 	if c.SerialNumber, err = newSerial(rand.Reader); err != nil {
 		return nil, err
 	}

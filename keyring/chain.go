@@ -2,18 +2,17 @@ package keyring
 
 import "crypto/x509"
 
-// MaxChain bounds the certificates that a party sends: its own, those of its issuer's key that the other
-// authorities signed, and the roots.
+// MaxChain is the maximum number of certificates that a peer sends: its leaf, the cross certificates for its
+// issuer, and all the roots.
 const MaxChain = 1 + (MaxAuthorities - 1) + MaxAuthorities
 
-// IsRoot reports whether a certificate is a CA's that signed itself: what a chain holds to be pinned, and a
-// bundle to be trusted. A cross certificate is none.
+// IsRoot reports whether c is a self-signed CA certificate, as opposed to a leaf or a cross certificate.
+// Roots appear in chains so that they can be pinned, and in trust bundles.
 func IsRoot(c *x509.Certificate) bool {
 	return c.IsCA && c.BasicConstraintsValid && c.CheckSignatureFrom(c) == nil
 }
 
-// IssuerOf returns the authority that issued a certificate of the mesh's; nil if the mesh does not know it
-// any more.
+// IssuerOf returns the mesh CA that issued leaf, or nil if that CA has been removed.
 func (s *Snapshot) IssuerOf(leaf *x509.Certificate) *Authority {
 	for _, a := range s.Authorities {
 		if a.Signed(leaf) {
@@ -23,8 +22,9 @@ func (s *Snapshot) IssuerOf(leaf *x509.Certificate) *Authority {
 	return nil
 }
 
-// Chain is what a node presents behind its certificate, DER: its issuer's key as each other authority signed
-// it, then all roots. So a party that knows one root of the mesh, whichever it is, can verify the node.
+// Chain returns the DER certificates that a node presents after its leaf: the cross certificates for the
+// leaf's issuer, followed by all the roots. A peer that trusts any one of the mesh's roots can therefore
+// verify the node.
 func (s *Snapshot) Chain(leaf *x509.Certificate) [][]byte {
 	var chain [][]byte
 	if issuer := s.IssuerOf(leaf); issuer != nil {
@@ -35,7 +35,7 @@ func (s *Snapshot) Chain(leaf *x509.Certificate) [][]byte {
 	return append(chain, s.RootsDER()...)
 }
 
-// RootsDER are the roots of all authorities, the oldest first.
+// RootsDER returns the DER-encoded root certificates of all CAs, oldest first.
 func (s *Snapshot) RootsDER() [][]byte {
 	var roots [][]byte
 	for _, a := range sortedAuthorities(s.Authorities) {
@@ -44,5 +44,5 @@ func (s *Snapshot) RootsDER() [][]byte {
 	return roots
 }
 
-// AuthoritiesByAge are all authorities, the oldest first.
+// AuthoritiesByAge returns all CAs, oldest first.
 func (s *Snapshot) AuthoritiesByAge() []*Authority { return sortedAuthorities(s.Authorities) }

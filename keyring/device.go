@@ -9,22 +9,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// DeviceValue returns the value of the revocation of a device that is named AUTHORITY/ID. It is in lower
-// case: an MDM may show an id in another case than the certificate has, and that must let nobody in. Its
-// error is Invalid.
+// DeviceValue returns the Revocation.Value for a device name of the form AUTHORITY/ID, or an Invalid error.
+// The value is lowercase, because an MDM may show an ID in a different case than the certificate uses, and
+// the mismatch must not let a revoked device in.
 func DeviceValue(name string) (string, error) {
 	authority, id, _ := strings.Cut(name, "/")
 	authority = strings.ToLower(authority)
 	if id == "" || names.Valid("authority", authority) != nil {
 		return "", fault.New(fault.Invalid, "device %.80q: expected AUTHORITY/ID, such as laptops/C02XK1", name)
 	}
-	if err := validText("device id", id, 2*identity.MaxDeviceID); err != nil { // lower case can be longer
+	// Lowercasing can increase an ID's length in bytes, so allow twice the limit.
+	if err := validText("device id", id, 2*identity.MaxDeviceID); err != nil {
 		return "", err
 	}
 	return strings.ToLower(name), nil
 }
 
-// validDeviceValue refuses a value that would match no device.
+// validDeviceValue returns an error if a revocation with this value could never match a device.
 func validDeviceValue(value string) error {
 	want, err := DeviceValue(value)
 	if err == nil && want != value {
@@ -33,8 +34,8 @@ func validDeviceValue(value string) error {
 	return err
 }
 
-// deviceRevocation returns the revocation that refuses a session with a device, minted at a revision; nil if
-// none does.
+// deviceRevocation returns the revocation of device d that refuses a session issued at revision minted, or
+// nil if there is none.
 func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision) *Revocation {
 	if d == nil || len(s.Revocations[RevokeDevice]) == 0 {
 		return nil
@@ -44,7 +45,8 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	if r := s.Revocations[RevokeDevice][name]; s.ends(r, minted) {
 		return r
 	}
-	if d.ID != d.Serial { // other ids are compared literally, even if they look like numbers
+	// Only serial numbers are normalized. Other IDs are compared literally, even if they look like numbers.
+	if d.ID != d.Serial {
 		return nil
 	}
 
@@ -56,8 +58,9 @@ func (s *Snapshot) deviceRevocation(d *identity.Device, minted revision.Revision
 	return nil
 }
 
-// indexSerials indexes the device revocations that spell a serial number as some tool prints it. The leader
-// normalizes new revocations, but not signed denials or the revocations stored by release 0.4.
+// indexSerials indexes, by normalized name, the device revocations whose serial number is written in a
+// nonstandard format. The leader normalizes new revocations, but not signed denials or the revocations stored
+// by release 0.4.
 func indexSerials(revocations map[string]*Revocation) map[string][]*Revocation {
 	bySerial := map[string][]*Revocation{}
 	for value, r := range revocations {
@@ -68,8 +71,8 @@ func indexSerials(revocations map[string]*Revocation) map[string][]*Revocation {
 	return bySerial
 }
 
-// RevocationKind is the kind of record by which the mesh refuses a session, a user or a device; false for all
-// else, which is never lifted.
+// RevocationKind returns the kind of revocation that corresponds to a denial of a session, user or device. It
+// returns false for all other denial kinds, which can never be lifted.
 func (k DenialKind) RevocationKind() (RevocationKind, bool) {
 	switch k {
 	case DenySession:
@@ -82,7 +85,7 @@ func (k DenialKind) RevocationKind() (RevocationKind, bool) {
 	return "", false
 }
 
-// NoRevocations returns an empty map for each kind of revocation that this program knows.
+// NoRevocations returns an empty map for each revocation kind that this version supports.
 func NoRevocations() map[RevocationKind]map[string]*Revocation {
 	return map[RevocationKind]map[string]*Revocation{RevokeSession: {}, RevokeSubject: {}, RevokeDevice: {}}
 }

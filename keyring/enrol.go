@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// NodeID names the node that holds a certificate key: "n-" and 16 characters of a-z and 2-7, a DNS label. A
-// node keeps its key for life, so that a repeated join can only yield the same id.
+// NodeID derives a node's ID from its certificate key. The ID is "n-" followed by 16 characters from a-z and
+// 2-7, which is a valid DNS label. A node never changes its key, so a retried join always yields the same ID.
 func NodeID(pub ed25519.PublicKey) string { return derivedID("n-", "iapmesh/node-id/v1", pub) }
 
 func derivedID(prefix, domain string, pub []byte) string {
@@ -21,7 +21,7 @@ func derivedID(prefix, domain string, pub []byte) string {
 	return prefix + strings.ToLower(base32.StdEncoding.EncodeToString(sum[:10]))
 }
 
-// EnrolRequest is what a verified join says of its node.
+// EnrolRequest describes the node in a verified join request.
 type EnrolRequest struct {
 	JoinID           string // hex
 	Name             string
@@ -32,12 +32,12 @@ type EnrolRequest struct {
 	SealingPublicKey []byte
 	SessionPublicKey ed25519.PublicKey
 	CertExpiresAt    time.Time
-	Voucher          *Voucher // as in JoinFacts
+	Voucher          *Voucher // see JoinFacts.Voucher
 	Now              time.Time
 }
 
-// EnrolNode makes the record of a node that joins under a key which has admitted it. Its route selector is
-// the key's.
+// EnrolNode returns the record for a new node that key k has already admitted. The node inherits the key's
+// route selector.
 func EnrolNode(k Key, r EnrolRequest) (Node, error) {
 	if err := validEnrol(k, r); err != nil {
 		return Node{}, err
@@ -83,6 +83,7 @@ func validEnrol(k Key, r EnrolRequest) error {
 	if err := validPublicKey("session key", r.SessionPublicKey); err != nil {
 		return err
 	}
+
 	if err := r.Addresses.Validate(); err != nil {
 		return err
 	}
@@ -101,7 +102,7 @@ func validEnrol(k Key, r EnrolRequest) error {
 	return nil
 }
 
-// String names those that there are: "mesh 10.0.0.1:7443, gossip 10.0.0.1:7444".
+// String lists the addresses that are set, for example "mesh 10.0.0.1:7443, gossip 10.0.0.1:7444".
 func (a Addresses) String() string {
 	var out []string
 	for _, f := range [][2]string{{"mesh", a.Mesh}, {"gossip", a.Gossip}, {"proxy", a.Proxy}} {
@@ -112,7 +113,7 @@ func (a Addresses) String() string {
 	return strings.Join(out, ", ")
 }
 
-// Validate bounds what a node may say of its addresses.
+// Validate checks the addresses that a node reports for itself.
 func (a Addresses) Validate() error {
 	if a.DialOut && a != (Addresses{DialOut: true}) {
 		return fault.New(fault.Invalid, "dial_out: the node can have no address")
@@ -125,18 +126,18 @@ func (a Addresses) Validate() error {
 	return nil
 }
 
-// JoinIdentity is what makes two joins the same one.
+// JoinIdentity holds the fields that identify a join, so that a retry can be recognized.
 type JoinIdentity struct {
 	JoinID     string // hex
-	Key        string // provisioning key's id
+	Key        string // ID of the provisioning key
 	NodeKey    ed25519.PublicKey
 	SessionKey ed25519.PublicKey
-	Voucher    *Voucher // as in JoinFacts; it need not be that of the first attempt
+	Voucher    *Voucher // see JoinFacts.Voucher; may differ from the first attempt's voucher
 }
 
-// ResumeJoin decides about a join whose id the mesh knows (Snapshot.NodeByJoinID): nil means that the asker
-// gets the same node again and no use is counted. Conflict: the id is another's. Denied: the key or the node
-// is gone.
+// ResumeJoin checks a retried join, whose ID the mesh has seen before (see Snapshot.NodeByJoinID). If it
+// returns nil, the client receives the same node again and no key use is consumed. It returns Conflict if the
+// ID belongs to a different join, and Denied if the key is revoked or the node is no longer trusted.
 func ResumeJoin(k Key, n Node, id JoinIdentity) error {
 	if err := ruleToken(&k, &JoinFacts{Voucher: id.Voucher}); err != nil {
 		return err

@@ -8,24 +8,24 @@ import (
 	"time"
 )
 
-// A former node is a proxy that left so long ago that no request depends on its record. The record is in
-// Contents.Former, which only control nodes and aggregators have. Code that asks about the past, such as
-// who wrote an audit record or joined with a key, must use Node or AllNodes. All other code can go on with
-// Contents.Nodes, which keeps every control node, every aggregator, every revoked node, and a proxy of each
-// kind: see DueToMove.
+// A former node is a proxy that left so long ago that no request depends on its record. Its record is in
+// Contents.Former, which only control nodes and aggregators receive. Code that looks up history, such as
+// which node wrote an audit record or joined with a key, must use Node or AllNodes. All other code can use
+// Contents.Nodes, which keeps every control node, every aggregator, every revoked node, and one proxy of each
+// kind (see DueToMove).
 //
-// Revoked nodes stay, because proxies report them after a restore. Control nodes and aggregators stay,
-// because they are few and often looked up.
+// Revoked nodes stay in Contents.Nodes because proxies report them after a restore. Control nodes and
+// aggregators stay because there are few of them and they are looked up often.
 //
-// Moving these records keeps a proxy's state from growing with autoscaling, although the control plane's
-// state and snapshots still grow. Revoking a key with --cascade kill returns the records of all its former
-// nodes to every proxy.
+// Moving records to Contents.Former keeps a proxy's state from growing with autoscaling, although the control
+// plane's state and snapshots still grow. Revoking a key with --cascade kill sends the records of all its
+// former nodes back to every proxy.
 
-// FormerAfter is how long the record of a proxy that has left stays on all nodes. Its sessions and sign-ins
-// have ended by then.
+// FormerAfter is how long all nodes keep the record of a proxy that has left. By then, the proxy's sessions
+// and sign-ins have expired.
 const FormerAfter = 2 * MaxSession
 
-// Node returns the record of a node, also of a former one; nil if there is none.
+// Node returns the node with the given ID, including former nodes, or nil if there is none.
 func (c *Contents) Node(id string) *Node {
 	if n := c.Nodes[id]; n != nil {
 		return n
@@ -33,7 +33,7 @@ func (c *Contents) Node(id string) *Node {
 	return c.Former[id]
 }
 
-// AllNodes yields the record of every node that has ever joined, in no order.
+// AllNodes yields every node that has ever joined, in unspecified order.
 func (c *Contents) AllNodes() iter.Seq[*Node] {
 	return func(yield func(*Node) bool) {
 		for _, n := range c.Nodes {
@@ -49,16 +49,17 @@ func (c *Contents) AllNodes() iter.Seq[*Node] {
 	}
 }
 
-// AllNodesByRegion returns AllNodes by region, name and id.
+// AllNodesByRegion returns the nodes from AllNodes, sorted by region, name and ID.
 func (c *Contents) AllNodesByRegion() []*Node { return slices.SortedFunc(c.AllNodes(), CompareNodes) }
 
 // OnlyProxy reports whether proxy is the node's only role.
 func (n *Node) OnlyProxy() bool { return len(n.Roles) == 1 && n.Roles[0] == RoleProxy }
 
-// MayBeFormer reports whether a record is of a kind that Contents.Former can hold.
+// MayBeFormer reports whether the node is eligible for Contents.Former: it has left, and its only role is
+// proxy.
 func (n *Node) MayBeFormer() bool { return n.State == NodeLeft && n.OnlyProxy() }
 
-// proxyKind is equal for the proxies of a region that can do the same.
+// proxyKind groups the proxies in a region that have the same capabilities.
 type proxyKind struct {
 	selector         string
 	dialOut, private bool
@@ -66,11 +67,11 @@ type proxyKind struct {
 
 func kindOf(n *Node) proxyKind { return proxyKind{n.RouteSelector, n.Addresses.DialOut, n.Private} }
 
-// DueToMove returns the nodes whose records can move to Contents.Former, by region and id. needed says
-// whether a record outside the keyring still depends on a node.
+// DueToMove returns the nodes whose records can move to Contents.Former, sorted by region and ID. needed
+// reports whether a record outside the keyring still depends on a node.
 //
-// The last proxy of each kind stays. So a move never changes which regions exist, which a policy may name,
-// nor how requests reach a region.
+// The last proxy of each kind is kept, so a move never changes which regions exist (policies may refer to
+// them) or how requests reach a region.
 func (s *Snapshot) DueToMove(now time.Time, needed func(id string) bool) []*Node {
 	due := func(n *Node) bool {
 		return n.MayBeFormer() && now.Sub(n.StateSince) >= FormerAfter && now.After(n.CertExpiresAt.Add(Skew)) &&
@@ -83,6 +84,7 @@ func (s *Snapshot) DueToMove(now time.Time, needed func(id string) bool) []*Node
 			regions[n.Region] = true
 		}
 	}
+
 	var out []*Node
 	for _, region := range slices.Sorted(maps.Keys(regions)) {
 		out = append(out, allButTheLast(s.NodesIn(region), due)...)
@@ -90,8 +92,8 @@ func (s *Snapshot) DueToMove(now time.Time, needed func(id string) bool) []*Node
 	return out
 }
 
-// allButTheLast returns the nodes of a region that are due, without the one that left last of each kind of
-// which no other proxy would stay.
+// allButTheLast returns the nodes of a region that are due to move. If that would leave no proxy of some
+// kind, it omits the proxy of that kind that left most recently.
 func allButTheLast(nodes []*Node, due func(*Node) bool) (out []*Node) {
 	stays, last := map[proxyKind]bool{}, map[proxyKind]*Node{}
 	for _, n := range nodes {
@@ -108,7 +110,8 @@ func allButTheLast(nodes []*Node, due func(*Node) bool) (out []*Node) {
 	return slices.DeleteFunc(out, func(n *Node) bool { return !stays[kindOf(n)] && last[kindOf(n)] == n })
 }
 
-// WithFormerUses returns copies of keys with the recent uses of former nodes, which the stored keys lack.
+// WithFormerUses returns copies of keys whose RecentUses also include former nodes, which the stored keys
+// omit.
 func (c *Contents) WithFormerUses(keys ...*Key) []*Key {
 	out, byID := make([]*Key, len(keys)), make(map[string]*Key, len(keys))
 	for i, k := range keys {
@@ -116,11 +119,14 @@ func (c *Contents) WithFormerUses(keys ...*Key) []*Key {
 		out[i].RecentUses = slices.Clone(k.RecentUses)
 		byID[k.ID] = out[i]
 	}
+
 	for _, n := range c.Former {
-		if k := byID[n.ProvisioningKey]; k != nil && n.Reason != ReasonUnconfirmed { // whose use was returned
+		// An unconfirmed join's use was refunded, so it is not listed.
+		if k := byID[n.ProvisioningKey]; k != nil && n.Reason != ReasonUnconfirmed {
 			k.RecentUses = append(k.RecentUses, Use{Node: n.ID, Name: n.Name, At: n.EnrolledAt})
 		}
 	}
+
 	for i, k := range out {
 		if len(k.RecentUses) > len(keys[i].RecentUses) {
 			k.RecentUses = latestUses(k.RecentUses)
@@ -129,7 +135,8 @@ func (c *Contents) WithFormerUses(keys ...*Key) []*Key {
 	return out
 }
 
-// latestUses sorts uses, and returns as many as a key keeps. A restore can have put one into a key again.
+// latestUses sorts uses by time and returns the last MaxRecentUses. It removes duplicates, because a restore
+// may have put a former node's use back into the stored key.
 func latestUses(uses []Use) []Use {
 	slices.SortFunc(uses, func(a, b Use) int { return cmp.Or(a.At.Compare(b.At), compareID(a.Node, b.Node)) })
 	uses = slices.CompactFunc(uses, func(a, b Use) bool { return a.Node == b.Node })

@@ -9,32 +9,33 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// RingPhase is how far a change of the gossip key is.
+// RingPhase is the current phase of a gossip key rotation.
 type RingPhase string
 
-// The phases of the gossip ring. The first key of a ring encrypts, all decrypt.
+// The phases of a gossip key rotation. Nodes encrypt with the first key in the ring and decrypt with any key.
 const (
-	RingStable  RingPhase = "steady"  // one key
-	RingInstall RingPhase = "install" // the new key is the last: it decrypts, and nobody encrypts by it
-	// The new key is the first: some encrypt by it, others by the one behind it still.
+	RingStable  RingPhase = "steady"  // the ring has a single key
+	RingInstall RingPhase = "install" // the new key is last, and is only used to decrypt
+	// RingUse means that the new key is first. Some nodes encrypt with it, while others still use the old key.
 	RingUse RingPhase = "use"
 )
 
-// GossipRing says how far the ring of gossip keys is; the keys themselves are a secret of recipient group
-// gossip.
+// GossipRing is the rotation state of the gossip keys. The keys themselves are stored as a secret in the
+// gossip recipient group.
 type GossipRing struct {
 	Phase    RingPhase
-	Since    time.Time         // of the phase
-	BegunAt  time.Time         // when its newest key was made
-	Revision revision.Revision // at which the record, and the keys with it, were last written
+	Since    time.Time         // when the current phase started
+	BegunAt  time.Time         // when the newest key was created
+	Revision revision.Revision // when this record and the keys were last written
 }
 
 const (
 	ringKeySize = 32
-	maxRingKeys = 3 // while a key is replaced that some have just begun to use
+	maxRingKeys = 3 // two keys in use, plus a new key if a rotation interrupts another
 )
 
-// ParseRing reads the keys of a ring from its secret. Errors are Internal: the leader wrote it.
+// ParseRing splits the ring's secret into its keys. Errors are Internal, because only the leader writes the
+// secret.
 func ParseRing(secret []byte) ([][]byte, error) {
 	if len(secret) == 0 || len(secret)%ringKeySize != 0 || len(secret) > maxRingKeys*ringKeySize {
 		return nil, fault.New(fault.Internal, "gossip keys: got %d bytes, must be 1 to %d keys of %d bytes",
@@ -44,14 +45,14 @@ func ParseRing(secret []byte) ([][]byte, error) {
 	return slices.Collect(slices.Chunk(secret, ringKeySize)), nil
 }
 
-// NewRing begins a ring with one key.
+// NewRing returns the initial state of a ring with a single key.
 func NewRing(now time.Time) GossipRing {
 	return GossipRing{Phase: RingStable, Since: now, BegunAt: now}
 }
 
-// BeginRing begins to replace the key by which a ring encrypts, and returns the keys of the new ring. It may
-// be called in any phase, as when a node is revoked while a change is under way, and next always becomes the
-// key: a new one that nobody uses yet is dropped for it, and of two that are in use both stay until everybody
+// BeginRing starts a rotation to the gossip key next, and returns the new state and keys. It may be called in
+// any phase, for example when a node is revoked during a rotation, and next always becomes the new key. A key
+// that is installed but not yet in use is dropped. If two keys are in use, both are kept until every node
 // uses next.
 func BeginRing(r GossipRing, keys [][]byte, next []byte, now time.Time) (GossipRing, [][]byte, error) {
 	switch {
@@ -62,6 +63,7 @@ func BeginRing(r GossipRing, keys [][]byte, next []byte, now time.Time) (GossipR
 	case slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, next) }):
 		return r, nil, fault.New(fault.Internal, "gossip keys: the new key is already in use")
 	}
+
 	inUse := keys[:1]
 	switch {
 	case r.Phase == RingInstall && len(keys) > 1:
@@ -72,16 +74,17 @@ func BeginRing(r GossipRing, keys [][]byte, next []byte, now time.Time) (GossipR
 	return GossipRing{Phase: RingInstall, Since: now, BegunAt: now}, append(slices.Clone(inUse), next), nil
 }
 
-// ReadyToAdvance holds a ring against what the nodes have reported: its next step waits until every live node
-// has this one.
+// ReadyToAdvance checks the nodes' reports to decide whether the ring can move to its next phase. Every live
+// node must have reached the current phase.
 func ReadyToAdvance(r GossipRing, f PromoteFacts) Readiness {
 	ready := InForce(r.Revision, f)
 	ready.Ready = ready.Ready && (r.Phase == RingInstall || r.Phase == RingUse)
 	return ready
 }
 
-// AdvanceRing takes the next step: everybody decrypts by the new key, so it is used; or everybody uses it, so
-// the others go.
+// AdvanceRing moves a rotation to its next phase. After RingInstall, every node can decrypt with the new key,
+// so it becomes the encryption key. After RingUse, every node encrypts with the new key, so the old keys are
+// removed.
 func AdvanceRing(r GossipRing, keys [][]byte, now time.Time) (GossipRing, [][]byte, error) {
 	switch last := len(keys) - 1; {
 	case r.Phase == RingInstall && last > 0:

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// BelongsTo reports whether the node is a member of a recipient group while it is trusted. Control nodes
-// belong to all groups (docs/decisions/0002).
+// BelongsTo reports whether the node qualifies for a recipient group, assuming that the node is trusted.
+// Control nodes belong to all groups (docs/decisions/0002).
 func (n *Node) BelongsTo(group string) bool {
 	switch {
 	case n.HasRole(RoleControl):
@@ -23,12 +23,14 @@ func (n *Node) BelongsTo(group string) bool {
 	return region != "" && n.Region == region && n.RouteSelector == selector && n.HasRole(RoleProxy)
 }
 
-// LeftInOrder reports whether the node has left without any doubt about it. A control node that a recovery
-// has left behind was lost, and nobody knows who has it.
+// LeftInOrder reports whether the node left with no suspicion of compromise. This excludes a control node
+// that was left behind by a recovery, because that node was lost and could be in anyone's hands.
 func (n *Node) LeftInOrder() bool { return n.State == NodeLeft && n.Reason != ReasonLeftBehind }
 
-// DistrustedAt is when the mesh last stopped trusting a node that was ever a member of a recipient group, or
-// a key with which such nodes have joined; zero if it never did. No departure until then has a grace.
+// DistrustedAt returns the last time that the mesh stopped trusting a past or present member of the recipient
+// group, or a provisioning key that such members joined with. It returns the zero time if that never
+// happened. A node that left at or before this time gets no grace period before the group's secrets are
+// replaced.
 func (s *Snapshot) DistrustedAt(group string) (last time.Time) {
 	for at := range s.lossesOfTrust(group) {
 		if at.After(last) {
@@ -38,7 +40,8 @@ func (s *Snapshot) DistrustedAt(group string) (last time.Time) {
 	return last
 }
 
-// DistrustedRevision is DistrustedAt as a revision; zero if no such event has one.
+// DistrustedRevision is like DistrustedAt, but returns a revision. It returns zero if none of the events has
+// a revision.
 func (s *Snapshot) DistrustedRevision(group string) (last revision.Revision) {
 	for _, at := range s.lossesOfTrust(group) {
 		if last.Before(at) {
@@ -48,7 +51,7 @@ func (s *Snapshot) DistrustedRevision(group string) (last revision.Revision) {
 	return last
 }
 
-// lossesOfTrust yields the time and the revision of each event that counts for DistrustedAt.
+// lossesOfTrust yields the time and revision of each revocation or quarantine that DistrustedAt considers.
 func (s *Snapshot) lossesOfTrust(group string) iter.Seq2[time.Time, revision.Revision] {
 	return func(yield func(time.Time, revision.Revision) bool) {
 		for _, n := range s.DistrustedNodes() {

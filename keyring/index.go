@@ -7,37 +7,39 @@ import (
 	"sync"
 )
 
-// The indexes of a Snapshot. Each one is a function of one map of Contents. Snapshot.Next finds out by itself
-// which records have changed, so no caller can forget to name one.
+// This file contains the indexes of a Snapshot. Each index is derived from one map in Contents. Snapshot.Next
+// detects the changed records itself, so a caller cannot forget to report a change.
 
-// sameMap reports whether a and b are one map, not only equal ones.
+// sameMap reports whether a and b are the same map object, rather than just equal.
 func sameMap[K comparable, V any](a, b map[K]V) bool {
 	return reflect.ValueOf(a).UnsafePointer() == reflect.ValueOf(b).UnsafePointer()
 }
 
-// index sorts the records of a map into lists. It never changes once it is made.
+// index groups the records of a map into lists keyed by L. It is immutable.
 type index[L comparable, R any] struct {
 	records map[string]*R
-	lists   map[L][]indexed[R] // sorted by id, and never empty
+	lists   map[L][]indexed[R] // each list is nonempty and sorted by ID
 }
 
-// indexed is a record with its key in the map.
+// indexed pairs a record with its map key.
 type indexed[R any] struct {
 	id     string
 	record *R
 }
 
-// next returns the index of records. It shares the lists that no changed record is in.
+// next returns an index of records, reusing the lists in x that contain no changed record.
 func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, R] {
 	if sameMap(x.records, records) {
 		return x
 	}
+
 	removed, added := map[L][]string{}, map[L][]indexed[R]{}
 	remove := func(id string, r *R) {
 		for _, l := range listsOf(r) {
 			removed[l] = append(removed[l], id)
 		}
 	}
+
 	deleted := len(x.records)
 	for id, r := range records {
 		old, had := x.records[id]
@@ -54,6 +56,7 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 			added[l] = append(added[l], indexed[R]{id, r})
 		}
 	}
+
 	if deleted > 0 {
 		for id, r := range x.records {
 			if records[id] == nil {
@@ -61,10 +64,12 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 			}
 		}
 	}
+
 	lists := maps.Clone(x.lists)
 	if lists == nil {
 		lists = map[L][]indexed[R]{}
 	}
+
 	for l, ids := range removed {
 		slices.Sort(ids)
 		lists[l] = without(lists[l], ids)
@@ -72,14 +77,16 @@ func (x index[L, R]) next(records map[string]*R, listsOf func(*R) []L) index[L, 
 			delete(lists, l)
 		}
 	}
+
 	for l, more := range added {
 		slices.SortFunc(more, func(a, b indexed[R]) int { return compareID(a.id, b.id) })
 		lists[l] = merged(lists[l], more)
 	}
+
 	return index[L, R]{records, lists}
 }
 
-// without returns a copy of a list without some of its records. ids are sorted.
+// without returns a copy of list without the records that have the given IDs. ids must be sorted.
 func without[R any](list []indexed[R], ids []string) []indexed[R] {
 	out := make([]indexed[R], 0, len(list)-len(ids))
 	for _, id := range ids {
@@ -90,7 +97,7 @@ func without[R any](list []indexed[R], ids []string) []indexed[R] {
 	return append(out, list...)
 }
 
-// merged returns a new list with the records of two.
+// merged merges two sorted lists into a new list.
 func merged[R any](list, more []indexed[R]) []indexed[R] {
 	out := make([]indexed[R], 0, len(list)+len(more))
 	for _, r := range more {
@@ -106,7 +113,7 @@ func position[R any](list []indexed[R], id string) int {
 	return i
 }
 
-// list returns a copy of a list; nil if it is empty.
+// list returns a copy of list l, or nil if the list is empty.
 func (x index[L, R]) list(l L) []*R {
 	list := x.lists[l]
 	if len(list) == 0 {
@@ -119,10 +126,10 @@ func (x index[L, R]) list(l L) []*R {
 	return out
 }
 
-// nodeList names a list of nodes.
+// nodeList is the key of a list in nodeIndex.
 type nodeList struct {
 	kind   nodeListKind
-	region string // of the kinds that have a list for each region
+	region string // set only for per-region lists
 }
 
 type nodeListKind uint8
@@ -158,7 +165,7 @@ func listsOfNode(n *Node) []nodeList {
 type nodeIndex struct {
 	index[nodeList, Node]
 	regions  []string       // sorted
-	byRegion func() []*Node // sorts them at its first use
+	byRegion func() []*Node // returns all nodes, which it sorts on the first call
 }
 
 func (x nodeIndex) next(nodes map[string]*Node) nodeIndex {
@@ -176,11 +183,11 @@ func (x nodeIndex) next(nodes map[string]*Node) nodeIndex {
 	return out
 }
 
-// slot is equal for the signing keys that take turns: see SameSlot.
+// slot identifies a series of signing keys that replace each other through rotation. See SameSlot.
 type slot struct {
 	kind             SigningKind
-	holder, selector string // holder is a node or a region
-	verifying        bool   // not a slot, but the list of all keys of the kind that verify
+	holder, selector string // holder is a node ID or a region
+	verifying        bool   // marks the special list of all verifying keys of this kind
 }
 
 func slotOf(k *SigningKey) slot {
@@ -197,8 +204,8 @@ func listsOfSigningKey(k *SigningKey) []slot {
 	return []slot{slotOf(k)}
 }
 
-// groupIndex has the sorted names of each node's recipient groups. Only control nodes ask for it, so it is
-// built at its first use.
+// groupIndex maps each node to the sorted names of its recipient groups. Only control nodes need it, so it is
+// built on first use.
 type groupIndex struct {
 	groups map[string]*RecipientGroup
 	once   sync.Once
@@ -224,22 +231,23 @@ func (x *groupIndex) of(node string) []string {
 	return slices.Compact(slices.Clone(x.byNode[node]))
 }
 
-// nodeIndex also works for a Snapshot that was made as a literal, at the cost of a scan.
+// nodeIndex returns the index of s.Nodes. If s was created as a struct literal, the index is built by
+// scanning the nodes.
 func (s *Snapshot) nodeIndex() nodeIndex { return s.nodes.next(s.Nodes) }
 
-// Regions lists the regions of all nodes, sorted.
+// Regions returns the sorted names of all regions that have nodes.
 func (s *Snapshot) Regions() []string { return slices.Clone(s.nodeIndex().regions) }
 
-// TrustedNodes returns the nodes that may speak at all, sorted by id.
+// TrustedNodes returns the trusted nodes (see Node.Trusted), sorted by ID.
 func (s *Snapshot) TrustedNodes() []*Node { return s.nodeIndex().list(nodeList{kind: listTrusted}) }
 
-// CountTrusted is the number of TrustedNodes.
+// CountTrusted returns the number of trusted nodes.
 func (s *Snapshot) CountTrusted() int { return len(s.nodeIndex().lists[nodeList{kind: listTrusted}]) }
 
-// ControlNodes returns the trusted nodes with role control, sorted by id.
+// ControlNodes returns the trusted control nodes, sorted by ID.
 func (s *Snapshot) ControlNodes() []*Node { return s.nodeIndex().list(nodeList{kind: listControl}) }
 
-// Aggregators returns the trusted nodes with role aggregator, sorted by id.
+// Aggregators returns the trusted aggregator nodes, sorted by ID.
 func (s *Snapshot) Aggregators() []*Node { return s.nodeIndex().list(nodeList{kind: listAggregators}) }
 
 // DistrustedNodes returns the nodes that are revoked or quarantined, sorted by id.
@@ -247,7 +255,7 @@ func (s *Snapshot) DistrustedNodes() []*Node {
 	return s.nodeIndex().list(nodeList{kind: listDistrusted})
 }
 
-// NodesIn returns the nodes of a region, of every state, sorted by id.
+// NodesIn returns the nodes in a region regardless of their state, sorted by ID.
 func (s *Snapshot) NodesIn(region string) []*Node {
 	return s.nodeIndex().list(nodeList{listRegion, region})
 }
@@ -257,7 +265,8 @@ func (s *Snapshot) ProxiesIn(region string) []*Node {
 	return s.nodeIndex().list(nodeList{listRegionProxies, region})
 }
 
-// RelayedRegions yields the regions with a proxy that has not left or that dials out, trusted or not.
+// RelayedRegions yields each region that has a dial-out proxy or a proxy that has not left, whether or not
+// that proxy is trusted.
 func (s *Snapshot) RelayedRegions(yield func(region string) bool) {
 	x := s.nodeIndex()
 	for _, region := range x.regions {
@@ -267,34 +276,35 @@ func (s *Snapshot) RelayedRegions(yield func(region string) bool) {
 	}
 }
 
-// KeysInSlot returns the signing keys that take turns with k, of every state, sorted by kid.
+// KeysInSlot returns all signing keys in the same rotation slot as k, regardless of their state, sorted by
+// key ID.
 func (s *Snapshot) KeysInSlot(k *SigningKey) []*SigningKey {
 	return s.slots.next(s.SigningKeys, listsOfSigningKey).list(slotOf(k))
 }
 
-// VerifyingKeys returns the keys of a kind whose tokens count, announced ones included, sorted by kid: what a
-// key set publishes.
+// VerifyingKeys returns the keys of the given kind whose signatures are accepted, including announced keys,
+// sorted by key ID. These are the keys published in a key set.
 func (s *Snapshot) VerifyingKeys(kind SigningKind) []*SigningKey {
 	return s.slots.next(s.SigningKeys, listsOfSigningKey).list(slot{kind: kind, verifying: true})
 }
 
-// GroupsOf returns the names of the recipient groups whose key is wrapped for a node, sorted.
+// GroupsOf returns the sorted names of the recipient groups whose key is wrapped for the node.
 func (s *Snapshot) GroupsOf(node string) []string { return s.groups.next(s.Groups).of(node) }
 
-// SameNodes reports whether it is certain that no node's record has changed between two snapshots. What was
-// computed from the nodes of one then holds for the other. It takes constant time.
+// SameNodes reports, in constant time, whether s and o are known to have identical node records. If so,
+// anything computed from the nodes of one snapshot is also valid for the other.
 func (s *Snapshot) SameNodes(o *Snapshot) bool { return sameMap(s.Nodes, o.Nodes) }
 
-// SameFormer is SameNodes for former nodes.
+// SameFormer is like SameNodes, but compares the former nodes.
 func (s *Snapshot) SameFormer(o *Snapshot) bool { return sameMap(s.Former, o.Former) }
 
-// SameSigningKeys is SameNodes for signing keys.
+// SameSigningKeys is like SameNodes, but compares the signing keys.
 func (s *Snapshot) SameSigningKeys(o *Snapshot) bool { return sameMap(s.SigningKeys, o.SigningKeys) }
 
-// SameGroups is SameNodes for recipient groups.
+// SameGroups is like SameNodes, but compares the recipient groups.
 func (s *Snapshot) SameGroups(o *Snapshot) bool { return sameMap(s.Groups, o.Groups) }
 
-// SameProxiesIn is SameNodes for the ProxiesIn of one region.
+// SameProxiesIn is like SameNodes, but compares only the trusted proxies in one region.
 func (s *Snapshot) SameProxiesIn(o *Snapshot, region string) bool {
 	l := nodeList{listRegionProxies, region}
 	a, b := s.nodeIndex().lists[l], o.nodeIndex().lists[l]

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// The bounds of a provisioning key's scope and lifetime.
+// Defaults and limits for a provisioning key's scope and lifetime.
 const (
 	DefaultKeyTTL        = 24 * time.Hour
 	DefaultServiceKeyTTL = 90 * 24 * time.Hour
@@ -21,34 +21,35 @@ const (
 	MaxSourceCIDRs       = 64
 )
 
-// The scope of the bootstrap key that a new mesh begins with.
+// BootstrapUses is the number of uses allowed for a new mesh's bootstrap key.
 const BootstrapUses = 16
 
-// KeyRequest asks for a provisioning key. The zero values of TTL and MaxUses ask for 24 hours and one use; or
-// for 90 days, for a service.
+// KeyRequest holds the parameters for a new provisioning key. TTL defaults to 24 hours and MaxUses to one
+// use. For a service key, the defaults are 90 days and unlimited uses.
 type KeyRequest struct {
 	PublicKey     ed25519.PublicKey
-	Name          string // of a service's key, by default: the service's name
+	Name          string // for a service key, defaults to the service name
 	Grants        []Role
-	Service       string   // instead of Grants: see Key.Service
-	Regions       []string // empty: any
-	RouteSelector string   // empty: every route
-	Private       bool     // needs the role proxy alone, Regions and RouteSelector
+	Service       string   // mutually exclusive with Grants; see Key.Service
+	Regions       []string // empty allows any region
+	RouteSelector string   // empty selects every route
+	Private       bool     // requires Regions, RouteSelector and only the proxy role
 	SourceCIDRs   []netip.Prefix
-	Token         *TokenRule // with its audience: see TokenRule.For
-	NotBefore     time.Time  // zero: now
+	Token         *TokenRule // must have its audience set; see TokenRule.For
+	NotBefore     time.Time  // defaults to Now
 	TTL           time.Duration
-	MaxUses       *uint32       // nil: 1; 0: unlimited
-	MaxActive     uint32        // 0: unlimited
+	MaxUses       *uint32       // nil selects the default; 0 means unlimited
+	MaxActive     uint32        // 0 means unlimited
 	ReplaceAfter  time.Duration // see Key.ReplaceAfter
 	LeaveAfter    time.Duration // see Key.LeaveAfter
-	Pending       bool          // to be activated by an operator
-	NeedsApproval bool          // pending until another administrator approves it
+	Pending       bool          // keep the key pending until an operator activates it
+	NeedsApproval bool          // keep the key pending until another administrator approves it
 	By            string
 	Now           time.Time
 }
 
-// BootstrapRequest asks for the key that a new mesh prints once: control and proxy, 16 uses, 24 hours.
+// BootstrapRequest returns the request for the bootstrap key, which a new mesh prints once. The key grants
+// the control and proxy roles, allows 16 uses and lasts 24 hours.
 func BootstrapRequest(pub ed25519.PublicKey, by string, now time.Time) KeyRequest {
 	uses := uint32(BootstrapUses)
 	return KeyRequest{
@@ -56,16 +57,18 @@ func BootstrapRequest(pub ed25519.PublicKey, by string, now time.Time) KeyReques
 	}
 }
 
-// IssueKey makes the record of a new key, active unless Pending is asked for. What is wrong with the request
-// is Invalid and names the field.
+// IssueKey returns the record for a new provisioning key. The key is active unless the request sets Pending
+// or NeedsApproval. A bad request yields an Invalid error that names the field.
 func IssueKey(r KeyRequest) (Key, error) {
 	uses, ttl := uint32(1), DefaultKeyTTL
 	if r.Service != "" {
 		r.Name, uses, ttl = cmp.Or(r.Name, r.Service), 0, DefaultServiceKeyTTL
 	}
+
 	if err := validKeyRequest(r); err != nil {
 		return Key{}, err
 	}
+
 	k := Key{
 		ID:            KeyID(r.PublicKey),
 		Name:          r.Name,
@@ -85,6 +88,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 		CreatedBy:     r.By,
 		CreatedAt:     r.Now,
 	}
+
 	for _, p := range r.SourceCIDRs {
 		plain, err := plainPrefix(p)
 		if err != nil {
@@ -92,6 +96,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 		}
 		k.SourceCIDRs = append(k.SourceCIDRs, plain)
 	}
+
 	if !r.NotBefore.IsZero() {
 		k.NotBefore = r.NotBefore
 	}
@@ -101,6 +106,7 @@ func IssueKey(r KeyRequest) (Key, error) {
 			"is issued",
 			k.ID, stamp(k.ExpiresAt))
 	}
+
 	if r.MaxUses != nil {
 		k.MaxUses = *r.MaxUses
 	}
@@ -119,6 +125,7 @@ func validKeyRequest(r KeyRequest) error {
 			"public_key: the key is weak (a low-order point), so anyone could forge its signatures. "+
 				"Generate another key")
 	}
+
 	if err := names.Valid("name", r.Name); err != nil {
 		return err
 	}
@@ -128,6 +135,7 @@ func validKeyRequest(r KeyRequest) error {
 	if err := validTokenRule(&r); err != nil {
 		return err
 	}
+
 	if len(r.Regions) > MaxKeyRegions {
 		return fault.New(fault.Invalid, "regions: too many (%d; the limit is %d)", len(r.Regions), MaxKeyRegions)
 	}
@@ -136,6 +144,7 @@ func validKeyRequest(r KeyRequest) error {
 			return err
 		}
 	}
+
 	if err := validSelector(r.RouteSelector); err != nil {
 		return err
 	}
@@ -143,6 +152,7 @@ func validKeyRequest(r KeyRequest) error {
 		return fault.New(fault.Invalid, "source_cidrs: too many (%d; the limit is %d)", len(r.SourceCIDRs),
 			MaxSourceCIDRs)
 	}
+
 	switch {
 	case r.Now.IsZero():
 		return fault.New(fault.Invalid, "now: is required")
@@ -158,8 +168,8 @@ func validKeyRequest(r KeyRequest) error {
 	return validText("created_by", r.By, MaxBy)
 }
 
-// plainPrefix masks a prefix and turns an IPv4-mapped IPv6 one into IPv4, as addresses are before they are
-// compared.
+// plainPrefix masks p and converts an IPv4-mapped IPv6 prefix to IPv4, because source addresses are unmapped
+// in the same way before they are compared.
 func plainPrefix(p netip.Prefix) (netip.Prefix, error) {
 	if !p.IsValid() {
 		return p, fault.New(fault.Invalid, "source_cidrs: contains a value that is not a CIDR")
@@ -173,5 +183,5 @@ func plainPrefix(p netip.Prefix) (netip.Prefix, error) {
 	return p.Masked(), nil
 }
 
-// stamp is a time as errors show it.
+// stamp formats a time for use in error messages.
 func stamp(t time.Time) string { return t.UTC().Format(time.RFC3339) }

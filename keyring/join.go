@@ -8,23 +8,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxJoinBody bounds the signed bytes of a join request.
+// MaxJoinBody is the maximum size in bytes of the signed part of a join request.
 const MaxJoinBody = 16 << 10
 
-// JoinSigner says which of the three keys of a join signed.
+// JoinSigner identifies which of a join request's three keys produced a signature.
 type JoinSigner string
 
-// The signers of a join.
+// The keys that sign a join request.
 const (
 	SignerProvisioning JoinSigner = "provisioning"
 	SignerNode         JoinSigner = "node"
 	SignerSession      JoinSigner = "session"
-	// SignerCheck is the provisioning key in a dry run. No join can be made of such a signature.
+	// SignerCheck is the provisioning key when it signs a dry run. The signature cannot be reused for a real
+	// join.
 	SignerCheck JoinSigner = "check"
 )
 
-// JoinDigest is SHA-256 of the keying material and the exact request bytes, these after their length (u32,
-// big-endian).
+// JoinDigest returns the SHA-256 hash of the exported keying material, the length of body (a big-endian
+// uint32) and body, in that order.
 func JoinDigest(ekm [32]byte, body []byte) [sha256.Size]byte {
 	h := sha256.New()
 	h.Write(ekm[:])
@@ -33,7 +34,7 @@ func JoinDigest(ekm [32]byte, body []byte) [sha256.Size]byte {
 	return [sha256.Size]byte(h.Sum(nil))
 }
 
-// joinMessage is what is signed: "iapmesh/join/v1/<signer>" ‖ JoinDigest.
+// joinMessage returns the message to sign: "iapmesh/join/v1/<signer>" followed by the JoinDigest.
 func joinMessage(signer JoinSigner, ekm [32]byte, body []byte) ([]byte, error) {
 	switch signer {
 	case SignerProvisioning, SignerNode, SignerSession, SignerCheck:
@@ -51,8 +52,8 @@ func joinMessage(signer JoinSigner, ekm [32]byte, body []byte) ([]byte, error) {
 	return append([]byte("iapmesh/join/v1/"+string(signer)), digest[:]...), nil
 }
 
-// SignJoin signs a join request in the role of signer, bound to the connection with that exported keying
-// material.
+// SignJoin signs a join request as the given signer. The signature is bound to the TLS connection by ekm, the
+// connection's exported keying material.
 func SignJoin(signer JoinSigner, priv ed25519.PrivateKey, ekm [32]byte, body []byte) ([]byte, error) {
 	if len(priv) != ed25519.PrivateKeySize {
 		return nil, fault.New(fault.Invalid, "join: the %s key has %d bytes, and is not an Ed25519 private key",
@@ -65,8 +66,8 @@ func SignJoin(signer JoinSigner, priv ed25519.PrivateKey, ekm [32]byte, body []b
 	return ed25519.Sign(priv, message), nil
 }
 
-// VerifyJoin checks what SignJoin made. A wrong signature is Unauthenticated; the usual cause beside a wrong
-// key is something that terminates TLS between the two.
+// VerifyJoin verifies a signature from SignJoin and returns Unauthenticated if it is invalid. Apart from a
+// wrong key, the usual cause is a middlebox that terminates TLS between client and server.
 func VerifyJoin(signer JoinSigner, pub ed25519.PublicKey, ekm [32]byte, body, signature []byte) error {
 	if err := validPublicKey(string(signer)+" key", pub); err != nil {
 		return err

@@ -23,17 +23,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// Role is what a node may be.
+// Role is a function that a node performs in the mesh.
 type Role string
 
-// The roles.
+// The node roles.
 const (
-	RoleControl    Role = "control"    // hosts the replicated state, can lead
+	RoleControl    Role = "control"    // hosts the replicated state and can become the leader
 	RoleProxy      Role = "proxy"      // serves users
 	RoleAggregator Role = "aggregator" // collects the audit log
 )
 
-// KeyState is a provisioning key's state. docs/protocols.md draws the transitions.
+// KeyState is a provisioning key's state. See docs/protocols.md for the state diagram.
 type KeyState string
 
 // The states of a provisioning key.
@@ -48,67 +48,77 @@ const (
 	KeyRevoked   KeyState = "revoked"
 )
 
-// Cascade says what revoking a key does to the nodes that joined under it.
+// Cascade specifies what happens to the nodes that joined with a key when the key is revoked.
 type Cascade string
 
-// The cascades.
+// The cascade modes, from weakest to strongest.
 const (
 	CascadeKeep       Cascade = "keep"
 	CascadeQuarantine Cascade = "quarantine"
 	CascadeKill       Cascade = "kill"
 )
 
-// Key is a provisioning key as the mesh knows it: the public half, its scope, its state.
+// Key is the mesh's record of a provisioning key: its public key, scope and state.
 type Key struct {
-	ID            string // of the public key: KeyID
-	Name          string
-	PublicKey     ed25519.PublicKey
-	Grants        []Role
-	Service       string   // who calls applications with it; then it has no Grants, and no node can join with it
-	Regions       []string // empty: any
-	RouteSelector string   // empty: every route
-	Private       bool     // its nodes are private
+	ID        string // derived from PublicKey; see KeyID
+	Name      string
+	PublicKey ed25519.PublicKey
+	Grants    []Role
+	// Service is the service that uses this key to call applications. If it is set, the key has no Grants and
+	// nodes cannot join with it.
+	Service       string
+	Regions       []string // empty allows any region
+	RouteSelector string   // empty selects every route
+	Private       bool     // whether the key enrolls private proxies
 	SourceCIDRs   []netip.Prefix
-	Token         *TokenRule // nil: the key is a secret, and enough to join
+	Token         *TokenRule // if nil, the key's secret is enough to join
 	NotBefore     time.Time
 	ExpiresAt     time.Time
-	MaxUses       uint32        // 0: unlimited
-	MaxActive     uint32        // 0: unlimited
-	ReplaceAfter  time.Duration // of silence, a node that joins replaces one of the same name; 0: never
-	LeaveAfter    time.Duration // of silence, a node whose only role is proxy leaves; 0: no such rule
-	Uses          uint32
-	State         KeyState
-	Predecessor   string
-	Successor     string
-	GraceUntil    time.Time
-	CreatedBy     string
-	CreatedAt     time.Time
-	Reason        string
-	Cascade       Cascade
-	RevokedAt     time.Time
-	RevokedBy     string
-	RecentUses    []Use // newest last, at most MaxRecentUses
+	MaxUses       uint32 // 0 means unlimited
+	MaxActive     uint32 // 0 means unlimited
+	// ReplaceAfter is how long a node must be silent before a joining node with the same name replaces it. Zero
+	// disables replacement.
+	ReplaceAfter time.Duration
+	// LeaveAfter is how long a proxy-only node may be silent before it is marked as left. Zero disables this
+	// rule.
+	LeaveAfter  time.Duration
+	Uses        uint32
+	State       KeyState
+	Predecessor string
+	Successor   string
+	GraceUntil  time.Time
+	CreatedBy   string
+	CreatedAt   time.Time
+	Reason      string
+	Cascade     Cascade
+	RevokedAt   time.Time
+	RevokedBy   string
+	RecentUses  []Use // newest last, at most MaxRecentUses
 
-	NeedsApproval bool // by another administrator than CreatedBy: ApproveKey
+	// NeedsApproval requires an administrator other than CreatedBy to approve the key. See ApproveKey.
+	NeedsApproval bool
 	ApprovedBy    string
 	ApprovedAt    time.Time
-	ApprovalGrace time.Duration // of a successor: the predecessor's grace, which begins with the approval
+	// ApprovalGrace is the grace period that this key's predecessor gets when this key is approved.
+	ApprovalGrace time.Duration
 
-	RotateEvery     time.Duration // 0: no schedule
-	RotateGrace     time.Duration // for how long a predecessor that its schedule retired still admits
-	Rotator         string        // id of the node that makes the successors, and has the secrets stored
-	RotateRequested bool          // an operator asked the rotator to act now
-	ProposedBy      string        // id of the rotator that made this key; empty: an operator issued it
-	ScheduledBy     string        // who named the rotator; approves no successor that it makes
+	RotateEvery     time.Duration // 0 disables scheduled rotation
+	RotateGrace     time.Duration // how long the old key still admits nodes after a scheduled rotation
+	Rotator         string        // ID of the node that creates successor keys and stores their secrets
+	RotateRequested bool          // an operator requested an immediate rotation
+	ProposedBy      string        // ID of the rotator that created this key; empty if an operator issued it
+	// ScheduledBy is the administrator who chose the rotator, and who therefore cannot approve the successors
+	// that it creates.
+	ScheduledBy string
 
 	CreatedRevision revision.Revision
-	CascadeRevision revision.Revision // when it was revoked with its present Cascade
+	CascadeRevision revision.Revision // when the key was revoked with its current Cascade
 }
 
-// MaxRecentUses bounds Key.RecentUses.
+// MaxRecentUses is the maximum length of Key.RecentUses.
 const MaxRecentUses = 64
 
-// Use says who used a key, and when.
+// Use records which node used a provisioning key, and when.
 type Use struct {
 	Node, Name string
 	At         time.Time
@@ -121,69 +131,74 @@ type NodeState string
 const (
 	NodeEnrolled    NodeState = "enrolled"    // joined, not yet confirmed
 	NodeActive      NodeState = "active"      // confirmed
-	NodeExpired     NodeState = "expired"     // 24 h silent; its key brings it back
-	NodeLeft        NodeState = "left"        // left, or never confirmed, or 7 days silent
-	NodeQuarantined NodeState = "quarantined" // by an operator, or by its key's revocation
-	NodeRevoked     NodeState = "revoked"     // for good
+	NodeExpired     NodeState = "expired"     // silent for 24 hours; can return by authenticating with its key
+	NodeLeft        NodeState = "left"        // removed, never confirmed, or silent for 7 days
+	NodeQuarantined NodeState = "quarantined" // suspended by an operator or by its key's revocation
+	NodeRevoked     NodeState = "revoked"     // permanently revoked
 )
 
-// Addresses are where a node is reached: host:port, empty where it does not listen.
+// Addresses holds a node's advertised host:port addresses. An address is empty if the node has no such
+// listener.
 type Addresses struct {
 	Mesh   string // mutual TLS among nodes, and the gRPC API
 	Gossip string // TCP and UDP
-	Proxy  string // users
-	// DialOut says that the node is a proxy behind NAT, which has no address. It never changes.
+	Proxy  string // serves user traffic
+	// DialOut indicates that the node is a proxy behind NAT, which has no addresses. It never changes.
 	DialOut bool
 }
 
-// Node is an enrolled node. Between enrolled nodes this record is the trust: PublicKey is the certificate's.
+// Node is the record of an enrolled node. Nodes use this record to authenticate each other: a peer's
+// certificate must contain PublicKey.
 type Node struct {
 	ID               string
 	Name             string
 	Region           string
 	Roles            []Role
 	RouteSelector    string
-	Private          bool // see private.go; never changes
+	Private          bool // whether this is a private proxy (see private.go); never changes
 	Addresses        Addresses
 	PublicKey        ed25519.PublicKey
 	SealingPublicKey []byte // HPKE DHKEM(X25519), 32 bytes
 	SessionPublicKey ed25519.PublicKey
-	ProvisioningKey  string // id; never changes
-	BoundKey         string // id; changes by re-binding
+	ProvisioningKey  string // ID of the key that the node joined with; never changes
+	BoundKey         string // ID of the key that the node is bound to; changed by rebinding
 	State            NodeState
 	JoinID           string // hex
 	EnrolledAt       time.Time
 	StateSince       time.Time
 	CertExpiresAt    time.Time
 	Reason           string
-	Features         []string // that it reported last, sorted; a node of 0.2 has none
+	Features         []string // sorted features that the node last reported; empty for release 0.2
 	AuditLogEnd      AuditLogEnd
-	// Silent is a hint: the leader has not heard the node for about a minute. It may run all the same, and a
-	// leader of 0.3 does not take the hint away. So others try such a node last, and never refuse it for that.
+	// Silent is a hint that the leader has not heard from the node for about a minute. The node may still be
+	// running, and a leader on release 0.3 never clears the hint. Peers therefore try a silent node last, but
+	// never reject it for being silent.
 	Silent bool
-	// UnconfirmedUntil is for a node that LeftByRule: until then it may still serve, as far as the mesh knows.
+	// UnconfirmedUntil is set when a node leaves under its key's leave_after rule (see LeftByRule). Until that
+	// time, the mesh must assume that the node may still be serving requests.
 	UnconfirmedUntil time.Time
-	Voucher          *Voucher // nil: its key demanded no token; never changes
+	Voucher          *Voucher // nil if the node's key required no token; never changes
 
-	StateRevision revision.Revision // when it left, or was quarantined or revoked
+	StateRevision revision.Revision // when the node left or was quarantined or revoked
 }
 
-// AuditLogEnd is how far the audit log of a node reaches, as the node has said. Zero: it has not.
+// AuditLogEnd is the end position of a node's audit log, as last reported by the node. The zero value means
+// that the node has not reported a position.
 type AuditLogEnd struct {
-	Run    string    // its newest run
-	Size   uint64    // how many records of this run are on its disk
-	Stored uint64    // how many of them an aggregator has acknowledged
-	Closed bool      // the node has stopped: the log ends here, unless the node starts again
-	At     time.Time // when the leader heard it
+	Run    string    // the node's most recent run
+	Size   uint64    // number of records from this run on the node's disk
+	Stored uint64    // number of records from this run that an aggregator has acknowledged
+	Closed bool      // the node has shut down, so the log ends here unless the node restarts
+	At     time.Time // when the leader received the report
 }
 
-// Trusted reports whether a peer that proves to hold the node's key may speak at all: neither revoked,
-// quarantined nor left.
+// Trusted reports whether a peer that authenticates with the node's key is accepted. It is false if the node
+// is revoked or quarantined, or has left.
 func (n *Node) Trusted() bool {
 	return n.State == NodeEnrolled || n.State == NodeActive || n.State == NodeExpired
 }
 
-// HasRole reports whether the node may act in the role.
+// HasRole reports whether the node has role r.
 func (n *Node) HasRole(r Role) bool { return slices.Contains(n.Roles, r) }
 
 // Admin is an administrator's credential.
@@ -198,14 +213,14 @@ type Admin struct {
 	Reason    string
 }
 
-// SigningKind is what a signing key signs.
+// SigningKind identifies what a signing key is used for.
 type SigningKind string
 
 // The kinds of signing keys.
 const (
-	SigningSession   SigningKind = "session"   // EdDSA, one a proxy node
-	SigningAssertion SigningKind = "assertion" // ES256, one a region and selector
-	SigningSSH       SigningKind = "ssh"       // an SSH CA: Ed25519, one a region and selector
+	SigningSession   SigningKind = "session"   // EdDSA; one per proxy node
+	SigningAssertion SigningKind = "assertion" // ES256; one per region and route selector
+	SigningSSH       SigningKind = "ssh"       // Ed25519 SSH CA; one per region and route selector
 )
 
 // SigningState is a signing key's state.
@@ -225,24 +240,24 @@ const (
 type SigningKey struct {
 	KID             string
 	Kind            SigningKind
-	Node            string // session keys: whose
+	Node            string // ID of the owning node; session keys only
 	Region          string
 	RouteSelector   string
-	PublicKey       []byte // session, ssh: Ed25519, 32 bytes; assertion: PKIX DER of a P-256 key
+	PublicKey       []byte // 32-byte Ed25519 key (session, SSH) or PKIX DER P-256 key (assertion)
 	State           SigningState
 	AnnouncedAt     time.Time
 	ActiveAt        time.Time
-	RetireAt        time.Time // verify_only until then
+	RetireAt        time.Time // when the verify_only state ends
 	StateSince      time.Time
 	RotateRequested bool
 	Reason          string
-	ProvisioningKey string            // lineage: what the signing node joined under
-	Revision        revision.Revision // at which the record was last written
+	ProvisioningKey string            // key that the signing node joined with, for lineage
+	Revision        revision.Revision // when the record was last written
 	CreatedRevision revision.Revision // zero for session keys
 }
 
-// Verifies reports whether what the key signed counts: announced keys do not sign yet, but a token of one is
-// no forgery.
+// Verifies reports whether signatures made with the key are accepted. An announced key is not supposed to
+// sign yet, but its signatures are still authentic.
 func (k *SigningKey) Verifies() bool {
 	return k.State == SigningAnnounced || k.State == SigningActive || k.State == SigningVerifyOnly
 }
@@ -257,35 +272,37 @@ const (
 	AuthorityRetired  AuthorityState = "retired"
 )
 
-// Authority is a root of the mesh; its private key is a secret of recipient group control.
+// Authority is one of the mesh's root CAs. Its private key is stored as a secret in the control recipient
+// group.
 type Authority struct {
 	Serial      string // hex
 	Certificate *x509.Certificate
 	State       AuthorityState
 	CreatedAt   time.Time
-	ActiveAt    time.Time // it issues from then on
-	RetiredAt   time.Time // until then
-	// CrossCertificates are of this authority's key, each signed by another authority: for the chain of a server
-	// whose certificate this one issued.
+	ActiveAt    time.Time // when the CA started issuing certificates
+	RetiredAt   time.Time // when the CA stopped issuing certificates
+	// CrossCertificates are certificates for this CA's key, each signed by one of the other CAs. A server whose
+	// certificate was issued by this CA includes them in its chain.
 	CrossCertificates []*x509.Certificate
-	Revision          revision.Revision // at which the record was last written
+	Revision          revision.Revision // when the record was last written
 
-	Succession []byte // leads from earlier authorities to this one: see succession.go
+	Succession []byte // signatures that link earlier CAs to this CA; see succession.go
 
 	CreatedRevision revision.Revision
 }
 
-// RevocationKind is what a revocation matches.
+// RevocationKind identifies what a revocation applies to.
 type RevocationKind string
 
 // The kinds of revocations.
 const (
-	RevokeSession RevocationKind = "session" // value: session id
-	RevokeSubject RevocationKind = "subject" // value: <idp>/<subject>
-	RevokeDevice  RevocationKind = "device"  // value: see DeviceValue
+	RevokeSession RevocationKind = "session" // the value is a session ID
+	RevokeSubject RevocationKind = "subject" // the value is <idp>/<subject>
+	RevokeDevice  RevocationKind = "device"  // the value comes from DeviceValue
 )
 
-// Revocation, committed at Revision R, refuses matching sessions with rev < R; with Block, later ones too.
+// Revocation invalidates the matching sessions that were issued before Revision, the revision at which it was
+// committed. If Block is set, it also invalidates later sessions.
 type Revocation struct {
 	Kind      RevocationKind
 	Value     string
@@ -293,9 +310,10 @@ type Revocation struct {
 	Reason    string
 	By        string
 	At        time.Time
-	ExpiresAt time.Time // zero: stands until lifted
+	ExpiresAt time.Time // if zero, the revocation lasts until it is lifted
 	Revision  revision.Revision
-	// Addresses are those of a block. After a lift, they still refuse the sessions from before.
+	// Addresses are the blocked user's e-mail addresses. After the block is lifted, they still invalidate the
+	// sessions that were issued before the lift.
 	Addresses BlockedAddresses
 }
 
@@ -305,27 +323,27 @@ type RecipientGroup struct {
 	Version   uint32
 	Wraps     []Wrap
 	RotatedAt time.Time
-	// EarlierKeys are there only while secrets are still encrypted with them.
+	// EarlierKeys holds the group's previous keys, but only while some secrets are still encrypted with them.
 	EarlierKeys []EarlierKey
-	KeyRevision revision.Revision // when it got its present key
+	KeyRevision revision.Revision // when the current key was created
 }
 
-// EarlierKey is a key that a recipient group had before, encrypted with its present key.
+// EarlierKey is a recipient group's previous key, encrypted with the group's current key.
 type EarlierKey struct {
 	Version    uint32
 	Ciphertext []byte
-	Exposed    bool // a node that has it was revoked
+	Exposed    bool // a node that holds this key was revoked
 }
 
-// Wrap is a recipient group key, encrypted by HPKE to one member's sealing key.
+// Wrap is a recipient group's key, encrypted with HPKE to one member's sealing key.
 type Wrap struct {
 	Node         string
 	Encapsulated []byte
 	Ciphertext   []byte
-	Apart        bool // it is stored in a record of its own, and not in that of its group
+	Apart        bool // stored as a separate record rather than inside the group's record
 }
 
-// Secret is a value under a recipient group's key.
+// Secret is a value encrypted with a recipient group's key.
 type Secret struct {
 	RecipientGroup string
 	Name           string
@@ -341,16 +359,17 @@ const (
 	GroupGossip  = "gossip"  // the ring of gossip keys
 )
 
-// AssertionGroup names the recipient group of the assertion key for a region and selector.
+// AssertionGroup returns the name of the recipient group that holds the assertion key for a region and route
+// selector.
 func AssertionGroup(region, selector string) string {
 	return "assert/" + region + "/" + cmp.Or(selector, "_")
 }
 
-// Mesh is what never changes but by recovery.
+// Mesh holds the mesh's identity. It changes only during a recovery.
 type Mesh struct {
 	ID          string
 	TrustDomain string
 	CreatedAt   time.Time
-	EngineEpoch uint64 // the first epoch of the engine that the mesh moved to last; 0: it never moved
+	EngineEpoch uint64 // first epoch after the latest storage engine migration; 0 if never migrated
 	CreatedWith string // the version of iapmesh that created the mesh; empty before release 0.5
 }

@@ -12,8 +12,9 @@ func keyConflict(k *Key, what string) error {
 	return fault.New(fault.Conflict, "key %s: %s: it is %s", k.ID, what, k.State)
 }
 
-// ActivateKey turns pending into active. Another state is a Conflict, and so is a rotator's proposal: only
-// CompleteRotation knows that its secret is kept. A key that awaits an approval is Denied.
+// ActivateKey changes a pending key to active. It returns Denied if the key is awaiting approval, and
+// Conflict if the key is not pending. It also returns Conflict for a key proposed by a rotator, because only
+// CompleteRotation knows that the key's secret has been stored.
 func ActivateKey(k Key, now time.Time) (Key, error) {
 	switch {
 	case k.State != KeyPending || k.Proposed():
@@ -26,7 +27,8 @@ func ActivateKey(k Key, now time.Time) (Key, error) {
 	return k, nil
 }
 
-// SuspendKey turns active into suspended: no joins until it is resumed. Nodes that have enrolled go on.
+// SuspendKey suspends an active key, so that no node can join with it until it is resumed. Nodes that have
+// already enrolled are unaffected.
 func SuspendKey(k Key, reason string) (Key, error) {
 	if k.State != KeyActive {
 		return k, keyConflict(&k, "suspend")
@@ -38,10 +40,12 @@ func SuspendKey(k Key, reason string) (Key, error) {
 	return k, nil
 }
 
-// ResumeKey turns suspended into active, or into what time has made of it meanwhile. What a restoration
-// suspended before it had come so far, or after it had given its place up, is put back there: a key that
-// waits for an approval, or whose secret nobody has stored, is pending, and one that has a successor retires.
-// predecessor is the key's; nil if it has none.
+// ResumeKey reactivates a suspended key, and applies any expiry that happened in the meantime. predecessor is
+// the key's predecessor, or nil if it has none.
+//
+// A restore can also suspend keys that were not active, and those return to their earlier state. A key that
+// is awaiting approval or whose secret was never stored becomes pending, and a key with a successor becomes
+// retiring.
 func ResumeKey(k Key, predecessor *Key, now time.Time) (Key, error) {
 	if k.State != KeySuspended {
 		return k, keyConflict(&k, "resume")
@@ -58,8 +62,8 @@ func ResumeKey(k Key, predecessor *Key, now time.Time) (Key, error) {
 	return k, nil
 }
 
-// SweepKey does what time does: active → expired or exhausted, retiring → retired. It reports whether
-// anything changed.
+// SweepKey applies the automatic state transitions, from active to expired or exhausted, and from retiring to
+// retired. It reports whether the key changed.
 func SweepKey(k Key, now time.Time) (Key, bool) {
 	switch {
 	case k.State == KeyActive && over(k.ExpiresAt, now):
@@ -74,19 +78,19 @@ func SweepKey(k Key, now time.Time) (Key, bool) {
 	return k, true
 }
 
-// RotateRequest asks for a successor.
+// RotateRequest holds the parameters for rotating a provisioning key.
 type RotateRequest struct {
 	SuccessorPublicKey ed25519.PublicKey
-	Grace              time.Duration // for how long the predecessor still admits; 0: no longer
-	TTL                time.Duration // of the successor; 0: as long as the predecessor's
-	NeedsApproval      bool          // the successor takes over with its approval, not before
+	Grace              time.Duration // how long the old key still admits nodes; 0 means no grace period
+	TTL                time.Duration // the successor's lifetime; defaults to the old key's lifetime
+	NeedsApproval      bool          // the successor takes over only once it is approved
 	By                 string
 	Now                time.Time
 }
 
-// RotateKey makes the key's successor, of the same name, scope and schedule with all uses before it, and
-// sends the key into retirement. Only active, exhausted and expired keys rotate. Where the successor needs an
-// approval, the key stays as it is until then.
+// RotateKey creates a successor with the same name, scope and schedule and a use count of zero, and starts
+// retiring k. Only an active, exhausted or expired key can be rotated. If the successor needs approval, k
+// stays unchanged until the successor is approved.
 func RotateKey(k Key, r RotateRequest) (predecessor, successor Key, err error) {
 	if !k.succeedable() {
 		return k, Key{}, keyConflict(&k, "rotate")
@@ -104,25 +108,26 @@ func RotateKey(k Key, r RotateRequest) (predecessor, successor Key, err error) {
 	return retire(k, &successor, r.Grace, r.Now), successor, nil
 }
 
-// RevokeRequest says how a key is revoked.
+// RevokeRequest holds the parameters for revoking a provisioning key.
 type RevokeRequest struct {
 	Cascade Cascade
 	Reason  string
 	By      string
 	Now     time.Time
 
-	// Whose confirmation would give nodes back that the cascade keeps; nil if there is none.
+	// Unconfirmed is the restore awaiting confirmation, or nil. The cascade also covers nodes quarantined by
+	// that restore, so confirming it cannot release them.
 	Unconfirmed *Restoration
 }
 
-// strength orders the cascades; 0 is none of them.
+// strength ranks the cascade modes from 1 (keep) to 3 (kill). It returns 0 for an unknown mode.
 func (c Cascade) strength() int {
 	return slices.Index([]Cascade{CascadeKeep, CascadeQuarantine, CascadeKill}, c) + 1
 }
 
-// RevokeKey revokes the key, for good, and returns the nodes under it that change, as they are to be written:
-// the blast radius. under is Snapshot.NodesUnder. A key that is revoked already may be revoked again with the
-// same or a stronger cascade; its time and the reason first given stay.
+// RevokeKey permanently revokes the key. It also returns the updated records of the nodes that the cascade
+// affects. under must be the result of Snapshot.NodesUnder. An already revoked key may be revoked again with
+// the same or a stronger cascade, and keeps its original revocation time and reason.
 func RevokeKey(k Key, under []*Node, r RevokeRequest) (Key, []Node, error) {
 	switch {
 	case r.Cascade.strength() == 0:
@@ -134,10 +139,12 @@ func RevokeKey(k Key, under []*Node, r RevokeRequest) (Key, []Node, error) {
 	if err := validText("reason", r.Reason, MaxReason); err != nil {
 		return k, nil, err
 	}
+
 	if k.State != KeyRevoked {
 		k.State, k.RevokedAt, k.RevokedBy, k.Reason = KeyRevoked, r.Now, r.By, r.Reason
 	}
 	k.Cascade = r.Cascade
+
 	var changed []Node
 	for _, n := range under {
 		if after, ok := cascadeTo(*n, &r, "key "+k.ID+" revoked"); ok {

@@ -8,21 +8,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The machines of an autoscaling group vanish without leaving. Their key can say after how long they leave
-// anyway. The leader cannot tell a machine that is gone from one that it cannot reach, so the rule rests
-// wherever the silence looks like a partition. See docs/decisions/0021.
+// Machines in an autoscaling group disappear without leaving the mesh. Their provisioning key can set
+// leave_after to remove them after a period of silence. The leader cannot distinguish a terminated machine
+// from an unreachable one, so the rule is suspended whenever the silence looks like a network partition. See
+// docs/decisions/0021.
 
-// The bounds of Key.LeaveAfter. That of a private key may be longer: see MaxAbsence.
+// The allowed range of Key.LeaveAfter. A key for private proxies may exceed the maximum; see MaxAbsence.
 const (
 	MinLeaveAfter = SilentAfter
 	MaxLeaveAfter = ExpireAfter
 )
 
 const (
-	// steadyAfter is how long a node must have reported without a gap to show that its network works. After a
-	// partition, the other nodes get this time to report again.
+	// steadyAfter is how long a node must report continuously before its network is considered healthy. After a
+	// partition heals, this gives the other nodes time to resume reporting.
 	steadyAfter = time.Minute
-	// togetherWithin is how far apart the last reports of two nodes may be for one cause to explain both.
+	// togetherWithin is the maximum gap between two nodes' last reports for their silence to be attributed to
+	// the same cause.
 	togetherWithin = time.Minute
 )
 
@@ -43,9 +45,9 @@ func validLeaveAfter(r *KeyRequest) error {
 	return nil
 }
 
-// LeaveAfter is the silence after which a node leaves by the rule of the key to which it is bound; 0: there
-// is no such rule for it. A node with another role has a vote or audit records, so it never leaves this way.
-// Nor does one with an AllowedAbsence.
+// LeaveAfter returns how long n may be silent before its bound key's leave_after rule removes it, or 0 if the
+// rule does not apply. The rule applies only to proxy-only nodes, because other roles hold a vote or audit
+// records. It also does not apply to a node with an AllowedAbsence.
 func (s *Snapshot) LeaveAfter(n *Node) time.Duration {
 	k := s.Keys[n.BoundKey]
 	if k == nil || !n.OnlyProxy() || k.AllowsAbsence() {
@@ -54,28 +56,32 @@ func (s *Snapshot) LeaveAfter(n *Node) time.Duration {
 	return k.LeaveAfter
 }
 
-// Contact is what the leader has heard of a trusted node, in its own term and in running time.
+// Contact summarizes the reports that the leader has received from a trusted node. It covers only the
+// leader's current term, and counts only time during which the leader was running.
 type Contact struct {
 	Node *Node
 	Live bool
-	For  time.Duration // how long it has reported without a gap; if it is not live, how long it has been silent
+	For  time.Duration // how long the node has reported continuously if Live, or been silent otherwise
 }
 
-// Prospect is what its key's rule does with a silent node. It leaves when it is due and nothing holds it.
+// Prospect describes how the leave_after rule applies to a silent node. The node leaves once DueIn is zero
+// and neither RegionIsSilent nor MeshIsSilent is set.
 type Prospect struct {
 	Node  *Node
-	DueIn time.Duration // 0: it has been silent for long enough
-	// RegionIsSilent holds it: no proxy of its region reports steadily.
+	DueIn time.Duration // 0 if the node has already been silent for long enough
+	// RegionIsSilent keeps the node from leaving because no proxy in its region is reporting steadily.
 	RegionIsSilent bool
-	// MeshIsSilent holds it: the nodes that report steadily are fewer than those that fell silent together with
-	// it, plus those that have only begun to report.
+	// MeshIsSilent keeps the node from leaving because the mesh may be partitioned. It is set if the nodes that
+	// went silent at the same time as this node, plus the nodes that only just started reporting, outnumber the
+	// nodes that are reporting steadily.
 	//
-	// Only nodes that fell silent together suggest a partition, or one large scale-in would disable the rule
-	// permanently.
+	// Only nodes that went silent at the same time are counted. Otherwise, one large scale-in would disable the
+	// rule permanently.
 	MeshIsSilent bool
 }
 
-// DueToLeave returns the nodes that leave by their key's rule now. contacts has all trusted nodes.
+// DueToLeave returns the nodes that the leave_after rule should remove now. contacts must cover all trusted
+// nodes.
 func (s *Snapshot) DueToLeave(contacts []Contact) (due []*Node) {
 	for _, p := range s.Prospects(contacts) {
 		if p.DueIn == 0 && !p.RegionIsSilent && !p.MeshIsSilent {
@@ -85,12 +91,13 @@ func (s *Snapshot) DueToLeave(contacts []Contact) (due []*Node) {
 	return due
 }
 
-// Prospects returns one for each silent node to which a rule applies. contacts has all trusted nodes.
+// Prospects returns a Prospect for each silent node that is subject to a leave_after rule. contacts must
+// cover all trusted nodes.
 //
-// A node whose AuditLogEnd is closed has shut down cleanly. Its silence is no sign of a partition, so it
-// holds no other node, and nothing holds it.
+// A node whose AuditLogEnd is closed has shut down cleanly, so its silence does not suggest a partition. Such
+// a node never keeps other nodes from leaving, and is never kept from leaving itself.
 func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
-	reached := map[string]bool{} // regions
+	reached := map[string]bool{} // regions with a steadily reporting proxy
 	steady, beginning := 0, 0
 	var silences []time.Duration
 	for _, c := range contacts {
@@ -106,6 +113,7 @@ func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 		}
 	}
 	slices.Sort(silences)
+
 	for _, c := range contacts {
 		after := s.LeaveAfter(c.Node)
 		if c.Live || after == 0 || c.Node.State == NodeEnrolled {
@@ -123,7 +131,8 @@ func (s *Snapshot) Prospects(contacts []Contact) (out []Prospect) {
 	return out
 }
 
-// LeaveByRule makes a node of DueToLeave leave. mayServe is how long it can go on if it is only cut off.
+// LeaveByRule marks a node returned by DueToLeave as left. mayServe is how long the node could keep serving
+// requests if it is merely partitioned.
 func LeaveByRule(n Node, mayServe time.Duration, now time.Time) (Node, error) {
 	if n.State != NodeActive && n.State != NodeExpired {
 		return n, nodeConflict(&n, "apply its key's leave_after")
@@ -135,18 +144,22 @@ func LeaveByRule(n Node, mayServe time.Duration, now time.Time) (Node, error) {
 	return n, nil
 }
 
-// LeftByRule reports whether the node has left by its key's rule, and no administrator has removed it since.
+// LeftByRule reports whether the node left under its key's leave_after rule and has not since been removed by
+// an administrator.
 func (n *Node) LeftByRule() bool { return n.State == NodeLeft && n.Reason == ReasonLeaveAfter }
 
-// MayStillServe reports whether the node has left by its key's rule, and nothing shows that it has stopped.
+// MayStillServe reports whether the node left under its key's leave_after rule but could still be serving
+// requests.
 func (n *Node) MayStillServe(now time.Time) bool {
 	return n.LeftByRule() && now.Before(n.UnconfirmedUntil)
 }
 
-// RejoinMessage is what the key of a node that LeftByRule signs when the node joins anew, with this id.
+// RejoinMessage returns the message that a node signs with its old key when it rejoins after being removed by
+// the leave_after rule. successor is the node's new ID.
 func RejoinMessage(successor string) []byte { return []byte("iapmesh/rejoin/v1" + successor) }
 
-// SignedFor reports whether the node has signed that it joins anew with this id.
+// SignedFor reports whether signature is this node's signature over the RejoinMessage for the new ID
+// successor.
 func (n *Node) SignedFor(successor string, signature []byte) bool {
 	return len(n.PublicKey) == ed25519.PublicKeySize &&
 		ed25519.Verify(n.PublicKey, RejoinMessage(successor), signature)

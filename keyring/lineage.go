@@ -5,21 +5,22 @@ import "slices"
 // Branch is one key of a rotation chain, and the nodes that descend from it.
 type Branch struct {
 	Key   *Key
-	Nodes []*Node // that first joined under it, whatever they are bound to since
+	Nodes []*Node // nodes that originally joined with Key, regardless of their current binding
 
-	// Rebound joined under a key outside of the chain and are bound to this one. They descend from the other; a
-	// revocation of this one reaches them all the same.
+	// Rebound lists the nodes that joined with a key outside this chain but are now bound to Key. They belong
+	// to the other key's lineage, but revoking Key still affects them.
 	Rebound []*Node
 }
 
-// Lineage returns the rotation chain that a key belongs to, oldest first, each key with the nodes that joined
-// under it; nil if there is no such key.
+// Lineage returns the rotation chain that contains the given key, oldest first, along with the nodes that
+// joined with each key. It returns nil if the key does not exist.
 func (s *Snapshot) Lineage(key string) []Branch {
 	chain := s.chain(key)
 	seen := map[string]bool{}
 	for _, k := range chain {
 		seen[k.ID] = true
 	}
+
 	joined, bound := map[string][]*Node{}, map[string][]*Node{}
 	ofChain := func(n *Node) bool { return seen[n.ProvisioningKey] || seen[n.BoundKey] }
 	for _, n := range nodesAmong(s.AllNodes(), ofChain) {
@@ -29,6 +30,7 @@ func (s *Snapshot) Lineage(key string) []Branch {
 			bound[n.BoundKey] = append(bound[n.BoundKey], n)
 		}
 	}
+
 	var out []Branch
 	for _, k := range chain {
 		out = append(out, Branch{Key: k, Nodes: joined[k.ID], Rebound: bound[k.ID]})
@@ -36,15 +38,16 @@ func (s *Snapshot) Lineage(key string) []Branch {
 	return out
 }
 
-// chain is the rotation chain that a key belongs to, oldest first; nil if there is no such key. A link counts
-// only where both of its ends name each other, so that every key stands in exactly one chain and every node
-// under at most one key, however damaged the records are. A chain that closes on itself is cut before the key
-// that was asked for.
+// chain returns the rotation chain that contains the given key, oldest first, or nil if the key does not
+// exist. It follows a link only if both keys refer to each other. Even with corrupt records, every key is
+// therefore in exactly one chain and every node is listed under at most one key. A cycle is broken at the
+// requested key.
 func (s *Snapshot) chain(key string) []*Key {
 	k := s.Keys[key]
 	if k == nil {
 		return nil
 	}
+
 	seen := map[string]bool{k.ID: true}
 	chain := []*Key{k}
 	for p := s.before(k); p != nil && !seen[p.ID]; p = s.before(p) {
@@ -52,6 +55,7 @@ func (s *Snapshot) chain(key string) []*Key {
 		chain = append(chain, p)
 	}
 	slices.Reverse(chain)
+
 	for n := s.after(k); n != nil && !seen[n.ID]; n = s.after(n) {
 		seen[n.ID] = true
 		chain = append(chain, n)
@@ -59,7 +63,8 @@ func (s *Snapshot) chain(key string) []*Key {
 	return chain
 }
 
-// before is the key that k succeeded; nil if there is none, or it names another successor.
+// predecessorOf returns the key that k replaced. It returns nil if there is none, or if that key has a
+// different successor.
 func (s *Snapshot) before(k *Key) *Key {
 	if p := s.Keys[k.Predecessor]; k.Predecessor != "" && p != nil && p.Successor == k.ID {
 		return p
@@ -67,7 +72,8 @@ func (s *Snapshot) before(k *Key) *Key {
 	return nil
 }
 
-// after is the key that succeeded k; nil if there is none, or it names another predecessor.
+// successorOf returns the key that replaced k. It returns nil if there is none, or if that key has a
+// different predecessor.
 func (s *Snapshot) after(k *Key) *Key {
 	if n := s.Keys[k.Successor]; k.Successor != "" && n != nil && n.Predecessor == k.ID {
 		return n

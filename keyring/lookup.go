@@ -12,19 +12,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// Most lookups here scan: operators and the leader ask, never a request. index.go has those that do not.
-// Results are sorted by id.
+// Most lookups in this file scan all records. They serve operators and the leader, and are never on the
+// request path. See index.go for the indexed lookups. Results are sorted by ID.
 
-// NodesUnder returns the nodes that a key is answerable for: those that first joined under it, whatever they
-// are bound to since, and those bound to it, former ones too. A key's revocation cascades to all of them.
+// NodesUnder returns the nodes that originally joined with the key or are currently bound to it, including
+// former nodes. Revoking the key cascades to all of them.
 func (s *Snapshot) NodesUnder(key string) []*Node {
 	return nodesAmong(s.AllNodes(), func(n *Node) bool { return n.ProvisioningKey == key || n.BoundKey == key })
 }
 
-// CountActive counts the nodes, other than one that asks, which take a place under a key's max_active:
-// neither left nor revoked, and bound to it or to another key of its rotation chain. While nodes move
-// from a key to its successor both share their places, or else a rotation would let in twice as many. Those
-// of a revoked key do not move, and take none from the others.
+// CountActive returns the number of nodes that count toward a key's max_active limit, excluding the
+// requesting node asks. A node counts if it has not left or been revoked, and is bound to any key in the same
+// rotation chain. A key shares the limit with its successor, because otherwise a rotation would admit twice
+// as many nodes. Nodes bound to a revoked key do not move to its successor, so they do not count against the
+// other keys.
 func (s *Snapshot) CountActive(key, asks string) int {
 	shared := s.sharingPlaces(key)
 	return len(s.nodesWhere(func(n *Node) bool {
@@ -32,7 +33,8 @@ func (s *Snapshot) CountActive(key, asks string) int {
 	}))
 }
 
-// sharingPlaces returns the ids of a key, and of its predecessors and successors that are not revoked.
+// sharingLimit returns the IDs of the keys that share a max_active limit: the given key and its unrevoked
+// predecessors and successors.
 func (s *Snapshot) sharingPlaces(key string) map[string]bool {
 	shared := map[string]bool{key: true}
 	for _, k := range s.chain(key) {
@@ -47,7 +49,7 @@ func (s *Snapshot) IsControl(id string) bool {
 	return n != nil && n.Trusted() && n.HasRole(RoleControl)
 }
 
-// NodesByRegion returns all nodes but the former ones, by region, name and id.
+// NodesByRegion returns all nodes except former nodes, sorted by region, name and ID.
 func (s *Snapshot) NodesByRegion() []*Node {
 	return slices.Clone(s.nodeIndex().byRegion())
 }
@@ -57,7 +59,7 @@ func CompareNodes(a, b *Node) int {
 	return cmp.Or(cmp.Compare(a.Region, b.Region), cmp.Compare(a.Name, b.Name), cmp.Compare(a.ID, b.ID))
 }
 
-// NodeByJoinID returns the node that a join made; nil if there is none.
+// NodeByJoinID returns the node created by the given join, or nil if there is none.
 func (s *Snapshot) NodeByJoinID(joinID string) *Node {
 	for _, n := range s.Nodes {
 		if joinID != "" && n.JoinID == joinID {
@@ -82,18 +84,19 @@ func nodesAmong(nodes iter.Seq[*Node], keep func(*Node) bool) []*Node {
 	return out
 }
 
-// FindKey returns the key with that id or, if no other key in use shares it, that name: of keys that
-// succeeded each other, the last; one that is yet to take over does not count. NotFound, or Invalid if the
-// name is ambiguous.
+// FindKey returns the key with the given ID or name. Keys in a rotation chain share a name, which refers to
+// the newest key that has taken over. FindKey returns NotFound if no key matches, and Invalid if several keys
+// in use have the name.
 func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 	if k := s.Keys[idOrName]; k != nil {
 		return k, nil
 	}
+
 	var current, gone []*Key
 	for _, k := range s.Keys {
 		switch {
 		case k.Name != idOrName || idOrName == "":
-		case k.Proposed(): // until it is complete, the name is its predecessor's
+		case k.Proposed(): // the name refers to the predecessor until the rotation completes
 		case s.stoppedWhilePending(k):
 		case k.nameless():
 			gone = append(gone, k)
@@ -101,7 +104,8 @@ func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 			current = append(current, k)
 		}
 	}
-	if len(current) == 0 { // of a chain whose last was revoked, that one
+
+	if len(current) == 0 { // Fall back to the last key of a chain that ends in a revoked key.
 		current = slices.DeleteFunc(slices.Clone(gone), func(k *Key) bool {
 			return slices.ContainsFunc(gone, func(o *Key) bool {
 				return o.ID == k.Successor || k.State == KeyPending &&
@@ -109,6 +113,7 @@ func (s *Snapshot) FindKey(idOrName string) (*Key, error) {
 			})
 		})
 	}
+
 	switch len(current) {
 	case 0:
 		return nil, fault.About(fault.New(fault.NotFound, "there is no key with the id or name %.80q", idOrName),
@@ -125,14 +130,14 @@ func (s *Snapshot) stoppedWhilePending(k *Key) bool {
 	return stopped && s.Keys[k.Predecessor] != nil && s.before(k) == nil
 }
 
-// nameless reports whether a key's name is another's: its successor's or, until it takes over, its
-// predecessor's. A revoked one needs none.
+// nameless reports whether the key currently has no claim to its name. That is the case if the key has a
+// successor, is a successor that has not taken over yet, or is revoked.
 func (k *Key) nameless() bool {
 	return k.Successor != "" || k.State == KeyRevoked || k.State == KeyPending && k.Predecessor != ""
 }
 
-// NameTaken returns the key that a name means, if it admits nodes or may come to: by name, nobody could tell
-// it from another. nil if there is none.
+// NameTaken returns the key that currently owns the name and can admit nodes now or later, or nil if there is
+// none. A second key with that name would make the name ambiguous.
 func (s *Snapshot) NameTaken(name string, now time.Time) *Key {
 	for _, k := range s.Keys {
 		if k.Name == name && !k.nameless() && !s.stoppedWhilePending(k) && k.mayJoin(now) && !k.usedUp() {
@@ -142,11 +147,11 @@ func (s *Snapshot) NameTaken(name string, now time.Time) *Key {
 	return nil
 }
 
-// maxNamed bounds how many ids an error names.
+// maxNamed is the maximum number of IDs listed in an error message.
 const maxNamed = 8
 
-// ambiguous refuses a name that several bear. It is Invalid: repeating it does not help, and nobody else was
-// first.
+// ambiguous returns the error for a name that matches several records. The error is Invalid rather than
+// Conflict, because no race was lost and retrying will not help.
 func ambiguous[T any](what, name, why string, found []T, id func(T) string) error {
 	ids := make([]string, 0, len(found))
 	for _, f := range found {
@@ -157,19 +162,21 @@ func ambiguous[T any](what, name, why string, found []T, id func(T) string) erro
 		phrase.Some(ids, maxNamed))
 }
 
-// FindNode returns the node with that id or name. The name of a node that was removed may be given to
-// another: who is trusted comes first, then who is quarantined, then who has left, and last who was
-// revoked. NotFound, or Invalid where several come first.
+// FindNode returns the node with the given ID or name. A removed node's name can be reused, so FindNode
+// prefers trusted nodes, then quarantined nodes, then nodes that have left, and finally revoked nodes. It
+// returns NotFound if no node matches, and Invalid if there is a tie.
 func (s *Snapshot) FindNode(idOrName string) (*Node, error) {
 	if n := s.Node(idOrName); n != nil {
 		return n, nil
 	}
+
 	var ranks [4][]*Node
 	for n := range s.AllNodes() {
 		if n.Name == idOrName && idOrName != "" {
 			ranks[n.rank()] = append(ranks[n.rank()], n)
 		}
 	}
+
 	for _, found := range ranks {
 		switch len(found) {
 		case 0:
@@ -184,7 +191,8 @@ func (s *Snapshot) FindNode(idOrName string) (*Node, error) {
 		diag.Node.Ref(idOrName))
 }
 
-// rank orders the nodes that bear a name: the less is over for one, the more likely it is meant.
+// rank orders nodes with the same name for FindNode. A lower rank means that the user is more likely to mean
+// this node.
 func (n *Node) rank() int {
 	switch {
 	case n.Trusted():
@@ -197,8 +205,8 @@ func (n *Node) rank() int {
 	return 3
 }
 
-// OpenProposal returns the successor that a key's rotator has proposed and not completed; nil if there is
-// none.
+// OpenProposal returns the successor that the key's rotator has proposed but not yet activated, or nil if
+// there is none.
 func (s *Snapshot) OpenProposal(key string) *Key {
 	for _, k := range s.Keys {
 		if k.Predecessor == key && k.Proposed() {
@@ -208,7 +216,8 @@ func (s *Snapshot) OpenProposal(key string) *Key {
 	return nil
 }
 
-// ReplacedProposals counts the successors that were proposed for a key, and given up for another proposal.
+// ReplacedProposals returns how many proposed successors of the key were abandoned in favor of a newer
+// proposal.
 func (s *Snapshot) ReplacedProposals(key string) int {
 	n := 0
 	for _, k := range s.Keys {
@@ -238,17 +247,18 @@ func (s *Snapshot) activeKey(slot SigningKey) *SigningKey {
 	return nil
 }
 
-// SigningKeysOf returns a node's session keys, of every state.
+// SigningKeysOf returns all of a node's session keys, regardless of their state.
 func (s *Snapshot) SigningKeysOf(node string) []*SigningKey {
 	return s.KeysInSlot(&SigningKey{Kind: SigningSession, Node: node})
 }
 
-// LeftBehind returns the session keys that a key's revocation revokes although their nodes stay as they
-// are, node by node. A quarantine does not reach who has left, and what such a node has signed counts until
-// its session keys are over: whoever joined by a stolen key could leave before they are found out, and keep
-// theirs.
+// LeftBehind returns the session keys that must be revoked separately when a provisioning key is revoked with
+// cascade c, grouped by node. A quarantine cascade skips nodes that have already left, and sessions signed by
+// those nodes stay valid until their session keys expire. Without this step, an attacker could join with a
+// stolen key, leave before being detected, and keep a valid session key.
 func (s *Snapshot) LeftBehind(key string, c Cascade) []*SigningKey {
-	if c != CascadeQuarantine { // keep takes nothing away, and kill takes the nodes with all their keys
+	// CascadeKeep revokes nothing, and CascadeKill already revokes the nodes with all their keys.
+	if c != CascadeQuarantine {
 		return nil
 	}
 	left := map[string]bool{}
@@ -274,7 +284,8 @@ func (s *Snapshot) signingWhere(keep func(*SigningKey) bool) []*SigningKey {
 	return out
 }
 
-// ActiveAuthority returns the authority that issues; nil if there is none. Should two be active, the newer.
+// ActiveAuthority returns the CA that currently issues certificates, or nil if there is none. If two CAs are
+// active, it returns the newer one.
 func (s *Snapshot) ActiveAuthority() *Authority {
 	var best *Authority
 	for _, a := range s.Authorities {
@@ -285,7 +296,8 @@ func (s *Snapshot) ActiveAuthority() *Authority {
 	return best
 }
 
-// createdAfter compares revisions. Authorities of older releases have none, and are compared by time.
+// createdAfter reports whether a was created after other. It compares revisions, and falls back to timestamps
+// for CAs from older releases, which have no CreatedRevision.
 func (a *Authority) createdAfter(other *Authority) bool {
 	if a.CreatedRevision.IsZero() || other.CreatedRevision.IsZero() {
 		return a.CreatedAt.After(other.CreatedAt)

@@ -10,18 +10,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Skew is how far two clocks of the mesh may differ: every lifetime is stretched by it, at both ends.
+// Skew is the maximum tolerated clock difference between nodes. Every validity period is extended by Skew at
+// both ends.
 const Skew = 60 * time.Second
 
-// The sizes of what people write into records, in bytes.
+// Maximum lengths of user-supplied fields, in bytes.
 const (
 	MaxReason   = 512
 	MaxBy       = 256
 	MaxSelector = 253
 )
 
-// validSelector lets a route selector stand in a recipient group's name: printable ASCII, no slash, no space;
-// "_" is taken by the empty one.
+// validSelector checks that a route selector can be used in a recipient group's name. It must be printable
+// ASCII without slashes or spaces, and must not be "_", which represents the empty selector.
 func validSelector(s string) error {
 	if len(s) > MaxSelector {
 		return fault.New(fault.Invalid, "route selector: too long (%d bytes; the limit is %d)", len(s), MaxSelector)
@@ -37,7 +38,8 @@ func validSelector(s string) error {
 	return nil
 }
 
-// validText refuses free text that is too long, no UTF-8, or could forge a line in a log.
+// validText rejects free-form text that is too long, is not valid UTF-8, or contains control characters that
+// could forge a log line.
 func validText(what, s string, limit int) error {
 	switch {
 	case len(s) > limit:
@@ -61,6 +63,7 @@ func validRoles(what string, roles []Role) error {
 	if len(roles) > 3 {
 		return fault.New(fault.Invalid, "%s: too many roles (%d; the limit is 3)", what, len(roles))
 	}
+
 	for i, r := range roles {
 		switch r {
 		case RoleControl, RoleProxy, RoleAggregator:

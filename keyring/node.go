@@ -9,29 +9,29 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// After how long a silent node changes state.
+// How long a node may be silent before its state changes.
 const (
-	UnconfirmedAfter = 10 * time.Minute   // enrolled → left, its use returned
-	ExpireAfter      = 24 * time.Hour     // active → expired
-	LeftAfter        = 7 * 24 * time.Hour // expired → left
+	UnconfirmedAfter = 10 * time.Minute   // from enrolled to left; the key use is refunded
+	ExpireAfter      = 24 * time.Hour     // from active to expired
+	LeftAfter        = 7 * 24 * time.Hour // from expired to left
 )
 
-// SilentAfter is how long the leader hears nothing of a node until it has set Node.Silent.
+// SilentAfter is how long a node can go without reporting before the leader sets Node.Silent.
 const SilentAfter = time.Minute
 
-// ReasonReturned is the reason of an active node that was away.
+// ReasonReturned is the Node.Reason of an active node that came back after being away for more than a day.
 const ReasonReturned = "returned after more than a day"
 
-// Why a node leaves without anybody's word that it was stopped.
+// Values of Node.Reason for a node that was marked as left without confirmation that it had stopped.
 const (
-	ReasonSilent      = "silent" // for a week; also why it expires before
+	ReasonSilent      = "silent" // silent for a week; also used when the node expires after a day
 	ReasonUnconfirmed = "never confirmed"
-	// ReasonLeaveAfter never changes: a node learns from this text that it may join anew.
+	// The text of ReasonLeaveAfter must never change, because a node matches on it to learn that it may rejoin.
 	ReasonLeaveAfter = "silent for longer than its key allows"
 	ReasonLeftBehind = "its log is of before the restoration: it joins anew"
 )
 
-// Final says that no node leaves that state.
+// Final reports whether s is a terminal state.
 func (s NodeState) Final() bool { return s == NodeLeft || s == NodeRevoked }
 
 func (n Node) to(s NodeState, reason string, now time.Time) Node {
@@ -40,7 +40,7 @@ func (n Node) to(s NodeState, reason string, now time.Time) Node {
 	return n
 }
 
-// toFor is to, for a reason that somebody wrote.
+// toChecked is like to, but first validates a user-supplied reason.
 func (n Node) toFor(s NodeState, reason string, now time.Time) (Node, error) {
 	if err := validText("reason", reason, MaxReason); err != nil {
 		return n, err
@@ -53,7 +53,8 @@ func nodeConflict(n *Node, what string) error {
 		stamp(n.StateSince))
 }
 
-// ConfirmNode turns enrolled into active. An active node stays as it is, so that a lost reply does no harm.
+// ConfirmNode changes an enrolled node to active. It is a no-op for an active node, so the request can be
+// retried after a lost response.
 func ConfirmNode(n Node, now time.Time) (Node, error) {
 	switch n.State {
 	case NodeActive:
@@ -64,8 +65,8 @@ func ConfirmNode(n Node, now time.Time) (Node, error) {
 	return n, nodeConflict(&n, "confirm")
 }
 
-// MoveNode gives a node the addresses that it reports of itself. They say where to look for it and nothing
-// more: whoever answers there has to prove that it is the node.
+// MoveNode updates a node's record with the addresses that the node reports. Addresses are only used to
+// locate the node; a peer at that address must still authenticate as the node.
 func MoveNode(n Node, to Addresses) (Node, error) {
 	switch {
 	case !n.Trusted():
@@ -82,8 +83,9 @@ func MoveNode(n Node, to Addresses) (Node, error) {
 	return n, nil
 }
 
-// RecoverNode lets a node return that was away for more than a day and has proved its key: it has expired, or
-// its certificate expired a day ago. It reports whether that was so; other nodes stay as they are.
+// RecoverNode reactivates a node that has authenticated with its key after more than a day away, meaning that
+// the node is expired or its certificate expired at least a day ago. It reports whether the node was
+// reactivated. Any other node is returned unchanged.
 func RecoverNode(n Node, now time.Time) (after Node, returned bool) {
 	if n.State == NodeExpired || n.State == NodeActive && now.Sub(n.CertExpiresAt) >= ExpireAfter {
 		return n.to(NodeActive, ReasonReturned, now), true
@@ -91,9 +93,10 @@ func RecoverNode(n Node, now time.Time) (after Node, returned bool) {
 	return n, false
 }
 
-// MarkNodeLeft makes a node leave: it leaves, or an operator says so. A quarantined one cannot leave,
-// because what a node has signed that has left still counts. Of one that LeftByRule, this confirms that it is
-// gone: it does not join anew by itself.
+// MarkNodeLeft marks a node as left, at the request of the node itself or an operator. A quarantined node
+// cannot leave, because sessions signed by a node that has left are still valid. If the node already left
+// under its key's leave_after rule, MarkNodeLeft confirms that it is gone, so that it cannot rejoin
+// automatically.
 func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	switch {
 	case n.LeftByRule():
@@ -114,7 +117,7 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	switch {
 	case n.State == NodeQuarantined:
 		return n, nil
-	case n.State == NodeLeft: // by its id: another node may have the name now
+	case n.State == NodeLeft: // Suggest the ID, because another node may have taken the name.
 		return n, fmt.Errorf("%w. If you do not trust it, revoke it: iapmesh revoke node %s",
 			nodeConflict(&n, "quarantine"), n.ID)
 	case !n.Trusted():
@@ -123,7 +126,7 @@ func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	return n.toFor(NodeQuarantined, reason, now)
 }
 
-// ReleaseNode turns quarantined into active, on an operator's word.
+// ReleaseNode reactivates a quarantined node at an operator's request.
 func ReleaseNode(n Node, now time.Time) (Node, error) {
 	if n.State != NodeQuarantined {
 		return n, nodeConflict(&n, "release")
@@ -131,7 +134,7 @@ func ReleaseNode(n Node, now time.Time) (Node, error) {
 	return n.to(NodeActive, "", now), nil
 }
 
-// RevokeNode revokes a node, for good, from any state.
+// RevokeNode permanently revokes a node, regardless of its current state.
 func RevokeNode(n Node, reason string, now time.Time) (Node, error) {
 	if n.State == NodeRevoked {
 		return n, nil
@@ -139,9 +142,10 @@ func RevokeNode(n Node, reason string, now time.Time) (Node, error) {
 	return n.toFor(NodeRevoked, reason, now)
 }
 
-// SweepNode does what silence does. silentSince is when the node was last heard or when the caller began to
-// listen, whichever is later: else a mesh that was off for a week would dismiss all its nodes. returnUse asks
-// for ReturnUse in the same commit.
+// SweepNode applies the state transitions caused by a node's silence. silentSince is the later of the node's
+// last report and the time that the caller started accepting reports. Without the latter, a mesh that was
+// powered off for a week would remove all its nodes. If returnUse is true, the caller must apply ReturnUse in
+// the same commit.
 func SweepNode(n Node, silentSince, now time.Time) (after Node, changed, returnUse bool) {
 	silent := now.Sub(silentSince)
 	switch {
@@ -157,8 +161,9 @@ func SweepNode(n Node, silentSince, now time.Time) (after Node, changed, returnU
 	return n, false, false
 }
 
-// LeavesAt is when SweepNode lets an expired node leave. However the clock of a leader jumps, as it does when
-// its machine has slept for a week, nobody leaves who had no time to come back.
+// LeavesAt returns the time at which SweepNode marks an expired node as left. The node always gets time to
+// return after it expires, even if the leader's clock jumps, for example because its machine was suspended
+// for a week.
 func (n *Node) LeavesAt(silentSince time.Time) time.Time {
 	if since := n.StateSince.Add(-ExpireAfter); since.After(silentSince) {
 		return since.Add(LeftAfter)
@@ -166,14 +171,14 @@ func (n *Node) LeavesAt(silentSince time.Time) time.Time {
 	return silentSince.Add(LeftAfter)
 }
 
-// TokensCount reports whether sessions that the node minted still count: also those of one that has left,
-// until they expire.
+// TokensCount reports whether sessions issued by the node are still accepted. Sessions from a node that has
+// left are accepted until they expire.
 func (n *Node) TokensCount() bool { return n.Trusted() || n.State == NodeLeft }
 
 func compareID(a, b string) int { return strings.Compare(a, b) }
 
-// AddNodeRole grants a role to an active node. Only the aggregator's can be added: the other roles come with
-// secrets, keys and a vote, which a node gets when it joins.
+// AddNodeRole grants a role to an active node. Only the aggregator role can be added, because the other roles
+// need secrets, keys or a vote that a node receives only when it joins.
 func AddNodeRole(n Node, role Role) (Node, error) {
 	switch {
 	case role != RoleAggregator:

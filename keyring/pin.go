@@ -11,18 +11,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Pin is SHA-256 of a certificate's public key (SPKI).
+// Pin returns the SHA-256 hash of a certificate's public key (SPKI).
 func Pin(cert *x509.Certificate) [sha256.Size]byte {
 	return sha256.Sum256(cert.RawSubjectPublicKeyInfo)
 }
 
-// ErrNoControlNode says that a server is a node of the mesh, but no control node: it can tell where those
-// are, and no more.
+// ErrNoControlNode indicates that the server belongs to the mesh but is not a control node. Such a server can
+// only refer the client to the control nodes.
 var ErrNoControlNode = errors.New("is not a control node")
 
-// VerifyPinned verifies a server's chain, leaf first, against the root with the pin, which the server sends
-// in the chain, and returns whose certificate it is. Only a control node's will do: that it merely chains to
-// the root is not enough (ErrNoControlNode). Errors are Unauthenticated.
+// VerifyPinned verifies a server's certificate chain (leaf first) against the pinned root, which the server
+// must include in the chain, and returns the server's identity. The server must be a control node; any other
+// node yields ErrNoControlNode. All errors are Unauthenticated.
 func VerifyPinned(chain []*x509.Certificate, pin [sha256.Size]byte, now time.Time) (ID, error) {
 	id, err := VerifyPinnedNode(chain, pin, now)
 	if err == nil && id.Kind != KindControl {
@@ -31,13 +31,14 @@ func VerifyPinned(chain []*x509.Certificate, pin [sha256.Size]byte, now time.Tim
 	return id, err
 }
 
-// VerifyPinnedNode is VerifyPinned for what any node may be asked.
+// VerifyPinnedNode is like VerifyPinned, but accepts any node of the mesh.
 func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time.Time) (ID, error) {
 	if len(chain) < 2 || len(chain) > MaxChain {
 		return ID{}, fault.New(fault.Unauthenticated,
 			"server: sent %d certificates, expected a chain of 2 to %d from its own "+
 				"certificate to the root", len(chain), MaxChain)
 	}
+
 	var root *x509.Certificate
 	roots, intermediates := x509.NewCertPool(), x509.NewCertPool()
 	for _, c := range chain[1:] {
@@ -54,6 +55,7 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 			"provisioning key pins. Either it belongs to another mesh, or a load balancer or proxy terminates TLS "+
 			"in between")
 	}
+
 	leaf := chain[0]
 	if leaf.IsCA {
 		return ID{}, fault.New(fault.Unauthenticated, "server: presented a CA certificate as its own")
@@ -64,6 +66,7 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 	}); err != nil {
 		return ID{}, fault.New(fault.Unauthenticated, "server: certificate: %w", sayIfClock(err, leaf, now))
 	}
+
 	id, err := ParseID(leaf)
 	if err != nil {
 		return ID{}, err
@@ -77,7 +80,8 @@ func VerifyPinnedNode(chain []*x509.Certificate, pin [sha256.Size]byte, now time
 	return id, nil
 }
 
-// sayIfClock adds, where a certificate is not valid now, what a person can compare with their clock.
+// withClockHint adds the certificate's validity period and the local time to an expiry error, so that the
+// user can spot a wrong clock. Other errors are returned unchanged.
 func sayIfClock(err error, leaf *x509.Certificate, now time.Time) error {
 	if invalid, ok := errors.AsType[x509.CertificateInvalidError](err); !ok || invalid.Reason != x509.Expired {
 		return err
@@ -86,7 +90,8 @@ func sayIfClock(err error, leaf *x509.Certificate, now time.Time) error {
 		err, stamp(leaf.NotBefore), stamp(leaf.NotAfter), stamp(now))
 }
 
-// tolerant moves now into the certificate's validity if it misses it by no more than the skew.
+// clampToValidity returns the nearest time within c's validity period if now is outside it by at most Skew.
+// Otherwise it returns now.
 func tolerant(c *x509.Certificate, now time.Time) time.Time {
 	switch {
 	case now.Before(c.NotBefore) && !now.Add(Skew).Before(c.NotBefore):

@@ -6,18 +6,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A private node is a proxy in a place that is trusted less, such as a customer's network. It serves the
-// applications of its own region to other proxies, and gets nothing that it does not need for that
-// (docs/decisions/0085).
+// A private node is a proxy at a less trusted site, such as a customer's network. It serves its own region's
+// applications to other proxies, and receives only the data that it needs to do so (docs/decisions/0085).
 //
-// A private proxy still signs sessions for its own hosts, whose applications it can reach anyway. A request
-// for a --private key names no roles, or an older leader would issue an ordinary key.
+// A private proxy still signs sessions for its own hosts, since it can reach their applications anyway. A
+// request for a --private key lists no roles, because otherwise an older leader would issue an ordinary key.
 
-// SecretAffinity names the secret from which private nodes derive the key for affinity cookies and the ids of
-// MCP sessions: 32 bytes, in the recipient group of their region. Other proxies use SecretHandoff.
+// SecretAffinity is the name of the secret from which private nodes derive the key for affinity cookies and
+// MCP session IDs. The secret is 32 bytes long and is stored in the recipient group of their region. Other
+// proxies use SecretHandoff.
 const SecretAffinity = "affinity"
 
-// validPrivate refuses a private key with which a thief could choose a role, a region or routes.
+// validPrivate checks that a key for private proxies restricts the role, region and routes, so that someone
+// who steals the key cannot choose them.
 func validPrivate(r *KeyRequest) error {
 	switch {
 	case !r.Private:
@@ -53,9 +54,9 @@ func (s *Snapshot) IsPrivate(node string) bool {
 	return n != nil && n.Private
 }
 
-// PrivateRegions yields the regions that a private key names, some of them more than once. The key's state
-// does not matter, and its record is never deleted: so a region is private before its first node has joined,
-// and stays so.
+// PrivateRegions yields the regions listed in any key for private proxies, possibly with duplicates. It
+// ignores the key's state, and key records are never deleted, so a region is private before its first node
+// joins and stays private forever.
 func (s *Snapshot) PrivateRegions(yield func(region string) bool) {
 	for _, k := range s.Keys {
 		for _, region := range k.Regions {
@@ -66,8 +67,8 @@ func (s *Snapshot) PrivateRegions(yield func(region string) bool) {
 	}
 }
 
-// CheckPrivateKey returns Denied if a private key names a region that has other nodes. They would share
-// their assertion key and their secrets with its nodes.
+// CheckPrivateKey returns Denied if k is a key for private proxies and one of its regions already has
+// non-private nodes. Those nodes would share their assertion key and secrets with the private proxies.
 func (s *Snapshot) CheckPrivateKey(k *Key) error {
 	for _, n := range s.Nodes {
 		if k.Private && !n.Private && !n.State.Final() && slices.Contains(k.Regions, n.Region) {

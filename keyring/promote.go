@@ -11,40 +11,42 @@ import (
 // LiveWithin is how recently a node must have reported to count as live.
 const LiveWithin = 15 * time.Second
 
-// FollowWithin is how long a node may report and still lack a change before rotations no longer wait for it.
+// FollowWithin is how long a live node may lag behind a change before rotations stop waiting for it.
 const FollowWithin = 2 * time.Minute
 
-// Ack is what a node last reported over its authenticated stream: the revision of the view by which it
-// decides.
+// Ack is a node's latest report, received over its authenticated stream, of the revision that it is
+// enforcing.
 type Ack struct {
 	Node       string
 	Revision   revision.Revision
-	ReportedAt time.Time // zero: never, to this leader
+	ReportedAt time.Time // zero if the node has never reported to this leader
 
-	BehindSince time.Time // since when it has reported and lacked a change; zero: it has all
+	BehindSince time.Time // when the node started lagging behind while live; zero if it is up to date
 }
 
-// Live reports whether the node reported lately.
+// Live reports whether the node has reported within the last LiveWithin.
 func (a Ack) Live(f PromoteFacts) bool {
 	return !a.ReportedAt.IsZero() && f.Now.Sub(a.ReportedAt) < LiveWithin
 }
 
-// Stuck reports whether the node has been behind for so long that it does not seem to follow.
+// Stuck reports whether the node has lagged for so long that it seems to have stopped applying changes.
 func (a Ack) Stuck(f PromoteFacts) bool {
 	return !a.BehindSince.IsZero() && f.Now.Sub(a.BehindSince) >= FollowWithin
 }
 
-// PromoteFacts are what the leader knows of the nodes that must verify a key: one Ack for each trusted node.
+// PromoteFacts is the leader's knowledge of the nodes that must be able to verify a new key. It has one Ack
+// for each trusted node.
 type PromoteFacts struct {
 	Now            time.Time
-	ListeningSince time.Time // when this leader began to take reports
+	ListeningSince time.Time // when this leader started accepting reports
 	Acks           []Ack
-	Force          bool          // wait for no node
-	JWKSMaxAge     time.Duration // for how long applications keep a key set; 0: JWKSMaxAge
+	Force          bool          // do not wait for lagging nodes
+	JWKSMaxAge     time.Duration // how long applications cache a key set; defaults to JWKSMaxAge
 }
 
-// Distinct keeps one of all acknowledgements that InForce cannot tell apart. Whether something is ready stays
-// the same, and costs much less to ask; the lists of nodes are then incomplete.
+// Distinct returns a copy of f with only one Ack from each set of Acks that InForce treats as equivalent.
+// Readiness checks on the copy are much cheaper and give the same Ready result, but their node lists are
+// incomplete.
 func (f PromoteFacts) Distinct() PromoteFacts {
 	type class struct {
 		revision    revision.Revision
@@ -61,15 +63,15 @@ func (f PromoteFacts) Distinct() PromoteFacts {
 	return f
 }
 
-// Readiness says whether an announced key may sign, and if not, what it waits for.
+// Readiness describes whether an announced key may start signing and, if not, what it is waiting for.
 type Readiness struct {
 	Ready     bool
-	Waiting   []string  // live nodes whose view does not hold the key yet
-	Behind    []string  // other nodes without it, which are silent or stuck: listed, never blocking
-	NotBefore time.Time // until applications have fetched the key set anew, or SSH servers their file
+	Waiting   []string  // live nodes that have not received the key yet
+	Behind    []string  // silent or stuck nodes without the key; these never block promotion
+	NotBefore time.Time // when applications or SSH servers will have refreshed their cached keys
 }
 
-// ReadyToPromote says whether an announced key may sign, by what the nodes have reported.
+// ReadyToPromote checks the nodes' reports to decide whether an announced key may start signing.
 func ReadyToPromote(k SigningKey, f PromoteFacts) Readiness {
 	r := InForce(k.Revision, f)
 	if k.Kind == SigningAssertion {
@@ -83,9 +85,10 @@ func ReadyToPromote(k SigningKey, f PromoteFacts) Readiness {
 	return r
 }
 
-// InForce compares what the nodes serve with the revision of a change. It is ready when every node that
-// reports and follows has the change, and there is one. For its first 15 s a leader cannot tell a silent node
-// from one that has not reached it yet, so that it waits for all.
+// InForce checks whether the nodes have applied the change at the given revision. The result is ready if at
+// least one live node has the change, and so does every live node that is not stuck. During its first 15
+// seconds, a leader waits for all nodes, because it cannot distinguish a silent node from one that has not
+// connected yet.
 func InForce(at revision.Revision, f PromoteFacts) (r Readiness) {
 	canTell := f.Now.Sub(f.ListeningSince) >= LiveWithin
 	acknowledged := false

@@ -9,19 +9,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxPublicKeyText bounds what ParsePublicKey looks at: an id, a key in hex, and white space.
+// maxPublicKeyText is the maximum input length for ParsePublicKey. It leaves room for an ID, a hex-encoded
+// key and whitespace.
 const maxPublicKeyText = 256
 
-// PublicKeyText writes the public half of a provisioning key as one machine hands it to another: "<id>
-// <hex>".
+// PublicKeyText formats a provisioning key's public key as "<id> <hex>", for copying between machines.
 func PublicKeyText(pub ed25519.PublicKey) string { return KeyID(pub) + " " + hex.EncodeToString(pub) }
 
-// ParsePublicKey reads what PublicKeyText wrote, or the hex alone. With the id, it sees that no character was
-// changed on the way.
+// ParsePublicKey parses the output of PublicKeyText, or just the hex-encoded key. If the ID is present, it
+// serves as a checksum for the key.
 func ParsePublicKey(s string) (ed25519.PublicKey, error) {
 	if len(s) > maxPublicKeyText {
 		return nil, fault.New(fault.Invalid, "public key: got %d characters, expected 64 hex digits", len(s))
 	}
+
 	words := strings.Fields(s)
 	if len(words) == 0 || len(words) > 2 {
 		return nil, fault.New(fault.Invalid, "public key: must be 64 hex digits, with or without the key's id "+
@@ -31,6 +32,7 @@ func ParsePublicKey(s string) (ed25519.PublicKey, error) {
 		return nil, fault.New(fault.Invalid,
 			"public key: this is the secret key, not the public one. Do not share it")
 	}
+
 	pub, err := hex.DecodeString(words[len(words)-1])
 	if err != nil || len(pub) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Invalid, "public key: must be 64 hex digits")
@@ -43,17 +45,17 @@ func ParsePublicKey(s string) (ed25519.PublicKey, error) {
 	return pub, nil
 }
 
-// lowOrder reports whether a public key is one of the few points for which a signature can be made without a
-// private key. Key generation makes none; but a public half may come from elsewhere, and 64 zeros are easily
-// typed.
+// lowOrder reports whether pub is a low-order point, for which signatures can be forged without a private
+// key. Key generation never produces such a point, but users can supply their own public key, and might well
+// enter 64 zeros.
 func lowOrder(pub ed25519.PublicKey) bool {
 	y := slices.Clone(pub)
-	y[31] &= 0x7f // the sign
+	y[31] &= 0x7f // clear the sign bit
 	return slices.Contains(lowOrderPoints(), hex.EncodeToString(y))
 }
 
-// lowOrderPoints are the y coordinates of the points of order 1, 2, 4 and 8, also as they can be written
-// beyond the field.
+// lowOrderPoints returns the y coordinates of the points of order 1, 2, 4 and 8, including their
+// non-canonical encodings.
 func lowOrderPoints() []string {
 	return []string{
 		"0000000000000000000000000000000000000000000000000000000000000000",

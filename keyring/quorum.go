@@ -9,30 +9,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// QuorumFacts are what the leader knows of those who commit.
+// QuorumFacts is the leader's knowledge of the voting control nodes.
 type QuorumFacts struct {
 	Nodes map[string]*Node
-	// The engine's voting members by node id; none: the engine is external, and every active control node counts
-	// as one.
+	// Voters lists the node IDs of the storage engine's voting members. It is empty for an external engine, in
+	// which case every active control node counts as a voter.
 	Voters         []string
-	Leader         string               // who asks, by node id: it is live
-	Heard          map[string]time.Time // by node id: when it last reported; absent: never, to this leader
-	ListeningSince time.Time            // when this leader began to take reports
+	Leader         string               // ID of the calling node, which always counts as live
+	Heard          map[string]time.Time // time of each node's last report to this leader, keyed by node ID
+	ListeningSince time.Time            // when this leader started accepting reports
 	Now            time.Time
 }
 
-// QuorumAfter refuses to take the nodes in removing out of a mesh if the voters that remain could no longer
-// commit: if those of them that are active and live are fewer than a majority of all voters as they are now.
-// That much it takes to commit the removal, and no less to commit that the engine's members are fewer then,
-// as those who are removed are spoken to no more. With an external engine one must remain. What takes no
-// voter away is never refused, nor, while a majority is live, is taking away who is silent.
+// QuorumAfter returns an error if removing the given nodes would cost the mesh its quorum. The remaining
+// voters that are active and live must be a majority of the current voters. That majority is needed to commit
+// both the removal and the subsequent change of the engine's membership, because the mesh no longer talks to
+// the removed nodes. With an external engine, one control node must remain. Removing non-voters is always
+// allowed, and so is removing silent voters while a majority is live.
 //
-// For its first 15 s a leader cannot tell a silent voter from one that has not reached it yet: where that
-// makes the difference it is Unavailable, else Denied.
+// During its first 15 seconds, a leader cannot distinguish a silent voter from one that has not connected
+// yet. If the result depends on such voters, the error is Unavailable. Otherwise it is Denied.
 //
-// Liveness comes from reports, because a node's record stays active for a day after its last report.
+// Liveness is based on reports, because a node's record stays active for a day after its last report.
 func QuorumAfter(f QuorumFacts, removing []string) error {
 	voters, need := f.voters()
+
 	remaining, taken, unreported := 0, 0, 0
 	var silent []string
 	for _, id := range voters {
@@ -50,16 +51,19 @@ func QuorumAfter(f QuorumFacts, removing []string) error {
 			silent = append(silent, f.revokeSilently(n))
 		}
 	}
+
 	if taken == 0 || remaining >= need {
 		return nil
 	}
 	slices.Sort(silent)
+
 	if remaining+unreported >= need {
 		return fault.New(fault.Unavailable,
 			"cannot tell yet whether the mesh keeps quorum without %d of %d control nodes: node %s has only been "+
 				"the leader since %s, and %s; try again",
 			taken, len(voters), f.Leader, stamp(f.ListeningSince), strings.Join(silent, ", "))
 	}
+
 	what := "add control nodes first"
 	if len(silent) > 0 {
 		what = strings.Join(silent, ", ") + ": restart it, or remove it if it is gone (iapmesh delete node), " +
@@ -70,7 +74,7 @@ func QuorumAfter(f QuorumFacts, removing []string) error {
 		taken, len(voters), remaining, need, what)
 }
 
-// voters are those who commit, and how many of them it takes.
+// voters returns the IDs of the voting nodes and the number of them required for a quorum.
 func (f QuorumFacts) voters() (ids []string, need int) {
 	if len(f.Voters) > 0 {
 		return f.Voters, len(f.Voters)/2 + 1
@@ -90,7 +94,8 @@ func (f QuorumFacts) live(id string) bool {
 
 func (f QuorumFacts) canTell() bool { return f.Now.Sub(f.ListeningSince) >= LiveWithin }
 
-// revokeSilently says of a voter that does not count for how long it has been silent.
+// describeSilence returns a phrase for error messages that says since when a voter has been silent or
+// expired.
 func (f QuorumFacts) revokeSilently(n *Node) string {
 	at := f.Heard[n.ID]
 	switch {

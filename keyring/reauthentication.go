@@ -8,21 +8,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// ReauthenticationPeriod is how long after an administrator has revoked a user every sign-in of that user
-// needs an authentication that is later than the revocation. The record has no field for it: a revocation of
-// a user that outlasts the longest session says so, and a node of 0.2 only keeps that one longer.
+// ReauthenticationPeriod is how long a user must reauthenticate after being revoked by an administrator.
+// During this period, every sign-in requires an authentication that is more recent than the revocation. The
+// record has no field for this requirement. It is implied by a user revocation that outlasts the longest
+// session, so a node on release 0.2 simply keeps the revocation for longer.
 const ReauthenticationPeriod = 30 * 24 * time.Hour
 
-// reasonLifted is the reason of the revocation that a lift leaves.
+// reasonLifted is the Reason of the revocation that remains after a block or revocation is lifted.
 const reasonLifted = "lifted: older sessions and tokens stay ended"
 
-// ErrSessionStaysEnded refuses to lift the revocation of a single session: whoever has stolen its cookie
-// would get it back. Its kind is Invalid.
+// ErrSessionStaysEnded is the Invalid error returned for an attempt to lift a single session's revocation.
+// Lifting it would make a stolen session cookie valid again.
 var ErrSessionStaysEnded = fault.New(fault.Invalid, "a session revocation cannot be deleted: the user can "+
 	"sign in again, and the mesh removes the revocation when the session expires")
 
-// RevocationLife is how long a revocation without block stands, if by makes it. An identity provider that
-// reports a sign-out has ended its own session, so its user needs no reauthentication.
+// RevocationLife returns the lifetime of a non-blocking revocation issued by the actor by. If an identity
+// provider reported a sign-out, it has already ended its own session, so the user does not need to
+// reauthenticate.
 func RevocationLife(kind RevocationKind, value, by string) time.Duration {
 	if isUser(kind, value) && !strings.HasPrefix(by, "provider/") {
 		return ReauthenticationPeriod
@@ -34,8 +36,8 @@ func isUser(kind RevocationKind, value string) bool {
 	return kind == RevokeSubject && (identity.Identity{Subject: value}).Provider() != identity.ServiceProvider
 }
 
-// NeedsReauthentication reports whether a sign-in of the user needs an authentication after r.At. r may be
-// nil.
+// NeedsReauthentication reports whether the user must have authenticated after r.At in order to sign in. r
+// may be nil.
 func (r *Revocation) NeedsReauthentication(now time.Time) bool {
 	return r != nil && !r.Block && isUser(r.Kind, r.Value) && !r.Over(now) &&
 		r.ExpiresAt.Sub(r.At) > longest(r.Kind, r.Value)
@@ -44,10 +46,12 @@ func (r *Revocation) NeedsReauthentication(now time.Time) bool {
 // Lifted reports whether r is what remains after an administrator has lifted a block or a revocation.
 func (r *Revocation) Lifted() bool { return !r.Block && r.Reason == reasonLifted }
 
-// LiftRevocation returns what replaces the revocation of a user, a service or a device that an administrator
-// lifts. It always refuses the sessions and tokens from before. A block becomes a revocation without block,
-// and such a revocation no longer demands a reauthentication. A repeated lift does not take the second step.
-// NotFound: there is nothing to lift. For a session it returns ErrSessionStaysEnded.
+// LiftRevocation returns the record that replaces a user, service or device revocation when an administrator
+// lifts it. The new record still invalidates earlier sessions and tokens.
+//
+// Lifting a block turns it into a non-blocking revocation. Lifting a non-blocking revocation removes its
+// reauthentication requirement, unless the revocation is itself the result of a lift. LiftRevocation returns
+// NotFound if there is nothing to lift, and ErrSessionStaysEnded for a session revocation.
 func LiftRevocation(old Revocation, by string, now time.Time) (Revocation, error) {
 	next := Revocation{Kind: old.Kind, Value: old.Value, Reason: reasonLifted, By: by, At: now,
 		ExpiresAt: now.Add(longest(old.Kind, old.Value))}
@@ -56,7 +60,7 @@ func LiftRevocation(old Revocation, by string, now time.Time) (Revocation, error
 		return Revocation{}, ErrSessionStaysEnded
 	case old.Block && isUser(old.Kind, old.Value):
 		next.ExpiresAt, next.Addresses = now.Add(ReauthenticationPeriod), old.Addresses
-		if !old.At.IsZero() { // an authentication during the block is new enough
+		if !old.At.IsZero() { // Keep the block's time, because an authentication during the block is recent enough.
 			next.At = old.At
 		}
 	case !old.Block && (old.Lifted() || !old.NeedsReauthentication(now)):

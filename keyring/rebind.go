@@ -6,13 +6,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A node is bound to one provisioning key: first to its parent, the key with which it joined. After a
-// rotation, the leader binds the node to the successor. After a revocation, the node stays until an
-// administrator binds it to another key. The parent never changes.
+// Each node is bound to one provisioning key, initially its parent: the key that it joined with. When that
+// key is rotated, the leader binds the node to the successor. When the key is revoked, the node stays bound
+// to it until an administrator binds the node to another key. The parent never changes.
 
-// FollowRotation binds a trusted node of a rotated key to the key's successor, and reports whether it did. A
-// successor that is used up or expired admits no new node, but keeps those that have joined. from and to may
-// be nil, where a snapshot has no such key.
+// FollowRotation rebinds a trusted node from a rotated key to that key's successor, and reports whether it
+// did. An exhausted or expired successor admits no new nodes, but still takes over existing nodes. from or to
+// may be nil if the snapshot does not contain the key.
 func FollowRotation(n Node, from, to *Key) (Node, bool) {
 	if from == nil || to == nil || !n.Trusted() || n.BoundKey != from.ID || from.State == KeyRevoked ||
 		from.Successor != to.ID || to.Predecessor != from.ID {
@@ -26,10 +26,10 @@ func FollowRotation(n Node, from, to *Key) (Node, bool) {
 	return n, false
 }
 
-// RebindNode binds a node to the key that an administrator names. The node may be quarantined. The key must
-// be active, and the node must be able to join with it: by its roles, its region, its routes, and the number
-// of other nodes that take a place under the key (Snapshot.CountActive). From where the node connects is
-// checked at each connection, see AdmitsSource.
+// RebindNode binds a node, which may be quarantined, to a key chosen by an administrator. The key must be
+// active and must allow the node's roles, region and routes. It must also have room under max_active, given
+// activeNodes from Snapshot.CountActive. The node's source address is checked on each connection instead; see
+// AdmitsSource.
 func RebindNode(n Node, to Key, activeNodes int) (Node, error) {
 	switch {
 	case !n.Trusted() && n.State != NodeQuarantined:
@@ -44,18 +44,21 @@ func RebindNode(n Node, to Key, activeNodes int) (Node, error) {
 		return n, refuse(&to, "route_selector: node %s serves %q, the key is for %q", n.ID, n.RouteSelector,
 			to.RouteSelector)
 	}
+
 	facts := &JoinFacts{Roles: n.Roles, Region: n.Region, ActiveNodes: activeNodes}
 	for _, rule := range []func(*Key, *JoinFacts) error{ruleGrants, ruleRegions, ruleMaxActive} {
 		if err := rule(&to, facts); err != nil {
 			return n, err
 		}
 	}
+
 	n.BoundKey = to.ID
 	return n, nil
 }
 
-// AdmitsSource refuses a node that speaks from outside of the addresses that the key to which it is bound
-// names. A node whose key the snapshot does not hold is refused: it cannot be known from where it may.
+// AdmitsSource returns an error if a node connects from outside the source CIDRs of the key that it is bound
+// to. It also fails if the snapshot does not contain that key, because the allowed addresses are then
+// unknown.
 func (s *Snapshot) AdmitsSource(n *Node, source netip.Addr) error {
 	if n.BoundKey == "" {
 		return nil
@@ -67,11 +70,11 @@ func (s *Snapshot) AdmitsSource(n *Node, source netip.Addr) error {
 	return ruleSourceCIDRs(k, &JoinFacts{SourceIP: source})
 }
 
-// membershipDomain separates what a node signs to ask for its own status.
+// membershipDomain is the domain separator for the signature on a node's request for its own status.
 const membershipDomain = "iapmesh/membership/v1"
 
-// MembershipMessage is what a node signs to be told what became of it, bound to the connection by its
-// exported keying material.
+// MembershipMessage returns the message that a node signs to request its own membership status. The message
+// is bound to the TLS connection by ekm, the connection's exported keying material.
 func MembershipMessage(ekm [32]byte, node string) []byte {
 	return append(append([]byte(membershipDomain), ekm[:]...), node...)
 }

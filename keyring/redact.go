@@ -8,21 +8,22 @@ import (
 
 const redactedMark = "[redacted]"
 
-// Sixteen characters of the body in a row give something away: fewer leave more of the seed unknown than
-// anybody can try, and the names of files and keys are shorter (iapk_us-east.key).
+// A run of 16 or more characters from a key's body is treated as a leak. A shorter run leaves too much of the
+// seed unknown to brute-force, and file and key names such as iapk_us-east.key have only shorter runs.
 var (
 	secretWord = lazy.MustCompile(secretPrefix + "[^\\s\"'`,;/]*")
 	secretRun  = lazy.MustCompile(`[0-9A-Za-z]{16,}`)
 	tornWord   = lazy.MustCompile(`^iapk_([a-z2-7]{0,16}|[a-z2-7]{16}_[0-9A-Za-z]*)[^0-9A-Za-z]*$`)
 )
 
-// Redact hides every provisioning key in a text, for what people and logs are shown: also one that is cut
-// off, mistyped, or torn by white space. Its id stays, where it is whole, since that names the key and is no
-// secret. What is hidden already stays as it is.
+// Redact hides every provisioning key in text so that the text can be displayed or logged. It also catches
+// keys that are truncated, mistyped or split by whitespace. A complete key ID is kept, because it identifies
+// the key and is not secret. Text that is already redacted is unchanged.
 func Redact(text string) string {
 	if !strings.Contains(text, secretPrefix) {
 		return text
 	}
+
 	found := false
 	text = secretWord.ReplaceAllStringFunc(text, func(word string) string {
 		hidden := redactWord(word)
@@ -32,7 +33,9 @@ func Redact(text string) string {
 	if !found {
 		return text
 	}
-	return secretRun.ReplaceAllStringFunc(text, func(run string) string { // the rest of one that was torn
+
+	// Redact the remaining fragments of a key that was split by whitespace.
+	return secretRun.ReplaceAllStringFunc(text, func(run string) string {
 		if strings.ContainsAny(run, base62Digits[:10]) && strings.ContainsAny(run, base62Digits[10:36]) &&
 			strings.ContainsAny(run, base62Digits[36:]) {
 			return redactedMark
@@ -41,8 +44,8 @@ func Redact(text string) string {
 	})
 }
 
-// redactWord hides a word that begins with a key's prefix, if it holds a part of the secret. Punctuation
-// after it stays.
+// redactWord redacts a word that starts with the key prefix, if the word contains part of the secret.
+// Trailing punctuation is kept.
 func redactWord(word string) string {
 	kept, rest := secretPrefix, word[len(secretPrefix):]
 	if id := idBefore(rest); id != "" {
@@ -54,19 +57,20 @@ func redactWord(word string) string {
 	return kept + redactedMark + rest[len(strings.TrimRight(rest, ".:)]}>!?\\")):]
 }
 
-// idBefore is the id that a text begins with; empty if it does not begin with a whole one.
+// leadingID returns the key ID at the start of text, or "" if text does not start with a complete ID.
 func idBefore(text string) string {
 	if len(text) < secretIDLen || !validKeyID(text[:secretIDLen]) {
 		return ""
 	}
-	if len(text) > secretIDLen && strings.IndexByte(base62Digits, text[secretIDLen]) >= 0 { // it goes on
+	// Too long to be an ID.
+	if len(text) > secretIDLen && strings.IndexByte(base62Digits, text[secretIDLen]) >= 0 {
 		return ""
 	}
 	return text[:secretIDLen]
 }
 
-// FindSecret reports whether a text holds a provisioning key or a part of one, that is whether Redact hides
-// any of it, and by which id; the id is empty where it cannot be read.
+// FindSecret reports whether text contains all or part of a provisioning key, that is, whether Redact would
+// change it. It also returns the key's ID, or "" if the ID is unreadable.
 func FindSecret(text string) (id string, found bool) {
 	if Redact(text) == text {
 		return "", false

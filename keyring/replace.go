@@ -8,13 +8,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MinReplaceAfter is the shortest Key.ReplaceAfter: a node that only restarts must not count as gone.
+// MinReplaceAfter is the minimum Key.ReplaceAfter. It keeps a node that is merely restarting from being
+// replaced.
 const MinReplaceAfter = time.Minute
 
-// ErrNotYetSilent refuses a join for now: the node that it would replace was heard too recently.
+// ErrNotYetSilent indicates that a join must be retried later, because the node that it would replace has
+// reported too recently.
 var ErrNotYetSilent = errors.New("this node replaces it once it has been silent")
 
-// NodeNamed returns the trusted node with this name; nil: the name is free.
+// NodeNamed returns the trusted node with the given name, or nil if the name is available.
 func (s *Snapshot) NodeNamed(name string) *Node {
 	for _, n := range s.Nodes {
 		if n.Name == name && n.Trusted() {
@@ -24,10 +26,10 @@ func (s *Snapshot) NodeNamed(name string) *Node {
 	return nil
 }
 
-// ReplaceNode makes the node old leave, so that one that joins by the key can take its name. Whoever holds a
-// key can replace only the nodes of this key, its predecessors and successors, and only in their region. A
-// Conflict says that an administrator has to remove old; ErrNotYetSilent, which is Unavailable, that the
-// node should ask again.
+// ReplaceNode marks old as left so that by, a node that is joining with key k, can take its name. A key can
+// replace only nodes in the same region that are bound to the key or to its predecessors or successors.
+// ReplaceNode returns Conflict if an administrator has to remove old. It returns ErrNotYetSilent, with kind
+// Unavailable, if the joining node should retry later.
 func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time) (Node, error) {
 	now, why, tip := by.EnrolledAt, "", ""
 	switch silent := now.Sub(silentSince); {
@@ -44,6 +46,7 @@ func (s *Snapshot) ReplaceNode(k *Key, old Node, by *Node, silentSince time.Time
 	default:
 		return MarkNodeLeft(old, "replaced by node "+by.ID, now)
 	}
+
 	return old, fault.WithCode(fault.New(fault.Conflict, "name %q belongs to node %s in %s%s. Choose another "+
 		"name. Or, if that node is gone, an administrator can remove it: iapmesh delete node %[1]s%[5]s", old.Name,
 		old.ID, old.Region, why, tip), diag.ErrorAlreadyExists, diag.Node.Ref(old.ID))

@@ -17,45 +17,46 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// RestorationKind is why a state began anew.
+// RestorationKind identifies the source from which the replicated state was restored.
 type RestorationKind string
 
-// The kinds of restorations.
+// The kinds of restore.
 const (
 	RestoreSnapshot RestorationKind = "restore" // from a snapshot
-	// From the state of a survivor, after the quorum was lost for good.
+	// RestoreSurvivor restores from a surviving control node's state after quorum was permanently lost.
 	RestoreSurvivor RestorationKind = "recover"
 )
 
-// RestorationPhase is how far a restoration has come.
+// RestorationPhase is the progress of a restore.
 type RestorationPhase string
 
-// The phases. Until it is confirmed the mesh signs nobody in, admits no node, and takes no session.
+// The phases of a restore. Until the restore is confirmed, the mesh rejects all sign-ins, joins and sessions.
 const (
 	RestorationRunning   RestorationPhase = "restoring"
 	RestorationAwaiting  RestorationPhase = "awaiting_confirmation"
 	RestorationConfirmed RestorationPhase = "confirmed"
 )
 
-// RestorationStatement is what an administrator signs to begin a restoration: this snapshot, over this epoch
-// of this mesh.
+// RestorationStatement is the statement that an administrator signs to start a restore. It authorizes one
+// specific snapshot to replace one epoch of one mesh.
 type RestorationStatement struct {
 	Mesh             string
 	Kind             RestorationKind
 	OldEpoch         uint64
 	NewEpoch         uint64
-	Digest           []byte            // SHA-256 of the snapshot's file, or of the survivor's state
-	SnapshotRevision revision.Revision // of what is restored
-	SnapshotTime     time.Time         // when it was taken
+	Digest           []byte            // SHA-256 of the snapshot file or of the survivor's state
+	SnapshotRevision revision.Revision // revision of the state being restored
+	SnapshotTime     time.Time         // when the snapshot was taken
 	Time             time.Time
 	Nonce            []byte // 16 random bytes
-	// Id of the control node with which a new history begins; empty: the mesh's own goes on.
+	// SeedNode is the ID of the control node that starts a new replication history. If empty, the mesh
+	// continues its existing history.
 	SeedNode string
-	DryRun   bool // only to be told what it would do: the signature serves for no restoration
+	DryRun   bool // only preview the result; the signature cannot authorize a real restore
 }
 
-// Message is what is signed: domain-separated, each field after its length. A dry run has a domain of its
-// own.
+// Message returns the bytes to sign: a domain separator followed by the length-prefixed fields. A dry run
+// uses a different domain separator.
 func (s *RestorationStatement) Message() []byte {
 	out := []byte("iapmesh/restoration/v1")
 	if s.DryRun {
@@ -74,11 +75,12 @@ func (s *RestorationStatement) Message() []byte {
 
 func number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 
-// RestorationSkew is how old, or how far ahead, a statement's time may be when a restoration begins by it.
+// RestorationSkew is the maximum difference, in either direction, between a statement's time and the time at
+// which the restore starts.
 const RestorationSkew = 15 * time.Minute
 
-// Verify says why the statement does not begin a restoration of the mesh from the epoch old, signed by the
-// administrator: Invalid, Conflict or Denied.
+// Verify checks that the statement authorizes a restore of the given mesh from epoch old, and that the
+// administrator by signed it. Errors are Invalid, Conflict or Denied.
 func (s *RestorationStatement) Verify(
 	mesh string, old uint64, by *Admin, signature []byte, now time.Time,
 ) error {
@@ -99,7 +101,8 @@ func (s *RestorationStatement) Verify(
 	return s.VerifySigner(by, signature, now)
 }
 
-// VerifySigner says why the signature does not count now: Denied.
+// VerifySigner returns Denied unless the signature is valid and recent, and by is currently allowed to start
+// a restore.
 func (s *RestorationStatement) VerifySigner(by *Admin, signature []byte, now time.Time) error {
 	if by == nil {
 		return fault.New(fault.Denied, "restore: the mesh does not know the administrator who signed it")
@@ -115,7 +118,7 @@ func (s *RestorationStatement) VerifySigner(by *Admin, signature []byte, now tim
 	return s.VerifySignature(by.PublicKey, signature)
 }
 
-// VerifySignature says whether a key signed the statement: Denied if not.
+// VerifySignature returns Denied unless signature is a valid signature of the statement by pub.
 func (s *RestorationStatement) VerifySignature(pub ed25519.PublicKey, signature []byte) error {
 	if len(pub) != ed25519.PublicKeySize || !ed25519.Verify(pub, s.Message(), signature) {
 		return fault.New(fault.Denied, "restore: the administrator's signature is not valid")
@@ -123,7 +126,7 @@ func (s *RestorationStatement) VerifySignature(pub ed25519.PublicKey, signature 
 	return nil
 }
 
-// MaxReportedDenials bounds what a node tells in one call of what it remembers.
+// MaxReportedDenials is the maximum size in bytes of the denials that a node reports in one call.
 const MaxReportedDenials = MaxJoinBody
 
 func denialReportMessage(ekm [32]byte, body []byte) ([]byte, error) {
@@ -137,8 +140,8 @@ func denialReportMessage(ekm [32]byte, body []byte) ([]byte, error) {
 	return append([]byte("iapmesh/denial-report/v1"), digest[:]...), nil
 }
 
-// SignDenialReport signs what a node remembers, with its node key, for the one connection of that exported
-// keying material.
+// SignDenialReport signs a node's report of the denials that it knows about, using the node key. The
+// signature is bound to the TLS connection by ekm, the connection's exported keying material.
 func SignDenialReport(priv ed25519.PrivateKey, ekm [32]byte, body []byte) ([]byte, error) {
 	message, err := denialReportMessage(ekm, body)
 	if err != nil {
@@ -147,7 +150,8 @@ func SignDenialReport(priv ed25519.PrivateKey, ekm [32]byte, body []byte) ([]byt
 	return ed25519.Sign(priv, message), nil
 }
 
-// VerifyDenialReport is its inverse: Denied if the node did not sign it for this connection.
+// VerifyDenialReport verifies a signature from SignDenialReport. It returns Denied if the node did not sign
+// the report for this connection.
 func VerifyDenialReport(pub ed25519.PublicKey, ekm [32]byte, body, signature []byte) error {
 	message, err := denialReportMessage(ekm, body)
 	if err != nil {
@@ -160,8 +164,8 @@ func VerifyDenialReport(pub ed25519.PublicKey, ekm [32]byte, body, signature []b
 	return nil
 }
 
-// Denials is what a state refuses, as whoever holds it remembers it: the gravest first. It names no session:
-// a restoration refuses all that were there before it.
+// Denials returns the revocations, quarantines and blocks in the state, most severe first. It omits session
+// revocations, because a restore invalidates all earlier sessions anyway.
 func (c *Contents) Denials() []Denial {
 	var out []Denial
 	for _, k := range c.Keys {
@@ -185,6 +189,7 @@ func (c *Contents) Denials() []Denial {
 			out = append(out, Denial{Kind: DenySigningKey, Value: k.KID, Reason: k.Reason, At: k.StateSince})
 		}
 	}
+
 	for _, r := range c.Revocations[RevokeSubject] {
 		out = append(out, Denial{Kind: DenySubject, Value: r.Value, Block: r.Block, Reason: r.Reason, By: r.By,
 			At: r.At, Addresses: r.blockedAddresses()})
@@ -193,6 +198,7 @@ func (c *Contents) Denials() []Denial {
 		out = append(out, Denial{Kind: DenyDevice, Value: r.Value, Block: r.Block, Reason: r.Reason, By: r.By,
 			At: r.At})
 	}
+
 	rank := func(d Denial) int {
 		i := slices.Index([]DenialKind{DenyKey, DenyNode, DenyAdmin, DenySigningKey}, d.Kind)
 		switch {
@@ -210,83 +216,86 @@ func (c *Contents) Denials() []Denial {
 	return out
 }
 
-// Restoration is the record of a restoration, and the gate that every node holds shut until an operator has
-// confirmed it.
+// Restoration is the record of a restore. Every node denies access until an operator has confirmed the
+// restore.
 type Restoration struct {
 	Statement    RestorationStatement
-	By           string // id of the administrator who signed
+	By           string // ID of the administrator who signed the statement
 	ByName       string
 	Signature    []byte
 	Phase        RestorationPhase
-	SessionsFrom revision.Revision // sessions minted before are refused, for good
-	List         RestoreList       // what confirming gives back
-	Kept         []string          // control nodes that stayed trusted
-	// What the snapshot would accept and stays refused, as far as the record holds it.
+	SessionsFrom revision.Revision // sessions issued before this revision are permanently invalid
+	List         RestoreList       // what confirmation will release
+	Kept         []string          // control nodes that remained trusted
+	// Refused lists what the snapshot would have accepted but the mesh still denies. It may be truncated to fit
+	// in the record.
 	Refused     []Denial
-	Confirmed   []byte // digest of the list that an operator confirmed; empty until then
+	Confirmed   []byte // digest of the list that an operator confirmed; empty before confirmation
 	ConfirmedBy string
-	Except      []string // keys and nodes that they held back
-	// Founding is the last restore into a new engine, if this restore has followed it. A node that missed both
-	// needs it to trust the new control node.
+	Except      []string // keys and nodes that the operator excluded from the confirmation
+	// Founding is the most recent restore into a new storage engine, if one preceded this restore. A node that
+	// missed both restores needs it in order to trust the new control node.
 	Founding *SignedRestoration
 }
 
-// SignedRestoration is a statement with the signature of an administrator.
+// SignedRestoration is a restore statement with an administrator's signature.
 type SignedRestoration struct {
 	Statement RestorationStatement
-	By        string // id of the administrator
+	By        string // ID of the administrator who signed
 	Signature []byte
 }
 
-// RestoreList is what a restoration holds back until an operator confirms it.
+// RestoreList lists what an operator approves by confirming a restore. The listed keys and nodes are held
+// back until then.
 type RestoreList struct {
 	Keys   []HeldKey
 	Nodes  []HeldNode
-	Admins []string // ids of those who count
+	Admins []string // IDs of the administrators who are not revoked
 }
 
-// HeldKey is a provisioning key that confirming puts back into a state.
+// HeldKey is a provisioning key suspended by a restore, and the state it returns to on confirmation.
 type HeldKey struct {
 	ID    string
 	State KeyState
 }
 
-// HeldNode is a node that confirming puts back into a state.
+// HeldNode is a node quarantined by a restore, and the state it returns to on confirmation.
 type HeldNode struct {
 	ID    string
 	State NodeState
 }
 
-// Reason is what stands on keys and nodes that the restoration holds back.
+// Reason returns the reason recorded on keys and nodes that are held back until the restore is confirmed.
 func (r *Restoration) Reason() string {
 	return fmt.Sprintf("restored under epoch %d: an administrator must confirm it", r.Statement.NewEpoch)
 }
 
-// isHold reports whether a denial only says that some restore was waiting for its confirmation. Nobody
-// ordered such a quarantine or suspension, so it must not outlast the confirmation.
+// isHold reports whether the denial is only a quarantine or suspension that a restore imposed while awaiting
+// confirmation. No administrator ordered it, so it must not outlast the confirmation.
 func (d *Denial) isHold() bool {
 	held := d.State == string(NodeQuarantined) || d.State == string(KeySuspended)
 	return held && legacy.IsRestoreHold(d.Reason)
 }
 
-// Unlisted is what stands on those that the snapshot does not know: no confirmation of a list gives them
-// back.
+// Unlisted returns the reason recorded on keys, nodes and administrators that are missing from the snapshot.
+// Confirming the restore does not release them.
 func (r *Restoration) Unlisted() string {
 	return fmt.Sprintf("not in the snapshot that was restored under epoch %d", r.Statement.NewEpoch)
 }
 
-// HeldByRestore is what stands on those that an operator excepted.
+// HeldByRestore returns the reason recorded on keys and nodes that the operator excluded when confirming the
+// restore.
 func (r *Restoration) HeldByRestore() string {
 	return fmt.Sprintf("held back when the restoration under epoch %d was confirmed", r.Statement.NewEpoch)
 }
 
-// holds reports whether confirming the restoration would give the node back.
+// wouldRelease reports whether confirming the restore would release the node from quarantine.
 func (r *Restoration) holds(n *Node) bool {
 	return r != nil && n.State == NodeQuarantined && n.Reason == r.Reason()
 }
 
-// Keep makes of a quarantine that a restoration's confirmation would end one that only an operator ends. Any
-// other node stays as it is.
+// Keep converts a quarantine imposed by the restore into a regular quarantine, which confirming the restore
+// does not lift. Any other node is returned unchanged.
 func (r *Restoration) Keep(n Node, reason string, now time.Time) (Node, error) {
 	if !r.holds(&n) {
 		return n, nil
@@ -295,7 +304,8 @@ func (r *Restoration) Keep(n Node, reason string, now time.Time) (Node, error) {
 		cmp.Or(reason, "quarantined by an operator before the restoration was confirmed"), now)
 }
 
-// Pending is what of the list is still held back in a state.
+// Pending returns the entries of r.List that are still held back in c, along with all of c's unrevoked
+// administrators.
 func (r *Restoration) Pending(c *Contents) RestoreList {
 	var out RestoreList
 	for _, h := range r.List.Keys {
@@ -308,6 +318,7 @@ func (r *Restoration) Pending(c *Contents) RestoreList {
 			out.Nodes = append(out.Nodes, h)
 		}
 	}
+
 	for id, a := range c.Admins {
 		if a.RevokedAt.IsZero() {
 			out.Admins = append(out.Admins, id)
@@ -317,13 +328,14 @@ func (r *Restoration) Pending(c *Contents) RestoreList {
 	return out
 }
 
-// Unheld are a state's records without what an unconfirmed restoration holds back: what another restoration
-// begins with, which holds it back in turn.
+// Unheld returns the state as it would be without the holds of an unconfirmed restore. A second restore
+// starts from this state and then applies its own holds.
 func (c *Contents) Unheld() *Contents {
 	r := c.Unconfirmed()
 	if r == nil {
 		return c
 	}
+
 	out := *c
 	out.Keys, out.Nodes = maps.Clone(c.Keys), maps.Clone(c.Nodes)
 	pending := r.Pending(c)
@@ -332,6 +344,7 @@ func (c *Contents) Unheld() *Contents {
 		k.State, k.Reason = h.State, ""
 		out.Keys[h.ID] = &k
 	}
+
 	for _, h := range pending.Nodes {
 		n := *c.Nodes[h.ID]
 		n.State, n.Reason = h.State, ""
@@ -340,15 +353,17 @@ func (c *Contents) Unheld() *Contents {
 	return &out
 }
 
-// Digest names a list as an operator confirms it: of this restoration, with exactly these items.
+// Digest returns the hash that an operator confirms. It covers this restore's statement and the exact items
+// in l.
 func (r *Restoration) Digest(l RestoreList) []byte {
 	h := sha256.New()
 	write := func(kind, id, state string) {
 		for _, s := range []string{kind, id, state} {
-			_ = binary.Write(h, binary.BigEndian, uint32(len(s))) // a hash takes all
+			_ = binary.Write(h, binary.BigEndian, uint32(len(s))) // writing to a hash never fails
 			h.Write([]byte(s))
 		}
 	}
+
 	h.Write([]byte("iapmesh/restoration-list/v1"))
 	h.Write(r.Statement.Message())
 	for _, k := range l.Keys {
@@ -363,7 +378,7 @@ func (r *Restoration) Digest(l RestoreList) []byte {
 	return h.Sum(nil)
 }
 
-// Unconfirmed returns the restoration that an administrator must still confirm; nil if there is none.
+// Unconfirmed returns the restore that is awaiting an administrator's confirmation, or nil if there is none.
 func (c *Contents) Unconfirmed() *Restoration {
 	if r := c.Restoration; r != nil && r.Phase != RestorationConfirmed {
 		return r
@@ -371,15 +386,15 @@ func (c *Contents) Unconfirmed() *Restoration {
 	return nil
 }
 
-// Why Closed refuses.
+// Errors returned by Contents.Closed.
 var (
 	ErrAwaitsConfirmation = errors.New(
 		"the mesh was restored, and an administrator must check it: iapmesh get restore, then iapmesh confirm")
 	ErrRestoring = errors.New("the mesh is being restored")
 )
 
-// Closed says why nobody may sign in, join or use a session: Unavailable, until an operator has confirmed
-// what was restored.
+// Closed returns an Unavailable error while a restore is running or awaiting confirmation. During that time,
+// sign-ins, joins and sessions must be rejected.
 func (c *Contents) Closed() error {
 	r := c.Unconfirmed()
 	switch {
@@ -391,15 +406,15 @@ func (c *Contents) Closed() error {
 	return fault.Wrap(fault.Unavailable, ErrRestoring)
 }
 
-// Fenced reports whether a session minted at a revision is of before the last restoration, or of before its
-// confirmation.
+// Fenced reports whether a session issued at revision minted is invalid because it predates the latest
+// restore or that restore's confirmation.
 func (c *Contents) Fenced(minted revision.Revision) bool {
 	return c.Restoration != nil && (c.Restoration.Phase != RestorationConfirmed ||
 		minted.Before(c.Restoration.SessionsFrom))
 }
 
-// ReleaseHeldKey puts a key that a restoration holds back into the state that its list says, and then does
-// what time does: one that has expired meanwhile is expired.
+// ReleaseHeldKey returns a key suspended by a restore to the state recorded in h. If the key has expired in
+// the meantime, it becomes expired.
 func ReleaseHeldKey(k Key, h HeldKey, r *Restoration, now time.Time) (Key, error) {
 	if k.ID != h.ID || k.State != KeySuspended || k.Reason != r.Reason() || !admits(h.State) {
 		return k, keyConflict(&k, "release after a restoration")
@@ -409,7 +424,7 @@ func ReleaseHeldKey(k Key, h HeldKey, r *Restoration, now time.Time) (Key, error
 	return k, nil
 }
 
-// ReleaseHeldNode puts a node that a restoration holds back into the state that its list says.
+// ReleaseHeldNode returns a node quarantined by a restore to the state recorded in h.
 func ReleaseHeldNode(n Node, h HeldNode, r *Restoration, now time.Time) (Node, error) {
 	if n.ID != h.ID || n.State != NodeQuarantined || n.Reason != r.Reason() ||
 		!(&Node{State: h.State}).Trusted() {
@@ -420,9 +435,9 @@ func ReleaseHeldNode(n Node, h HeldNode, r *Restoration, now time.Time) (Node, e
 
 func admits(s KeyState) bool { return s == KeyActive || s == KeyPending || s == KeyRetiring }
 
-// KeyGrantsAccess reports whether a change of a key lets somebody in whom the key did not let in before;
-// before is nil for one that is new. A new key that succeeds none is the word of an administrator of now, and
-// brings nothing back.
+// KeyGrantsAccess reports whether a change to a key grants access that the key did not grant before. before
+// is nil for a new key. A new key without a predecessor does not count, because a current administrator
+// issued it and it revives no earlier access.
 func KeyGrantsAccess(before, after *Key) bool {
 	if before == nil {
 		return after.accepts() && after.Predecessor != ""
@@ -430,12 +445,12 @@ func KeyGrantsAccess(before, after *Key) bool {
 	return after.accepts() && !before.accepts()
 }
 
-// accepts reports whether the key lets somebody in, now or once its time has come, without anybody's further
-// word.
+// accepts reports whether the key admits nodes or services, now or at a later time, without needing an
+// approval or the completion of a rotation.
 func (k *Key) accepts() bool { return admits(k.State) && !k.AwaitsApproval() && !k.Proposed() }
 
-// NodeGrantsAccess reports whether a change of a node lets one in that was not trusted before, or moves one
-// to another key; before is nil for one that is new.
+// NodeGrantsAccess reports whether a change to a node makes it trusted, binds it to another key, or gives it
+// an additional role. before is nil for a new node.
 func NodeGrantsAccess(before, after *Node) bool {
 	if before == nil {
 		return after.Trusted()

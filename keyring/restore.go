@@ -9,71 +9,78 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// DenialKind is what a Denial refuses.
+// DenialKind identifies the type of object that a Denial applies to.
 type DenialKind string
 
 // The kinds of denials.
 const (
-	DenyKey        DenialKind = "key"         // a provisioning key
-	DenyNode       DenialKind = "node"        //
-	DenyAdmin      DenialKind = "admin"       //
-	DenySigningKey DenialKind = "signing-key" //
-	DenySession    DenialKind = "session"     //
-	DenySubject    DenialKind = "user"        //
-	DenyDevice     DenialKind = "device"      //
+	DenyKey        DenialKind = "key" // a provisioning key
+	DenyNode       DenialKind = "node"
+	DenyAdmin      DenialKind = "admin"
+	DenySigningKey DenialKind = "signing-key"
+	DenySession    DenialKind = "session"
+	DenySubject    DenialKind = "user"
+	DenyDevice     DenialKind = "device"
 )
 
-// Denial is one thing that is refused, as somebody remembers it: the present state, the audit log or a
-// node.
+// Denial records that a key, node, administrator, session, user or device is denied access. It can come from
+// the current state, the audit log or a node's report.
 type Denial struct {
-	Kind   DenialKind
-	Value  string // id; <idp>/<subject>; a DeviceValue
-	State  string // keys: revoked or suspended; nodes: revoked, left or quarantined; empty: revoked
-	Block  bool   // users and devices: new sign-ins, too
+	Kind  DenialKind
+	Value string // an ID, <idp>/<subject>, or a DeviceValue
+	// State is "revoked" or "suspended" for a key, and "revoked", "left" or "quarantined" for a node. Empty
+	// means revoked.
+	State  string
+	Block  bool // for users and devices, also prevents new sign-ins
 	Reason string
 	By     string
 	At     time.Time
-	Source string // who remembers it: state, audit log, node/<id>
+	Source string // where the denial came from: "state", "audit log" or "node/<id>"
 
-	Addresses BlockedAddresses // of a block
+	Addresses BlockedAddresses // set only for a block
 }
 
-// Where a denial is known from.
+// Values of Denial.Source.
 const (
 	FromState    = "state"
 	FromAuditLog = "audit log"
 )
 
-// RestoreFacts are what a restoration is decided on.
+// RestoreFacts is the input to PlanRestore.
 type RestoreFacts struct {
-	Present       *Contents // nil: nothing is left of it
-	Snapshot      *Contents
-	Denials       []Denial     // reported elsewhere
-	Restoration   *Restoration // its statement and signer; Kept: control nodes that stay trusted
-	ControlLeaves bool         // the logs of the other control nodes are of another history: they must join anew
-	// Standbys are the kept control nodes that neither lead nor vote. Denials apply to them.
+	Present     *Contents // the current state; nil if it was lost
+	Snapshot    *Contents
+	Denials     []Denial     // denials from other sources
+	Restoration *Restoration // provides the statement, signer and kept control nodes
+	// ControlLeaves indicates that the other control nodes' logs belong to a different history, so those nodes
+	// must rejoin.
+	ControlLeaves bool
+	// Standbys are the kept control nodes that neither lead nor vote. Unlike the other kept nodes, they are
+	// subject to Denials.
 	Standbys []string
-	// Add the denials to the present state, which is the snapshot too, and hold nothing back.
+	// DenyOnly only applies Denials to the current state, and holds nothing back. Snapshot must then also be
+	// the current state.
 	DenyOnly bool
 	Now      time.Time
 }
 
-// Restored is what a restoration makes of the records that say who may do what. Authorities, recipient groups
-// and secrets are no part of it.
+// Restored holds the access control records that result from a restore. It does not include CAs, recipient
+// groups or secrets.
 type Restored struct {
 	Contents
 	List    RestoreList
-	Refused []Denial // what the snapshot accepts and stays refused, and what it does not know
+	Refused []Denial // Refused lists what stays denied although the snapshot accepts it or does not contain it.
 }
 
-// PlanRestore merges a snapshot into the present state, so that nothing that is refused now is accepted
-// afterwards, and nothing that was refused when the snapshot was taken either, but for a key that was pending
-// then: of two records of the same thing, the stricter state counts. What could be accepted again is held
-// back, and listed: keys suspended, nodes quarantined, until an operator confirms the list. What the snapshot
-// does not know is held back without being listed; an administrator whom it does not know, but for the one
-// who signed, is revoked.
+// PlanRestore merges a snapshot into the current state. If both contain a record, the stricter state wins, so
+// anything that is denied in either stays denied. The only exception is a key that was pending in the
+// snapshot.
 //
-// It is its own fixed point: what it made, merged again, stays as it is.
+// Keys and nodes that could regain access are suspended or quarantined, and listed for an operator to
+// confirm. Keys and nodes that are missing from the snapshot are held back too, but are not listed.
+// Administrators who are missing from the snapshot are revoked, except for the one who signed the restore.
+//
+// PlanRestore is idempotent: merging its result again changes nothing.
 func PlanRestore(f RestoreFacts) Restored {
 	present := cmp.Or(f.Present, &Contents{})
 	m := &merger{RestoreFacts: f, present: present, denied: map[DenialKind]map[string]Denial{}}
@@ -88,10 +95,12 @@ func PlanRestore(f RestoreFacts) Restored {
 			m.denied[d.Kind][d.Value] = d
 		}
 	}
+
 	m.out.Mesh = f.Snapshot.Mesh
 	if f.Present != nil {
 		m.out.Mesh = f.Present.Mesh
 	}
+
 	m.keys()
 	m.nodes()
 	m.admins()
@@ -108,7 +117,7 @@ type merger struct {
 	out     Restored
 }
 
-// strictness orders what a denial makes of a key, a node or a user.
+// strictness ranks the denials of a key, node or user. A higher value is stricter.
 func strictness(d Denial) int {
 	weaker := slices.Index([]string{string(NodeQuarantined), string(KeySuspended), string(NodeLeft)}, d.State)
 	switch {
@@ -126,11 +135,11 @@ func keyRank(s KeyState) int {
 }
 
 func nodeRank(s NodeState) int {
-	// Enrolled and expired as active.
+	// Enrolled and expired nodes rank the same as active nodes.
 	return max(0, slices.Index([]NodeState{NodeActive, NodeQuarantined, NodeLeft, NodeRevoked}, s))
 }
 
-// refused notes that what the snapshot accepts stays refused.
+// refused records that something stays denied even though the snapshot accepts it.
 func (m *merger) refused(d Denial) { m.out.Refused = append(m.out.Refused, d) }
 
 func (m *merger) keys() {
@@ -141,11 +150,13 @@ func (m *merger) keys() {
 		source := FromState
 		if p != nil && s != nil {
 			k.Uses = max(p.Uses, s.Uses)
-			// It was activated since, which is no denial taken back.
+			// The stricter state wins, unless the snapshot's key was merely pending: activating a key does not undo
+			// a denial.
 			if keyRank(s.State) > keyRank(p.State) && s.State != KeyPending {
 				k.State, k.Reason, k.Cascade, k.RevokedAt = s.State, s.Reason, s.Cascade, s.RevokedAt
 			}
 		}
+
 		if d, ok := m.denied[DenyKey][id]; ok {
 			switch {
 			case k.State == KeyRevoked:
@@ -156,11 +167,14 @@ func (m *merger) keys() {
 				k.State, k.Cascade, k.RevokedAt, k.Reason, source = KeyRevoked, CascadeKeep, m.when(d), d.Reason, d.Source
 			}
 		}
+
 		if s != nil && (keyRank(k.State) > keyRank(s.State) || m.DenyOnly && k.Reason != s.Reason) &&
 			(k.State == KeyRevoked || k.State == KeySuspended && k.Reason != m.Restoration.Reason()) {
 			m.refused(Denial{Kind: DenyKey, Value: id, State: string(k.State), Reason: k.Reason, Source: source})
 		}
-		// It admits nobody, but its rotator would make one that does.
+
+		// A scheduled key is held back even if it admits no nodes itself, because its rotator would create a
+		// successor that does.
 		successor := s == nil && k.Scheduled() && k.succeedable()
 		if (admits(k.State) || successor) && !m.DenyOnly {
 			held := HeldKey{ID: id, State: k.State}
@@ -172,11 +186,12 @@ func (m *merger) keys() {
 				m.refused(Denial{Kind: DenyKey, Value: id, State: string(k.State), Reason: k.Reason, Source: FromState})
 			}
 		}
+
 		m.out.Keys[id] = &k
 	}
 }
 
-// when is a remembered time, never later than now.
+// when returns the time of the denial, or the current time if the denial's time is missing or in the future.
 func (m *merger) when(d Denial) time.Time {
 	if d.At.IsZero() || d.At.After(m.Now) {
 		return m.Now
@@ -184,9 +199,9 @@ func (m *merger) when(d Denial) time.Time {
 	return d.At
 }
 
-// distrust changes a node's state, and orders the change at the start of the new epoch. No commit adds a
-// revision to the first records of a new mesh, and without one the clocks would decide which sign-ins the
-// node may have seen.
+// distrust changes a node's state and sets its StateRevision to at least the start of the new epoch. The
+// initial records of a new mesh get no revision from a commit. Without a revision, the mesh would have to
+// rely on clocks to decide which sign-ins the node may have seen.
 func (m *merger) distrust(n Node, state NodeState, reason string, at time.Time) Node {
 	n = n.to(state, reason, at)
 	if start := (revision.Revision{Epoch: m.Restoration.Statement.NewEpoch}); n.StateRevision.Before(start) {
@@ -206,7 +221,8 @@ func (m *merger) nodes() {
 		if p != nil && s != nil && nodeRank(s.State) > nodeRank(p.State) {
 			n.State, n.Reason, n.StateSince = s.State, s.Reason, s.StateSince
 		}
-		// What is only remembered ends no quorum.
+
+		// Ignore a reported denial of a control node that is needed for quorum.
 		kept := slices.Contains(m.Restoration.Kept, id)
 		needed := kept && p != nil && p.Trusted() && !slices.Contains(m.Standbys, id)
 		if d, ok := m.denied[DenyNode][id]; ok && !needed {
@@ -218,10 +234,12 @@ func (m *merger) nodes() {
 				n, source = m.distrust(n, state, d.Reason, m.when(d)), d.Source
 			}
 		}
+
 		if s != nil && (s.Trusted() || m.DenyOnly && (nodeRank(n.State) > nodeRank(s.State) ||
 			n.Reason != s.Reason)) && !n.Trusted() && n.Reason != m.Restoration.Reason() {
 			m.refused(Denial{Kind: DenyNode, Value: id, State: string(n.State), Reason: n.Reason, Source: source})
 		}
+
 		switch {
 		case m.ControlLeaves && !kept && n.HasRole(RoleControl) && (n.Trusted() || n.State == NodeQuarantined):
 			n = n.to(NodeLeft, ReasonLeftBehind, m.Now)
@@ -234,8 +252,9 @@ func (m *merger) nodes() {
 				m.refused(Denial{Kind: DenyNode, Value: id, State: string(n.State), Reason: n.Reason, Source: FromState})
 			}
 		}
+
 		if m.present.Nodes[id] == nil && n.MayBeFormer() && (p != nil || m.Snapshot.Nodes[id] == nil) {
-			m.out.Former[id] = cmp.Or(p, s) // it has not changed
+			m.out.Former[id] = cmp.Or(p, s) // the record is unchanged
 		} else {
 			m.out.Nodes[id] = &n
 		}
@@ -260,6 +279,7 @@ func (m *merger) admins() {
 		p, s := m.present.Admins[id], m.Snapshot.Admins[id]
 		a := *cmp.Or(p, s)
 		source := FromState
+
 		revoke := func(at time.Time, reason string) {
 			if a.RevokedAt.IsZero() {
 				a.RevokedAt, a.Reason = at, reason
@@ -272,7 +292,8 @@ func (m *merger) admins() {
 			revoke(m.Now, m.Restoration.Unlisted())
 			m.refused(Denial{Kind: DenyAdmin, Value: id, Reason: a.Reason, Source: FromState})
 		}
-		// Somebody must be left to confirm.
+
+		// In DenyOnly mode, never revoke the signer, so that an administrator remains to confirm the restore.
 		if d, ok := m.denied[DenyAdmin][id]; ok && a.RevokedAt.IsZero() && !(m.DenyOnly && id == m.Restoration.By) {
 			source = d.Source
 			revoke(m.when(d), d.Reason)
@@ -280,6 +301,7 @@ func (m *merger) admins() {
 		if s != nil && s.RevokedAt.IsZero() && !a.RevokedAt.IsZero() {
 			m.refused(Denial{Kind: DenyAdmin, Value: id, Reason: a.Reason, Source: source})
 		}
+
 		if a.RevokedAt.IsZero() {
 			m.out.List.Admins = append(m.out.List.Admins, id)
 		}
@@ -287,17 +309,19 @@ func (m *merger) admins() {
 	}
 }
 
-// signingKeys are the present ones, whose private halves are where they are now; a snapshot's that the
-// present does not know stay unknown. Old sessions are refused by the fence, whatever signed them.
+// signingKeys merges the signing keys. It starts from the current keys, since only their private keys are
+// still available, and drops keys that exist only in the snapshot. Old sessions are rejected regardless of
+// which key signed them (see Contents.Fenced).
 func (m *merger) signingKeys() {
 	m.out.SigningKeys = map[string]*SigningKey{}
 	base := cmp.Or(m.Present, m.Snapshot)
-	var revoked []*Node // by this plan, as they were before
+	var revoked []*Node // previous records of the nodes that this plan revokes
 	for n := range base.AllNodes() {
 		if n.State != NodeRevoked && m.out.Node(n.ID).State == NodeRevoked {
 			revoked = append(revoked, n)
 		}
 	}
+
 	for kid, have := range base.SigningKeys {
 		k := *have
 		revoke := func(at time.Time, reason string) {
@@ -306,6 +330,7 @@ func (m *merger) signingKeys() {
 				k.Reason = reason
 			}
 		}
+
 		if s := m.Snapshot.SigningKeys[kid]; s != nil && s.State == SigningRevoked {
 			revoke(s.StateSince, s.Reason)
 		}
@@ -313,11 +338,14 @@ func (m *merger) signingKeys() {
 			revoke(m.when(d), d.Reason)
 			m.refused(Denial{Kind: DenySigningKey, Value: kid, Reason: d.Reason, Source: d.Source})
 		}
-		// The leader would not replace it if the node is no member of its recipient group any more.
+
+		// Revoke any SSH CA known to a newly revoked node. The leader would not replace it if the node is no
+		// longer in the CA's recipient group.
 		if k.Verifies() && slices.ContainsFunc(revoked, func(n *Node) bool { return n.KnowsSSHCA(have) }) {
 			revoke(m.Now, "a node that could open it was revoked")
 			m.refused(Denial{Kind: DenySigningKey, Value: kid, Reason: k.Reason, Source: FromState})
 		}
+
 		if n := m.out.Node(k.Node); k.Kind == SigningSession && k.Verifies() {
 			switch {
 			case n == nil || n.State == NodeRevoked:
@@ -326,11 +354,12 @@ func (m *merger) signingKeys() {
 				k = stopSigning(k, m.Now)
 			}
 		}
+
 		m.out.SigningKeys[kid] = &k
 	}
 }
 
-// revocations are those of both, and the remembered ones.
+// revocations merges the revocations from the current state, the snapshot and the reported denials.
 func (m *merger) revocations() {
 	m.out.Revocations = NoRevocations()
 	add := func(r Revocation) {
@@ -339,6 +368,7 @@ func (m *merger) revocations() {
 		}
 		m.out.Revocations[r.Kind][r.Value] = &r
 	}
+
 	for _, c := range []*Contents{m.present, m.Snapshot} {
 		for _, values := range c.Revocations {
 			for _, r := range values {
@@ -348,6 +378,7 @@ func (m *merger) revocations() {
 			}
 		}
 	}
+
 	for _, d := range m.Denials {
 		kind, ok := d.Kind.RevocationKind()
 		if !ok || d.Value == "" {
@@ -360,11 +391,13 @@ func (m *merger) revocations() {
 		} else {
 			r.ExpiresAt = r.At.Add(RevocationLife(kind, d.Value, d.By))
 		}
+
 		if have := m.out.Revocations[kind][d.Value]; !r.Over(m.Now) && (have == nil || !covers(have, &r)) {
 			add(r)
 			m.refused(Denial{Kind: d.Kind, Value: d.Value, Block: r.Block, Reason: d.Reason, Source: d.Source})
 		}
 	}
+
 	for _, denied := range []DenialKind{DenySubject, DenyDevice} {
 		kind, _ := denied.RevocationKind()
 		for value, r := range m.present.Revocations[kind] {
@@ -375,7 +408,7 @@ func (m *merger) revocations() {
 	}
 }
 
-// covers reports whether a refuses all that b does, for as long.
+// covers reports whether a denies everything that b denies, for at least as long.
 func covers(a, b *Revocation) bool {
 	if b.Block && a.Addresses.With(a.Value, b.Addresses.List()...) != a.Addresses {
 		return false
@@ -384,7 +417,8 @@ func covers(a, b *Revocation) bool {
 		!a.ExpiresAt.Before(b.ExpiresAt))
 }
 
-// stricter is the revocation that refuses what either of two does. The first's word stays if it says all.
+// stricter returns a revocation that denies everything that a or b denies. It returns a unchanged if a
+// already covers b.
 func stricter(a, b Revocation) Revocation {
 	if covers(&a, &b) {
 		return a
@@ -392,7 +426,8 @@ func stricter(a, b Revocation) Revocation {
 	if covers(&b, &a) {
 		return b
 	}
-	// One blocks for a time and the other longer, or they have other addresses: both, until it is lifted.
+	// Neither covers the other: one blocks and the other lasts longer, or their addresses differ. Combine them
+	// into a revocation that lasts until it is lifted.
 	a.Addresses = a.blockedAddresses().With(a.Value, b.blockedAddresses().List()...)
 	a.Block, a.ExpiresAt = a.Block || b.Block, time.Time{}
 	return a
@@ -406,7 +441,7 @@ func (m *merger) sort() {
 		func(a, b Denial) int { return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Value, b.Value)) })
 }
 
-// both are the ids of two maps.
+// unionOfKeys returns the set of keys that are in either map.
 func both[V any](a, b map[string]V) map[string]bool {
 	out := make(map[string]bool, len(a))
 	for id := range maps.Keys(a) {

@@ -9,34 +9,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// MaxSession is how long the longest session lasts from its sign-in. A revocation without block stands at
-// least so long.
+// MaxSession is the maximum lifetime of a session, measured from sign-in. A non-blocking revocation lasts at
+// least this long.
 const MaxSession = 12 * time.Hour
 
-// SignedOutFor is how long a session is refused that its user has ended: its last token comes from a ticket
-// of the last minute of the session on the sign-in host.
+// SignedOutFor is how long a session stays revoked after its user signs out. It covers the last possible
+// token, which comes from a hand-off ticket issued in the final minute of the session on the sign-in host.
 const SignedOutFor = 2*SessionTokenLife + time.Minute + 2*Skew
 
-// ConsentPrefix begins the id of a user's consent to an MCP client. It is revoked like the id of a session.
+// ConsentPrefix is the ID prefix of a user's consent to an MCP client. A consent is revoked in the same way
+// as a session.
 const ConsentPrefix = "mcp-"
 
-// maxSessionID bounds a session id.
 const maxSessionID = 128
 
-// RevocationRequest asks to refuse a session, a user or a device.
+// RevocationRequest holds the parameters for revoking a session, user or device.
 type RevocationRequest struct {
 	Kind   RevocationKind
-	Value  string // session id, <idp>/<subject>, or a DeviceValue
-	Block  bool   // users and devices: new sign-ins too, until lifted
+	Value  string // a session ID, <idp>/<subject>, or a DeviceValue
+	Block  bool   // for users and devices, also prevents new sign-ins until lifted
 	Reason string
 	By     string
 	Now    time.Time
-	For    time.Duration // how long it is refused; default: as long as the longest session or token lasts
+	For    time.Duration // duration of the revocation; defaults to the longest session or token lifetime
 
-	Addresses BlockedAddresses // only with Block
+	Addresses BlockedAddresses // used only if Block is set
 }
 
-// NewRevocation makes the record. Its Revision is that of the commit which stores it.
+// NewRevocation validates the request and returns the revocation record. The record's Revision is set by the
+// commit that stores it.
 func NewRevocation(r RevocationRequest) (Revocation, error) {
 	switch r.Kind {
 	case RevokeSession:
@@ -58,6 +59,7 @@ func NewRevocation(r RevocationRequest) (Revocation, error) {
 		return Revocation{}, fault.New(fault.Invalid, "kind %.40q: must be session, subject or device",
 			string(r.Kind))
 	}
+
 	if err := validText("value", r.Value, 512); err != nil {
 		return Revocation{}, err
 	}
@@ -67,6 +69,7 @@ func NewRevocation(r RevocationRequest) (Revocation, error) {
 	if err := validText("by", r.By, MaxBy); err != nil {
 		return Revocation{}, err
 	}
+
 	out := Revocation{Kind: r.Kind, Value: r.Value, Block: r.Block, Reason: r.Reason, By: r.By, At: r.Now}
 	if r.Block {
 		out.Addresses = r.Addresses
@@ -76,7 +79,7 @@ func NewRevocation(r RevocationRequest) (Revocation, error) {
 	return out, nil
 }
 
-// longest is how long after a revocation the last session or token that it refuses has expired.
+// maxCredentialLife returns how long after a revocation the last affected session or token expires.
 func longest(kind RevocationKind, value string) time.Duration {
 	if kind == RevokeSubject && (identity.Identity{Subject: value}).Provider() == identity.ServiceProvider {
 		return MaxKeyTTL + 2*Skew
@@ -84,7 +87,7 @@ func longest(kind RevocationKind, value string) time.Duration {
 	return MaxSession + Skew
 }
 
-// ValidSessionID refuses what cannot be a session's id: 1 to 128 of A-Z, a-z, 0-9, dash and underscore.
+// ValidSessionID returns an error unless id consists of 1 to 128 letters, digits, dashes and underscores.
 func ValidSessionID(id string) error {
 	if strings.HasPrefix(id, identity.ServiceProvider+"/") {
 		return fault.New(fault.Invalid, "%.40q is a single service token: revoke all of the service's tokens "+
@@ -99,13 +102,14 @@ func ValidSessionID(id string) error {
 	return nil
 }
 
-// Over reports whether the revocation may be pruned: every session that it refused has ended.
+// Over reports whether the revocation can be pruned because all the sessions that it affects have expired.
 func (r *Revocation) Over(now time.Time) bool {
 	return !r.ExpiresAt.IsZero() && !now.Before(r.ExpiresAt)
 }
 
-// MergeRevocation is what to write where old stands already: the later word, but a block stays until it is
-// lifted, with its addresses, and nothing ends earlier.
+// MergeRevocation returns the record to store when next replaces the existing revocation old. next takes
+// precedence, except that an existing block and its addresses remain until lifted, and the expiry time never
+// moves earlier.
 func MergeRevocation(old, next Revocation) Revocation {
 	if old.Block {
 		next.Addresses = old.Addresses.With(old.Value, next.Addresses.List()...)

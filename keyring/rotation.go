@@ -9,27 +9,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The bounds of a rotation schedule.
+// The allowed range of Schedule.Every.
 const (
-	MinRotateEvery = time.Minute // each rotation leaves a record for good
+	MinRotateEvery = time.Minute // each rotation leaves a permanent record
 	MaxRotateEvery = MaxKeyTTL
 )
 
-// maxExpiryLead bounds how long before a scheduled key expires its successor is made.
+// maxExpiryLead limits how long before its expiry a scheduled key is rotated early.
 const maxExpiryLead = 24 * time.Hour
 
-// Schedule says how often a key is rotated without an operator, and which node makes the successors. The zero
-// value is none.
+// Schedule specifies how often a key is rotated automatically, and which node creates the successors. The
+// zero value means no schedule.
 type Schedule struct {
 	Every   time.Duration
-	Grace   time.Duration // for how long each predecessor still admits
-	Rotator string        // node id
-	By      string        // who names it; with a schedule alone
+	Grace   time.Duration // how long the old key still admits nodes after each rotation
+	Rotator string        // ID of the node that creates the successors
+	By      string        // administrator who sets the schedule; ignored when removing it
 }
 
-// ScheduleKey sets the key's schedule, which its successors inherit, or with the zero value takes it away.
-// rotator is the node that the schedule names; nil for none. A key that has a successor is scheduled no more:
-// its successor is.
+// ScheduleKey sets the key's rotation schedule, which its successors inherit. A zero Schedule removes the
+// schedule. rotator is the node that s refers to, or nil if there is none. A key that already has a successor
+// cannot be scheduled; schedule the successor instead.
 func ScheduleKey(k Key, s Schedule, rotator *Node) (Key, error) {
 	if k.Successor != "" || k.State == KeyRevoked || k.Proposed() {
 		return k, keyConflict(&k, "schedule")
@@ -38,6 +38,7 @@ func ScheduleKey(k Key, s Schedule, rotator *Node) (Key, error) {
 		k.RotateEvery, k.RotateGrace, k.Rotator, k.ScheduledBy, k.RotateRequested = 0, 0, "", "", false
 		return k, nil
 	}
+
 	switch {
 	case s.Every < MinRotateEvery || s.Every > MaxRotateEvery:
 		return k, fault.New(fault.Invalid, "rotate_every: %v: must be %v to %v", s.Every, MinRotateEvery,
@@ -52,21 +53,22 @@ func ScheduleKey(k Key, s Schedule, rotator *Node) (Key, error) {
 	case !rotator.Trusted():
 		return k, fault.New(fault.Conflict, "rotator: node %s is %s", rotator.ID, rotator.State)
 	}
+
 	if s.Rotator != k.Rotator {
-		k.RotateRequested = false // it was asked of another node
+		k.RotateRequested = false // the request was for the previous rotator
 	}
 	if s.Rotator != k.Rotator {
-		k.ScheduledBy = s.By // whoever only changes how often says nothing of who makes the successors
+		k.ScheduledBy = s.By // changing only the timing does not count as choosing the rotator
 	}
 	k.RotateEvery, k.RotateGrace, k.Rotator = s.Every, s.Grace, s.Rotator
 	return k, nil
 }
 
-// Scheduled reports whether a node makes the key's successors.
+// Scheduled reports whether the key is rotated automatically by a node.
 func (k *Key) Scheduled() bool { return k.RotateEvery > 0 }
 
-// Proposed reports whether the key is a rotator's successor that does not admit yet: its secret is on the way
-// to where it is kept. Only CompleteRotation makes it active.
+// Proposed reports whether the key is a successor that a rotator has created but not finished storing. Such a
+// key admits no nodes until CompleteRotation activates it.
 func (k *Key) Proposed() bool { return k.State == KeyPending && k.ProposedBy != "" }
 
 // succeedable reports whether the key's state lets it be rotated.
@@ -74,8 +76,8 @@ func (k *Key) succeedable() bool {
 	return k.State == KeyActive || k.State == KeyExhausted || k.State == KeyExpired
 }
 
-// NextRotation is when the key's schedule wants a successor: when its period is over, and in any case some
-// time before it expires. Zero: it has no schedule.
+// NextRotation returns when the key is next due for rotation: at the end of its rotation period or shortly
+// before it expires, whichever comes first. It returns the zero time if the key has no schedule.
 func NextRotation(k Key) time.Time {
 	if !k.Scheduled() {
 		return time.Time{}
@@ -91,9 +93,9 @@ func NextRotation(k Key) time.Time {
 	return next
 }
 
-// RotationDue reports whether the key's rotator is to make a successor now: its schedule says so, or an
-// operator asked for it. A key that has expired or is used up is rotated like an active one, so that a mesh
-// that was off comes back with a fresh key.
+// RotationDue reports whether the key's rotator should create a successor now, either on schedule or at an
+// operator's request. Expired and exhausted keys are rotated too, so that a mesh that was powered off gets a
+// fresh key when it restarts.
 func RotationDue(k Key, now time.Time) bool {
 	if !k.Scheduled() || !k.succeedable() {
 		return false
@@ -101,8 +103,7 @@ func RotationDue(k Key, now time.Time) bool {
 	return k.RotateRequested || !now.Before(NextRotation(k))
 }
 
-// OverdueAfter is for how long a scheduled rotation may be due before somebody should look at the key's
-// rotator.
+// OverdueAfter is how late a scheduled rotation can be before an operator should check the key's rotator.
 const OverdueAfter = 10 * time.Minute
 
 // RotationOverdue reports whether the schedule's rotation has been due for longer than OverdueAfter.
@@ -110,7 +111,7 @@ func RotationOverdue(k Key, now time.Time) bool {
 	return k.Scheduled() && k.succeedable() && now.Sub(NextRotation(k)) > OverdueAfter
 }
 
-// RequestKeyRotation asks the key's rotator for a successor now. Asking twice changes nothing.
+// RequestKeyRotation asks the key's rotator to create a successor immediately. It is idempotent.
 func RequestKeyRotation(k Key) (Key, error) {
 	switch {
 	case !k.succeedable():
@@ -123,8 +124,8 @@ func RequestKeyRotation(k Key) (Key, error) {
 	return k, nil
 }
 
-// ruleRotator refuses every node but the key's rotator: any other that could name a successor could let
-// itself in with it.
+// ruleRotator returns Denied unless by is the key's rotator and is trusted. If any other node could choose a
+// successor, it could use that key to grant itself access.
 func ruleRotator(k *Key, by Node) error {
 	if !k.Scheduled() || k.Rotator != by.ID {
 		return fault.New(fault.Denied, "key %s: node %s is not its rotator", k.ID, by.ID)
@@ -135,24 +136,27 @@ func ruleRotator(k *Key, by Node) error {
 	return nil
 }
 
-// MaxProposals is how many successors may be proposed for a key before one of them is completed. Their
-// records stay, and a rotator repeats a proposal rather than make another.
+// MaxProposals is the maximum number of successors that can be proposed for a key without completing the
+// rotation. The records of abandoned proposals are never deleted, and a rotator normally retries its proposal
+// instead of creating a new one.
 const MaxProposals = 32
 
-// ProposalRequest asks for a successor on a rotator's word.
+// ProposalRequest is a rotator's request to create a successor key.
 type ProposalRequest struct {
 	SuccessorPublicKey ed25519.PublicKey
-	By                 Node // who asks, by its certificate
-	Open               *Key // the key's proposal that is open, if there is one
-	Replaced           int  // how many proposals for the key were replaced already
-	NeedsApproval      bool // by an administrator, before it can be completed
+	By                 Node // the calling node, as authenticated by its certificate
+	Open               *Key // the key's open proposal, or nil
+	Replaced           int  // number of earlier proposals for the key that were replaced
+	NeedsApproval      bool // an administrator must approve the successor before completion
 	Now                time.Time
 }
 
-// ProposeSuccessor makes the record of a scheduled key's successor: pending, with the key as its predecessor,
-// which stays as it is until CompleteRotation. The same proposal again is answered with the record as it is.
-// Another one replaces it: replaced is the earlier one, revoked, so that at most one is open. Denied: the
-// node is not the key's rotator. Conflict: it is not time, or the key is in no state to be succeeded.
+// ProposeSuccessor returns the record for a pending successor of the scheduled key k. k itself does not
+// change until CompleteRotation. Repeating a proposal returns the existing record. A different proposal
+// replaces the open one, which is revoked and returned as replaced, so that at most one proposal is open.
+//
+// It returns Denied if the caller is not the key's rotator, and Conflict if the rotation is not due or the
+// key's state does not allow it.
 func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, err error) {
 	if err := ruleRotator(&k, r.By); err != nil {
 		return Key{}, nil, err
@@ -160,6 +164,7 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 	if !k.succeedable() {
 		return Key{}, nil, keyConflict(&k, "propose a successor")
 	}
+
 	if r.Open != nil && (r.Open.Predecessor != k.ID || !r.Open.Proposed()) {
 		return Key{}, nil, fault.New(fault.Internal, "key %s: the mesh is not waiting for successor %s", k.ID,
 			r.Open.ID)
@@ -167,6 +172,7 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 	if r.Open != nil && r.Open.ProposedBy == r.By.ID && r.Open.PublicKey.Equal(r.SuccessorPublicKey) {
 		return *r.Open, nil, nil
 	}
+
 	// The rotator's clock may be ahead of the leader's.
 	if !RotationDue(k, r.Now.Add(min(Skew, k.RotateEvery/10))) {
 		return Key{}, nil, fault.New(fault.Conflict, "key %s: it cannot be rotated again until %s",
@@ -178,12 +184,14 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 				"rotate key), and check the node",
 			k.ID, r.By.ID, r.Replaced)
 	}
+
 	successor, err = succeed(&k, RotateRequest{SuccessorPublicKey: r.SuccessorPublicKey, By: "node/" + r.By.ID,
 		NeedsApproval: r.NeedsApproval, Now: r.Now})
 	if err != nil {
 		return Key{}, nil, err
 	}
 	successor.State, successor.ProposedBy = KeyPending, r.By.ID
+
 	if r.Open != nil {
 		revoked := abandon(*r.Open, "replaced by proposal "+successor.ID, r.Now)
 		replaced = &revoked
@@ -191,20 +199,21 @@ func ProposeSuccessor(k Key, r ProposalRequest) (successor Key, replaced *Key, e
 	return successor, replaced, nil
 }
 
-// CompletionRequest ends a rotation that ProposeSuccessor began.
+// CompletionRequest is a request to complete a rotation started by ProposeSuccessor.
 type CompletionRequest struct {
-	By  Node // who says that the secret is where it is kept
+	By  Node // the node that reports having stored the successor's secret
 	Now time.Time
 }
 
-// CompleteRotation makes a proposed successor active, from now on for as long as its predecessor was to live,
-// and sends the predecessor into retirement with the schedule's grace. A rotation that is complete already is
-// answered with the records as they are. It is refused if the predecessor can no longer be succeeded:
-// revoked, suspended, or succeeded by another key.
+// CompleteRotation activates a proposed successor and starts retiring its predecessor k with the schedule's
+// grace period. The successor's lifetime starts now and is as long as the predecessor's. If the rotation is
+// already complete, both records are returned unchanged. CompleteRotation fails if the predecessor has since
+// been revoked, suspended or replaced by another key.
 func CompleteRotation(k, successor Key, r CompletionRequest) (predecessor, active Key, err error) {
 	if k.Successor == successor.ID && successor.Predecessor == k.ID && successor.ProposedBy == r.By.ID {
 		return k, successor, nil
 	}
+
 	if err := ruleRotator(&k, r.By); err != nil {
 		return k, successor, err
 	}
@@ -219,17 +228,18 @@ func CompleteRotation(k, successor Key, r CompletionRequest) (predecessor, activ
 	case successor.AwaitsApproval():
 		return k, successor, refuseUnapproved(&successor)
 	}
-	// Here, and nowhere else, a proposal becomes a key that admits: whatever must be agreed to before that is
-	// asked for here.
+
+	// This is the only place where a proposed key becomes active, so every required approval must be checked
+	// above.
 	ttl := successor.ExpiresAt.Sub(successor.NotBefore)
 	successor.State, successor.NotBefore, successor.ExpiresAt = KeyActive, r.Now, r.Now.Add(ttl)
-	successor.inheritSchedule(&k) // as it is now
+	successor.inheritSchedule(&k) // the schedule may have changed since the proposal
 	k = retire(k, &successor, k.RotateGrace, r.Now)
 	return k, successor, nil
 }
 
-// SweepProposal revokes a proposal that nobody can complete any more: its predecessor is gone for good,
-// succeeded by another key, or another node makes its successors. It reports whether anything changed.
+// SweepProposal revokes a proposed key that can no longer be completed, because its predecessor is missing,
+// revoked or replaced by another key, or has a different rotator. It reports whether the key changed.
 func SweepProposal(k Key, predecessor *Key, now time.Time) (Key, bool) {
 	if !k.Proposed() {
 		return k, false
@@ -247,14 +257,14 @@ func SweepProposal(k Key, predecessor *Key, now time.Time) (Key, bool) {
 	return k, false
 }
 
-// abandon revokes a proposal: it has admitted nobody, so there is nothing to cascade to.
+// abandon revokes a proposed key. The key has never admitted a node, so no cascade is needed.
 func abandon(k Key, reason string, now time.Time) Key {
 	k.State, k.RevokedAt, k.Reason, k.Cascade = KeyRevoked, now, reason, CascadeKeep
 	return k
 }
 
-// succeed makes the record of a key's successor: of the same name, scope and schedule, with all uses before
-// it.
+// succeed returns the record for k's successor, which has the same name, scope and schedule and a use count
+// of zero.
 func succeed(k *Key, r RotateRequest) (Key, error) {
 	ttl := cmp.Or(r.TTL, k.ExpiresAt.Sub(k.NotBefore))
 	successor, err := IssueKey(KeyRequest{
@@ -267,10 +277,12 @@ func succeed(k *Key, r RotateRequest) (Key, error) {
 	if err != nil {
 		return Key{}, err
 	}
+
 	if successor.ID == k.ID {
 		return Key{}, fault.New(fault.Invalid, "successor_public_key: it is the same as key %s: "+
 			"generate a new key", k.ID)
 	}
+
 	successor.Predecessor = k.ID
 	successor.inheritSchedule(k)
 	return successor, nil
@@ -281,7 +293,7 @@ func (k *Key) inheritSchedule(of *Key) {
 		of.ScheduledBy
 }
 
-// retire sends a key into retirement behind its successor.
+// retire links k to its successor and starts its grace period. If grace is zero, k is retired immediately.
 func retire(k Key, successor *Key, grace time.Duration, now time.Time) Key {
 	k.Successor, k.GraceUntil, k.RotateRequested = successor.ID, now.Add(grace), false
 	k.State = KeyRetiring

@@ -15,10 +15,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The lengths of a written provisioning key, iapk_<id>_<body><sum>.
+// The text format of a provisioning key is iapk_<id>_<body><sum>.
 const (
 	secretPrefix  = "iapk_"
-	publicPrefix  = "iapj_" // of a key that demands a token, and is no secret
+	publicPrefix  = "iapj_" // for a key that requires a token and is therefore not secret
 	secretIDLen   = 16
 	secretBodyLen = 90
 	secretSumLen  = 6
@@ -27,16 +27,16 @@ const (
 	secretVersion  = 1
 	secretBodySize = 2 + ed25519.SeedSize + sha256.Size // version, flags, seed, pin
 
-	maxSecretInput = 1024 // a key and the white space of the file around it
+	maxSecretInput = 1024 // allows for whitespace around the key in a file
 )
 
-// KeyFormatError is the rule that a string broke and that kept it from being a provisioning key.
-// ParseSecret's errors wrap one.
+// KeyFormatError describes why a string is not a well-formed provisioning key. Every error from ParseSecret
+// wraps a KeyFormatError.
 type KeyFormatError string
 
 func (e KeyFormatError) Error() string { return string(e) }
 
-// The rules of the format, in the order in which they are checked.
+// The format errors, in the order in which ParseSecret checks for them.
 const (
 	ErrKeyTooLong  KeyFormatError = "far too long"
 	ErrKeyPrefix   KeyFormatError = "does not begin with iapk_"
@@ -51,10 +51,11 @@ const (
 )
 
 // ProvisioningSecret is the credential that a joining node holds: an Ed25519 seed and the pin of the mesh's
-// root. Only String gives it away; printed or logged by any other path, it shows its id alone.
+// root CA. Only String reveals the secret. Any other way of printing or logging it shows just the key ID.
 type ProvisioningSecret struct {
-	// m is behind a function: fmt prints the unexported fields of a struct that holds us without asking us, and
-	// follows pointers when the verb is wrong. Of a function it knows the address only.
+	// m is a function to hide the secret from fmt. When a ProvisioningSecret is an unexported field of another
+	// struct, fmt prints it without calling its methods, and even follows pointers if the verb is wrong. For a
+	// function, fmt prints only the address.
 	m func() *secretMaterial
 }
 
@@ -68,19 +69,20 @@ func holdSecret(m *secretMaterial) ProvisioningSecret {
 	return ProvisioningSecret{func() *secretMaterial { return m }}
 }
 
-// KeyID names a provisioning key: base32 of the first 10 bytes of SHA-256(public key), 16 characters of a-z
-// and 2-7.
+// KeyID derives a provisioning key's ID from its public key. The ID is the base32 encoding of the first 10
+// bytes of the key's SHA-256 hash: 16 characters from a-z and 2-7.
 func KeyID(pub ed25519.PublicKey) string {
 	sum := sha256.Sum256(pub)
 	return strings.ToLower(base32.StdEncoding.EncodeToString(sum[:10]))
 }
 
-// validKeyID reports whether s could be a KeyID.
+// validKeyID reports whether s has the format of a key ID.
 func validKeyID(s string) bool {
 	return len(s) == secretIDLen && strings.Trim(s, "abcdefghijklmnopqrstuvwxyz234567") == ""
 }
 
-// GenerateKey makes a key for the mesh whose root has the pin. A nil random is crypto/rand.
+// GenerateKey generates a provisioning key for the mesh whose root CA has the given pin. If random is nil,
+// crypto/rand is used.
 func GenerateKey(pin [sha256.Size]byte, random io.Reader) (ProvisioningSecret, error) {
 	if random == nil {
 		random = rand.Reader
@@ -92,8 +94,8 @@ func GenerateKey(pin [sha256.Size]byte, random io.Reader) (ProvisioningSecret, e
 	return holdSecret(&secretMaterial{key: ed25519.NewKeyFromSeed(seed), pin: pin}), nil
 }
 
-// ParseSecret reads what String wrote; white space around it is ignored. Its errors are Invalid, wrap a
-// KeyFormatError and quote nothing.
+// ParseSecret parses the output of String, ignoring surrounding whitespace. Errors are Invalid, wrap a
+// KeyFormatError, and never include any of the input.
 func ParseSecret(s string) (ProvisioningSecret, error) {
 	m, err := parseSecret(s)
 	if err != nil {
@@ -106,6 +108,7 @@ func parseSecret(s string) (*secretMaterial, error) {
 	if len(s) > maxSecretInput {
 		return nil, ErrKeyTooLong
 	}
+
 	s = strings.TrimSpace(s)
 	rest, ok := strings.CutPrefix(s, secretPrefix)
 	public := !ok
@@ -118,6 +121,7 @@ func parseSecret(s string) (*secretMaterial, error) {
 	case len(s) != secretLen:
 		return nil, ErrKeyLength
 	}
+
 	id, text := rest[:secretIDLen], rest[secretIDLen+1:]
 	if rest[secretIDLen] != '_' || !validKeyID(id) {
 		return nil, ErrKeyID
@@ -125,10 +129,12 @@ func parseSecret(s string) (*secretMaterial, error) {
 	if strings.Trim(text, base62Digits) != "" {
 		return nil, ErrKeyAlphabet
 	}
+
 	signed, sum := s[:secretLen-secretSumLen], s[secretLen-secretSumLen:]
 	if sum != secretSum(signed) {
 		return nil, ErrKeyChecksum
 	}
+
 	body, ok := parseBase62(text[:secretBodyLen], secretBodySize)
 	switch {
 	case !ok:
@@ -138,6 +144,7 @@ func parseSecret(s string) (*secretMaterial, error) {
 	case body[1] != 0:
 		return nil, ErrKeyFlags
 	}
+
 	m := &secretMaterial{key: ed25519.NewKeyFromSeed(body[2 : 2+ed25519.SeedSize]), public: public}
 	copy(m.pin[:], body[2+ed25519.SeedSize:])
 	if id != KeyID(m.key.Public().(ed25519.PublicKey)) {
@@ -153,7 +160,7 @@ func secretSum(signed string) string {
 // IsZero reports whether s holds no key.
 func (s ProvisioningSecret) IsZero() bool { return s.m == nil }
 
-// ID is the key's id; empty for the zero value.
+// ID returns the key's ID, or "" for the zero value.
 func (s ProvisioningSecret) ID() string {
 	if s.m == nil {
 		return ""
@@ -161,7 +168,8 @@ func (s ProvisioningSecret) ID() string {
 	return KeyID(s.PublicKey())
 }
 
-// PublicKey is the half that the mesh stores; nil for the zero value.
+// PublicKey returns the public key, which is the part that the mesh stores. It returns nil for the zero
+// value.
 func (s ProvisioningSecret) PublicKey() ed25519.PublicKey {
 	if s.m == nil {
 		return nil
@@ -169,7 +177,7 @@ func (s ProvisioningSecret) PublicKey() ed25519.PublicKey {
 	return s.m().key.Public().(ed25519.PublicKey)
 }
 
-// PrivateKey signs joins; nil for the zero value.
+// PrivateKey returns the key that signs join requests, or nil for the zero value.
 func (s ProvisioningSecret) PrivateKey() ed25519.PrivateKey {
 	if s.m == nil {
 		return nil
@@ -177,7 +185,8 @@ func (s ProvisioningSecret) PrivateKey() ed25519.PrivateKey {
 	return s.m().key
 }
 
-// Pin is SHA-256 of the mesh root's SPKI: the only root that a joiner with this key trusts.
+// Pin returns the SHA-256 hash of the mesh root CA's public key (SPKI). A node that joins with this key
+// trusts only that root.
 func (s ProvisioningSecret) Pin() [sha256.Size]byte {
 	if s.m == nil {
 		return [sha256.Size]byte{}
@@ -185,8 +194,8 @@ func (s ProvisioningSecret) Pin() [sha256.Size]byte {
 	return s.m().pin
 }
 
-// AsPublic returns the same key, written with the prefix iapj_, which says that it is no secret. That is true
-// only if its record has a TokenRule.
+// AsPublic returns the same key with the prefix iapj_, which marks it as not secret. This is accurate only if
+// the key's record has a TokenRule.
 func (s ProvisioningSecret) AsPublic() ProvisioningSecret {
 	if s.m == nil {
 		return s
@@ -196,7 +205,7 @@ func (s ProvisioningSecret) AsPublic() ProvisioningSecret {
 	return holdSecret(&m)
 }
 
-// IsPublic reports whether the key is written as AsPublic writes it.
+// IsPublic reports whether the key has the iapj_ prefix. See AsPublic.
 func (s ProvisioningSecret) IsPublic() bool { return s.m != nil && s.m().public }
 
 func (s ProvisioningSecret) prefix() string {
@@ -206,7 +215,8 @@ func (s ProvisioningSecret) prefix() string {
 	return secretPrefix
 }
 
-// String writes the secret out, as it is handed to whoever joins: 118 characters. Call it for nothing else.
+// String returns the full 118-character key, including the secret. Call it only to hand the key over for
+// joining.
 func (s ProvisioningSecret) String() string {
 	if s.m == nil {
 		return ""
@@ -219,16 +229,17 @@ func (s ProvisioningSecret) String() string {
 
 func (s ProvisioningSecret) redacted() string { return s.prefix() + s.ID() + "_[redacted]" }
 
-// Format answers every verb with the id alone.
+// Format implements fmt.Formatter. It prints only the key ID, regardless of the verb.
 func (s ProvisioningSecret) Format(f fmt.State, _ rune) { io.WriteString(f, s.redacted()) }
 
-// GoString shows the id alone.
+// GoString implements fmt.GoStringer. It shows only the key ID.
 func (s ProvisioningSecret) GoString() string { return s.redacted() }
 
-// LogValue shows the id alone.
+// LogValue implements slog.LogValuer. It shows only the key ID.
 func (s ProvisioningSecret) LogValue() slog.Value { return slog.StringValue(s.redacted()) }
 
-// MarshalText refuses: a secret is written out by String, on purpose, never as a part of something else.
+// MarshalText always fails, so that the secret is never serialized by accident as part of another value. Use
+// String to write it out deliberately.
 func (s ProvisioningSecret) MarshalText() ([]byte, error) {
 	return nil, fault.New(fault.Internal, "provisioning key %s: a secret key must not be marshalled", s.ID())
 }

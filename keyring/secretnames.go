@@ -7,21 +7,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// SecretHandoff names the secret of recipient group proxies from which nodes derive the keys that protect
-// sign-ins in progress and hand-off tickets: 32 bytes, made by the leader.
+// SecretHandoff is the name of the secret from which nodes derive the keys that protect in-progress sign-ins
+// and hand-off tickets. The leader generates this 32-byte secret and stores it in the proxies recipient
+// group.
 const SecretHandoff = "handoff"
 
-// UserSecret is under which name an operator's secret, such as an identity provider's client secret, lies in
-// its recipient group: apart from those that the leader makes.
+// UserSecret returns the stored name of an operator-supplied secret, such as an identity provider's client
+// secret. It adds a prefix to avoid collisions with the secrets that the leader generates.
 func UserSecret(name string) string { return userSecret + name }
 
 const userSecret = "user-"
 
-// IsUserSecret reports whether a secret is an operator's.
+// IsUserSecret reports whether name is the stored name of an operator-supplied secret.
 func IsUserSecret(name string) bool { return strings.HasPrefix(name, userSecret) }
 
-// RegionGroup is AssertionGroup for a region and a route selector that an administrator names. This recipient
-// group also holds the secrets that only these proxies may decrypt.
+// RegionGroup is like AssertionGroup, but first validates a region and route selector supplied by an
+// administrator. The group also holds the secrets that only the proxies with that region and selector may
+// decrypt.
 func RegionGroup(region, selector string) (string, error) {
 	if err := cmp.Or(names.ValidRegion(region), validSelector(selector)); err != nil {
 		return "", err
@@ -29,7 +31,7 @@ func RegionGroup(region, selector string) (string, error) {
 	return AssertionGroup(region, selector), nil
 }
 
-// RegionOfGroup is the reverse of AssertionGroup. The region is empty for any other recipient group.
+// RegionOfGroup is the inverse of AssertionGroup. It returns an empty region for any other recipient group.
 func RegionOfGroup(group string) (region, selector string) {
 	slot, ok := strings.CutPrefix(group, "assert/")
 	if !ok {
@@ -41,7 +43,8 @@ func RegionOfGroup(group string) (region, selector string) {
 	return region, selector
 }
 
-// RegionFlags is what follows the name of a region's secret in a command; empty without a region.
+// RegionFlags returns the CLI flags that select a regional secret, to be appended after the secret's name. It
+// returns "" if region is empty.
 func RegionFlags(region, selector string) string {
 	switch {
 	case region == "":
@@ -52,8 +55,8 @@ func RegionFlags(region, selector string) string {
 	return " --region " + region + " --routes '" + strings.ReplaceAll(selector, "'", `'\''`) + "'"
 }
 
-// GroupOfUserSecret is the recipient group from which a proxy takes the secret of a route: that of its region
-// and route selector if the secret is there, and otherwise proxies.
+// GroupOfUserSecret returns the recipient group from which a proxy reads a route's secret. It is the group
+// for the proxy's region and route selector if that group contains the secret, and GroupProxies otherwise.
 func (s *Snapshot) GroupOfUserSecret(node, name string) string {
 	if n := s.Nodes[node]; n != nil {
 		if group := AssertionGroup(n.Region, n.RouteSelector); s.Secrets[group+"/"+UserSecret(name)] != nil {
@@ -63,22 +66,22 @@ func (s *Snapshot) GroupOfUserSecret(node, name string) string {
 	return GroupProxies
 }
 
-// SecretACME begins the names of the secrets of node/acme, in recipient groups proxies and control. The name
-// of a file of certmagic's follows, such as certificates:<issuer>:<host>:<host>.crt, with colons instead of
-// slashes.
+// SecretACME is the name prefix of the secrets that node/acme stores in the proxies and control recipient
+// groups. The rest of the name is a certmagic file name with colons in place of slashes, such as
+// certificates:<issuer>:<host>:<host>.crt.
 const SecretACME = "acme:"
 
-// SecretGossipRing names the secret of recipient group gossip: 32-byte keys, one after another, of which the
-// first encrypts.
+// SecretGossipRing is the name of the secret in the gossip recipient group that holds the concatenated
+// 32-byte gossip keys. The first key is used for encryption.
 const SecretGossipRing = "ring"
 
-// SecretSignIns names the secret of recipient group control under which the leader encrypts users' sign-ins,
-// refresh tokens among them: 32 bytes.
+// SecretSignIns is the name of the 32-byte key in the control recipient group with which the leader encrypts
+// users' sign-ins, including their refresh tokens.
 const SecretSignIns = "sign-ins"
 
-// SecretSAML names the secret of recipient group proxies with the mesh's key and certificate for SAML
-// identity providers, as PEM. The leader makes it, and an administrator can replace it. SecretSAMLNext names
-// its successor, whose certificate providers may have already.
+// SecretSAML is the name of the secret in the proxies recipient group that holds the mesh's PEM-encoded key
+// and certificate for SAML identity providers. The leader generates it, and an administrator can replace it.
+// SecretSAMLNext is the name of its successor, whose certificate identity providers may already have.
 const (
 	SecretSAML     = userSecret + "saml"
 	SecretSAMLNext = userSecret + "saml-next"

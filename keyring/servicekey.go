@@ -8,11 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// validPurpose refuses a key that is neither for nodes alone nor for a service alone.
+// validPurpose checks that a key is either for nodes or for a service, and does not mix the settings of both.
 func validPurpose(r *KeyRequest) error {
 	if r.Service == "" {
 		return validRoles("grants", r.Grants)
 	}
+
 	switch {
 	case len(r.Grants) > 0:
 		return fault.New(fault.Invalid, "grants: nodes cannot join with a service key: omit either the grants "+
@@ -30,8 +31,8 @@ func validPurpose(r *KeyRequest) error {
 	return names.Valid("service", r.Service)
 }
 
-// CheckService says why nothing that the key signs for its service counts now: Denied; or Unavailable, if the
-// key replaces another one in a moment.
+// CheckService returns Denied if the key cannot currently authenticate its service. It returns Unavailable if
+// the key is a successor whose rotation is about to complete.
 func (k *Key) CheckService(now time.Time) error {
 	if k.Service == "" {
 		return refuse(k, "it is for nodes, not for a service")
@@ -45,7 +46,8 @@ func (k *Key) CheckService(now time.Time) error {
 	return nil
 }
 
-// CheckCall says why the key's service may not call from an address, at a node of a region: Denied.
+// CheckCall returns Denied if the key does not allow its service to call a node in the given region from the
+// given source address.
 func (k *Key) CheckCall(region string, source netip.Addr) error {
 	f := JoinFacts{Region: region, SourceIP: source}
 	if err := ruleRegions(k, &f); err != nil {
@@ -54,22 +56,22 @@ func (k *Key) CheckCall(region string, source netip.Addr) error {
 	return ruleSourceCIDRs(k, &f)
 }
 
-// How long before a service's key expires somebody should replace it, and how long a key must live for that:
-// a shorter one is meant to end.
+// ServiceKeyNotice is how long before its expiry a service key should be replaced. Keys with a lifetime below
+// minNoticedKeyLife get no warning, because they are meant to be temporary.
 const (
 	ServiceKeyNotice  = 7 * 24 * time.Hour
 	minNoticedKeyLife = 4 * ServiceKeyNotice
 )
 
-// EndsSoon reports whether a service's key expires soon, and nobody has replaced it. Then the service's calls
-// are refused.
+// EndsSoon reports whether k is a service key that is about to expire and has not been replaced. Once it
+// expires, the service's calls will be denied.
 func (k *Key) EndsSoon(now time.Time) bool {
 	return k.Service != "" && k.State == KeyActive && k.ExpiresAt.Sub(k.NotBefore) >= minNoticedKeyLife &&
 		k.ExpiresAt.Sub(now) < ServiceKeyNotice
 }
 
-// CountsUntil is when the key ends, as far as it is known: it expires, or the grace period of its rotation is
-// over.
+// CountsUntil returns when the key is expected to stop being valid: at its expiry time, or at the end of its
+// rotation grace period if that is earlier.
 func (k *Key) CountsUntil() time.Time {
 	if k.State == KeyRetiring && k.GraceUntil.Before(k.ExpiresAt) {
 		return k.GraceUntil

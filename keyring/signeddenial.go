@@ -12,26 +12,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// SignedDenial is what an administrator has signed to have refused where no leader can be reached. Each node
-// that hears of it checks it by its own view and refuses what it names, until the mesh has committed it. At
-// is when it was signed, and By the administrator's id.
+// SignedDenial is a revocation that an administrator signs when no leader is reachable. Each node that
+// receives it verifies it against its own view, and enforces it locally until the mesh commits it. At is the
+// signing time, and By is the administrator's ID.
 type SignedDenial struct {
 	Denial
 	Mesh      string
 	Epoch     uint64
 	Nonce     []byte
-	Body      []byte // the bytes that are signed
+	Body      []byte // the exact bytes that were signed
 	Signature []byte
-	// AccountOnly says that the leader must not add the address of a blocked user.
+	// AccountOnly tells the leader not to extend a user's block to the user's e-mail address.
 	AccountOnly bool
 }
 
-// DenialLife is how long after it was signed a denial is taken: a node that is silent for longer has
-// left.
+// DenialLife is how long after signing a denial is accepted. A node that has been silent for longer has left
+// the mesh.
 const DenialLife = ExpireAfter + LeftAfter
 
-// Life is how long after it was signed this denial is taken. One that ends sessions and blocks nobody is of
-// no use once these are over, and must not end later ones.
+// Life returns how long after signing this denial is accepted. A non-blocking denial of sessions is useless
+// once those sessions have expired, and must not affect later sessions, so its life may be shorter than
+// DenialLife.
 func (d *SignedDenial) Life() time.Duration {
 	if kind, sessions := d.Kind.RevocationKind(); sessions && !d.Block {
 		return min(longest(kind, d.Value), DenialLife)
@@ -39,10 +40,10 @@ func (d *SignedDenial) Life() time.Duration {
 	return DenialLife
 }
 
-// Why a denial is not taken. Each is wrapped in an error that says more.
+// Reasons for rejecting a denial. Each is wrapped in an error with more detail.
 var (
-	ErrSettled = errors.New("it is already revoked") // by the mesh itself
-	// The denial was signed before that.
+	ErrSettled = errors.New("it is already revoked") // the mesh has already committed it
+	// ErrLifted means that the revocation was lifted after the denial was signed.
 	ErrLifted = errors.New("an administrator has since lifted the revocation")
 	ErrTooOld = errors.New("it is too old, or the clock of the signing machine is ahead: check the clocks, " +
 		"and sign it again") // see DenialLife
@@ -55,7 +56,8 @@ func SignDenial(key ed25519.PrivateKey, body []byte) []byte {
 	return ed25519.Sign(key, append([]byte(denialPrefix), body...))
 }
 
-// Validate refuses a denial that names nothing that can be refused. It does not ask for a view.
+// Validate checks that the denial is well formed and has a valid target. It does not consult the mesh's
+// state.
 func (d *SignedDenial) Validate() error {
 	if len(d.Nonce) != 16 || len(d.Signature) != ed25519.SignatureSize {
 		return fault.New(fault.Invalid, "denial: the nonce is %d bytes and the signature %d, expected 16 and %d",
@@ -67,6 +69,7 @@ func (d *SignedDenial) Validate() error {
 	if err := validText("reason", d.Reason, MaxReason); err != nil {
 		return err
 	}
+
 	switch d.Kind {
 	case DenySession:
 		return ValidSessionID(d.Value)
@@ -80,21 +83,24 @@ func (d *SignedDenial) Validate() error {
 	return fault.New(fault.Invalid, "denial: unknown kind %.40q", string(d.Kind))
 }
 
-// CheckDenial says why this state does not take a denial that arrives now: ErrSettled, ErrLifted or
-// ErrTooOld; else Unauthenticated: nobody whom the mesh knows has signed it; or Denied: its signer may not,
-// or it is for another mesh or epoch.
+// CheckDenial returns an error if a newly received denial must be rejected. The error wraps ErrSettled,
+// ErrLifted or ErrTooOld where those apply. Otherwise it is Unauthenticated if no known administrator signed
+// the denial, or Denied if the signer lacks permission or the denial is for another mesh or epoch.
 func (s *Snapshot) CheckDenial(d *SignedDenial, now time.Time) error {
 	if err := s.denialStands(d); err != nil {
 		return err
 	}
+
 	by := s.Admins[d.By]
 	if !ed25519.Verify(by.PublicKey, append([]byte(denialPrefix), d.Body...), d.Signature) {
 		return fault.New(fault.Unauthenticated, "denial: the signature is not from administrator %s", by.ID)
 	}
+
 	if d.At.After(now.Add(Skew)) || now.Sub(d.At) > d.Life() {
 		return fault.New(fault.Denied, "denial: it was signed at %s, and now it is %s: %w", stamp(d.At), stamp(now),
 			ErrTooOld)
 	}
+
 	if err := by.Check(d.At); err != nil {
 		return err
 	}
@@ -102,18 +108,20 @@ func (s *Snapshot) CheckDenial(d *SignedDenial, now time.Time) error {
 	if err := by.Role.Require(d.Kind.NeededRole(), "administrator "+by.Name, action); err != nil {
 		return err
 	}
+
 	if d.Kind != DenyAdmin {
 		return nil
 	}
-	// Whoever refuses an administrator must count themselves: so one is always left.
+	// The signer must be a different administrator who is still valid, so that at least one administrator
+	// always remains.
 	if d.Value == d.By {
 		return fault.New(fault.Denied, "you cannot revoke your own access; ask another administrator")
 	}
 	return by.Check(now)
 }
 
-// denialStands is CheckDenial for a denial that was taken before: time does not end it, since a region may be
-// cut off for long.
+// denialStands returns an error if a previously accepted denial no longer applies. Unlike CheckDenial, it
+// ignores the denial's age, because a region may be partitioned for a long time.
 func (s *Snapshot) denialStands(d *SignedDenial) error {
 	by := s.Admins[d.By]
 	switch {
@@ -136,9 +144,9 @@ func (s *Snapshot) denialStands(d *SignedDenial) error {
 	return nil
 }
 
-// continues reports whether this state continues that of an epoch, and so knows all that was lifted since. It
-// does after a change of engine, and where it was restored within the mesh that runs. Where the mesh was
-// created again it does not, and asks its nodes for what they refuse.
+// continues reports whether this state descends from the given epoch, and therefore knows every revocation
+// that was lifted since. That is true after a storage engine migration or a restore into the running mesh. It
+// is false if the mesh was re-created, in which case the mesh asks its nodes to report their denials.
 func (s *Snapshot) continues(epoch uint64) bool {
 	first := uint64(0)
 	if r := s.Restoration; r != nil {
@@ -149,19 +157,19 @@ func (s *Snapshot) continues(epoch uint64) bool {
 	return epoch == s.Revision.Epoch || first <= epoch && epoch < s.Revision.Epoch
 }
 
-// lifted reports whether an administrator has lifted, since the denial was signed, what it asks for. Their
-// clocks may differ.
+// lifted reports whether an administrator lifted the requested revocation after the denial was signed,
+// allowing for clock skew.
 func (s *Snapshot) lifted(d *SignedDenial) bool {
 	kind, ok := d.Kind.RevocationKind()
 	at := s.Lifted[LiftedKey(kind, d.Value)]
 	return ok && !at.IsZero() && !d.At.After(at.Add(Skew))
 }
 
-// Refuses reports whether the state refuses what the denial names, or does not know it.
+// Refuses reports whether the state already enforces the denial, or does not know the denial's target.
 func (s *Snapshot) Refuses(d *Denial) bool {
 	switch d.Kind {
 	case DenySession:
-		// One that a node has made, at a sign-out, may end before the session.
+		// A revocation created by a node at sign-out may expire before the session does.
 		r := s.Revocations[RevokeSession][d.Value]
 		return r != nil && !r.ExpiresAt.Before(d.At.Add(MaxSession))
 	case DenySubject:
@@ -173,7 +181,8 @@ func (s *Snapshot) Refuses(d *Denial) bool {
 		return r != nil && (r.Block || !d.Block && !r.At.Before(d.At))
 	case DenyNode:
 		n := s.Node(d.Value)
-		if n != nil && n.State == NodeLeft { // it is refused, but the keys that it knew are not
+		// A node that left is already rejected, but only a revocation invalidates the keys that it knew.
+		if n != nil && n.State == NodeLeft {
 			return d.State != "" && d.State != string(NodeRevoked)
 		}
 		return n == nil || n.State.Final() || d.State == string(n.State)
@@ -190,11 +199,10 @@ func (s *Snapshot) Refuses(d *Denial) bool {
 	return false
 }
 
-// LiftedKey names a session, a user or a device in Contents.Lifted.
+// LiftedKey returns the map key for a session, user or device in Contents.Lifted.
 func LiftedKey(kind RevocationKind, value string) string { return string(kind) + "/" + value }
 
-// OpenDenials are those of the denials that the mesh has not committed yet, and whose signers it still
-// trusts.
+// OpenDenials returns the denials that the mesh has not committed yet and whose signers are still trusted.
 func (s *Snapshot) OpenDenials(denials []*SignedDenial) []*SignedDenial {
 	var out []*SignedDenial
 	for _, d := range denials {
@@ -205,9 +213,9 @@ func (s *Snapshot) OpenDenials(denials []*SignedDenial) []*SignedDenial {
 	return out
 }
 
-// Deny refuses in the contents, which are the caller's copy, what the denials name. A node is quarantined
-// until the mesh has committed that it is revoked, which it would not come back from. Of a control node only
-// what it signed for users is refused: the mesh may need its vote to commit anything, this denial too.
+// Deny applies the denials to c, which must be the caller's own copy. A denied node is only quarantined until
+// the mesh commits its revocation, because a revocation cannot be undone. For a control node, only its
+// session keys are revoked, because the mesh may need its vote to commit anything, including this denial.
 func (c *Contents) Deny(denials []*SignedDenial, at revision.Revision) {
 	c.Keys, c.Nodes, c.Admins, c.SigningKeys = maps.Clone(c.Keys), maps.Clone(c.Nodes), maps.Clone(c.Admins),
 		maps.Clone(c.SigningKeys)
@@ -218,6 +226,7 @@ func (c *Contents) Deny(denials []*SignedDenial, at revision.Revision) {
 		}
 	}
 	c.Revocations = revocations
+
 	for _, d := range denials {
 		c.deny(d, at)
 	}
@@ -228,14 +237,15 @@ func (c *Contents) deny(d *SignedDenial, at revision.Revision) {
 	if a := c.Admins[d.By]; a != nil {
 		by = "admin/" + a.Name
 	}
+
 	switch d.Kind {
 	case DenySession:
 		c.Revocations[RevokeSession][d.Value] = &Revocation{Kind: RevokeSession, Value: d.Value, Reason: d.Reason,
 			By: by, At: d.At, ExpiresAt: d.At.Add(d.Life())}
 	case DenySubject, DenyDevice:
 		kind, _ := d.Kind.RevocationKind()
-		// No commit tells sessions of before from those of afterwards: all that begin under this revision are
-		// refused, too.
+		// Without a commit, sessions issued before and after the denial cannot be told apart, so also revoke all
+		// sessions issued at the current revision.
 		r := Revocation{Kind: kind, Value: d.Value, Block: d.Block, Reason: d.Reason, By: by, At: d.At,
 			Revision: at}
 		r.Revision.Index++

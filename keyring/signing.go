@@ -12,14 +12,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// The lifetimes that a signing key outlives.
+// Token and cache lifetimes that a signing key rotation must allow for.
 const (
 	SessionTokenLife   = time.Hour
 	AssertionTokenLife = 5 * time.Minute
 	JWKSMaxAge         = 60 * time.Second
 )
 
-// TokenLife is the longest life of a token of that kind.
+// TokenLife returns the maximum lifetime of a token signed by this kind of key.
 func (k SigningKind) TokenLife() time.Duration {
 	if k == SigningAssertion {
 		return AssertionTokenLife
@@ -27,8 +27,8 @@ func (k SigningKind) TokenLife() time.Duration {
 	return SessionTokenLife
 }
 
-// SigningKID names a signing key by its public half, as PublicKey holds it: "s-", "a-" or "c-" and 16
-// characters of a-z and 2-7.
+// SigningKID derives a signing key's ID from its public key, encoded as in SigningKey.PublicKey. The ID is
+// "s-", "a-" or "c-" followed by 16 characters from a-z and 2-7.
 func SigningKID(kind SigningKind, pub []byte) string {
 	prefix := "s-"
 	switch kind {
@@ -40,7 +40,8 @@ func SigningKID(kind SigningKind, pub []byte) string {
 	return derivedID(prefix, "iapmesh/kid/v1/"+string(kind), pub)
 }
 
-// SameSlot reports whether two keys take turns: of both at most one is active.
+// SameSlot reports whether k and o belong to the same rotation series, in which at most one key is active at
+// a time.
 func (k *SigningKey) SameSlot(o *SigningKey) bool {
 	if k.Kind != o.Kind {
 		return false
@@ -60,28 +61,29 @@ func signingConflict(k *SigningKey, what string) error {
 	return fault.New(fault.Conflict, "signing key %s: %s: it is %s", k.KID, what, k.State)
 }
 
-// AnnouncementMessage is what a new session key signs, to prove that the announcing node holds it.
+// AnnouncementMessage returns the message that a node signs with a new session key to prove that it holds the
+// private key.
 func AnnouncementMessage(node string) []byte { return []byte("iapmesh/announce/v1" + node) }
 
-// MaxSessionKeys is how many keys of one node verify at a time: more than it needs that rotates every minute,
-// and few enough that a node which was taken over cannot make its own revocation long.
+// MaxSessionKeys is the maximum number of valid session keys per node. It is enough for a node that rotates
+// its key every minute, but low enough that a compromised node cannot make its own revocation slow.
 const MaxSessionKeys = 80
 
-// ForgetSigningKeys is how long the record of a destroyed key is kept. Nothing is verified by it: it is there
-// to be looked at.
+// ForgetSigningKeys is how long the record of a destroyed key is kept. The record exists only for inspection
+// and is never used to verify signatures.
 const ForgetSigningKeys = 24 * time.Hour
 
-// Forgotten reports whether the record of a destroyed key or of a revoked assertion key may go, so that they
-// do not pile up.
+// Forgotten reports whether the record of a destroyed key or a revoked assertion key is old enough to delete.
+// Deleting these records keeps them from accumulating.
 func (k *SigningKey) Forgotten(now time.Time) bool {
 	over := k.State == SigningDestroyed || k.State == SigningRevoked && k.Kind == SigningAssertion
 	return over && now.Sub(k.StateSince) >= ForgetSigningKeys
 }
 
-// AnnounceSessionKey makes the record of a node's next session key. keys are all signing keys of the mesh.
-// The key signs at once if the node has no active one, else after Promote. Announcing the same key again
-// returns its record unchanged; a second one while one is announced is a Conflict, so that announced keys
-// cannot pile up.
+// AnnounceSessionKey returns the record for a node's next session key. keys must contain all of the mesh's
+// signing keys. The key is active immediately if the node has no active key, and otherwise becomes active
+// through Promote. Announcing the same key again returns its record unchanged. Announcing a second key while
+// one is still announced returns Conflict, so that announced keys cannot accumulate.
 func AnnounceSessionKey(
 	n Node, pub ed25519.PublicKey, keys map[string]*SigningKey, now time.Time,
 ) (SigningKey, error) {
@@ -93,6 +95,7 @@ func AnnounceSessionKey(
 			"keys",
 			n.ID, n.State, n.Roles)
 	}
+
 	verify := 0
 	for _, k := range keys {
 		if k.Kind == SigningSession && k.Node == n.ID && k.Verifies() && k.KID != SigningKID(SigningSession, pub) {
@@ -103,15 +106,16 @@ func AnnounceSessionKey(
 		return SigningKey{}, fault.New(fault.Exhausted,
 			"node %s has %d valid session keys and cannot get another until one expires", n.ID, verify)
 	}
+
 	return announce(SigningKey{
 		Kind: SigningSession, Node: n.ID, Region: n.Region, RouteSelector: n.RouteSelector,
 		PublicKey: slices.Clone(pub), ProvisioningKey: n.ProvisioningKey,
 	}, keys, now)
 }
 
-// AnnounceAssertionKey makes the record of the next assertion key for a region and selector; spki is PKIX DER
-// of a P-256 key. It signs at once if its slot has no active key: applications that do not fetch an unknown
-// key are no worse off than without any.
+// AnnounceAssertionKey returns the record for the next assertion key of a region and route selector. spki is
+// a P-256 public key in PKIX DER format. The key is active immediately if there is no active key to replace,
+// because applications that have not fetched it yet are no worse off than with no key at all.
 func AnnounceAssertionKey(
 	region, selector string, spki []byte, keys map[string]*SigningKey, now time.Time,
 ) (SigningKey, error) {
@@ -125,10 +129,12 @@ func AnnounceAssertionKey(
 		return SigningKey{}, fault.New(fault.Invalid, "assertion key: too long (%d bytes; the "+
 			"limit is 256)", len(spki))
 	}
+
 	parsed, err := x509.ParsePKIXPublicKey(spki)
 	if pub, ok := parsed.(*ecdsa.PublicKey); err != nil || !ok || pub.Curve != elliptic.P256() {
 		return SigningKey{}, fault.New(fault.Invalid, "assertion key: must be a P-256 key in PKIX DER")
 	}
+
 	return announce(SigningKey{
 		Kind: SigningAssertion, Region: region, RouteSelector: selector, PublicKey: slices.Clone(spki),
 	}, keys, now)
@@ -142,6 +148,7 @@ func announce(k SigningKey, keys map[string]*SigningKey, now time.Time) (Signing
 		}
 		return SigningKey{}, signingConflict(have, "announce")
 	}
+
 	signsAtOnce := true
 	for _, o := range keys {
 		if !o.SameSlot(&k) {
@@ -155,6 +162,7 @@ func announce(k SigningKey, keys map[string]*SigningKey, now time.Time) (Signing
 			signsAtOnce = false
 		}
 	}
+
 	k.AnnouncedAt = now
 	k = k.to(SigningAnnounced, now)
 	if signsAtOnce {
@@ -164,8 +172,9 @@ func announce(k SigningKey, keys map[string]*SigningKey, now time.Time) (Signing
 	return k, nil
 }
 
-// Promote lets an announced key sign, and returns all records that change: it, and the keys of its slot that
-// signed until now and verify from here on. Whether it may is ReadyToPromote's to say, or an operator's.
+// Promote activates an announced key and returns every record that changes: the key itself, and the
+// previously active keys in its slot, which become verify-only. The caller must first check ReadyToPromote,
+// unless an operator forces the promotion.
 func Promote(next SigningKey, keys map[string]*SigningKey, now time.Time) ([]SigningKey, error) {
 	if next.State != SigningAnnounced {
 		return nil, signingConflict(&next, "promote")
@@ -188,8 +197,8 @@ func stopSigning(k SigningKey, now time.Time) SigningKey {
 	return k
 }
 
-// StopSigning turns an active or announced key into verify_only, as when its node has left: what it
-// signed still counts.
+// StopSigning changes an active or announced key to verify_only, for example when its node has left. Tokens
+// that it already signed remain valid.
 func StopSigning(k SigningKey, now time.Time) (SigningKey, error) {
 	if k.State != SigningActive && k.State != SigningAnnounced {
 		return k, signingConflict(&k, "stop signing")
@@ -197,7 +206,7 @@ func StopSigning(k SigningKey, now time.Time) (SigningKey, error) {
 	return stopSigning(k, now), nil
 }
 
-// RequestRotation asks the holder of an active key for a successor. Asking twice changes nothing.
+// RequestRotation asks the holder of an active key to create a successor. It is idempotent.
 func RequestRotation(k SigningKey) (SigningKey, error) {
 	if k.State != SigningActive {
 		return k, signingConflict(&k, "rotate")
@@ -206,10 +215,12 @@ func RequestRotation(k SigningKey) (SigningKey, error) {
 	return k, nil
 }
 
-// SweepSigningKey does what time does: verify_only → retired once the last token is over. It reports whether
-// anything changed. knownSince is since when whoever signed with the key was seen to know that it no longer
-// does; zero: not yet. One that is cut off goes on signing, and what it signs must verify; of one that is
-// gone, StateSince is soon enough.
+// SweepSigningKey retires a verify_only key once its last token has expired, and reports whether the key
+// changed.
+//
+// knownSince is when the key's signers were observed to know that they must stop signing, or zero if that has
+// not happened yet. A partitioned node keeps signing, and its tokens must still verify. If the signer is
+// gone, pass the key's StateSince.
 func SweepSigningKey(k SigningKey, knownSince, now time.Time) (SigningKey, bool) {
 	if k.State != SigningVerifyOnly || now.Before(k.RetireAt) || knownSince.IsZero() ||
 		now.Before(lastToken(k.Kind, knownSince)) {
@@ -218,12 +229,12 @@ func SweepSigningKey(k SigningKey, knownSince, now time.Time) (SigningKey, bool)
 	return k.to(SigningRetired, now), true
 }
 
-// lastToken is when the last token is over that was signed before stopped.
+// lastTokenExpiry returns the time by which every token signed before stopped has expired.
 func lastToken(kind SigningKind, stopped time.Time) time.Time {
 	return stopped.Add(kind.TokenLife() + Skew)
 }
 
-// DestroySigningKey records that the private half of a retired key is gone.
+// DestroySigningKey records that a retired key's private key has been deleted.
 func DestroySigningKey(k SigningKey, now time.Time) (SigningKey, error) {
 	if k.State != SigningRetired {
 		return k, signingConflict(&k, "destroy")
@@ -231,8 +242,8 @@ func DestroySigningKey(k SigningKey, now time.Time) (SigningKey, error) {
 	return k.to(SigningDestroyed, now), nil
 }
 
-// RevokeSigningKey revokes a key that verifies: from this revision on it verifies nothing. A retired one has
-// nothing to revoke.
+// RevokeSigningKey revokes a key, so that its signatures are rejected from this revision on. It returns
+// Conflict for a retired key, whose signatures are already rejected.
 func RevokeSigningKey(k SigningKey, reason string, now time.Time) (SigningKey, error) {
 	switch {
 	case k.State == SigningRevoked:

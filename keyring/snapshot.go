@@ -11,25 +11,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// Contents are the records of one state of the mesh, keyed as in the store.
+// Contents holds the keyring records of one revision of the mesh's state. The maps use the same keys as the
+// store.
 type Contents struct {
 	Mesh        Mesh
 	Keys        map[string]*Key        // by id
-	Nodes       map[string]*Node       // by id; without the former ones: see Node and AllNodes
-	Former      map[string]*Node       // by id; only control nodes and aggregators have them
+	Nodes       map[string]*Node       // by ID; excludes former nodes (see Node and AllNodes)
+	Former      map[string]*Node       // by ID; only present on control nodes and aggregators
 	Admins      map[string]*Admin      // by id
-	SigningKeys map[string]*SigningKey // by kid
+	SigningKeys map[string]*SigningKey // by key ID
 	Authorities map[string]*Authority  // by serial
 	Revocations map[RevocationKind]map[string]*Revocation
-	// When a revocation was last lifted, by LiftedKey: denials signed before are of no more use.
+	// Lifted holds the time at which each revocation was last lifted, keyed by LiftedKey. Denials signed before
+	// that time are rejected.
 	Lifted      map[string]time.Time
 	Groups      map[string]*RecipientGroup
 	Secrets     map[string]*Secret // by recipient group + "/" + name
 	GossipRing  GossipRing
-	Restoration *Restoration // the last one; nil: never
+	Restoration *Restoration // the most recent restore, or nil if there was none
 }
 
-// Regions lists the regions of all nodes, sorted.
+// Regions returns the sorted names of all regions that have nodes.
 func (c *Contents) Regions() []string {
 	set := map[string]bool{}
 	for _, n := range c.Nodes {
@@ -38,7 +40,8 @@ func (c *Contents) Regions() []string {
 	return slices.Sorted(maps.Keys(set))
 }
 
-// Snapshot is one immutable, indexed state. Everything that it returns is shared: read, never change.
+// Snapshot is an immutable, indexed version of Contents. The records that it returns are shared and must not
+// be modified.
 type Snapshot struct {
 	Contents
 	Revision    revision.Revision
@@ -51,11 +54,11 @@ type Snapshot struct {
 	groups      *groupIndex
 }
 
-// NewSnapshot indexes contents, which the caller no longer changes.
+// NewSnapshot builds a Snapshot from c. The caller must not modify c afterward.
 func NewSnapshot(at revision.Revision, c Contents) *Snapshot { return new(Snapshot).Next(at, c) }
 
-// Next is NewSnapshot for a later state. It costs nothing for a map that c shares with s, and indexes only
-// the changed records of the others.
+// Next is like NewSnapshot, but reuses the indexes of s for a later state. Maps that c shares with s cost
+// nothing, and only the changed records of the other maps are reindexed.
 func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 	next := &Snapshot{
 		Contents:    c,
@@ -68,12 +71,14 @@ func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 		slots:       s.slots.next(c.SigningKeys, listsOfSigningKey),
 		groups:      s.groups.next(c.Groups),
 	}
+
 	if s.byAddress == nil || !sameMap(s.Revocations[RevokeSubject], c.Revocations[RevokeSubject]) {
 		next.byAddress = indexAddresses(c.Revocations[RevokeSubject])
 	}
 	if !sameMap(s.Revocations[RevokeDevice], c.Revocations[RevokeDevice]) {
 		next.bySerial = indexSerials(c.Revocations[RevokeDevice])
 	}
+
 	for _, a := range c.Admins {
 		next.adminsByKey[sha256.Sum256(a.PublicKey)] = a
 	}
@@ -83,16 +88,17 @@ func (s *Snapshot) Next(at revision.Revision, c Contents) *Snapshot {
 	return next
 }
 
-// AdminByKey returns the administrator whose certificate key is pub, revoked ones too; nil if there is none.
+// AdminByKey returns the administrator whose certificate key is pub, even if revoked, or nil if there is
+// none.
 func (s *Snapshot) AdminByKey(pub ed25519.PublicKey) *Admin {
 	return s.adminsByKey[sha256.Sum256(pub)]
 }
 
-// Roots are the roots of all authorities.
+// Roots returns a pool with the root certificates of all CAs.
 func (s *Snapshot) Roots() *x509.CertPool { return s.roots }
 
-// Revoked returns the revocation that refuses a session of that id and subject, minted at rev; nil if none
-// does.
+// Revoked returns the revocation that applies to a session with the given ID and subject, issued at revision
+// minted, or nil if there is none.
 //
 // Deprecated: Use RevocationOf, which also finds a block of the user's e-mail address.
 func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) *Revocation {
@@ -105,16 +111,16 @@ func (s *Snapshot) Revoked(sessionID, subject string, minted revision.Revision) 
 	return nil
 }
 
-// ends reports whether the revocation of a user or device applies to a session minted at a revision. r may be
-// nil. A session from an epoch beyond this state cannot be ordered: the mesh may have lost that epoch, and
-// made the revocation afterwards.
+// invalidates reports whether the user or device revocation r applies to a session issued at revision minted.
+// r may be nil. A session from an epoch later than this state's is treated as revoked, because the mesh may
+// have lost that epoch and created the revocation afterward.
 func (s *Snapshot) ends(r *Revocation, minted revision.Revision) bool {
 	return r != nil && (r.Block || minted.Before(r.Revision) || minted.Epoch > s.Revision.Epoch)
 }
 
-// RevokedService returns the revocation that refuses a token of a service, issued at that time; nil if none
-// does. The token names no revision, because whoever signs it does not know the mesh's: the clocks decide,
-// and a token of the minute after a revocation is refused, too.
+// RevokedService returns the revocation that applies to a service token issued at the given time, or nil if
+// there is none. Service tokens carry no revision, because their signers do not know the mesh's revision.
+// Timestamps are compared instead, so a token issued within a minute after the revocation is also rejected.
 func (s *Snapshot) RevokedService(subject string, issued time.Time) *Revocation {
 	if r := s.Revocations[RevokeSubject][subject]; r != nil && (r.Block || !issued.After(r.At.Add(Skew))) {
 		return r
@@ -122,7 +128,7 @@ func (s *Snapshot) RevokedService(subject string, issued time.Time) *Revocation 
 	return nil
 }
 
-// Blocked returns the revocation that keeps a subject from signing in; nil if none does.
+// Blocked returns the revocation that prevents a subject from signing in, or nil if there is none.
 //
 // Deprecated: Use BlockOf, which also finds a block of the user's e-mail address.
 func (s *Snapshot) Blocked(subject string) *Revocation {

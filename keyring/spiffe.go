@@ -11,29 +11,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// IDKind is what a certificate of the mesh names.
+// IDKind is the type of identity in a mesh certificate.
 type IDKind string
 
-// The kinds of certificates' names.
+// The kinds of identities.
 const (
 	KindControl IDKind = "control"
 	KindNode    IDKind = "node"
 	KindAdmin   IDKind = "admin"
 )
 
-// ID is the SPIFFE ID of a certificate: spiffe://<trust domain>/control|node/<region>/<node> or
-// …/admin/<name>. It says who the CA meant; whether that one counts, the record says.
+// ID is the SPIFFE ID in a mesh certificate. It has one of these forms:
+//
+//	spiffe://<trust domain>/control/<region>/<node>
+//	spiffe://<trust domain>/node/<region>/<node>
+//	spiffe://<trust domain>/admin/<name>
+//
+// The ID only identifies the certificate's holder. The node or administrator record determines whether the
+// holder is trusted.
 type ID struct {
 	TrustDomain string
 	Kind        IDKind
-	Region      string // nodes
-	Node        string // nodes: id
-	Name        string // administrators
+	Region      string // set for nodes
+	Node        string // node ID; set for nodes
+	Name        string // set for administrators
 }
 
-const maxSPIFFE = 2048 // the SPIFFE ID specification's bound
+const maxSPIFFE = 2048 // maximum length according to the SPIFFE ID specification
 
-// ParseID reads a certificate's SPIFFE ID. It must be the only URI among the subject's alternative names.
+// ParseID returns a certificate's SPIFFE ID, which must be the only URI among its subject alternative names.
 // Errors are Unauthenticated.
 func ParseID(cert *x509.Certificate) (ID, error) {
 	if cert == nil || len(cert.URIs) != 1 {
@@ -55,10 +61,12 @@ func parseID(uri *url.URL) (ID, error) {
 	if n := len(uri.String()); n > maxSPIFFE {
 		return ID{}, fault.New(fault.Invalid, "too long (%d bytes; the limit is %d)", n, maxSPIFFE)
 	}
+
 	parsed, err := spiffeid.FromURI(uri)
 	if err != nil {
 		return ID{}, err
 	}
+
 	segments := strings.Split(strings.TrimPrefix(parsed.Path(), "/"), "/")
 	id := ID{TrustDomain: parsed.TrustDomain().Name(), Kind: IDKind(segments[0])}
 	switch {
@@ -71,6 +79,7 @@ func parseID(uri *url.URL) (ID, error) {
 			"/admin/NAME",
 			parsed.Path())
 	}
+
 	if err := id.validate(); err != nil {
 		return ID{}, err
 	}
@@ -90,7 +99,7 @@ func (id ID) validate() error {
 	return names.Valid("node id", id.Node)
 }
 
-// URI writes the ID as a certificate carries it.
+// URI returns the ID as a URI for use in a certificate.
 func (id ID) URI() (*url.URL, error) {
 	if err := id.validate(); err != nil {
 		return nil, err
@@ -110,7 +119,7 @@ func (id ID) URI() (*url.URL, error) {
 	return full.URL(), nil
 }
 
-// String is the URI, for logs; empty if there is none.
+// String returns the ID's URI for logging, or "" if the ID is invalid.
 func (id ID) String() string {
 	uri, err := id.URI()
 	if err != nil {

@@ -8,15 +8,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// SSHOverlap is how long the next SSH CA is published before it signs: servers must get it meanwhile.
+// SSHOverlap is how long a new SSH CA is published before it starts signing. SSH servers must pick it up
+// during this time.
 const SSHOverlap = 24 * time.Hour
 
-// SecretSSHHost names the seed of the Ed25519 key that all proxies show to SSH clients. It lies in recipient
-// group proxies, and a copy in each group that has an SSH CA. It never changes.
+// SecretSSHHost is the name of the secret that holds the seed of the Ed25519 host key that all proxies
+// present to SSH clients. It is stored in the proxies recipient group, with a copy in each group that has an
+// SSH CA. It never changes.
 const SecretSSHHost = "ssh-host"
 
-// AnnounceSSHKey makes the record of the next SSH CA for a region and selector. It signs at once if its slot
-// has no active key.
+// AnnounceSSHKey returns the record for the next SSH CA of a region and route selector. The CA is active
+// immediately if there is no active CA to replace.
 func AnnounceSSHKey(
 	region, selector string, pub ed25519.PublicKey, keys map[string]*SigningKey, now time.Time,
 ) (SigningKey, error) {
@@ -31,8 +33,8 @@ func AnnounceSSHKey(
 	}, keys, now)
 }
 
-// KnowsSSHCA reports whether a signing key is an SSH CA that the node can have read. It is false for a
-// revoked node, whose CAs are revoked with it.
+// KnowsSSHCA reports whether k is an SSH CA whose private key the node could have read. It returns false for
+// a revoked node, because those CAs were revoked along with the node.
 func (n *Node) KnowsSSHCA(k *SigningKey) bool {
 	member := n.HasRole(RoleControl) ||
 		n.HasRole(RoleProxy) && n.Region == k.Region && n.RouteSelector == k.RouteSelector

@@ -10,27 +10,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// A node that was absent may know neither a control node nor a CA of today's mesh. So each CA signs the key
-// of the next one, and the signatures outlive it. Cross certificates cannot do this: they also lead back to
-// retired CAs. See docs/decisions/0085.
+// After a long absence, a node may not know any of the mesh's current control nodes or CAs. Each CA therefore
+// signs its successor's key, and these signatures are kept after the CA is removed. Cross certificates cannot
+// serve this purpose, because they also link back to retired CAs. See docs/decisions/0085.
 
-// MaxSuccessions is over how many rotations Authority.Succession leads.
+// MaxSuccessions is the maximum number of CA rotations recorded in Authority.Succession.
 const MaxSuccessions = 128
 
-// successionSize is that of one step: the next CA's public key, and the signature of the CA before it.
+// successionSize is the size of one entry in a succession: a CA's public key and the previous CA's signature
+// over it.
 const successionSize = ed25519.PublicKeySize + ed25519.SignatureSize
 
 func successionMessage(next []byte) []byte { return append([]byte("iapmesh/next-ca/v1"), next...) }
 
-// succeededBy is the Succession of the authority that follows this one.
+// succeededBy returns the Succession value for next, the CA that replaces a.
 func (a *Authority) succeededBy(key ed25519.PrivateKey, next *Authority) []byte {
 	pub, _ := next.Certificate.PublicKey.(ed25519.PublicKey) // CrossSign has checked both keys
 	all := slices.Concat(a.Succession, []byte(pub), ed25519.Sign(key, successionMessage(pub)))
 	return all[max(0, len(all)-MaxSuccessions*successionSize):]
 }
 
-// unexposedKeys are those of the authorities that issue or will, unless a control node that had the private
-// key is revoked or quarantined.
+// unexposedKeys returns the public keys of the active and prepared CAs, excluding any CA whose private key
+// was known to a control node that is now revoked or quarantined.
 func (s *Snapshot) unexposedKeys() (keys []ed25519.PublicKey) {
 	for _, a := range s.Authorities {
 		exposed := slices.ContainsFunc(s.DistrustedNodes(), func(n *Node) bool {
@@ -44,8 +45,9 @@ func (s *Snapshot) unexposedKeys() (keys []ed25519.PublicKey) {
 	return keys
 }
 
-// VerifyLaterControlNode verifies the certificate of a control node that may have joined after this
-// snapshot. succession is that of its mesh's active authority, and must lead on from one of unexposedKeys.
+// VerifyLaterControlNode verifies the certificate of a control node that may have joined after this snapshot.
+// succession is the Succession of the server's active CA. The certificate must be from an uncompromised,
+// non-retired CA in this snapshot, or from the latest CA that succession links to such a CA.
 func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []byte, now time.Time) error {
 	id, err := ParseID(leaf)
 	if err != nil {
@@ -75,9 +77,9 @@ func (s *Snapshot) VerifyLaterControlNode(leaf *x509.Certificate, succession []b
 	return nil
 }
 
-// VerifyLaterNode verifies the certificate of a node that joined after this snapshot, in a history that the
-// mesh has lost. Its CA must be current in the snapshot, or follow from a current CA by succession. The
-// certificate may have expired, because nobody could renew it.
+// VerifyLaterNode verifies the certificate of a node that joined after this snapshot, during a part of the
+// history that the mesh has lost. The issuing CA must be current in the snapshot, or be linked to a current
+// CA by succession. Expired certificates are accepted, because the node had no way to renew its certificate.
 func (s *Snapshot) VerifyLaterNode(leaf *x509.Certificate, succession []byte) (ID, error) {
 	id, err := ParseID(leaf)
 	if err != nil {
@@ -95,9 +97,9 @@ func (s *Snapshot) VerifyLaterNode(leaf *x509.Certificate, succession []byte) (I
 	return id, nil
 }
 
-// VerifyRelatedControlNode verifies that a chain, leaf first, certifies a control node by any earlier,
-// current or later CA of this mesh. succession is the server's. Retired CAs pass, because a restore brings
-// them back. So this check alone is never a reason to trust the server.
+// VerifyRelatedControlNode verifies that chain (leaf first) identifies a control node and was issued by any
+// past, current or later CA of this mesh. succession comes from the server. Retired CAs are accepted because
+// a restore can bring them back, so this check alone is never enough to trust the server.
 func (s *Snapshot) VerifyRelatedControlNode(
 	chain []*x509.Certificate, succession []byte, now time.Time,
 ) error {
@@ -130,13 +132,15 @@ func validSuccession(succession []byte) bool {
 	return len(succession)%successionSize == 0 && len(succession) <= MaxSuccessions*successionSize
 }
 
-// successors returns the keys of the CAs that follow from one of the given keys, oldest first.
+// successors returns the public keys of the CAs that succession links to one of the keys in from, oldest
+// first.
 func successors(from []ed25519.PublicKey, succession []byte) (later []ed25519.PublicKey) {
 	if !validSuccession(succession) {
 		return nil
 	}
 
-	for step := range slices.Chunk(succession, successionSize) { // the first steps may be older than from
+	// Skip entries that do not verify, because the first entries may predate the CAs in from.
+	for step := range slices.Chunk(succession, successionSize) {
 		next := step[:ed25519.PublicKeySize]
 		if signedByAny(from, successionMessage(next), step[ed25519.PublicKeySize:]) {
 			from, later = []ed25519.PublicKey{next}, append(later, next)

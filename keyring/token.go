@@ -16,37 +16,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
-// A key with a TokenRule is no secret. A node that joins with it must also show an OpenID Connect token of
-// its platform, and each token admits one node (docs/decisions/0086).
+// A provisioning key with a TokenRule is not secret. A node that joins with such a key must also present an
+// OpenID Connect token issued by its platform, and each token admits only one node (docs/decisions/0086).
 
-// The bounds of tokens and of their rules.
+// Limits on join tokens and token rules.
 const (
-	MaxJoinToken     = 8 << 10 // bytes
+	MaxJoinToken     = 8 << 10 // in bytes
 	MaxJoinTokenLife = time.Hour
-	MaxTokenClaims   = 32       // values of all claims of a rule
-	MaxIssuerKeys    = 32 << 10 // bytes of TokenRule.Keys, and of TokenRule.CA
-	MaxTokenText     = 512      // bytes of an issuer, a subject, and a claim's name or value
+	MaxTokenClaims   = 32       // total number of claim values in a rule
+	MaxIssuerKeys    = 32 << 10 // in bytes, for each of TokenRule.Keys and TokenRule.CA
+	MaxTokenText     = 512      // in bytes, for an issuer, subject, claim name or claim value
 )
 
-// TokenRule says which tokens a provisioning key demands. It never changes, and successors share it.
+// TokenRule specifies the tokens that a provisioning key requires. It is immutable, and is shared with the
+// key's successors.
 type TokenRule struct {
-	Issuer string // as the claim iss names it
-	// Claim: its value, or one of several. A dot leads to a claim within another: kubernetes.io.namespace. A
-	// value may end in /* or :*.
+	Issuer string // must match the token's iss claim
+	// Claims maps each required claim to its allowed values. A dot in a name selects a nested claim, as in
+	// kubernetes.io.namespace. A value may end in the wildcard /* or :*.
 	Claims map[string][]string
-	// Keys are the issuer's public keys, as a JSON Web Key Set. Empty: they are where its discovery document
-	// says. Only control nodes have Keys and CA.
+	// Keys holds the issuer's public keys as a JSON Web Key Set. If empty, the keys are fetched through the
+	// issuer's discovery document. Only control nodes receive Keys and CA.
 	Keys     string
-	CA       string // PEM, for fetching the keys; empty: the system's roots
-	Audience string // JoinAudience
+	CA       string // PEM roots for fetching the keys; defaults to the system roots
+	Audience string // see JoinAudience
 }
 
-// JoinAudience is the audience of the tokens for a key, and for its successors.
+// JoinAudience returns the audience that join tokens must have for a key and its successors.
 func JoinAudience(keyName, trustDomain string) string {
 	return "iapmesh:join:" + keyName + "@" + trustDomain
 }
 
-// For returns the rule with the audience for a key; nil if r is.
+// For returns a copy of the rule with Audience set for the named key. It returns nil if r is nil.
 func (r *TokenRule) For(keyName, trustDomain string) *TokenRule {
 	if r == nil {
 		return nil
@@ -56,7 +57,7 @@ func (r *TokenRule) For(keyName, trustDomain string) *TokenRule {
 	return &out
 }
 
-// ClaimsText writes the claims for people: "a=1 or 2, b=3".
+// ClaimsText formats the claims for display, for example "a=1 or 2, b=3".
 func (r *TokenRule) ClaimsText() string {
 	var parts []string
 	for _, name := range slices.Sorted(maps.Keys(r.Claims)) {
@@ -65,8 +66,9 @@ func (r *TokenRule) ClaimsText() string {
 	return strings.Join(parts, ", ")
 }
 
-// TrustText says for people what was given in place of the issuer's own keys or the system's CAs; empty if
-// nothing was. Whoever chose it can sign tokens, so an approver compares the digest.
+// TrustText describes, for display, the custom keys or CA that the rule trusts instead of the issuer's
+// published keys or the system roots. It returns "" if there are none. The person who supplied them could
+// forge tokens, so the text includes a digest for an approver to verify.
 func (r *TokenRule) TrustText() string {
 	switch {
 	case r.Keys != "":
@@ -77,12 +79,12 @@ func (r *TokenRule) TrustText() string {
 	return ""
 }
 
-// Proof returns the public key if a signature by it proves something by itself. It is nil for a key that
-// demands a token, because strangers can sign with that.
+// Proof returns the public key if a signature from this key is enough to authenticate a client. It returns
+// nil for a key that requires a token, because such a key is public and anyone can sign with it.
 //
-// Auditing and per-token rate limits start only with a valid token, since strangers have the key. A request
-// for such a key uses a new field for the public key, or an older leader would drop the rule and admit
-// everyone.
+// For the same reason, auditing and per-token rate limits apply only after a token has been verified. A
+// request to issue such a key carries the public key in a separate field, because otherwise an older leader
+// would drop the rule and admit everyone.
 func (k *Key) Proof() ed25519.PublicKey {
 	if k.Token != nil {
 		return nil
@@ -90,10 +92,11 @@ func (k *Key) Proof() ed25519.PublicKey {
 	return k.PublicKey
 }
 
-// Voucher says which token a node has joined with.
+// Voucher identifies the token that a node joined with.
 type Voucher struct {
 	Issuer, Subject string
-	// Digest is SHA-256 of the token's decoded payload. So it is the same for every signature and encoding.
+	// Digest is the SHA-256 hash of the token's decoded payload, so it does not depend on the token's signature
+	// or encoding.
 	Digest []byte
 }
 
@@ -102,6 +105,7 @@ func validTokenRule(r *KeyRequest) error {
 	if t == nil {
 		return nil
 	}
+
 	issuer, err := url.Parse(t.Issuer)
 	domain, named := strings.CutPrefix(t.Audience, JoinAudience(r.Name, ""))
 	switch {
@@ -118,6 +122,7 @@ func validTokenRule(r *KeyRequest) error {
 	case t.Keys != "" && t.CA != "":
 		return fault.New(fault.Invalid, "issuer: omit its CA: the mesh does not fetch keys when you provide them")
 	}
+
 	return cmp.Or(validText("issuer", t.Issuer, MaxTokenText), validTokenClaims(t))
 }
 
@@ -141,6 +146,7 @@ func validTokenClaims(t *TokenRule) error {
 			count++
 		}
 	}
+
 	if count == 0 || count > MaxTokenClaims {
 		return fault.New(fault.Invalid, "claims: got %d, expected 1 to %d that identify whose tokens are "+
 			"accepted, such as sub", count, MaxTokenClaims)
@@ -152,7 +158,8 @@ func validTokenClaims(t *TokenRule) error {
 	return nil
 }
 
-// ruleToken is the first rule of all that a key is used for, so that a stranger learns nothing from another.
+// ruleToken rejects a request that lacks the token that the key requires. It must run before all other rules,
+// so that an unauthenticated client learns nothing from their errors.
 func ruleToken(k *Key, f *JoinFacts) error {
 	if k.Token != nil && (f.Voucher == nil || f.Voucher.Issuer != k.Token.Issuer) {
 		return refuse(k, "it demands a token of the node's platform")
@@ -160,7 +167,8 @@ func ruleToken(k *Key, f *JoinFacts) error {
 	return nil
 }
 
-// VouchedNode returns the node that a token has admitted, in any state; nil if there is none.
+// VouchedNode returns the node that joined with the given token, regardless of its state, or nil if there is
+// none.
 func (c *Contents) VouchedNode(v *Voucher) *Node {
 	for n := range c.AllNodes() {
 		if n.Voucher != nil && bytes.Equal(n.Voucher.Digest, v.Digest) {
@@ -170,8 +178,8 @@ func (c *Contents) VouchedNode(v *Voucher) *Node {
 	return nil
 }
 
-// MayHaveLostToken reports whether a token of this age may have admitted a node that the state has forgotten,
-// because its history began anew later.
+// MayHaveLostToken reports whether a token issued at the given time may already have admitted a node whose
+// record was lost, because a later restore started a new history.
 func (c *Contents) MayHaveLostToken(issued time.Time) bool {
 	r := c.Restoration
 	return r != nil && r.Statement.SeedNode != "" && issued.Before(r.Statement.Time.Truncate(time.Second))

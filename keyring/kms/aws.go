@@ -21,15 +21,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// awsOpener opens awskms://KEY?region=REGION, KEY an id, an ARN (awskms:///arn:…) or alias/NAME. The
-// parameters are gocloud.dev's, endpoint and role among them; context_NAME=VALUE is part of the encryption
-// context. Credentials are the SDK's default chain.
+// awsOpener opens URLs of the form awskms://KEY?region=REGION, where KEY is a key ID, an ARN
+// (awskms:///arn:…) or alias/NAME. It accepts gocloud.dev's parameters, including endpoint and role. Each
+// context_NAME=VALUE parameter is added to the encryption context. Credentials come from the SDK's default
+// chain.
 type awsOpener struct{ Config }
 
 const awsContextPrefix = "context_"
 
-// OpenKeeperURL implements secrets.KeeperURLOpener. It is awskms.URLOpener with an HTTP client and a retryer
-// of our own.
+// OpenKeeperURL implements secrets.KeeperURLOpener. It works like awskms.URLOpener, but uses a custom HTTP
+// client and retry policy.
 func (o awsOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keeper, error) {
 	params := u.Query()
 	opts := awskms.KeeperOptions{EncryptionContext: map[string]string{}}
@@ -42,6 +43,7 @@ func (o awsOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keep
 			params.Del(name)
 		}
 	}
+
 	cfg, err := gcaws.V2ConfigFromURLParams(ctx, params)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s", scrub(err))
@@ -49,9 +51,11 @@ func (o awsOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keep
 	if cfg.Region == "" {
 		return nil, fault.New(fault.Invalid, "the region is missing: add ?region=REGION, or set AWS_REGION")
 	}
+
 	client, idle := o.client(ctx, nil)
-	cfg.HTTPClient, cfg.Logger = client, logging.Nop{} // it would write to standard error
+	cfg.HTTPClient, cfg.Logger = client, logging.Nop{} // the default logger writes to stderr
 	api := awskmsapi.NewFromConfig(cfg, func(opts *awskmsapi.Options) { opts.RetryMaxAttempts = 2 })
+
 	keyID := strings.TrimPrefix(path.Join(u.Host, u.Path), "/")
 	g := &guard{
 		inner: awskms.OpenKeeper(api, keyID, &opts), timeout: o.Timeout, status: awsStatus, close: idle,
@@ -65,7 +69,7 @@ func awsStatus(err error) (fault.Kind, bool) {
 		if _, throttled := retry.DefaultThrottleErrorCodes[api.ErrorCode()]; throttled {
 			return fault.Unavailable, true
 		}
-		switch api.ErrorCode() { // all with status 400
+		switch api.ErrorCode() { // AWS returns all of these with HTTP status 400.
 		case "AccessDeniedException", "DisabledException", "ExpiredTokenException", "IncompleteSignature",
 			"InvalidGrantTokenException",
 			"InvalidSignatureException", "MissingAuthenticationTokenException", "OptInRequired",
@@ -75,6 +79,7 @@ func awsStatus(err error) (fault.Kind, bool) {
 			return fault.NotFound, true
 		}
 	}
+
 	var answer interface{ HTTPStatusCode() int }
 	if errors.As(err, &answer) && answer.HTTPStatusCode() != http.StatusOK && answer.HTTPStatusCode() != 0 {
 		return kindOfStatus(answer.HTTPStatusCode()), true

@@ -19,10 +19,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// azureOpener opens azurekeyvault://VAULT.vault.azure.net/keys/NAME/VERSION[?algorithm=RSA-OAEP-256]. The
-// version is required: the service decrypts by the newest one if none is named, so the next rotation of the
-// key would close the directory. Credentials are those of the environment, a workload identity, or else the
-// machine's managed identity; no developer's tools are run.
+// azureOpener opens URLs of the form
+// azurekeyvault://VAULT.vault.azure.net/keys/NAME/VERSION[?algorithm=RSA-OAEP-256]. The version is required.
+// Without it, Key Vault decrypts with the newest version, so the data directory could not be unsealed after
+// the next key rotation. Credentials come from the environment, a workload identity or the machine's managed
+// identity, in that order. Developer CLI tools are never run.
 type azureOpener struct{ Config }
 
 // OpenKeeperURL implements secrets.KeeperURLOpener.
@@ -32,6 +33,7 @@ func (o azureOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Ke
 			"must be azurekeyvault://VAULT.vault.azure.net/keys/NAME/VERSION: without the version, the seal could "+
 				"not be opened after the key's next rotation")
 	}
+
 	client, idle := o.client(ctx, nil)
 	options := policy.ClientOptions{Transport: client, Retry: policy.RetryOptions{MaxRetries: -1}}
 	var credential azcore.TokenCredential
@@ -41,10 +43,12 @@ func (o azureOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Ke
 		}
 		return azkeys.NewClient(vault, credential, &azkeys.ClientOptions{ClientOptions: options})
 	}}
+
 	provider, err := opener.OpenKeeperURL(ctx, u)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s", scrub(err, azureSecrets()))
 	}
+
 	g := &guard{inner: provider, timeout: o.Timeout, status: azureStatus, close: idle, secrets: azureSecrets()}
 	return g.provider(), nil
 }
@@ -53,7 +57,8 @@ func azureSecrets() []string {
 	return fromEnvironment("AZURE_CLIENT_SECRET", "AZURE_CLIENT_CERTIFICATE_PASSWORD")
 }
 
-// azureCredential is the first that the environment configures.
+// azureCredential returns the first credential that is configured: environment variables, workload identity
+// or managed identity.
 func azureCredential(options policy.ClientOptions) (azcore.TokenCredential, error) {
 	if c, err := azidentity.NewEnvironmentCredential(
 		&azidentity.EnvironmentCredentialOptions{ClientOptions: options}); err == nil {
@@ -78,7 +83,7 @@ func azureStatus(err error) (fault.Kind, bool) {
 		if kind := kindOfStatus(auth.RawResponse.StatusCode); kind != fault.Invalid {
 			return kind, true
 		}
-		return fault.Denied, true // Entra answers 400 to a credential that it does not take
+		return fault.Denied, true // Entra ID responds with 400 when it rejects a credential
 	}
 	return 0, false
 }

@@ -17,8 +17,9 @@ import (
 
 const maxErrorText = 400
 
-// explain gives a driver's error a kind and a text that may be logged. What nobody says to be final is taken
-// to pass: no credentials yet, no route yet, no answer.
+// classify converts a driver error into an error that has a fault kind and is safe to log. An error that is
+// not known to be permanent, such as missing credentials, a missing network route or a timeout, is treated as
+// temporary.
 func (g *guard) explain(ctx context.Context, err error, hide []string) error {
 	kind := fault.Unavailable
 	if own, ok := errors.AsType[*fault.Error](err); ok {
@@ -32,10 +33,11 @@ func (g *guard) explain(ctx context.Context, err error, hide []string) error {
 	return fault.New(kind, "%s", scrub(err, g.secrets, hide))
 }
 
-// scrub is an error's text on one line, cut to a length, without what must not be logged: services and what
-// stands before them are free to repeat what they were sent.
+// scrub returns the error's message as a single truncated line with the given secrets removed. A service, or
+// a proxy in front of it, may echo the request in its error.
 func scrub(err error, secrets ...[]string) string {
-	var several interface{ Unwrap() []error } // gocloud.dev's own, which puts a code before the driver's error
+	// Unwrap gocloud.dev's error type, which prefixes the driver's error with a code.
+	var several interface{ Unwrap() []error }
 	if errors.As(err, &several) {
 		if inner := several.Unwrap(); len(inner) > 0 && inner[0] != nil {
 			err = inner[0]
@@ -52,7 +54,8 @@ func scrub(err error, secrets ...[]string) string {
 	return text
 }
 
-// fromEnvironment are credentials that an SDK takes from these variables.
+// fromEnvironment returns the nonempty values of the named environment variables, from which an SDK reads its
+// credentials.
 func fromEnvironment(names ...string) []string {
 	var out []string
 	for _, name := range names {
@@ -63,7 +66,7 @@ func fromEnvironment(names ...string) []string {
 	return out
 }
 
-// encodings are the ways in which a request may carry bytes.
+// encodings returns the encodings of b that might appear in a request.
 func encodings(b []byte) []string {
 	return []string{
 		string(b), hex.EncodeToString(b), strings.ToUpper(hex.EncodeToString(b)),
@@ -72,7 +75,7 @@ func encodings(b []byte) []string {
 	}
 }
 
-// kindOfStatus is what an HTTP status says about trying again.
+// kindOfStatus maps an HTTP status code to a fault kind, which determines whether the call is retried.
 func kindOfStatus(status int) fault.Kind {
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
@@ -82,7 +85,7 @@ func kindOfStatus(status int) fault.Kind {
 	case status == http.StatusRequestTimeout, status == http.StatusTooManyRequests,
 		status >= http.StatusInternalServerError, status < 400:
 		return fault.Unavailable
-	case status == 472, status == 473: // a Vault that stands by
+	case status == 472, status == 473: // returned by a Vault standby node
 		return fault.Unavailable
 	}
 	return fault.Invalid

@@ -17,28 +17,30 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// gcpOpener opens gcpkms://projects/P/locations/L/keyRings/R/cryptoKeys/K. Credentials are the application's
-// default ones.
+// gcpOpener opens URLs of the form gcpkms://projects/P/locations/L/keyRings/R/cryptoKeys/K. It uses
+// Application Default Credentials.
 type gcpOpener struct{ Config }
 
 // OpenKeeperURL implements secrets.KeeperURLOpener.
 func (o gcpOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Keeper, error) {
-	// Whatever fetches tokens keeps the context that it was made with, so this one lasts as long as the key
-	// provider.
+	// The token source keeps the context that it was created with, so the context is not canceled until the key
+	// provider is closed or the timeout expires.
 	ctx, cancel := context.WithTimeout(ctx, o.Timeout)
 	client, err := cloudkms.NewKeyManagementClient(ctx,
 		append(o.GCP, option.WithGRPCDialOption(grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(maxAnswer))))...)
 	if err != nil {
 		cancel()
-		return nil, fault.New(fault.Unavailable, "%s", scrub(err)) // no credentials, perhaps not yet
+		return nil, fault.New(fault.Unavailable, "%s", scrub(err)) // credentials are missing, but may appear later
 	}
+
 	provider, err := (&gcpkms.URLOpener{Client: client}).OpenKeeperURL(ctx, u)
 	if err != nil {
 		cancel()
-		_ = client.Close() // it has not connected
+		_ = client.Close() // the client has not connected yet
 		return nil, fault.New(fault.Invalid, "%s", scrub(err))
 	}
+
 	g := &guard{inner: provider, timeout: o.Timeout, status: gcpStatus, close: func() error {
 		defer cancel()
 		return client.Close()
@@ -56,7 +58,7 @@ func gcpStatus(err error) (fault.Kind, bool) {
 		return fault.Denied, true
 	case codes.NotFound:
 		return fault.NotFound, true
-	// FailedPrecondition: a key that is disabled.
+	// Cloud KMS returns FailedPrecondition for a disabled key.
 	case codes.InvalidArgument, codes.FailedPrecondition, codes.OutOfRange, codes.Unimplemented:
 		return fault.Invalid, true
 	}

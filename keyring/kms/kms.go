@@ -1,16 +1,17 @@
 //go:build !nocloud
 
-// Package kms connects the seal to key management services: awskms://, gcpkms://, azurekeyvault:// and
-// hashivault://. With them, keyring/seal encrypts the data key of a data directory. See
-// docs/decisions/0017-a-kms-can-open-the-seal.md.
+// Package kms provides key providers backed by key management services: awskms://, gcpkms://,
+// azurekeyvault:// and hashivault://. Package keyring/seal uses them to encrypt a data directory's data key.
+// See docs/decisions/0017-a-kms-can-open-the-seal.md.
 //
-// Invariants. Nothing contacts a cloud, or looks for its credentials, before a URL of this cloud is opened.
-// Every call has a timeout, reads an answer of limited size, and uses TLS unless the service is on the same
-// machine. No error contains a credential or encrypted data. An error of kind Unavailable means that it may
-// work later. How many key providers there are, and when to try again, is decided by keyring/seal and node.
+// The package does not contact a cloud or look for its credentials until a URL for that cloud is opened.
+// Every call has a timeout and a response size limit, and uses TLS unless the service is on the same machine.
+// Errors never contain credentials or encrypted data. An Unavailable error means that a retry may succeed.
+// Packages keyring/seal and node decide how many key providers to use and when to retry.
 //
-// The drivers need guarding: the Vault driver ignores contexts and panics on malformed responses, and the
-// Azure driver defaults to the newest key version and runs developer tools to find credentials.
+// The gocloud.dev drivers are wrapped to provide these guarantees. The Vault driver ignores contexts and
+// panics on malformed responses, and the Azure driver defaults to the newest key version and runs developer
+// tools to find credentials.
 package kms
 
 import (
@@ -31,20 +32,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxOutput bounds what a wrap or a data key can be.
+// maxOutput is the maximum size in bytes of a wrapped or unwrapped data key.
 const maxOutput = 8 << 10
 
-// callTimeout bounds one call, its retries and the fetching of credentials included.
+// callTimeout is the default timeout for one call, including retries and fetching credentials.
 const callTimeout = 10 * time.Second
 
-// Config is what a test changes. The zero value is the real world.
+// Config holds overrides for tests. Production code uses the zero value.
 type Config struct {
-	Timeout   time.Duration         // of a call; 0: 10 s
-	Transport http.RoundTripper     // to AWS, Azure and Vault; nil: one like http.DefaultTransport
-	GCP       []option.ClientOption // in place of the application's default credentials
+	Timeout   time.Duration         // per call; defaults to 10s
+	Transport http.RoundTripper     // for AWS, Azure and Vault; defaults to a copy of http.DefaultTransport
+	GCP       []option.ClientOption // used instead of Application Default Credentials
 }
 
-// Openers returns the openers by the scheme of their URLs. It opens nothing.
+// Openers returns the key provider openers, keyed by URL scheme. It does not contact any service.
 func Openers(c Config) map[string]secrets.KeeperURLOpener {
 	c.Timeout = cmp.Or(c.Timeout, callTimeout)
 	return map[string]secrets.KeeperURLOpener{
@@ -55,13 +56,13 @@ func Openers(c Config) map[string]secrets.KeeperURLOpener {
 	}
 }
 
-// guard is a driver's key provider that keeps the invariants.
+// guard wraps a driver's key provider to enforce the package's timeouts, size limits and error redaction.
 type guard struct {
 	inner   *secrets.Keeper
 	timeout time.Duration
-	status  func(error) (fault.Kind, bool) // of a service's own errors
-	secrets []string                       // that no error may hold
-	close   func() error                   // of what the opener made; may be nil
+	status  func(error) (fault.Kind, bool) // maps the service's errors to fault kinds
+	secrets []string                       // values to redact from errors
+	close   func() error                   // releases the opener's resources; may be nil
 }
 
 func (g *guard) provider() *secrets.Keeper { return secrets.NewKeeper(g) }
@@ -81,13 +82,15 @@ func (g *guard) call(
 ) (out []byte, err error) {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()
+
 	defer func() {
-		// Drivers take the shape of an answer for granted. Whatever stands there in place of the service may be met
-		// again later.
+		// Drivers panic on malformed responses. Treat that as temporary, because the response may have come from
+		// an intermediary rather than the service.
 		if recover() != nil {
 			out, err = nil, fault.New(fault.Unavailable, "its response cannot be decoded")
 		}
 	}()
+
 	if out, err = do(ctx, in); err != nil {
 		return nil, g.explain(ctx, err, hide)
 	}
@@ -112,5 +115,5 @@ func (g *guard) Close() error {
 // ErrorAs implements driver.Keeper.
 func (g *guard) ErrorAs(err error, target any) bool { return g.inner.ErrorAs(err, target) }
 
-// ErrorCode implements driver.Keeper. The kind is in the error.
+// ErrorCode implements driver.Keeper. It always returns Unknown; callers use the error's fault kind instead.
 func (g *guard) ErrorCode(error) gcerrors.ErrorCode { return gcerrors.Unknown }

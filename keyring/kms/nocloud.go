@@ -1,7 +1,7 @@
 //go:build nocloud
 
-// Package kms of a build without cloud services: it opens no key provider. A data directory is sealed by a
-// key file there.
+// Package kms is a stub in builds with the nocloud tag. It cannot open any key provider, so data directories
+// must be sealed with a key file.
 package kms
 
 import (
@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Config is that of the other build.
+// Config mirrors the Config type of the full build. It is ignored.
 type Config struct{ Timeout time.Duration }
 
-// Openers returns openers that say what is missing, by the scheme of their URLs.
+// Openers returns openers, keyed by URL scheme, that fail with an error explaining that this build has no
+// cloud support.
 func Openers(Config) map[string]secrets.KeeperURLOpener {
 	return map[string]secrets.KeeperURLOpener{"awskms": missing{}, "azurekeyvault": missing{}, "gcpkms": missing{},
 		"hashivault": missing{}}

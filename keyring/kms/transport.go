@@ -12,16 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxAnswer bounds the body of one answer: a wrap, a token or an error fits many times over.
+// maxResponse is the maximum size of a response body. It is far larger than any wrapped key, token or error.
 const maxAnswer = 1 << 20
 
 type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(req *http.Request) (*http.Response, error) { return f(req) }
 
-// client is an HTTP client for one key provider: it ends with ctx, whatever context a driver gives its
-// requests, reads bounded answers, follows no redirect, and speaks plain HTTP to this machine and its cloud's
-// metadata service alone.
+// client returns an HTTP client for one key provider, and a function that closes its idle connections. The
+// client cancels its requests when ctx is done, even if a driver passes a different context. It limits the
+// response size and does not follow redirects. It allows plain HTTP only to the local machine and the cloud's
+// metadata service.
 func (c Config) client(ctx context.Context, base http.RoundTripper) (client *http.Client, idle func() error) {
 	if c.Transport != nil {
 		base = c.Transport
@@ -33,6 +34,7 @@ func (c Config) client(ctx context.Context, base http.RoundTripper) (client *htt
 		}
 		base = own.Clone()
 	}
+
 	client = &http.Client{
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 		Transport: roundTripper(func(req *http.Request) (*http.Response, error) {
@@ -41,9 +43,11 @@ func (c Config) client(ctx context.Context, base http.RoundTripper) (client *htt
 					"machine in clear text",
 					req.URL.Scheme, req.URL.Host)
 			}
+
 			reqCtx, cancel := context.WithCancelCause(req.Context())
 			stop := context.AfterFunc(ctx, func() { cancel(context.Cause(ctx)) })
 			end := func() { stop(); cancel(nil) }
+
 			resp, err := base.RoundTrip(req.WithContext(reqCtx))
 			if err != nil {
 				end()
@@ -53,6 +57,7 @@ func (c Config) client(ctx context.Context, base http.RoundTripper) (client *htt
 			return resp, nil
 		}),
 	}
+
 	return client, func() error {
 		if closer, ok := base.(interface{ CloseIdleConnections() }); ok && c.Transport == nil {
 			closer.CloseIdleConnections()
@@ -71,8 +76,8 @@ func (b *boundedBody) Close() error {
 	return b.ReadCloser.Close()
 }
 
-// onMachine reports whether a host is this machine, or answers only to it: link-local addresses, and the one
-// that AWS uses over IPv6.
+// onMachine reports whether host is the local machine or an address that only the local machine can reach: a
+// link-local address, or the IPv6 address of the AWS metadata service.
 func onMachine(host string) bool {
 	if host == "localhost" {
 		return true

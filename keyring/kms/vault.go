@@ -18,9 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// vaultOpener opens hashivault://KEY[?engine=transit]: a key of Vault's transit engine. The environment says
-// where Vault is and as whom to come, as for Vault's own tools: VAULT_ADDR (or VAULT_SERVER_URL), VAULT_TOKEN
-// (or VAULT_SERVER_TOKEN), VAULT_CACERT, VAULT_NAMESPACE and so on.
+// vaultOpener opens URLs of the form hashivault://KEY[?engine=transit], where KEY names a key in Vault's
+// transit engine. Like the Vault CLI, it takes the address and credentials from the environment: VAULT_ADDR
+// (or VAULT_SERVER_URL), VAULT_TOKEN (or VAULT_SERVER_TOKEN), VAULT_CACERT, VAULT_NAMESPACE and so on.
 type vaultOpener struct{ Config }
 
 // OpenKeeperURL implements secrets.KeeperURLOpener.
@@ -37,25 +37,29 @@ func (o vaultOpener) OpenKeeperURL(ctx context.Context, u *url.URL) (*secrets.Ke
 	return g.provider(), nil
 }
 
-// connect returns a client that is configured from the environment, and a guard without a driver.
+// connect returns a Vault client configured from the environment, and a guard whose driver is not set yet.
 func (o vaultOpener) connect(ctx context.Context) (*api.Client, *guard, error) {
 	config := api.DefaultConfig() // reads the environment
 	if config.Error != nil {
 		return nil, nil, fault.New(fault.Invalid, "%s", scrub(config.Error, vaultSecrets()))
 	}
+
 	addresses := fromEnvironment("VAULT_SERVER_URL", "VAULT_ADDR", "VAULT_AGENT_ADDR")
 	if len(addresses) == 0 {
 		return nil, nil, fault.New(fault.Invalid, "VAULT_ADDR is not set")
 	}
 	config.Address = addresses[0]
-	// The driver gives its requests no context: what bounds them is the client.
+
+	// The driver does not pass a context to its requests, so the client has to enforce the timeout.
 	config.Timeout, config.MaxRetries = o.Timeout, 0
 	client, idle := o.client(ctx, config.HttpClient.Transport)
 	config.HttpClient = &http.Client{Transport: client.Transport, CheckRedirect: client.CheckRedirect}
+
 	vault, err := api.NewClient(config)
 	if err != nil {
 		return nil, nil, fault.New(fault.Invalid, "%s", scrub(err, vaultSecrets()))
 	}
+
 	if tokens := fromEnvironment("VAULT_SERVER_TOKEN", "VAULT_TOKEN"); len(tokens) > 0 {
 		vault.SetToken(tokens[0])
 	}
@@ -63,8 +67,9 @@ func (o vaultOpener) connect(ctx context.Context) (*api.Client, *guard, error) {
 }
 
 // RenewVaultToken renews the token that hashivault:// uses, if the token is renewable. It returns the time
-// until the token expires, and the token's full lifetime. lifetime is zero if there is no token, if the token
-// never expires, or if Vault does not say. If only the renewal fails, both are returned with the error.
+// until the token expires, and the token's full lifetime. lifetime is zero if there is no token, the token
+// never expires, or Vault does not report a lifetime. If the lookup succeeds but the renewal fails, both
+// durations are returned along with the error.
 func RenewVaultToken(ctx context.Context, c Config) (left, lifetime time.Duration, err error) {
 	if len(vaultSecrets()) == 0 {
 		return 0, 0, nil // a Vault agent adds its own token, and renews it
@@ -77,7 +82,7 @@ func RenewVaultToken(ctx context.Context, c Config) (left, lifetime time.Duratio
 	}
 	defer func() { _ = g.close() }() // only closes idle connections
 
-	// A policy may allow the renewal without the lookup, so a refusal does not end the attempt.
+	// A Vault policy may allow renewal but not lookup, so continue if the lookup is denied.
 	token, err := vault.Auth().Token().LookupSelfWithContext(ctx)
 	if kind, _ := vaultStatus(err); err != nil && kind != fault.Denied {
 		return 0, 0, g.explain(ctx, err, nil)
@@ -101,7 +106,7 @@ func RenewVaultToken(ctx context.Context, c Config) (left, lifetime time.Duratio
 	return left, cmp.Or(lifetime, left), nil
 }
 
-// seconds returns a duration from the result of a token lookup, or zero.
+// seconds returns the named field of a token lookup response as a duration, or zero if the field is missing.
 func seconds(token *api.Secret, field string) time.Duration {
 	number, _ := token.Data[field].(json.Number)
 	n, _ := number.Int64()

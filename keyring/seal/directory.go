@@ -19,20 +19,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// FileName is the file in a data directory that holds the wraps of its data key.
+// FileName is the name of the file in a data directory that holds the wrapped copies of its data key.
 const FileName = "seal.json"
 
-// MaxURLs is how many key providers one directory may have.
+// MaxURLs is the maximum number of key providers for one data directory.
 const MaxURLs = 8
 
 const (
 	maxFile = 64 << 10
-	// In seal.json: while key providers change, it holds those of before beside those to come.
+	// maxFileWraps exceeds MaxURLs because seal.json holds both the old and the new wrapped keys during a
+	// rotation.
 	maxFileWraps   = 32
-	maxFileWrapped = 4096 // bytes of one wrap: an RSA key of 16384 bits makes 2048
+	maxFileWrapped = 4096 // bytes per wrapped key; a 16384-bit RSA key produces 2048
 )
 
-// file is seal.json. Wrapped is the data key, encrypted by the key provider of that URL.
+// file is the content of seal.json. Each entry in Wraps is the data key, encrypted by the key provider at
+// that entry's URL.
 type file struct {
 	Version int        `json:"version"`
 	Wraps   []fileWrap `json:"wraps"`
@@ -43,33 +45,33 @@ type fileWrap struct {
 	Wrapped []byte `json:"wrapped"`
 }
 
-// Directory is a data directory and what is known of its key providers.
+// Directory describes a data directory and its key providers.
 type Directory struct {
 	Path string
-	// URLs are the key providers that the node's configuration names. A key provider whose URL carries its key
-	// needs them: seal.json does not store it.
+	// URLs lists the key providers in the node's configuration. A provider whose URL contains the key itself
+	// must be listed here, because seal.json does not store the key.
 	URLs []string
-	// Openers open key providers by the scheme of their URL, beside file:// and base64key://, which need none.
+	// Openers maps URL schemes to key provider openers. The file:// and base64key:// schemes are built in.
 	Openers map[string]secrets.KeeperURLOpener
 
-	read map[string][keySize]byte // key files that were read; nil: each is read every time
-	step func(name string)        // tests stop a rotation there; nil: nothing
+	read map[string][keySize]byte // cached key files by path; nil disables caching
+	step func(name string)        // test hook for interrupting a rotation; may be nil
 }
 
-// Create is Directory.Create with key providers that need no opener.
+// Create is shorthand for Directory.Create with only the built-in key providers.
 func Create(ctx context.Context, dir string, urls []string) (*Sealer, error) {
 	return Directory{Path: dir, URLs: urls}.Create(ctx)
 }
 
-// Open is Directory.Open with key providers that need no opener.
+// Open is shorthand for Directory.Open with only the built-in key providers.
 func Open(ctx context.Context, dir string, urls []string) (*Sealer, error) {
 	return Directory{Path: dir, URLs: urls}.Open(ctx)
 }
 
-// Create makes a data key for the directory, wraps it by each of the key providers and writes seal.json. A
-// key file that a file:// URL names and that is missing is made. Any one of the key providers opens the
-// directory later. Conflict: the directory is sealed already. Unavailable: a key provider does not answer
-// now.
+// Create generates a data key for the directory, wraps it with each key provider and writes seal.json. Any
+// one of the providers can later unseal the directory. If a file:// URL refers to a missing key file, Create
+// generates that file. It returns Conflict if the directory is already sealed, and Unavailable if a key
+// provider is unreachable.
 func (d Directory) Create(ctx context.Context) (*Sealer, error) {
 	path := filepath.Join(d.Path, FileName)
 	if _, err := os.Lstat(path); !errors.Is(err, fs.ErrNotExist) {
@@ -89,11 +91,12 @@ func (d Directory) Create(ctx context.Context) (*Sealer, error) {
 	return newSealer(key, f.Wraps[0].URL)
 }
 
-// newKey makes a data key, and wraps it by each of the key providers.
+// newKey generates a data key and wraps it with each key provider.
 func (d Directory) newKey(ctx context.Context) (f file, key []byte, err error) {
 	if len(d.URLs) == 0 || len(d.URLs) > MaxURLs {
 		return f, nil, fault.New(fault.Invalid, "seal: got %d URLs, expected 1 to %d", len(d.URLs), MaxURLs)
 	}
+
 	key = derive.Random(keySize)
 	f.Version = 1
 	for _, raw := range d.URLs {
@@ -118,9 +121,9 @@ func alreadySealed(path string, err error) error {
 	return fault.New(fault.Internal, "seal: %w", err)
 }
 
-// Open opens a directory that Create sealed, by the first key provider that can. NotFound: the directory is
-// not sealed. Unavailable: no key provider opens it now, and at least one may later. Invalid: none ever will
-// as things are. The error says why of each.
+// Open unseals a directory that was sealed by Create, using the first key provider that works. It returns
+// NotFound if the directory is not sealed. If every provider fails, the error describes each failure, and is
+// Unavailable if a retry might succeed or Invalid otherwise.
 func (d Directory) Open(ctx context.Context) (*Sealer, error) {
 	f, err := readFile(d.Path)
 	for err == nil {
@@ -128,7 +131,7 @@ func (d Directory) Open(ctx context.Context) (*Sealer, error) {
 		if key != nil {
 			return newSealer(key, url)
 		}
-		// Between the file and the keys, a rotation may have changed both.
+		// A concurrent rotation may have changed seal.json and the key files between the two reads. Retry if so.
 		before := f
 		if f, err = readFile(d.Path); err == nil && before.equal(f) {
 			return nil, d.closed(problems)
@@ -137,10 +140,11 @@ func (d Directory) Open(ctx context.Context) (*Sealer, error) {
 	return nil, err
 }
 
-// open returns the data key and the key provider that opened it, or why each key provider did not.
+// open returns the data key and the URL of the key provider that unwrapped it. If every provider fails, it
+// returns their errors.
 func (d Directory) open(ctx context.Context, f file) (key []byte, url string, problems []error) {
-	// While a rotation swaps a key file, seal.json holds a wrap for either content of it. Seen once, it is one
-	// of the two.
+	// While a rotation replaces a key file, seal.json holds wraps for both the old and the new key. Reading
+	// each key file only once guarantees that one of those wraps matches.
 	d.read = map[string][keySize]byte{}
 	for _, w := range d.locate(ctx, f).Wraps {
 		key, err := d.unwrap(ctx, w)
@@ -161,7 +165,8 @@ func (d Directory) closed(problems []error) error {
 		errors.Join(problems...))
 }
 
-// unwrap tries the configured URLs that a wrap may stand for, or else its own.
+// unwrap decrypts w. Stored URLs are redacted, so it tries each configured URL that redacts to w.URL, or
+// w.URL itself if there is none.
 func (d Directory) unwrap(ctx context.Context, w fileWrap) ([]byte, error) {
 	candidates := slices.DeleteFunc(slices.Clone(d.URLs), func(u string) bool { return shown(u) != w.URL })
 	if len(candidates) == 0 {
@@ -194,10 +199,12 @@ func readFile(dir string) (file, error) {
 		return file{}, fault.New(fault.Internal, "seal: %w", err)
 	}
 	defer h.Close()
+
 	content, err := io.ReadAll(io.LimitReader(h, maxFile+1))
 	if err != nil {
 		return file{}, fault.New(fault.Internal, "seal %s: %w", path, err)
 	}
+
 	f, err := parseFile(content)
 	if err != nil {
 		return file{}, fault.New(fault.Invalid, "seal %s: %w", path, err)
@@ -209,6 +216,7 @@ func parseFile(content []byte) (file, error) {
 	if len(content) > maxFile {
 		return file{}, fault.New(fault.Invalid, "it has more than %d bytes", maxFile)
 	}
+
 	var f file
 	d := json.NewDecoder(bytes.NewReader(content))
 	d.DisallowUnknownFields()
@@ -218,6 +226,7 @@ func parseFile(content []byte) (file, error) {
 	if _, err := d.Token(); err != io.EOF {
 		return file{}, fault.New(fault.Invalid, "unexpected text after the JSON object")
 	}
+
 	switch {
 	case f.Version != 1:
 		return file{}, fault.New(fault.Invalid, "unknown version %d", f.Version)
@@ -237,7 +246,7 @@ func parseFile(content []byte) (file, error) {
 	return f, nil
 }
 
-// encode is what parseFile reads; it refuses what that would.
+// encode serializes f. It fails if parseFile would reject the result.
 func (f file) encode() ([]byte, error) {
 	content, err := json.MarshalIndent(f, "", "  ")
 	if err != nil {
@@ -292,19 +301,19 @@ func (d Directory) unwrapBy(ctx context.Context, raw string, wrapped []byte) ([]
 
 var errWrongKey = errors.New("it was encrypted with a different key")
 
-// providerError gives a key provider's refusal its kind. A key that is at hand and does not open the wrap
-// never will; a service says itself.
+// providerError assigns a fault kind to a key provider's error. A failure with a local key is permanent, so
+// it is Invalid. For a remote service, the error keeps its own kind.
 func providerError(raw, what string, err error) error {
 	if local(raw) {
 		return fault.New(fault.Invalid, "seal %s: %s: %w", shown(raw), what, errWrongKey)
 	}
-	if f, ok := errors.AsType[*fault.Error](err); ok { // without the words that the driver put around it
+	if f, ok := errors.AsType[*fault.Error](err); ok { // strip the driver's wrapping
 		err = f
 	}
 	return fault.New(fault.KindOf(err), "seal %s: %s: %w", shown(raw), what, err)
 }
 
-// verify holds that a new wrap opens to the data key.
+// verify checks that a newly wrapped key unwraps to the data key.
 func (d Directory) verify(ctx context.Context, raw string, wrapped, key []byte) error {
 	got, err := d.unwrapBy(ctx, raw, wrapped)
 	if err != nil {

@@ -9,9 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// KeepEarlierKeys puts the keys that a recipient group had before a rotation into its record, encrypted with
-// the new key: old, and the earlier keys that old has. So every member opens the secrets that are not yet
-// encrypted again, and the old keys open nothing new. It leaves out an earlier key that is damaged.
+// KeepEarlierKeys adds a recipient group's previous keys to its record after a rotation, encrypted with the
+// new key. The previous keys are old and the earlier keys that old carries; a corrupt earlier key is omitted.
+// Every member can then decrypt the secrets that have not been re-encrypted yet, while the old keys cannot
+// decrypt anything new.
 func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.RecipientGroup, error) {
 	if err := fits(a, key); err != nil {
 		return a, err
@@ -19,10 +20,12 @@ func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.Recip
 	if old.k == nil || old.group != key.group || old.version >= key.version {
 		return a, fault.New(fault.Invalid, "%s is not an earlier key of %s", old.shown(), key.shown())
 	}
+
 	x, err := key.cipher()
 	if err != nil {
 		return a, err
 	}
+
 	a.EarlierKeys = nil
 	for _, e := range slices.Concat(old.earlier, []keyring.EarlierKey{{Version: old.version}}) {
 		if k, err := old.ofVersion(e.Version); err == nil {
@@ -33,18 +36,20 @@ func KeepEarlierKeys(a keyring.RecipientGroup, key, old GroupKey) (keyring.Recip
 	return a, nil
 }
 
-// WithEarlierKeys returns the key with the earlier keys that its recipient group's record holds. A key from
-// OpenRecipientGroup has them already.
+// WithEarlierKeys returns a copy of k that also carries the earlier keys in its recipient group's record. A
+// key returned by OpenRecipientGroup already carries them.
 func (k GroupKey) WithEarlierKeys(a keyring.RecipientGroup) GroupKey {
 	k.earlier = a.EarlierKeys
 	return k
 }
 
-// ofVersion returns k itself, or one of its earlier keys. Conflict: it has none of that version.
+// ofVersion returns the key with the given version, which is either k or one of its earlier keys. It returns
+// Conflict if there is no such key.
 func (k GroupKey) ofVersion(version uint32) (GroupKey, error) {
 	if version == k.version {
 		return k, nil
 	}
+
 	i := slices.IndexFunc(k.earlier, func(e keyring.EarlierKey) bool { return e.Version == version })
 	if i < 0 {
 		return GroupKey{}, fault.New(fault.Conflict, "the key is %s", k.shown())
@@ -52,6 +57,7 @@ func (k GroupKey) ofVersion(version uint32) (GroupKey, error) {
 	if size := len(k.earlier[i].Ciphertext); size != keySize+overhead {
 		return GroupKey{}, fault.New(fault.Invalid, "the encrypted earlier key has %d bytes", size)
 	}
+
 	x, err := k.cipher()
 	if err != nil {
 		return GroupKey{}, err

@@ -9,12 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxEnvelope bounds an envelope.
+// MaxEnvelope is the maximum size of an envelope in bytes.
 const MaxEnvelope = maxFile
 
-// NewEnvelope makes a data key for one file that leaves its machine, such as a snapshot, and wraps it by each
-// of d.URLs: the envelope, which travels in the file. Relative file:// URLs are relative to d.Path; a key
-// file that is missing is made.
+// NewEnvelope generates a data key for a single file that leaves the machine, such as a snapshot. It returns
+// an envelope to store in that file, and a Sealer for the key. The envelope contains the data key wrapped by
+// each provider in d.URLs. Relative file:// URLs are resolved against d.Path, and missing key files are
+// generated.
 func (d Directory) NewEnvelope(ctx context.Context) ([]byte, *Sealer, error) {
 	f, key, err := d.newKey(ctx)
 	if err != nil {
@@ -28,13 +29,15 @@ func (d Directory) NewEnvelope(ctx context.Context) ([]byte, *Sealer, error) {
 	return envelope, sealer, err
 }
 
-// OpenEnvelope opens what NewEnvelope made, by the first key provider that can: d.URLs, wherever the key lies
-// now, then those that the envelope names. Unavailable: no key provider opens it; the error says why of each.
+// OpenEnvelope opens an envelope from NewEnvelope, using the first key provider that works. It tries d.URLs
+// first, since the key may have moved, and then the URLs recorded in the envelope. If every provider fails,
+// it returns an Unavailable error that describes each failure.
 func (d Directory) OpenEnvelope(ctx context.Context, envelope []byte) (*Sealer, error) {
 	f, err := parseFile(envelope)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "envelope: %w", err)
 	}
+
 	var problems []error
 	for _, w := range f.Wraps {
 		for _, raw := range append(slices.Clone(d.URLs), w.URL) {
@@ -47,6 +50,7 @@ func (d Directory) OpenEnvelope(ctx context.Context, envelope []byte) (*Sealer, 
 			}
 		}
 	}
+
 	return nil, fault.New(fault.Unavailable, "none of the key providers can "+
 		"unseal it: %w", errors.Join(problems...))
 }

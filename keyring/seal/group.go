@@ -15,29 +15,29 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// GroupKey opens and seals the secrets of one recipient group in one version. Printed or logged, it does not
-// show itself.
+// GroupKey is one version of the key that encrypts and decrypts a recipient group's secrets. Printing or
+// logging it does not reveal the key.
 type GroupKey struct {
 	group   string
 	version uint32
-	k       func() []byte        // behind a function: see keyring.ProvisioningSecret
+	k       func() []byte        // a function hides the key from fmt; see keyring.ProvisioningSecret
 	earlier []keyring.EarlierKey // encrypted with k
 }
 
-// RecipientGroup is the name of the key's recipient group.
+// RecipientGroup returns the name of the key's recipient group.
 func (k GroupKey) RecipientGroup() string { return k.group }
 
-// Version is the key's version; it grows by one with each rotation.
+// Version returns the key's version, which increases by one with each rotation.
 func (k GroupKey) Version() uint32 { return k.version }
 
 func (k GroupKey) shown() string {
 	return fmt.Sprintf("[key %d of recipient group %s]", k.version, k.group)
 }
 
-// Format shows recipient group and version, whatever the verb.
+// Format implements fmt.Formatter. It prints only the group name and version, regardless of the verb.
 func (k GroupKey) Format(f fmt.State, _ rune) { io.WriteString(f, k.shown()) }
 
-// LogValue shows recipient group and version.
+// LogValue implements slog.LogValuer. It shows only the group name and version.
 func (k GroupKey) LogValue() slog.Value { return slog.StringValue(k.shown()) }
 
 func newGroupKey(group string, version uint32) GroupKey {
@@ -49,8 +49,8 @@ func sealedGroupKey(group string, version uint32, key []byte) GroupKey {
 	return GroupKey{group: group, version: version, k: func() []byte { return key }}
 }
 
-// NewRecipientGroup makes a recipient group, version 1, with its key. members are sealing public keys by node
-// id.
+// NewRecipientGroup creates version 1 of a recipient group and returns its record and key. members maps node
+// IDs to public sealing keys.
 func NewRecipientGroup(
 	name string, members map[string][]byte, now time.Time,
 ) (keyring.RecipientGroup, GroupKey, error) {
@@ -61,9 +61,10 @@ func NewRecipientGroup(
 	return wrapAll(name, 1, members, now)
 }
 
-// Rotate makes the recipient group's next version with a new key for exactly these members. Whoever is left
-// out opens nothing that is sealed from now on; the secrets must be resealed (Reseal) in the same commit
-// unless KeepEarlierKeys follows, and renewed at their source if the reason is mistrust.
+// Rotate creates the next version of a recipient group, with a new key wrapped for exactly the given members.
+// Removed members cannot decrypt anything encrypted from then on. The caller must either re-encrypt the
+// secrets with Reseal in the same commit, or call KeepEarlierKeys. If a removed member is no longer trusted,
+// the secret values themselves must also be replaced at their source.
 func Rotate(
 	a keyring.RecipientGroup, members map[string][]byte, now time.Time,
 ) (keyring.RecipientGroup, GroupKey, error) {
@@ -109,8 +110,8 @@ func groupInfo(name string, version uint32, node string) []byte {
 	return bind("iapmesh/recipient-group/v1", name, strconv.FormatUint(uint64(version), 10), node)
 }
 
-// AddMember wraps the recipient group's key to one more node. A member is wrapped to anew, as when its
-// sealing key has changed.
+// AddMember wraps the recipient group's key for another node. If the node is already a member, its wrapped
+// key is replaced, for example because its sealing key has changed.
 func AddMember(
 	a keyring.RecipientGroup, key GroupKey, node string, pub []byte,
 ) (keyring.RecipientGroup, error) {
@@ -135,18 +136,18 @@ func fits(a keyring.RecipientGroup, key GroupKey) error {
 	return nil
 }
 
-// IsMember reports whether the recipient group's key is wrapped to a node.
+// IsMember reports whether the recipient group's key is wrapped for the node.
 func IsMember(a keyring.RecipientGroup, node string) bool {
 	return slices.ContainsFunc(a.Wraps, func(w keyring.Wrap) bool { return w.Node == node })
 }
 
-// OpenRecipientGroup unwraps the recipient group's key for a member. Denied: the node is none, or the wrap is
-// not for its key.
+// OpenRecipientGroup unwraps the recipient group's key for a member. It returns Denied if the node is not a
+// member or the key was not wrapped for priv.
 func OpenRecipientGroup(a keyring.RecipientGroup, node string, priv SealingKey) (GroupKey, error) {
 	return openGroup(a, node, priv, groupInfo(a.Name, a.Version, node))
 }
 
-// OpenFormat1Group is OpenRecipientGroup for a group that release 0.1 wrote.
+// OpenFormat1Group is like OpenRecipientGroup, but for a group written by release 0.1.
 func OpenFormat1Group(a keyring.RecipientGroup, node string, priv SealingKey) (GroupKey, error) {
 	return openGroup(a, node, priv,
 		bind("iapmesh/audience/v1", a.Name, strconv.FormatUint(uint64(a.Version), 10), node))
@@ -157,10 +158,12 @@ func openGroup(a keyring.RecipientGroup, node string, priv SealingKey, info []by
 		if w.Node != node {
 			continue
 		}
+
 		if len(w.Encapsulated) != encapsulatedSize {
 			return GroupKey{}, fault.New(fault.Invalid, "recipient group %s: the encrypted key has %d bytes", a.Name,
 				len(w.Encapsulated))
 		}
+
 		key, err := UnwrapFrom(priv, info, slices.Concat(w.Encapsulated, w.Ciphertext))
 		if err != nil {
 			return GroupKey{}, fmt.Errorf("recipient group %s, version %d: %w", a.Name, a.Version, err)

@@ -10,20 +10,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxWrapped bounds what is encrypted to one node by HPKE: keys, not data.
+// maxWrapped is the maximum plaintext size for HPKE encryption to a node, which is meant for keys rather than
+// bulk data.
 const maxWrapped = 64 << 10
 
-// SealingKey is a node's HPKE private key: DHKEM(X25519, HKDF-SHA256). Printed or logged, it does not show
-// itself.
+// SealingKey is a node's HPKE private key, using DHKEM(X25519, HKDF-SHA256). Printing or logging it does not
+// reveal the key.
 type SealingKey struct {
-	k func() hpke.PrivateKey // behind a function: see keyring.ProvisioningSecret
+	k func() hpke.PrivateKey // a function hides the key from fmt; see keyring.ProvisioningSecret
 }
 
 func kem() hpke.KEM { return hpke.DHKEM(ecdh.X25519()) }
 
 func holdKey(k hpke.PrivateKey) SealingKey { return SealingKey{func() hpke.PrivateKey { return k }} }
 
-// GenerateSealingKey makes a node's sealing key.
+// GenerateSealingKey generates a new sealing key for a node.
 func GenerateSealingKey() (SealingKey, error) {
 	k, err := kem().GenerateKey()
 	if err != nil {
@@ -32,7 +33,7 @@ func GenerateSealingKey() (SealingKey, error) {
 	return holdKey(k), nil
 }
 
-// ParseSealingKey reads what Bytes wrote: 32 bytes.
+// ParseSealingKey parses the 32-byte private key returned by Bytes.
 func ParseSealingKey(b []byte) (SealingKey, error) {
 	k, err := kem().NewPrivateKey(b)
 	if err != nil {
@@ -43,7 +44,7 @@ func ParseSealingKey(b []byte) (SealingKey, error) {
 	return holdKey(k), nil
 }
 
-// Bytes is the private key, 32 bytes, to be sealed before it is written.
+// Bytes returns the 32-byte private key. The caller must encrypt it before storing it.
 func (k SealingKey) Bytes() ([]byte, error) {
 	if k.k == nil {
 		return nil, fault.New(fault.Internal, "sealing key is missing")
@@ -51,7 +52,7 @@ func (k SealingKey) Bytes() ([]byte, error) {
 	return k.k().Bytes()
 }
 
-// PublicKey is the half that the node's record holds, 32 bytes; nil for the zero value.
+// PublicKey returns the 32-byte public key that is stored in the node's record, or nil for the zero value.
 func (k SealingKey) PublicKey() []byte {
 	if k.k == nil {
 		return nil
@@ -59,14 +60,15 @@ func (k SealingKey) PublicKey() []byte {
 	return k.k().PublicKey().Bytes()
 }
 
-// Format shows no key, whatever the verb.
+// Format implements fmt.Formatter. It prints a placeholder instead of the key, regardless of the verb.
 func (k SealingKey) Format(f fmt.State, _ rune) { io.WriteString(f, "[sealing key]") }
 
-// LogValue shows no key.
+// LogValue implements slog.LogValuer. It shows a placeholder instead of the key.
 func (k SealingKey) LogValue() slog.Value { return slog.StringValue("[sealing key]") }
 
-// WrapTo encrypts to the holder of a sealing key: HPKE base mode, HKDF-SHA256, AES-256-GCM; encapsulated key
-// (32 bytes), then ciphertext. info says what for; UnwrapFrom needs the same.
+// WrapTo encrypts plaintext to the public sealing key pub, using HPKE base mode with HKDF-SHA256 and
+// AES-256-GCM. The result is the 32-byte encapsulated key followed by the ciphertext. info identifies the
+// purpose, and the same value must be passed to UnwrapFrom.
 func WrapTo(pub, info, plaintext []byte) ([]byte, error) {
 	if len(plaintext) > maxWrapped {
 		return nil, fault.New(fault.Invalid, "encrypt: too large (%d bytes; the limit is %d)", len(plaintext),
@@ -84,8 +86,8 @@ func WrapTo(pub, info, plaintext []byte) ([]byte, error) {
 	return out, nil
 }
 
-// UnwrapFrom decrypts what WrapTo made. Denied: it was made for another key or another purpose, or was
-// damaged.
+// UnwrapFrom decrypts the output of WrapTo. It returns Denied if the data is corrupt or was encrypted for a
+// different key or purpose.
 func UnwrapFrom(priv SealingKey, info, wrapped []byte) ([]byte, error) {
 	if priv.k == nil {
 		return nil, fault.New(fault.Internal, "sealing key is missing")
@@ -101,9 +103,10 @@ func UnwrapFrom(priv SealingKey, info, wrapped []byte) ([]byte, error) {
 	return out, nil
 }
 
-const encapsulatedSize = 32 // of X25519
+const encapsulatedSize = 32 // size of an X25519 encapsulated key
 
-// bind joins fields, each after its length, so that no two lists of fields read the same.
+// bind concatenates a domain separator and length-prefixed fields, so that different field lists never
+// produce the same bytes.
 func bind(domain string, fields ...string) []byte {
 	out := []byte(domain)
 	for _, f := range fields {

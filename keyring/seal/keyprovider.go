@@ -24,7 +24,7 @@ import (
 
 const maxURL = 2048
 
-// KeyFileURL is the URL of a key file.
+// KeyFileURL returns the file:// URL for the key file at path.
 func KeyFileURL(path string) string {
 	if !filepath.IsAbs(path) {
 		first, rest, _ := strings.Cut(filepath.ToSlash(path), "/")
@@ -33,8 +33,8 @@ func KeyFileURL(path string) string {
 	return (&url.URL{Scheme: "file", Path: path}).String()
 }
 
-// shown is a key provider's URL as seal.json stores it and errors show it: one that carries the key itself is
-// cut down to its scheme.
+// redactURL returns a key provider's URL in the form used in seal.json and error messages. A URL that
+// contains the key itself is reduced to its scheme.
 func shown(raw string) string {
 	scheme, _, ok := strings.Cut(raw, "://")
 	switch {
@@ -44,23 +44,24 @@ func shown(raw string) string {
 		return scheme + "://"
 	}
 	if u, err := url.Parse(raw); err != nil || u.User != nil {
-		return scheme + "://…" // openKeyProvider refuses it; what is in there may be a password
+		return scheme + "://…" // invalid for openKeyProvider, and may contain a password
 	}
 	return raw
 }
 
-// local reports whether the key of a key provider is at hand, and no service holds it.
+// isLocal reports whether the key provider uses a local key rather than a remote service.
 func local(raw string) bool {
 	scheme, _, _ := strings.Cut(raw, "://")
 	return scheme == keyFileScheme || scheme == localsecrets.Scheme
 }
 
-// ValidURL checks the form of a key provider's URL, and that its scheme is known; it asks nobody. It does not
-// quote what might be a key.
+// ValidURL checks that a key provider's URL is well formed and has a known scheme, without contacting the
+// provider. Its errors never include anything that might be a key.
 func (d Directory) ValidURL(raw string) error {
 	if len(raw) > maxURL {
 		return fault.New(fault.Invalid, "seal URL: too long (%d bytes; the limit is %d)", len(raw), maxURL)
 	}
+
 	scheme, rest, isURL := strings.Cut(raw, "://")
 	switch _, known := d.Openers[scheme]; {
 	case scheme == localsecrets.Scheme && rest == "":
@@ -70,6 +71,7 @@ func (d Directory) ValidURL(raw string) error {
 	default:
 		return fault.New(fault.Invalid, "seal %s: unknown scheme: must be %s", shown(raw), d.schemes())
 	}
+
 	u, err := url.Parse(raw)
 	switch {
 	case err != nil:
@@ -98,13 +100,14 @@ func (d Directory) schemes() string {
 	return text + " or " + localsecrets.Scheme + "://"
 }
 
-// openKeyProvider opens the key provider that a URL names: file://<path of a key file, relative to the
-// directory or absolute>, base64key://<key>, or what d.Openers know.
+// openKeyProvider opens the key provider for a URL. It supports base64key://<key>, the schemes in d.Openers,
+// and file://<path>, where the key file's path is absolute or relative to the data directory.
 func (d Directory) openKeyProvider(ctx context.Context, raw string) (*secrets.Keeper, error) {
 	if err := d.ValidURL(raw); err != nil {
 		return nil, err
 	}
-	mux := new(secrets.URLMux) // its own: whatever a package registered by being imported is not asked
+	// Use a private mux to ignore drivers that register themselves globally on import.
+	mux := new(secrets.URLMux)
 	mux.RegisterKeeper(keyFileScheme, keyFileOpener{d.Path, d.read})
 	mux.RegisterKeeper(localsecrets.Scheme, &localsecrets.URLOpener{})
 	for scheme, opener := range d.Openers {
@@ -122,8 +125,8 @@ func (d Directory) openKeyProvider(ctx context.Context, raw string) (*secrets.Ke
 
 const keyFileScheme = "file"
 
-// keyFileOpener opens file:// URLs for gocloud.dev/secrets: a file of 32 random bytes that nobody else can
-// read.
+// keyFileOpener opens file:// URLs for gocloud.dev/secrets. A key file holds 32 random bytes and must not be
+// accessible to other users.
 type keyFileOpener struct {
 	dir  string
 	read map[string][keySize]byte
@@ -168,6 +171,7 @@ func readKeyFile(path string) (key [keySize]byte, err error) {
 		return key, fault.New(fault.Internal, "seal key file: %w", err)
 	}
 	defer f.Close()
+
 	info, err := f.Stat()
 	if err != nil {
 		return key, fault.New(fault.Internal, "seal key file: %w", err)
@@ -182,13 +186,14 @@ func readKeyFile(path string) (key [keySize]byte, err error) {
 		return key, fault.New(fault.Invalid, "seal key file %s: it has %d bytes, expected %d", path, info.Size(),
 			keySize)
 	}
+
 	if _, err := io.ReadFull(f, key[:]); err != nil {
 		return key, fault.New(fault.Internal, "seal key file %s: %w", path, err)
 	}
 	return key, nil
 }
 
-// ensureKeyFile makes the key file that a file:// URL names, mode 0600, unless it is there.
+// ensureKeyFile creates the key file for a file:// URL with mode 0600, unless it already exists.
 func ensureKeyFile(dir, raw string) error {
 	u, err := url.Parse(raw)
 	if err != nil {
@@ -202,7 +207,7 @@ func ensureKeyFile(dir, raw string) error {
 	return err
 }
 
-// makeKeyFile makes a key file, unless there is one.
+// makeKeyFile creates a random key file unless one already exists, and reports whether it did.
 func makeKeyFile(path string) (made bool, err error) {
 	key := derive.Random(keySize)
 	switch err := writeNew(path, key); {
@@ -214,13 +219,14 @@ func makeKeyFile(path string) (made bool, err error) {
 	return true, nil
 }
 
-// writeNew writes a whole file, mode 0600, durably, or fails with fs.ErrExist; a crash leaves all of it or
-// nothing.
+// writeNew atomically and durably creates a file with mode 0600. It fails with fs.ErrExist if the file
+// already exists.
 func writeNew(path string, content []byte) error {
 	return write(path, content, (*atomicfile.File).Place)
 }
 
-// replaceFile is writeNew for a file that may be there: a crash leaves the old one or the new one.
+// replaceFile is like writeNew, but replaces an existing file. After a crash, either the old or the new file
+// is intact.
 func replaceFile(path string, content []byte) error {
 	if err := write(path, content, (*atomicfile.File).Replace); err != nil {
 		return fault.New(fault.Internal, "write %s: %w", path, err)
@@ -243,8 +249,8 @@ func write(path string, content []byte, place func(*atomicfile.File) error) erro
 	return place(f)
 }
 
-// keepOwner gives a file that root writes to whom the file in its place belongs, or else the directory: the
-// node's user reads it next.
+// keepOwner makes a file written by root readable by the node's user. It gives f the owner of the existing
+// file at path, or of the parent directory if there is no such file.
 func keepOwner(f *os.File, path string) error {
 	if os.Geteuid() != 0 {
 		return nil

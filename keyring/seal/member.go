@@ -5,19 +5,19 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Member opens, for one node, the secrets of the recipient groups that it is a member of.
+// Member decrypts the secrets of the recipient groups that one node belongs to.
 type Member struct {
 	Node string
 	Key  SealingKey
 }
 
-// RecipientGroup opens the key of a recipient group. Denied: the node is no member.
+// RecipientGroup unwraps a recipient group's key. It returns Denied if the node is not a member.
 func (m Member) RecipientGroup(a *keyring.RecipientGroup) (GroupKey, error) {
 	return OpenRecipientGroup(*a, m.Node, m.Key)
 }
 
-// Open opens one secret as a snapshot holds it. NotFound: there is none of that name, or its recipient group
-// is not in this snapshot.
+// Open decrypts the named secret from a snapshot. It returns NotFound if the snapshot does not contain the
+// secret or its recipient group.
 func (m Member) Open(s *keyring.Snapshot, group, name string) ([]byte, error) {
 	a, secret := s.Groups[group], s.Secrets[group+"/"+name]
 	if a == nil || secret == nil {

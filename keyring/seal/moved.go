@@ -10,12 +10,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// seal.json names key files by their absolute paths, also the default key file inside the data directory.
-// After a move such a path leads nowhere, and after a copy it leads to the original's key file, which a
-// rotation of the copy must not replace.
+// seal.json refers to key files by absolute path, including the default key file inside the data directory.
+// If the directory is moved, that path no longer exists. If it is copied, the path points to the original's
+// key file, which a rotation in the copy must not replace.
 
-// Relocate saves the current paths of key files that have moved, so that older releases can open a moved
-// directory, too. It writes nothing if no key file has moved. Conflict: a rotation is running.
+// Relocate updates seal.json with the current paths of key files that have moved, so that older releases can
+// also open a moved directory. It writes nothing if no key file has moved. It returns Conflict if a rotation
+// is in progress.
 func (d Directory) Relocate(ctx context.Context) error {
 	f, err := readFile(d.Path)
 	if err != nil || d.locate(ctx, f).equal(f) {
@@ -48,7 +49,8 @@ func (d Directory) locate(ctx context.Context, f file) file {
 			continue
 		}
 
-		// An interrupted rotation leaves two wraps with one URL, of which only one opens.
+		// Update all matches: an interrupted rotation leaves two wraps with the same URL, and only one of them
+		// can be decrypted.
 		for i := range f.Wraps {
 			if f.Wraps[i].URL == w.URL {
 				f.Wraps[i].URL = url
@@ -58,7 +60,7 @@ func (d Directory) locate(ctx context.Context, f file) file {
 	return f
 }
 
-// movedTo returns the URL of the key file that opens w instead of the file that w names, or "".
+// movedTo returns the new URL of w's key file if that file has moved, or "" otherwise.
 func (d Directory) movedTo(ctx context.Context, f file, w fileWrap) string {
 	stored := d.pathOf(w.URL)
 	dir, err := filepath.Abs(d.Path)
@@ -76,7 +78,7 @@ func (d Directory) movedTo(ctx context.Context, f file, w fileWrap) string {
 		return path != "" && !slices.ContainsFunc(f.Wraps, named) && opens(url)
 	}
 
-	// Any parent of the key file may have been the data directory.
+	// Any ancestor directory of the key file may have been the old data directory.
 	for parent := filepath.Dir(stored); parent != filepath.Dir(parent); parent = filepath.Dir(parent) {
 		own := KeyFileURL(filepath.Join(dir, strings.TrimPrefix(stored, parent)))
 		if replaces(own) && (isOtherDataDirectory(parent, dir) || !opens(w.URL)) {
@@ -90,14 +92,14 @@ func (d Directory) movedTo(ctx context.Context, f file, w fileWrap) string {
 	return ""
 }
 
-// sameFilePath compares two paths, which may be relative to the working directory.
+// sameFilePath reports whether a and b are the same path after resolving them against the working directory.
 func sameFilePath(a, b string) bool {
 	absA, errA := filepath.Abs(a)
 	absB, errB := filepath.Abs(b)
 	return errA == nil && errB == nil && absA == absB
 }
 
-// isOtherDataDirectory reports whether path is a sealed directory, and not just another name for own.
+// isOtherDataDirectory reports whether path is a sealed data directory other than own.
 func isOtherDataDirectory(path, own string) bool {
 	if _, err := readFile(path); fault.Is(err, fault.NotFound) {
 		return false

@@ -19,13 +19,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Wrap is one wrap of a directory's data key.
+// Wrap is the status of one wrapped copy of a directory's data key.
 type Wrap struct {
-	URL string // without any key
-	Err error  // why it does not open now; nil: it opens
+	URL string // key provider's URL, with any embedded key removed
+	Err error  // why unwrapping failed, or nil if it succeeded
 }
 
-// Wraps tries every wrap of the directory. NotFound: it is not sealed.
+// Wraps tries to unwrap each copy of the directory's data key and returns the results. It returns NotFound if
+// the directory is not sealed.
 func (d Directory) Wraps(ctx context.Context) ([]Wrap, error) {
 	f, err := readFile(d.Path)
 	if err != nil {
@@ -39,41 +40,47 @@ func (d Directory) Wraps(ctx context.Context) ([]Wrap, error) {
 	return wraps, nil
 }
 
-// Rotated is what a rotation did.
+// Rotated describes the result of a seal rotation.
 type Rotated struct {
-	Opened   string   `json:"opened_by"`                    // the key provider that opened the data key
-	Wraps    []string `json:"wraps"`                        // the key providers that wrap it now
-	Dropped  []string `json:"dropped,omitempty"`            // those that do so no longer
-	Replaced []string `json:"replaced_key_files,omitempty"` // key files that hold a new key now
-	Removed  []string `json:"removed_key_files,omitempty"`  // key files that are gone
-	// Key files outside of the directory that no longer open it; others may need them, so they stay.
+	Opened   string   `json:"opened_by"`                    // the key provider that unwrapped the data key
+	Wraps    []string `json:"wraps"`                        // the key providers that now wrap the data key
+	Dropped  []string `json:"dropped,omitempty"`            // the key providers that were removed
+	Replaced []string `json:"replaced_key_files,omitempty"` // key files that now hold a new key
+	Removed  []string `json:"removed_key_files,omitempty"`  // key files that were deleted
+	// Left lists the key files outside the directory that no longer unseal it. They are not deleted, because
+	// other directories may still use them.
 	Left []string `json:"left_key_files,omitempty"`
 }
 
-// Rotate wraps the data key anew, by exactly these key providers; none: those of d.URLs, or else of
-// seal.json. A key file that opens the directory until now gets a new key; one that is not there is made; any
-// other is used as it is. The data key stays: a node that runs goes on.
+// Rotate rewraps the data key with exactly the key providers in to. If to is empty, it uses d.URLs, or
+// failing that, the providers in seal.json. A key file that currently unseals the directory gets a new key, a
+// missing key file is generated, and any other key file is used as is. The data key does not change, so a
+// running node is unaffected.
 //
-// It survives being killed anywhere: seal.json first holds the new wraps beside the old ones; only then do
-// new key files take the place of old ones, each by one rename; only then are the old wraps dropped, and
-// after them the key files that nobody names any more. Whichever key files are there, one wrap opens. An
-// error leaves the wraps of before in place. Conflict: another rotation runs. Unavailable: a key provider
-// does not answer now.
+// Rotate is crash-safe. It first writes the new wraps to seal.json alongside the old ones, then replaces each
+// key file with an atomic rename, then drops the old wraps, and finally deletes unreferenced key files. At
+// every step, at least one wrap can be decrypted with the key files on disk. On error, the old wraps stay in
+// place.
+//
+// It returns Conflict if another rotation is in progress, and Unavailable if a key provider is unreachable.
 func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 	var err error
 	if d.Path, err = filepath.Abs(d.Path); err != nil {
 		return nil, fault.New(fault.Invalid, "data directory: %w", err)
 	}
+
 	unlock, err := d.lock()
 	if err != nil {
 		return nil, err
 	}
 	defer unlock()
+
 	f, err := readFile(d.Path)
 	if err != nil {
 		return nil, err
 	}
 	f = d.locate(ctx, f)
+
 	r := &rotation{Directory: d, ours: map[string]bool{}}
 	if err := r.open(ctx, f); err != nil {
 		return nil, err
@@ -81,6 +88,7 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 	if r.to, err = d.targets(to, f); err != nil {
 		return nil, err
 	}
+
 	if err := r.sweep(); err != nil {
 		return nil, err
 	}
@@ -89,9 +97,11 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 		return nil, err
 	}
 	r.at("prepared")
+
 	if err := r.swap(ctx); err != nil {
 		return nil, err
 	}
+
 	if err := r.write(r.fresh); err != nil {
 		return nil, err
 	}
@@ -99,26 +109,26 @@ func (d Directory) Rotate(ctx context.Context, to []string) (*Rotated, error) {
 	return r.finish(f)
 }
 
-// rotation is one under way.
 type rotation struct {
 	Directory
 	key    []byte
 	opened string
-	kept   []fileWrap      // the old wraps, without those that certainly open nothing
-	ours   map[string]bool // paths of key files that opened the directory until now
+	kept   []fileWrap      // the old wraps, except those known to be undecryptable
+	ours   map[string]bool // paths of the key files that unsealed the directory before this rotation
 	to     []string
 	fresh  []fileWrap
 	swaps  []keySwap
-	made   []string // key files that were not there
+	made   []string // key files created by this rotation
 }
 
-// keySwap is a key file and its next content.
+// keySwap is a key file's path and the new key to write to it.
 type keySwap struct {
 	path string
 	key  []byte
 }
 
-// lock keeps rotations apart. It is the directory's own, so it leaves no file, and ends with the process.
+// lock prevents concurrent rotations. It locks the directory itself, so there is no lock file, and the lock
+// is released when the process exits.
 func (d Directory) lock() (unlock func(), err error) {
 	release, err := atomicfile.Lock(os.Open(d.Path))
 	switch {
@@ -129,10 +139,10 @@ func (d Directory) lock() (unlock func(), err error) {
 	case err != nil:
 		return nil, fault.New(fault.Invalid, "data directory: %w", err)
 	}
-	return func() { _ = release() }, nil // it was only read
+	return func() { _ = release() }, nil // nothing was written, so the error does not matter
 }
 
-// open finds the data key, and what each wrap is worth.
+// open unwraps the data key, and records which wraps to keep and which key files are in use.
 func (r *rotation) open(ctx context.Context, f file) error {
 	var problems []error
 	for _, w := range f.Wraps {
@@ -147,19 +157,20 @@ func (r *rotation) open(ctx context.Context, f file) error {
 				r.ours[path] = true
 			}
 		case path != "" && fault.Is(err, fault.Invalid) && errors.Is(err, errWrongKey):
-			continue // a rotation that ended early left it: that key file has another key
+			continue // stale wrap from an interrupted rotation; the key file holds a different key
 		default:
 			problems = append(problems, err)
 		}
 		r.kept = append(r.kept, w)
 	}
+
 	if r.key == nil {
 		return r.closed(append(problems, errWrongKey))
 	}
 	return nil
 }
 
-// targets are the key providers to wrap by.
+// targets returns the validated URLs of the key providers that will wrap the data key.
 func (d Directory) targets(to []string, f file) ([]string, error) {
 	if len(to) == 0 {
 		to = d.URLs
@@ -171,9 +182,11 @@ func (d Directory) targets(to []string, f file) ([]string, error) {
 			}
 		}
 	}
+
 	if len(to) > MaxURLs {
 		return nil, fault.New(fault.Invalid, "seal: got %d URLs, expected 1 to %d", len(to), MaxURLs)
 	}
+
 	for i, raw := range to {
 		if err := d.ValidURL(raw); err != nil {
 			return nil, err
@@ -188,7 +201,7 @@ func (d Directory) targets(to []string, f file) ([]string, error) {
 	return to, nil
 }
 
-// pathOf is the key file of a file:// URL; of any other it is empty.
+// pathOf returns the key file path of a file:// URL, or "" for any other URL.
 func (d Directory) pathOf(raw string) string {
 	if !strings.HasPrefix(raw, keyFileScheme+"://") {
 		return ""
@@ -204,7 +217,8 @@ func (d Directory) pathOf(raw string) string {
 	return filepath.Clean(path)
 }
 
-// sweep removes what writers that were killed left behind: nothing but a writer ever reads it.
+// removeTempFiles deletes temporary files left behind by interrupted writes. This is safe because only the
+// writer ever reads them.
 func (r *rotation) sweep() error {
 	paths := []string{filepath.Join(r.Path, FileName)}
 	for _, raw := range r.to {
@@ -212,12 +226,14 @@ func (r *rotation) sweep() error {
 			paths = append(paths, path)
 		}
 	}
+
 	for _, path := range paths {
 		dir := filepath.Dir(path)
 		entries, err := os.ReadDir(dir)
 		if err != nil {
 			return fault.New(fault.Invalid, "seal: %w", err)
 		}
+
 		for _, e := range entries {
 			if !atomicfile.Temporary(e.Name(), path) {
 				continue
@@ -230,7 +246,7 @@ func (r *rotation) sweep() error {
 	return nil
 }
 
-// prepare makes what key files are missing, and the new wraps, and proves that each opens.
+// prepare creates any missing key files and the new wraps, and verifies that each wrap can be decrypted.
 func (r *rotation) prepare(ctx context.Context) error {
 	for _, raw := range r.to {
 		by := raw
@@ -251,6 +267,7 @@ func (r *rotation) prepare(ctx context.Context) error {
 				r.at("made " + filepath.Base(path))
 			}
 		}
+
 		wrapped, err := r.wrap(ctx, by, r.key)
 		if err == nil {
 			err = r.verify(ctx, by, wrapped, r.key)
@@ -263,23 +280,26 @@ func (r *rotation) prepare(ctx context.Context) error {
 	return nil
 }
 
-// undo removes what prepare made: nothing needs it.
+// undo deletes the key files that prepare created, which nothing refers to yet.
 func (r *rotation) undo() {
 	for _, path := range r.made {
 		_ = os.Remove(path)
 	}
 }
 
-// swap puts new keys into key files, while seal.json holds the wraps by the old and the new ones.
+// swap writes the new keys to the key files. It first updates seal.json to hold the wraps for both the old
+// and the new keys.
 func (r *rotation) swap(ctx context.Context) error {
 	if len(r.swaps) == 0 {
 		return nil
 	}
+
 	if err := r.write(append(slices.Clone(r.fresh), r.kept...)); err != nil {
 		r.undo()
 		return err
 	}
 	r.at("wraps of both")
+
 	for _, next := range r.swaps {
 		if err := replaceFile(next.path, next.key); err != nil {
 			return fmt.Errorf("seal key file: %w: run the rotation again; until then, both the old and the new key "+
@@ -287,8 +307,9 @@ func (r *rotation) swap(ctx context.Context) error {
 		}
 		r.at("replaced " + filepath.Base(next.path))
 	}
+
 	for _, w := range r.fresh {
-		if r.ours[r.pathOf(w.URL)] { // as it lies on the disk now
+		if r.ours[r.pathOf(w.URL)] { // verify against the key file as written to disk
 			if err := r.verify(ctx, w.URL, w.Wrapped, r.key); err != nil {
 				return err
 			}
@@ -297,7 +318,7 @@ func (r *rotation) swap(ctx context.Context) error {
 	return nil
 }
 
-// write replaces seal.json, durably and at once.
+// write replaces seal.json atomically and durably.
 func (r *rotation) write(wraps []fileWrap) error {
 	content, err := file{Version: 1, Wraps: wraps}.encode()
 	if err != nil {
@@ -306,17 +327,20 @@ func (r *rotation) write(wraps []fileWrap) error {
 	return replaceFile(filepath.Join(r.Path, FileName), content)
 }
 
-// finish removes key files that no wrap names any more, now that the wraps are on the disk.
+// finish deletes the key files that are no longer referenced. It must run only after the new wraps are on
+// disk.
 func (r *rotation) finish(before file) (*Rotated, error) {
 	out := &Rotated{Opened: r.opened}
 	for _, next := range r.swaps {
 		out.Replaced = append(out.Replaced, next.path)
 	}
+
 	var paths []string
 	for _, w := range r.fresh {
 		out.Wraps = append(out.Wraps, w.URL)
 		paths = append(paths, r.pathOf(w.URL))
 	}
+
 	var errs []error
 	for _, w := range before.Wraps {
 		path := r.pathOf(w.URL)
@@ -324,6 +348,7 @@ func (r *rotation) finish(before file) (*Rotated, error) {
 			slices.Contains(paths, path) {
 			continue
 		}
+
 		out.Dropped = append(out.Dropped, w.URL)
 		switch {
 		case !r.ours[path]:
@@ -339,13 +364,14 @@ func (r *rotation) finish(before file) (*Rotated, error) {
 			out.Removed = append(out.Removed, path)
 		}
 	}
+
 	if err := atomicfile.SyncDir(r.Path); err != nil {
 		errs = append(errs, fault.New(fault.Internal, "seal: %w", err))
 	}
 	return out, errors.Join(errs...)
 }
 
-// at is where a test may end the process.
+// at calls the test hook, which may kill the process at the named step.
 func (d Directory) at(step string) {
 	if d.step != nil {
 		d.step(step)

@@ -1,11 +1,12 @@
-// Package seal encrypts secrets at rest. A Sealer encrypts a node's data directory with a data key, which a
-// key file or a KMS protects. A GroupKey encrypts what several nodes must share, and is itself encrypted
-// for each member of the recipient group (HPKE). See docs/decisions/0017-a-kms-can-open-the-seal.md.
+// Package seal encrypts secrets at rest. A Sealer encrypts a node's data directory with a data key, which is
+// protected by a key file or a KMS. A GroupKey encrypts the secrets that several nodes share, and is itself
+// encrypted with HPKE for each member of the recipient group. See
+// docs/decisions/0017-a-kms-can-open-the-seal.md.
 //
-// Invariants. There is no data key for the whole mesh: a stolen disk opens at most itself. Data can be
-// decrypted only with the context, or the name and version, with which it was encrypted. This package does
-// not log, and no error contains a key, a plaintext, or the URL of a key provider that contains a key. Who
-// is a member, and when keys are rotated, is decided by keyring and the leader.
+// There is no mesh-wide data key, so a stolen disk exposes at most its own data. Data can be decrypted only
+// with the same context, or the same name and version, that it was encrypted with. This package does not log,
+// and its errors never contain a key, a plaintext, or a key provider URL that embeds a key. Package keyring
+// and the leader decide group membership and when to rotate keys.
 package seal
 
 import (
@@ -17,14 +18,14 @@ import (
 const (
 	version   = 1
 	keySize   = 32
-	nonceSize = 24 // of XAES-256-GCM
+	nonceSize = 24 // XAES-256-GCM nonce
 	overhead  = 1 + nonceSize + tagSize
 )
 
-// Overhead is by how many bytes sealing makes a plaintext longer.
+// Overhead is the number of bytes that sealing adds to a plaintext.
 const Overhead = overhead
 
-// Sealer seals what a node writes into its data directory. It is safe for concurrent use.
+// Sealer encrypts the data that a node writes to its data directory. It is safe for concurrent use.
 type Sealer struct {
 	aead     *xaes
 	provider string
@@ -38,27 +39,29 @@ func newSealer(dataKey []byte, provider string) (*Sealer, error) {
 	return &Sealer{aead, provider}, nil
 }
 
-// KeyProvider is the URL of the key provider that opened it, without any key.
+// KeyProvider returns the URL of the key provider that unwrapped the data key, with any embedded key removed.
 func (s *Sealer) KeyProvider() string { return s.provider }
 
-// Seal encrypts: version(1)=1 ‖ nonce(24) ‖ ciphertext and tag, XAES-256-GCM (C2SP) under a random nonce.
-// context says what is sealed and where it lies; it is authenticated, not stored, and Open needs the same.
+// Seal encrypts plaintext with XAES-256-GCM (C2SP) and a random nonce. The result is a version byte (1), the
+// 24-byte nonce, and the ciphertext with its tag. context identifies the data and where it is stored. It is
+// authenticated but not included in the result, and the same value must be passed to Open.
 func (s *Sealer) Seal(plaintext, context []byte) ([]byte, error) {
 	return s.aead.seal(plaintext, context), nil
 }
 
-// Open decrypts what Seal made. Internal: it was damaged, sealed under another data key, or for another
-// context.
+// Open decrypts the output of Seal. It returns Internal if the data is corrupt or was sealed with a different
+// data key or context.
 func (s *Sealer) Open(sealed, context []byte) ([]byte, error) { return s.aead.open(sealed, context) }
 
-// String keeps the key out of logs.
+// String returns a placeholder, to keep the key out of logs.
 func (s *Sealer) String() string { return "sealer" }
 
-// seal puts version and nonce before the ciphertext. The version is authenticated with the context.
+// seal encrypts plaintext and prepends the version and nonce. The version is authenticated along with the
+// context.
 func (x *xaes) seal(plaintext, context []byte) []byte {
 	out := make([]byte, 1+nonceSize, overhead+len(plaintext))
 	out[0] = version
-	rand.Read(out[1:]) // never fails: crypto/rand ends the process instead
+	rand.Read(out[1:]) // never returns an error; crypto/rand crashes the process instead
 	return x.sealTo(out, out[1:1+nonceSize], plaintext, aad(context))
 }
 

@@ -9,10 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// MaxSecret bounds a secret's plaintext.
+// MaxSecret is the maximum size of a secret's plaintext in bytes.
 const MaxSecret = 64 << 10
 
-// NewSecret encrypts a secret of the key's recipient group, bound to recipient group, name and version.
+// NewSecret encrypts a secret with a recipient group's key. The ciphertext is bound to the group, the
+// secret's name and the key's version.
 func NewSecret(key GroupKey, name string, plaintext []byte, now time.Time) (keyring.Secret, error) {
 	if name == "" || len(name) > 512 || len(plaintext) > MaxSecret {
 		return keyring.Secret{}, fault.New(fault.Invalid,
@@ -28,21 +29,24 @@ func NewSecret(key GroupKey, name string, plaintext []byte, now time.Time) (keyr
 	return s, nil
 }
 
-// OpenSecret decrypts a secret, with the key or one of its earlier keys. Conflict: the key is of another
-// recipient group than the secret, or none of them has the secret's version.
+// OpenSecret decrypts a secret with key or one of its earlier keys. It returns Conflict if the secret belongs
+// to a different recipient group, or if none of the keys has the secret's version.
 func OpenSecret(key GroupKey, s keyring.Secret) ([]byte, error) {
 	if s.RecipientGroup != key.group {
 		return nil, fault.New(fault.Conflict, "secret %s/%s, version %d: the key is %s", s.RecipientGroup,
 			s.Name, s.Version, key.shown())
 	}
+
 	key, err := key.ofVersion(s.Version)
 	if err != nil {
 		return nil, fmt.Errorf("secret %s/%s, version %d: %w", s.RecipientGroup, s.Name, s.Version, err)
 	}
+
 	if len(s.Ciphertext) > MaxSecret+overhead {
 		return nil, fault.New(fault.Invalid, "secret %s/%s: too large (%d bytes)", s.RecipientGroup, s.Name,
 			len(s.Ciphertext))
 	}
+
 	x, err := key.cipher()
 	if err != nil {
 		return nil, err
@@ -54,7 +58,7 @@ func OpenSecret(key GroupKey, s keyring.Secret) ([]byte, error) {
 	return plaintext, nil
 }
 
-// Reseal moves a secret from one version of its recipient group's key to the next.
+// Reseal re-encrypts a secret with the next version of its recipient group's key.
 func Reseal(old, next GroupKey, s keyring.Secret, now time.Time) (keyring.Secret, error) {
 	if old.group != next.group {
 		return keyring.Secret{}, fault.New(fault.Invalid, "secret %s/%s: cannot move to recipient group %s",

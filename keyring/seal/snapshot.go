@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// WrapForSnapshot encrypts a recipient group's key to a snapshot's opening key, so that the snapshot can be
-// restored where no member of the recipient group is left.
+// WrapForSnapshot encrypts a recipient group's key to opening, the public key that protects a snapshot. This
+// allows the snapshot to be restored even if no member of the group survives.
 func WrapForSnapshot(key GroupKey, opening []byte) ([]byte, error) {
 	if key.k == nil {
 		return nil, fault.New(fault.Internal, "recipient group: the key is missing")
@@ -20,8 +20,8 @@ func WrapForSnapshot(key GroupKey, opening []byte) ([]byte, error) {
 	return out, nil
 }
 
-// OpenFromSnapshot is the inverse of WrapForSnapshot. Denied: it was wrapped to another key, or for another
-// recipient group or version.
+// OpenFromSnapshot is the inverse of WrapForSnapshot. It returns Denied if the group key was wrapped for a
+// different key, recipient group or version.
 func OpenFromSnapshot(opening SealingKey, group string, version uint32, wrapped []byte) (GroupKey, error) {
 	key, err := UnwrapFrom(opening, snapshotInfo(group, version), wrapped)
 	if err != nil {

@@ -13,9 +13,9 @@ const (
 	half    = nonceSize / 2
 )
 
-// xaes is XAES-256-GCM (c2sp.org/XAES-256-GCM): AES-256-GCM under a key derived from the first half of a
-// 24-byte nonce. Plain AES-256-GCM with random nonces wears a key out after 2^32 messages, which a busy log
-// writes within months; this one lasts 2^80.
+// xaes implements XAES-256-GCM (c2sp.org/XAES-256-GCM), which is AES-256-GCM with a key derived from the
+// first half of a 24-byte nonce. With random nonces, a plain AES-256-GCM key is safe for only 2^32 messages,
+// which a busy log can reach within months. An XAES key is safe for 2^80.
 type xaes struct {
 	block cipher.Block
 	k1    [aes.BlockSize]byte // CMAC's first subkey
@@ -39,7 +39,7 @@ func newXAES(key []byte) (*xaes, error) {
 	return x, nil
 }
 
-// derive makes the AES-256-GCM of a nonce.
+// derive returns the AES-256-GCM cipher whose key is derived from nonce.
 func (x *xaes) derive(nonce []byte) cipher.AEAD {
 	key := make([]byte, 0, keySize)
 	for counter := byte(1); counter <= 2; counter++ {
@@ -51,11 +51,11 @@ func (x *xaes) derive(nonce []byte) cipher.AEAD {
 	}
 	block, err := aes.NewCipher(key)
 	if err != nil {
-		panic(err) // 32 bytes: cannot be
+		panic(err) // unreachable: the key is always 32 bytes
 	}
 	gcm, err := cipher.NewGCM(block)
 	if err != nil {
-		panic(err) // AES has GCM's block size
+		panic(err) // unreachable: AES has the block size that GCM requires
 	}
 	return gcm
 }
