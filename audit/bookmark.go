@@ -10,36 +10,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Bookmark is what a Verifier knew of a run at its last verified checkpoint. Another Verifier can go on from
-// there. It believes the bookmark, so this must never come from an aggregator.
+// Bookmark is a Verifier's saved state for one run, as of the run's last verified checkpoint. Another
+// Verifier can resume from it. A bookmark is trusted, so it must never come from an aggregator.
 type Bookmark struct {
-	RunReport                   // with the findings up to there
+	RunReport                   // includes the findings up to the checkpoint
 	Edge      []byte            `json:"edge"`               // the body of the edge frame at Size
-	Previous  map[string]string `json:"previous,omitempty"` // how the first record names the run before it
-	Repeated  *uint64           `json:"repeated,omitempty"` // the first record of that run which this one repeats
-	// The records before this one were deleted, when, and when the node had signed them.
+	Previous  map[string]string `json:"previous,omitempty"` // the previous run, as described by the first record
+	// Repeated is the first record of the previous run that this run repeats.
+	Repeated *uint64 `json:"repeated,omitempty"`
+	// Records before DeletedBefore were deleted at DeletedAt. The node had signed them by DeletedSigned.
 	DeletedBefore uint64    `json:"deleted_before,omitempty"`
 	DeletedAt     time.Time `json:"deleted_at,omitzero"`
 	DeletedSigned time.Time `json:"deleted_signed,omitzero"`
 }
 
-// mark is how far a run was at its last verified checkpoint.
+// mark is the state of a run at its last verified checkpoint.
 type mark struct {
-	report RunReport // its Findings are a prefix of the run's
-	tree   *Tree     // nil: there is no such checkpoint
+	report RunReport // its Findings are a prefix of the run's findings
+	tree   *Tree     // nil if no checkpoint has been verified
 }
 
-// span is the records from ≤ seq < to.
+// span is the half-open range of sequence numbers [from, to).
 type span struct{ from, to uint64 }
 
-// setMark notes a checkpoint that was verified.
+// setMark saves the run's state after a checkpoint has been verified.
 func (s *runState) setMark() {
-	if len(s.leaves) == 0 { // else records are counted that it does not cover
+	if len(s.leaves) == 0 { // otherwise the report counts records that the checkpoint does not cover
 		s.mark = mark{s.report, s.tree.Clone()}
 	}
 }
 
-// Bookmarks returns one for each run that has a verified checkpoint, by node and run. Call it after Report.
+// Bookmarks returns a bookmark for each run that has a verified checkpoint, sorted by node and run. Call it
+// after Report.
 func (v *Verifier) Bookmarks() (all []Bookmark) {
 	for _, k := range slices.SortedFunc(maps.Keys(v.runs), func(a, b runKey) int {
 		return cmp.Or(cmp.Compare(a.node, b.node), cmp.Compare(a.run, b.run))
@@ -56,23 +58,26 @@ func (v *Verifier) Bookmarks() (all []Bookmark) {
 				b.Previous[name] = value
 			}
 		}
+
 		b.Earlier, b.Findings = 0, slices.Clone(s.report.Findings[:len(b.Findings)])
 		for i := range b.Findings {
 			f := &b.Findings[i]
-			f.To, f.Lost, f.Accepted = min(f.To, b.Size), false, false // findEach may have gone on with it
+			f.To, f.Lost, f.Accepted = min(f.To, b.Size), false, false // flagEach may have extended f past b.Size
 		}
 		all = append(all, b)
 	}
 	return all
 }
 
-// Resume begins a run at a bookmark, before any frame of it is added. Frames before the bookmark are not
-// checked again. Its records must still be stored: those are missing that neither Add nor Skipped names.
+// Resume starts verifying a run from a bookmark. Call it before adding any frame of the run. Frames before
+// the bookmark are not verified again, but their records must still be stored: a record that is passed to
+// neither Add nor Skipped is reported as missing.
 func (v *Verifier) Resume(b Bookmark) error {
 	run, tree, err := b.open()
 	if err != nil {
 		return err
 	}
+
 	v.change(b.Node, run, func(s *runState) {
 		found := s.report.Findings
 		s.report = b.RunReport
@@ -89,8 +94,8 @@ func (v *Verifier) Resume(b Bookmark) error {
 	return nil
 }
 
-// Expect has a run read from its beginning, and requires that it reaches the bookmark with the same records.
-// So it finds what the log alone cannot show: that the newest records are gone.
+// Expect requires that a run, verified from its start, reaches the bookmark with the same records. This
+// detects the removal of the newest records, which the log alone cannot show.
 func (v *Verifier) Expect(b Bookmark) error {
 	run, _, err := b.open()
 	if err == nil {
@@ -99,7 +104,7 @@ func (v *Verifier) Expect(b Bookmark) error {
 	return err
 }
 
-// denies reports whether r, which may be nil, has proved another root for this size.
+// contradicts reports whether r has verified a different root at the given tree size. r may be nil.
 func (r *RunReport) denies(size uint64, root Hash) bool {
 	return r != nil && r.Size == size && r.Root != fmt.Sprintf("%x", root[:])
 }
@@ -116,8 +121,8 @@ func (b *Bookmark) open() (Run, *Tree, error) {
 	return run, tree, nil
 }
 
-// Skipped takes an aggregator's word that it still stores the records from ≤ seq < to of a run that was
-// resumed, or has deleted them for their age.
+// Skipped records an aggregator's claim that it still stores the records [from, to) of a resumed run, or has
+// deleted them because of their age. The claim is not verified.
 func (v *Verifier) Skipped(node string, run Run, from, to uint64) {
 	if v.runs[runKey{node, run}] != nil {
 		v.change(node, run, func(s *runState) { s.stored(from, to) })
@@ -134,7 +139,7 @@ func (s *runState) stored(from, to uint64) {
 	}
 }
 
-// beforeBookmark reports whether an earlier verification has covered the frame.
+// beforeBookmark reports whether an earlier verification already covered the frame.
 func (s *runState) beforeBookmark(f Frame) bool {
 	switch {
 	case s.resumed == 0:
@@ -148,7 +153,8 @@ func (s *runState) beforeBookmark(f Frame) bool {
 	return f.Seq <= s.resumed
 }
 
-// holdToBookmark finds the records that an earlier verification has proved, and that are gone since.
+// checkBookmark reports records as missing if an earlier verification covered them but they are no longer in
+// the log.
 func (s *runState) holdToBookmark() {
 	const text = "previously verified records are no longer in the audit log"
 	if e := s.expected; e != nil && s.holdTo(e.Size, text) {
@@ -157,6 +163,7 @@ func (s *runState) holdToBookmark() {
 	if s.resumed == 0 {
 		return
 	}
+
 	known := append(s.kept, span{s.resumed, s.resumed}) //nolint:gocritic // kept is not used again
 	for _, f := range s.report.Findings {
 		if f.Kind == FindingMissing || f.Kind == FindingDeleted {
@@ -164,6 +171,7 @@ func (s *runState) holdToBookmark() {
 		}
 	}
 	slices.SortFunc(known, func(a, b span) int { return cmp.Compare(a.from, b.from) })
+
 	next := uint64(0)
 	for _, k := range known {
 		if next < k.from && next < s.resumed {

@@ -17,18 +17,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// MaxNote is the longest signed checkpoint in bytes.
+// MaxNote is the maximum size of a signed checkpoint in bytes.
 const MaxNote = 4 << 10
 
-// Checkpoint is what a node states each second about its tree. Its text is a C2SP tlog-checkpoint:
+// Checkpoint describes the current state of a node's Merkle tree. A node signs one every second. It is
+// encoded as a C2SP tlog-checkpoint:
 //
 //	iapmesh/audit/v1/<mesh>/<node>/<run>
 //	<size>
 //	<root, base64>
 //	time <RFC 3339, UTC>
 //
-// It is signed as a C2SP signed note with the node's Ed25519 key (signature type 1). The first line separates
-// it from all else that this key signs: nothing else begins with "iapmesh/audit/v1/".
+// It is signed as a C2SP signed note with the node's Ed25519 key (signature type 1). The first line provides
+// domain separation: nothing else that this key signs starts with "iapmesh/audit/v1/".
 type Checkpoint struct {
 	Mesh, Node string
 	Run        Run
@@ -43,7 +44,7 @@ func originOf(mesh, node string, run Run) string {
 	return originPrefix + mesh + "/" + node + "/" + run.String()
 }
 
-// text is what is signed. It is strict in what it writes; parseCheckpoint takes nothing else.
+// text returns the canonical encoding that is signed. parseCheckpoint accepts no other encoding.
 func (c Checkpoint) text() string {
 	var b strings.Builder
 	b.WriteString(originOf(c.Mesh, c.Node, c.Run))
@@ -57,13 +58,14 @@ func (c Checkpoint) text() string {
 	return b.String()
 }
 
-// Signer is a node's key: it signs with Ed25519 (no pre-hash). crypto/ed25519 keys become one by SignWith.
+// Signer signs messages with a node's Ed25519 key, without pre-hashing. Use SignWith to wrap a crypto/ed25519
+// key.
 type Signer interface {
 	Public() ed25519.PublicKey
 	Sign(message []byte) ([]byte, error)
 }
 
-// SignWith makes a Signer of a private key.
+// SignWith returns a Signer that uses the given private key.
 func SignWith(key ed25519.PrivateKey) Signer { return keySigner(key) }
 
 type keySigner ed25519.PrivateKey
@@ -91,8 +93,8 @@ func (c Checkpoint) Sign(s Signer) ([]byte, error) {
 	return signed, nil
 }
 
-// OpenCheckpoint verifies a note against the key of the node that it must be from and returns the checkpoint.
-// Kind Invalid if it is no checkpoint, Denied if the node's signature is absent or wrong.
+// OpenCheckpoint verifies that a note was signed by the given node's key and returns its checkpoint. It
+// returns Invalid if the note is not a checkpoint, and Denied if the node's signature is missing or wrong.
 func OpenCheckpoint(signed []byte, node string, key ed25519.PublicKey) (Checkpoint, error) {
 	c, err := Peek(signed)
 	if err != nil {
@@ -112,7 +114,7 @@ func OpenCheckpoint(signed []byte, node string, key ed25519.PublicKey) (Checkpoi
 	return c, nil
 }
 
-// Peek parses a note's text without verifying any signature: for what is not decided on it.
+// Peek parses a signed checkpoint without verifying any signature. Do not base trust decisions on the result.
 func Peek(signed []byte) (Checkpoint, error) {
 	if err := fileformat.Check(formatOf(signed), 1); err != nil {
 		return Checkpoint{}, fmt.Errorf("checkpoint: %w", err)
@@ -129,8 +131,8 @@ func Peek(signed []byte) (Checkpoint, error) {
 	return parseCheckpoint(text + "\n")
 }
 
-// formatOf is the N of "iapmesh/audit/vN/" at the beginning of a note, or 0. It is also the format of the
-// records that the checkpoint covers.
+// formatOf returns the version N from a note's "iapmesh/audit/vN/" prefix, or 0 if there is no such prefix.
+// The records that the checkpoint covers have the same format version.
 func formatOf(signed []byte) uint64 {
 	rest, ok := strings.CutPrefix(string(signed[:min(len(signed), 32)]), "iapmesh/audit/v")
 	number, _, _ := strings.Cut(rest, "/")
@@ -147,6 +149,7 @@ func parseCheckpoint(text string) (Checkpoint, error) {
 			"size, root, time",
 			len(lines)-1)
 	}
+
 	var c Checkpoint
 	rest, ok := strings.CutPrefix(lines[0], originPrefix)
 	parts := strings.Split(rest, "/")
@@ -154,10 +157,12 @@ func parseCheckpoint(text string) (Checkpoint, error) {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: invalid origin %.80q", lines[0])
 	}
 	c.Mesh, c.Node = parts[0], parts[1]
+
 	var err error
 	if c.Run, err = ParseRun(parts[2]); err != nil {
 		return Checkpoint{}, err
 	}
+
 	if c.Size, err = strconv.ParseUint(lines[1], 10, 63); err != nil {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: invalid size %.40q", lines[1])
 	}
@@ -166,17 +171,20 @@ func parseCheckpoint(text string) (Checkpoint, error) {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: invalid root %.80q", lines[2])
 	}
 	c.Root = Hash(root)
+
 	stamp, ok := strings.CutPrefix(lines[3], "time ")
 	if c.Time, err = time.Parse(time.RFC3339Nano, stamp); !ok || err != nil {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: invalid time %.80q", lines[3])
 	}
+
 	if c.text() != text || CheckName(c.Mesh) != nil || CheckName(c.Node) != nil {
 		return Checkpoint{}, fault.New(fault.Invalid, "checkpoint: it is not in canonical form")
 	}
 	return c, nil
 }
 
-// CheckName says whether a name of a mesh or a node can stand in a checkpoint and be a directory.
+// CheckName returns an error unless a mesh or node name is safe to use in a checkpoint and as a directory
+// name.
 func CheckName(name string) error {
 	bad := func(r rune) bool {
 		return unicode.IsSpace(r) || unicode.IsControl(r) || r == '+' || r == '/' || r == unicode.ReplacementChar
@@ -201,7 +209,7 @@ func (k *nodeKey) KeyHash() uint32                 { return keyHash(k.name, 1, k
 func (k *nodeKey) Verify(msg, sig []byte) bool     { return ed25519.Verify(k.public, msg, sig) }
 func (k *nodeKey) Sign(msg []byte) ([]byte, error) { return k.sign(msg) }
 
-// keyHash is the key ID of C2SP signed-note: the first four bytes of SHA-256(name ‖ LF ‖ type ‖ key).
+// keyHash returns the C2SP signed-note key ID: the first four bytes of SHA-256(name ‖ LF ‖ type ‖ key).
 func keyHash(name string, algorithm byte, key ed25519.PublicKey) uint32 {
 	sum := sha256.Sum256(append(append([]byte(name), '\n', algorithm), key...))
 	return binary.BigEndian.Uint32(sum[:])

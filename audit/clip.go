@@ -7,17 +7,17 @@ import (
 	"unicode/utf8"
 )
 
-// The lengths, in bytes, that Clip leaves of a path and of any other string, and the number of policies and
-// details.
+// Limits that Clip applies: the length in bytes of a path and of any other string, and the number of policies
+// and details.
 const (
 	clipPath   = 2048
 	clipString = 192
 	clipList   = 16
 )
 
-// Clip returns the record with its strings and lists cut so that it encodes in less than MaxBody: a hostile
-// path must not stand in the way of its own record. What was cut ends in "…+N", N being the number of bytes
-// that are missing.
+// Clip returns the record with its strings and lists truncated so that it encodes to less than MaxBody. This
+// prevents an attacker from evading the audit log with an oversized path. A truncated value ends in "…+N",
+// where N is the number of bytes or list elements removed.
 func (r Record) Clip() Record {
 	for _, s := range []*string{
 		(*string)(&r.Kind), &r.RequestID, &r.TraceID, &r.Route, &r.Method, &r.Host, &r.SourceIP, &r.Destination,
@@ -29,8 +29,10 @@ func (r Record) Clip() Record {
 	} {
 		*s = clip(*s, clipString)
 	}
+
 	r.Path = clip(r.Path, clipPath)
 	r.Policies, r.Actor.Groups = clipTexts(r.Policies, clipList), clipTexts(r.Actor.Groups, clipList/2)
+
 	for _, s := range []**Span{&r.Gap, &r.Refusals} {
 		if *s != nil {
 			cut := **s
@@ -38,6 +40,7 @@ func (r Record) Clip() Record {
 			*s = &cut
 		}
 	}
+
 	if r.Detail != nil {
 		kept := make(map[string]string, clipList)
 		for _, k := range slices.Sorted(maps.Keys(r.Detail)) {

@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Countersign adds the aggregator's signature to a checkpoint that it has verified and stored: a C2SP
-// tlog-cosignature (signature type 4, Ed25519), which states that at a time the aggregator held a tree of
-// that size and root, and no other. The name of the aggregator's key is
+// Countersign adds the aggregator's signature to a checkpoint that the aggregator has verified and stored.
+// The signature is a C2SP tlog-cosignature (signature type 4, Ed25519). It attests that at the given time the
+// aggregator held a tree of that size and root, and no conflicting tree. The aggregator's key is named
 // "iapmesh/audit/v1/<mesh>/<aggregator>".
 func Countersign(signed []byte, aggregator string, s Signer, at time.Time) ([]byte, error) {
 	c, err := Peek(signed)
@@ -24,10 +24,12 @@ func Countersign(signed []byte, aggregator string, s Signer, at time.Time) ([]by
 	if err := CheckName(aggregator); err != nil {
 		return nil, err
 	}
+
 	n, err := openAny(signed)
 	if err != nil {
 		return nil, err
 	}
+
 	key := &aggregatorKey{name: originPrefix + c.Mesh + "/" + aggregator, public: s.Public(), sign: s.Sign,
 		at: at}
 	out, err := note.Sign(n, key)
@@ -37,7 +39,8 @@ func Countersign(signed []byte, aggregator string, s Signer, at time.Time) ([]by
 	return out, nil
 }
 
-// openAny returns a note with all its signatures unverified: what adds one must keep the others.
+// openAny parses a note without verifying its signatures, so that they are preserved when another signature
+// is added.
 func openAny(signed []byte) (*note.Note, error) {
 	_, err := note.Open(signed, note.VerifierList())
 	if unverified := (*note.UnverifiedNoteError)(nil); errors.As(err, &unverified) {
@@ -46,17 +49,19 @@ func openAny(signed []byte) (*note.Note, error) {
 	return nil, fault.New(fault.Invalid, "checkpoint: %w", err)
 }
 
-// VerifyCountersignature checks that the aggregator countersigned the note, and returns when.
+// VerifyCountersignature checks that the aggregator countersigned the note, and returns the signing time.
 func VerifyCountersignature(signed []byte, aggregator string, key ed25519.PublicKey) (time.Time, error) {
 	c, err := Peek(signed)
 	if err != nil {
 		return time.Time{}, err
 	}
+
 	if len(key) != ed25519.PublicKeySize {
 		return time.Time{}, fault.New(fault.Invalid, "countersignature of %s: its public key has %d bytes",
 			aggregator,
 			len(key))
 	}
+
 	k := &aggregatorKey{name: originPrefix + c.Mesh + "/" + aggregator, public: key}
 	if _, err := note.Open(signed, note.VerifierList(k)); err != nil {
 		return time.Time{}, fault.New(fault.Denied, "countersignature of %s on %s/%s at %d: %w", aggregator,
@@ -65,8 +70,9 @@ func VerifyCountersignature(signed []byte, aggregator string, key ed25519.Public
 	return k.at, nil
 }
 
-// aggregatorKey signs and verifies notes of signature type 4: timestamp (8 bytes, big-endian, seconds) ‖
-// Ed25519 signature over "cosignature/v1" LF "time <seconds>" LF text. Verify leaves the timestamp in at.
+// aggregatorKey signs and verifies notes of signature type 4. A signature is an 8-byte big-endian timestamp
+// in seconds, followed by an Ed25519 signature over "cosignature/v1" LF "time <seconds>" LF text. Verify
+// stores the timestamp in the at field.
 type aggregatorKey struct {
 	name   string
 	public ed25519.PublicKey

@@ -7,9 +7,9 @@ import (
 	"unicode/utf8"
 )
 
-// decodePlain reads a record in the form that nearly all have: as AppendJSON writes it, and without escapes.
-// It costs a fraction of what encoding/json does. It gives up on anything else, so encoding/json alone
-// decides what is a record; FuzzDecodeRecord checks that both read the same.
+// decodePlain is the fast path for decoding records. It handles the common case, the output of AppendJSON
+// without escapes, at a fraction of the cost of encoding/json. It returns false for any other input, so only
+// encoding/json decides whether a record is valid. FuzzDecodeRecord checks that the two decoders agree.
 func decodePlain(body []byte) (r Record, ok bool) {
 	d := plainDecoder{rest: string(body)}
 	if strings.IndexByte(d.rest, '\\') >= 0 || hasControl(body) || !utf8.Valid(body) {
@@ -136,7 +136,7 @@ func (d *plainDecoder) require(ok bool) bool {
 	return !d.failed
 }
 
-// take reads c if it comes next.
+// take consumes the next byte if it is c, and reports whether it did.
 func (d *plainDecoder) take(c byte) bool {
 	if d.rest == "" || d.rest[0] != c {
 		return false
@@ -179,7 +179,7 @@ func (d *plainDecoder) time() (t time.Time) {
 	return t
 }
 
-// number reads digits, with or without a fraction.
+// number reads an unsigned decimal number with an optional fraction.
 func (d *plainDecoder) number() string {
 	from := d.rest
 	whole := d.digits()

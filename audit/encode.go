@@ -12,10 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// AppendJSON appends the record's JSON to b: the fields in the order of the struct, Detail by sorted key, no
-// white space, times in UTC. The same record always gives the same bytes. What encoding/json reads from it is
-// the same record, except that bytes that are no UTF-8 become U+FFFD, and a number that is not finite or a
-// time outside years 1 to 9999 becomes zero.
+// AppendJSON appends the record's JSON encoding to b. The encoding is deterministic: fields are in struct
+// order, Detail is sorted by key, times are in UTC, and there is no white space. Decoding it with
+// encoding/json yields the same record, except that invalid UTF-8 becomes U+FFFD, and a non-finite number or
+// a time outside the years 1 to 9999 becomes zero.
 func (r *Record) AppendJSON(b []byte) []byte {
 	b = append(b, `{"kind":`...)
 	b = AppendString(b, string(r.Kind))
@@ -28,6 +28,7 @@ func (r *Record) AppendJSON(b []byte) []byte {
 	b = appendField(b, `,"path":`, r.Path)
 	b = appendField(b, `,"source_ip":`, r.SourceIP)
 	b = appendField(b, `,"destination":`, r.Destination)
+
 	b = r.Actor.append(b)
 	b = appendField(b, `,"decision":`, r.Decision)
 	b = appendField(b, `,"reason":`, r.Reason)
@@ -36,6 +37,7 @@ func (r *Record) AppendJSON(b []byte) []byte {
 	if !r.Revision.IsZero() {
 		b = append(revision.Revision(r.Revision).AppendExact(append(b, `,"revision":"`...)), '"')
 	}
+
 	b = appendInt(b, `,"view_age_ms":`, r.ViewAgeMS)
 	b = appendField(b, `,"node":`, r.Node)
 	b = appendField(b, `,"region":`, r.Region)
@@ -46,12 +48,14 @@ func (r *Record) AppendJSON(b []byte) []byte {
 		b = strconv.AppendFloat(append(b, `,"duration_ms":`...), r.DurationMS, 'g', -1, 64)
 	}
 	b = appendField(b, `,"upstream_receipt":`, r.UpstreamReceipt)
+
 	if !r.DecisionID.IsZero() {
 		b = append(b, `,"decision_id":"`...)
 		b = append(appendEscaped(b, r.DecisionID.Node), '/')
 		b = append(appendEscaped(b, r.DecisionID.Run), '/')
 		b = append(strconv.AppendUint(b, r.DecisionID.Seq, 10), '"')
 	}
+
 	if r.Gap != nil {
 		b = r.Gap.append(append(b, `,"gap":`...))
 	}
@@ -61,7 +65,7 @@ func (r *Record) AppendJSON(b []byte) []byte {
 	if len(r.Detail) > 0 {
 		b = appendDetail(append(b, `,"detail":`...), r.Detail)
 	}
-	b = appendField(b, `,"content_sha256":`, r.ContentHash) // the last one: see Content
+	b = appendField(b, `,"content_sha256":`, r.ContentHash) // must be last; see Content
 	return append(b, '}')
 }
 
@@ -69,6 +73,7 @@ func (a *Actor) append(b []byte) []byte {
 	before := len(b)
 	b = append(b, `,"actor":`...)
 	start := len(b)
+
 	b = appendField(b, `,"subject":`, a.Subject)
 	b = appendField(b, `,"email":`, a.Email)
 	b = appendField(b, `,"session_id":`, a.SessionID)
@@ -77,16 +82,18 @@ func (a *Actor) append(b []byte) []byte {
 	b = appendField(b, `,"minting_node":`, a.MintingNode)
 	b = appendField(b, `,"signing_kid":`, a.SigningKID)
 	b = appendList(b, `,"groups":`, a.Groups)
+
 	if !a.SignedInAt.IsZero() {
 		b = appendTime(append(b, `,"signed_in_at":`...), a.SignedInAt)
 	}
 	if !a.CheckedAt.IsZero() {
 		b = appendTime(append(b, `,"checked_at":`...), a.CheckedAt)
 	}
+
 	if len(b) == start {
 		return b[:before]
 	}
-	b[start] = '{' // in place of the first comma
+	b[start] = '{' // replace the leading comma
 	return append(b, '}')
 }
 
@@ -104,7 +111,7 @@ func (s *Span) append(b []byte) []byte {
 }
 
 func appendDetail(b []byte, detail map[string]string) []byte {
-	keys := slices.AppendSeq(make([]string, 0, clipList), maps.Keys(detail)) // on the stack
+	keys := slices.AppendSeq(make([]string, 0, clipList), maps.Keys(detail)) // sized to stay on the stack
 	slices.Sort(keys)
 	before := byte('{')
 	for _, k := range keys {
@@ -150,19 +157,19 @@ func appendTime(b []byte, t time.Time) []byte {
 	return append(t.AppendFormat(b, time.RFC3339Nano), '"')
 }
 
-// AppendString appends s as the JSON string that a record holds it as.
+// AppendString appends s to b as a JSON string, escaped the same way as in a record.
 func AppendString(b []byte, s string) []byte {
 	return append(appendEscaped(append(b, '"'), s), '"')
 }
 
-// appendEscaped escapes what JSON demands, and U+2028 and U+2029 no more than that: a record is never pasted
-// into a script.
+// appendEscaped appends s with the escapes that JSON requires. It does not escape U+2028 and U+2029, because
+// records are never embedded in a script.
 func appendEscaped(b []byte, s string) []byte {
 	const hex = "0123456789abcdef"
 	if needsNoEscape(s) {
 		return append(b, s...)
 	}
-	for _, r := range s { // a byte that is no UTF-8 becomes U+FFFD
+	for _, r := range s { // invalid UTF-8 becomes U+FFFD
 		switch {
 		case r == '"' || r == '\\':
 			b = append(b, '\\', byte(r))
@@ -177,8 +184,9 @@ func appendEscaped(b []byte, s string) []byte {
 	return b
 }
 
-// needsNoEscape reports whether s has only printable ASCII, without quote and backslash. It looks at eight
-// bytes at a time: each term sets the top bit of some byte if the word has what the term's comment names.
+// needsNoEscape reports whether s contains only printable ASCII other than quotes and backslashes. It checks
+// eight bytes at a time. Each term of the bitwise expression sets the top bit of some byte if the word
+// contains the kind of character named in the term's comment.
 func needsNoEscape(s string) bool {
 	const each = 0x0101010101010101
 	var found uint64
@@ -191,9 +199,9 @@ func needsNoEscape(s string) bool {
 				w = w<<8 | uint64(c)
 			}
 		}
-		found |= w | (w + each) | // 0x7f or more
+		found |= w | (w + each) | // a byte of 0x7f or higher
 			(w - each*' ') | // a control character
-			((w ^ each*'"') - each) | ((w ^ each*'\\') - each) // a quote, a backslash
+			((w ^ each*'"') - each) | ((w ^ each*'\\') - each) // a quote or a backslash
 	}
 	return found&(each*0x80) == 0
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A frame is one record on disk and on the wire, all integers big-endian:
+// A frame encodes one record on disk and on the wire. All integers are big-endian, and sizes are in bytes:
 //
 //	length  4  of the body, 1 to MaxBody
 //	crc     4  CRC-32C over length, run, seq and body
@@ -16,15 +16,18 @@ import (
 //	seq     8
 //	body    length
 //
-// The two top bits of length mark what lies among the records and is no leaf: 1<<31 a checkpoint, whose body
-// is a signed note and whose seq is the note's size; 1<<30 an edge, whose body is one zero byte and the
-// right-edge hashes of the tree of size seq, so that a reader who does not have the records before it can go
-// on from there. If an aggregator has deleted the records before it, for their age or the size of the store,
-// the first byte is one, and 8 bytes follow it: the time of the deletion in Unix seconds. A length of zero is
-// the end: segments are filled with zeros.
+// The top two bits of length mark frames that appear between the records and are not leaves of the tree. A
+// length of zero marks the end of the stream, because segments are padded with zeros.
 //
-// A spool's segments, an aggregator's, and what it hands out for verification are all such streams, each
-// beginning with an edge.
+// Bit 1<<31 marks a checkpoint. Its body is a signed note, and its seq is the tree size in the note.
+//
+// Bit 1<<30 marks an edge, which lets a reader continue verifying without the preceding records. Its body is
+// a zero byte followed by the right-edge hashes of the tree of size seq. If an aggregator has deleted the
+// preceding records because of their age or the store's size, the first byte is 1 instead, and is followed by
+// the deletion time as 8 bytes of Unix seconds.
+//
+// Spool segments, aggregator segments and the data that an aggregator serves for verification are all streams
+// of frames that start with an edge.
 const (
 	FrameHeader    = 24
 	MaxFrame       = FrameHeader + MaxBody
@@ -32,7 +35,7 @@ const (
 	edgeFlag       = 1 << 30
 )
 
-// FrameKind says what a frame's body is.
+// FrameKind identifies what a frame's body contains.
 type FrameKind uint8
 
 // The kinds of frames.
@@ -42,7 +45,7 @@ const (
 	EdgeFrame
 )
 
-// Frame is a decoded frame; Body lies in the buffer it was decoded from.
+// Frame is a decoded frame. Body aliases the buffer that it was decoded from.
 type Frame struct {
 	Kind FrameKind
 	Run  Run
@@ -50,11 +53,11 @@ type Frame struct {
 	Body []byte
 }
 
-// EdgeOf returns the frame from which a reader can go on after the tree's last leaf.
+// EdgeOf returns the edge frame for t, which lets a reader continue verifying after the tree's last leaf.
 func EdgeOf(run Run, t *Tree) Frame { return edgeOf(run, t, []byte{0}) }
 
-// DeletedEdge is EdgeOf for an aggregator that deletes the records before it at that time. The checkpoint of
-// the tree must follow it: Verifier believes no deletion without one.
+// DeletedEdge is like EdgeOf, but also records that an aggregator deleted the preceding records at the given
+// time. The tree's checkpoint must follow the edge, or Verifier does not accept the deletion.
 func DeletedEdge(run Run, t *Tree, at time.Time) Frame {
 	return edgeOf(run, t, binary.BigEndian.AppendUint64([]byte{1}, uint64(max(at.Unix(), 0))))
 }
@@ -66,8 +69,8 @@ func edgeOf(run Run, t *Tree, body []byte) Frame {
 	return Frame{Kind: EdgeFrame, Run: run, Seq: t.Size(), Body: body}
 }
 
-// DeletedAt is when an aggregator says that it deleted the records before an edge. Zero: it says no such
-// thing.
+// DeletedAt returns the time at which an aggregator claims to have deleted the records before an edge frame.
+// It returns the zero time if the frame makes no such claim.
 func (f Frame) DeletedAt() time.Time {
 	if f.Kind != EdgeFrame || len(f.Body)%len(Hash{}) != 9 || f.Body[0] != 1 {
 		return time.Time{}
@@ -83,6 +86,7 @@ func (f Frame) Tree() (*Tree, error) {
 	} else if f.Kind != EdgeFrame || len(f.Body)%len(Hash{}) != 1 || f.Body[0] != 0 {
 		return nil, fault.New(fault.Invalid, "audit frame at %d of %s: the tree's edge is missing", f.Seq, f.Run)
 	}
+
 	var edge []Hash
 	for b := f.Body[head:]; len(b) > 0; b = b[len(Hash{}):] {
 		edge = append(edge, Hash(b[:len(Hash{})]))
@@ -99,8 +103,8 @@ func AppendFrame(b []byte, f Frame) []byte {
 	return b
 }
 
-// Seal fills in the header of a frame that lies in b with its body already in place at b[FrameHeader:];
-// f.Body is not looked at.
+// Seal writes the frame's header to the start of b. The body must already be at b[FrameHeader:]; f.Body is
+// ignored.
 func (f Frame) Seal(b []byte) {
 	length := uint32(len(b) - FrameHeader)
 	switch f.Kind {
@@ -115,8 +119,9 @@ func (f Frame) Seal(b []byte) {
 	binary.BigEndian.PutUint32(b[4:], frameCRC(b))
 }
 
-// DecodeFrame decodes the frame at the beginning of b and returns how many bytes it takes: 0 and no error at
-// the end (zeros, or nothing), else an error of kind Invalid if what is there is no whole, intact frame.
+// DecodeFrame decodes the frame at the start of b and returns it with its encoded size. At the end of the
+// stream, where b is empty or starts with zeros, it returns 0 and no error. It returns Invalid if the frame
+// is truncated or corrupt.
 func DecodeFrame(b []byte) (Frame, int, error) {
 	if len(b) < 4 {
 		for _, c := range b {
@@ -126,10 +131,12 @@ func DecodeFrame(b []byte) (Frame, int, error) {
 		}
 		return Frame{}, 0, nil
 	}
+
 	length := binary.BigEndian.Uint32(b)
 	if length == 0 {
 		return Frame{}, 0, nil
 	}
+
 	kind := RecordFrame
 	switch flags := length & (checkpointFlag | edgeFlag); flags {
 	case checkpointFlag:
@@ -139,6 +146,7 @@ func DecodeFrame(b []byte) (Frame, int, error) {
 	case checkpointFlag | edgeFlag:
 		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: both flags set")
 	}
+
 	size := int(length &^ (checkpointFlag | edgeFlag))
 	if size == 0 || size > MaxBody {
 		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: its body has %d bytes, must be 1 to %d", size,
@@ -148,6 +156,7 @@ func DecodeFrame(b []byte) (Frame, int, error) {
 		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: it is truncated after %d of %d bytes", len(b),
 			FrameHeader+size)
 	}
+
 	b = b[:FrameHeader+size]
 	if binary.BigEndian.Uint32(b[4:]) != frameCRC(b) {
 		return Frame{}, 0, fault.New(fault.Invalid, "audit frame: checksum does not match")
@@ -158,11 +167,11 @@ func DecodeFrame(b []byte) (Frame, int, error) {
 }
 
 func frameCRC(b []byte) uint32 {
-	table := crc32.MakeTable(crc32.Castagnoli) // the standard library's shared table: no cost
+	table := crc32.MakeTable(crc32.Castagnoli) // cheap: the standard library caches this table
 	return crc32.Update(crc32.Update(0, table, b[:4]), table, b[8:])
 }
 
-// bodySize is the length that a header of at least four bytes states.
+// bodySize returns the body length from a frame header. head must have at least four bytes.
 func bodySize(head []byte) int {
 	return int(binary.BigEndian.Uint32(head) &^ (checkpointFlag | edgeFlag))
 }

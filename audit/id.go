@@ -10,16 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ID names a record: the node that wrote it, that node's run, and the record's index in the run's tree.
+// ID identifies a record by the node that wrote it, the node's run, and the record's index in the run's tree.
 type ID struct {
 	Node, Run string
 	Seq       uint64
 }
 
-// IsZero reports whether id names no record.
+// IsZero reports whether id is the zero value, which identifies no record.
 func (id ID) IsZero() bool { return id == ID{} }
 
-// String is node/run/seq.
+// String formats the ID as node/run/seq.
 func (id ID) String() string { return string(id.append(nil)) }
 
 func (id ID) append(b []byte) []byte {
@@ -30,16 +30,16 @@ func (id ID) append(b []byte) []byte {
 	return strconv.AppendUint(b, id.Seq, 10)
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler, using the same format as String.
 func (id ID) MarshalText() ([]byte, error) { return id.append(nil), nil }
 
-// UnmarshalText is ParseID.
+// UnmarshalText implements encoding.TextUnmarshaler using ParseID.
 func (id *ID) UnmarshalText(b []byte) (err error) {
 	*id, err = ParseID(string(b))
 	return err
 }
 
-// ParseID reads node/run/seq.
+// ParseID parses an ID of the form node/run/seq.
 func ParseID(s string) (ID, error) {
 	node, rest, ok1 := strings.Cut(s, "/")
 	run, seq, ok2 := strings.Cut(rest, "/")
@@ -50,16 +50,16 @@ func ParseID(s string) (ID, error) {
 	return ID{Node: node, Run: run, Seq: n}, nil
 }
 
-// Run is a node's run as frames carry it: the time of its start in milliseconds (48 bits) and 16 random bits,
-// so that runs sort by age. Text is 16 hexadecimal digits.
+// Run identifies the log that a node writes from one start until it stops. It consists of the start time in
+// milliseconds (48 bits) and 16 random bits, so runs sort by age. Its string form is 16 hexadecimal digits.
 type Run uint64
 
 func (r Run) String() string { return fmt.Sprintf("%016x", uint64(r)) }
 
-// Started is when the run began, by its node's clock.
+// Started returns the run's start time according to the node's clock.
 func (r Run) Started() time.Time { return time.UnixMilli(int64(r >> 16)).UTC() }
 
-// ParseRun reads 16 lower-case hexadecimal digits; zero is no run.
+// ParseRun parses a run from 16 lowercase hexadecimal digits. Zero is not a valid run.
 func ParseRun(s string) (Run, error) {
 	b, err := hex.DecodeString(s)
 	if err != nil || len(b) != 8 || strings.ToLower(s) != s {

@@ -8,31 +8,32 @@ import (
 	"time"
 )
 
-// Loss is a stretch of a node's log that is not there: from record From of Run to before record To of ToRun.
-// If the two runs differ, nobody knows how many records were in between, or whether there were any.
+// Loss is a missing range of a node's log, from record From of Run up to but not including record To of
+// ToRun. If the two runs differ, the number of missing records is unknown and may be zero.
 type Loss struct {
 	Node  string `json:"node"`
-	Run   string `json:"run"` // empty: from the beginning of the node's log
+	Run   string `json:"run"` // empty if the loss starts at the beginning of the node's log
 	From  uint64 `json:"from"`
-	ToRun string `json:"to_run"` // EndOfLog: to its end
+	ToRun string `json:"to_run"` // EndOfLog if the loss extends to the end of the node's log
 	To    uint64 `json:"to"`
-	// The records are there, but what would prove them is lost.
+	// Unproved indicates that the records are stored, but the data needed to verify them is lost.
 	Unproved bool `json:"unproved,omitempty"`
-	// The records were written between these times, by the node's clock. Zero: unknown.
+	// Since and Until bound when the records were written, by the node's clock. They are zero if unknown.
 	Since time.Time `json:"since,omitzero"`
 	Until time.Time `json:"until,omitzero"`
-	// It ends after the last record that the node has signed for. So only an aggregator says that it exists.
+	// Unconfirmed indicates that the loss ends after the last record that the node has signed, so the only
+	// evidence for it comes from an aggregator.
 	Unconfirmed bool   `json:"unconfirmed,omitempty"`
-	Accepted    string `json:"accepted,omitempty"` // the id of the acceptance that covers it
+	Accepted    string `json:"accepted,omitempty"` // ID of the acceptance that covers the loss
 }
 
-// EndOfLog sorts after every run.
+// EndOfLog is a sentinel run ID that sorts after every real run.
 const EndOfLog = "ffffffffffffffff"
 
-// MaxAccepted is how many losses one acceptance can name.
+// MaxAccepted is the maximum number of losses in one acceptance.
 const MaxAccepted = 5000
 
-// place is where a record stands in its node's log.
+// position is the location of a record in its node's log.
 type place struct {
 	run string
 	seq uint64
@@ -50,7 +51,7 @@ func (l Loss) between(start, end place) Loss {
 	return l
 }
 
-// Count is the number of records; 0 if it is not known.
+// Count returns the number of lost records, or 0 if it is unknown.
 func (l Loss) Count() uint64 {
 	if l.Run != l.ToRun {
 		return 0
@@ -58,7 +59,7 @@ func (l Loss) Count() uint64 {
 	return l.To - l.From
 }
 
-// String says what is lost, without the node.
+// String describes the loss, without naming the node.
 func (l Loss) String() string {
 	what := l.records()
 	switch {
@@ -82,6 +83,7 @@ func (l Loss) records() string {
 	case n > 1:
 		return fmt.Sprintf("%d records of run %s (numbers %d to %d)", n, l.Run, l.From, l.To-1)
 	}
+
 	what := "all runs"
 	if l.Run != "" {
 		what = fmt.Sprintf("run %s from number %d, and all runs after it", l.Run, l.From)
@@ -96,7 +98,7 @@ func (l Loss) records() string {
 	return "an unknown number of records, if any (" + what + ")"
 }
 
-// LossID names a list of losses by 16 hexadecimal digits. Their times do not count.
+// LossID returns a hash of 16 hexadecimal digits that identifies a list of losses. It ignores their times.
 func LossID(losses []Loss) string {
 	h := sha256.New()
 	for _, l := range losses {
@@ -105,9 +107,10 @@ func LossID(losses []Loss) string {
 	return fmt.Sprintf("%x", h.Sum(nil)[:8])
 }
 
-// Cover splits losses where accepted ones begin and end, and gives each part that lies within one its
-// Accepted. Records whose proof is lost may go missing later, by retention. But where records were accepted
-// as missing, none may appear without a proof.
+// Cover splits losses at the boundaries of the accepted losses, and sets Accepted on each part that an
+// accepted loss contains. Accepting unproved records also covers their later disappearance, since retention
+// may delete them. The reverse does not hold: records that were accepted as missing must not reappear without
+// a proof.
 func Cover(losses, accepted []Loss) []Loss {
 	for _, a := range accepted {
 		var parts []Loss
@@ -118,6 +121,7 @@ func Cover(losses, accepted []Loss) []Loss {
 				parts = append(parts, l)
 				continue
 			}
+
 			covered := l.between(start, end)
 			covered.Accepted = a.Accepted
 			for _, part := range []Loss{l.between(l.start(), start), covered, l.between(end, l.end())} {
@@ -131,13 +135,14 @@ func Cover(losses, accepted []Loss) []Loss {
 	return losses
 }
 
-// Accept applies the losses that an owner has accepted, each with the id of its acceptance in Accepted. If
-// they cover all losses of a node, its findings that say no more than that are no alarm.
+// Accept applies the losses that an owner has accepted, each of which has its acceptance ID in Accepted. If
+// they cover all of a node's losses, the findings that only describe those losses stop being alarming.
 func (r Report) Accept(accepted []Loss) {
 	byNode, open := map[string][]Loss{}, map[string]bool{}
 	for _, l := range accepted {
 		byNode[l.Node] = append(byNode[l.Node], l)
 	}
+
 	for i := range r.Runs {
 		run := &r.Runs[i]
 		if len(run.Losses) > 0 {
@@ -145,6 +150,7 @@ func (r Report) Accept(accepted []Loss) {
 		}
 		open[run.Node] = open[run.Node] || slices.ContainsFunc(run.Losses, Loss.Open)
 	}
+
 	for _, run := range r.Runs {
 		for i := range run.Findings {
 			f := &run.Findings[i]
@@ -153,7 +159,7 @@ func (r Report) Accept(accepted []Loss) {
 	}
 }
 
-// Open reports whether nobody has accepted the loss.
+// Open reports whether the loss has not been accepted.
 func (l Loss) Open() bool { return l.Accepted == "" }
 
 // Losses returns all losses, in the order of the runs.
@@ -165,24 +171,27 @@ func (r Report) Losses() []Loss {
 	return all
 }
 
-// listLosses says what the findings of a node's runs, oldest first, mean is lost. Each run gets its own
-// losses, and those between it and the run before it.
+// listLosses derives losses from the findings of one node's runs, which must be sorted oldest first. Each
+// run's report receives the run's own losses and any losses between the previous run and this run.
 func listLosses(runs []*runState) {
-	var signed, settled place // how far the node has signed; how far the runs before are accounted for
+	var signed, settled place // the end of the signed records, and of the runs accounted for so far
 	var settledAt time.Time
 	for _, s := range runs {
 		if s.signed > 0 {
 			signed = place{s.report.Run, s.signed}
 		}
 	}
+
 	for _, s := range runs {
 		losses := slices.Concat(s.lostBefore, s.ownLosses())
-		// The first record of a run names the run before it. Without that record, the chain ends.
+		// A run's first record identifies the previous run. If that record is missing, the chain is broken and
+		// entire runs may be lost.
 		if at := slices.IndexFunc(losses, func(l Loss) bool { return l.From == 0 && !l.Unproved }); at >= 0 &&
 			settled.run < losses[at].Run {
 			gap := Loss{Node: s.report.Node, Since: settledAt, Until: losses[at].Since}
 			losses = slices.Insert(losses, at, gap.between(settled, losses[at].start()))
 		}
+
 		for i := range losses {
 			losses[i].Unconfirmed = losses[i].end().compare(signed) > 0
 		}
@@ -191,20 +200,23 @@ func listLosses(runs []*runState) {
 	}
 }
 
-// ownLosses marks the findings about the run's own records that mean a loss, and joins those that touch.
+// ownLosses returns the losses among the run's own records, merging adjacent ranges. It sets Lost on the
+// corresponding findings.
 func (s *runState) ownLosses() (losses []Loss) {
 	for i := range s.report.Findings {
 		f := &s.report.Findings[i]
 		if f.Kind != FindingMissing && f.Kind != FindingUnproved {
 			continue
 		}
-		// What lies after the last checkpoint is normal, unless the next run says that there was more.
+		// Unproved records after the last checkpoint are normal, unless the next run shows that this run signed
+		// more.
 		f.Lost = f.Kind == FindingMissing || f.To > s.deleted.before && (f.From < s.settled || s.cutShort)
 		if f.Lost {
 			losses = append(losses, Loss{Node: f.Node, Run: f.Run, From: f.From, ToRun: f.Run, To: f.To,
 				Unproved: f.Kind == FindingUnproved, Since: f.Since, Until: f.Until})
 		}
 	}
+
 	slices.SortStableFunc(losses, func(a, b Loss) int { return cmp.Compare(a.From, b.From) })
 	var joined []Loss
 	for _, l := range losses {

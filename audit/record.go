@@ -10,34 +10,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// MaxBody is the longest encoded record in bytes. Clip makes any record fit.
+// MaxBody is the maximum size of an encoded record in bytes. Clip truncates any record to fit.
 const MaxBody = 64 << 10
 
-// ShortID is how many of the first characters of a request id or a session id are enough to search for it.
+// ShortID is the minimum length of a request ID or session ID prefix that can be used in a search.
 const ShortID = 8
 
-// Kind says what a record reports.
+// Kind identifies the type of a record.
 type Kind string
 
-// The kinds of records. Each has its row in WhoWrites.
+// The kinds of records. Each kind must have a case in WhoWrites.
 const (
 	KindDecision Kind = "decision" // a request was allowed or denied, or answered by the proxy itself
-	// What became of it: status, bytes, latency; DecisionID names its decision. A short request has none, if its
-	// decision says it all: see HasOutcome. Events are of this kind, too: see IsEvent.
+	// KindOutcome records how a request ended: its status, bytes and latency. DecisionID refers to the
+	// request's decision. A short request has no outcome record if its decision includes the outcome (see
+	// HasOutcome). Events also have this kind (see IsEvent).
 	KindOutcome    Kind = "outcome"
-	KindSignIn     Kind = "sign_in"    // a session began, or a sign-in failed
-	KindSignOut    Kind = "sign_out"   // a session was ended by its user
-	KindGroups     Kind = "groups"     // the groups of a session's user: at the sign-in, and when they changed
-	KindJoin       Kind = "join"       // a node asked to join; Detail holds the key and the result
-	KindRotation   Kind = "rotation"   // a provisioning, signing or CA key changed its state
-	KindRevocation Kind = "revocation" // something is refused from now on
-	KindAdmin      Kind = "admin"      // an operator's call
-	KindGap        Kind = "gap"        // records that could not be kept; Gap counts them
-	// Refusals of unauthenticated requests from one source in one minute, without those that have a record of
-	// their own; Refusals counts them.
+	KindSignIn     Kind = "sign_in"    // a session started, or a sign-in failed
+	KindSignOut    Kind = "sign_out"   // a user ended their session
+	KindGroups     Kind = "groups"     // a user's groups, recorded at sign-in and when they change
+	KindJoin       Kind = "join"       // a node requested to join; Detail holds the key and the result
+	KindRotation   Kind = "rotation"   // a provisioning, signing or CA key changed state
+	KindRevocation Kind = "revocation" // something was revoked
+	KindAdmin      Kind = "admin"      // an administrative API call
+	KindGap        Kind = "gap"        // records were dropped; Gap counts them
+	// KindRefusals counts the unauthenticated requests from one source that were refused in one minute,
+	// excluding requests that have their own record. The count is in Record.Refusals.
 	KindRefusals Kind = "refusals"
-	KindRun      Kind = "run"    // leaf 0 of a run; Detail names the run before it, its size and its root
-	KindForged   Kind = "forged" // in place of a record that its node may not write; made by Writer.Read
+	KindRun      Kind = "run"    // a run's first record; Detail holds the previous run's ID, size and root
+	KindForged   Kind = "forged" // set by Writer.Read on a record that its node is not allowed to write
 )
 
 // The values of Record.Decision.
@@ -46,29 +47,30 @@ const (
 	Deny  = "deny"
 )
 
-// Record is one leaf of a node's tree: who asked for what, what was decided, by which policies, on which
-// view. Zero fields are left out of its JSON. The field names map onto OCSF API Activity (class 6003) on
-// export.
+// Record is an audit record, and one leaf of a node's Merkle tree. It states who requested what, the
+// decision, and the policies and view that the decision was based on. Zero fields are omitted from its JSON.
+// On export, the fields map to OCSF API Activity (class 6003).
 type Record struct {
 	Kind      Kind      `json:"kind"`
 	Time      time.Time `json:"time"`
 	RequestID string    `json:"request_id,omitempty"`
 	TraceID   string    `json:"trace_id,omitempty"`
 
-	Route       string `json:"route,omitempty"`
-	Method      string `json:"method,omitempty"`
-	Host        string `json:"host,omitempty"`
-	Path        string `json:"path,omitempty"`
-	SourceIP    string `json:"source_ip,omitempty"`
-	Destination string `json:"destination,omitempty"` // the upstream, the application's address, or the ingress that asked
+	Route    string `json:"route,omitempty"`
+	Method   string `json:"method,omitempty"`
+	Host     string `json:"host,omitempty"`
+	Path     string `json:"path,omitempty"`
+	SourceIP string `json:"source_ip,omitempty"`
+	// Destination is the upstream, the application's address, or the ingress that requested the decision.
+	Destination string `json:"destination,omitempty"`
 	Actor       Actor  `json:"actor,omitzero"`
 
 	Decision  string   `json:"decision,omitempty"` // Allow or Deny
 	Reason    string   `json:"reason,omitempty"`
-	Policies  []string `json:"policies,omitempty"`    // ids of the policies that determined the decision
-	Manifest  string   `json:"manifest,omitempty"`    // hex SHA-256 of the configuration decided by
-	Revision  Revision `json:"revision,omitzero"`     // of the view decided on, or of a change's commit
-	ViewAgeMS int64    `json:"view_age_ms,omitempty"` // how old that view was
+	Policies  []string `json:"policies,omitempty"`    // IDs of the policies that determined the decision
+	Manifest  string   `json:"manifest,omitempty"`    // hex SHA-256 of the configuration in effect
+	Revision  Revision `json:"revision,omitzero"`     // revision of the view used, or of a committed change
+	ViewAgeMS int64    `json:"view_age_ms,omitempty"` // age of the view used for the decision
 	Node      string   `json:"node,omitempty"`
 	Region    string   `json:"region,omitempty"`
 
@@ -76,38 +78,41 @@ type Record struct {
 	BytesIn    int64   `json:"bytes_in,omitempty"`
 	BytesOut   int64   `json:"bytes_out,omitempty"`
 	DurationMS float64 `json:"duration_ms,omitempty"`
-	// What the application said it did, if it says so.
+	// UpstreamReceipt is the application's own report of what it did, if it provides one.
 	UpstreamReceipt string `json:"upstream_receipt,omitempty"`
-	DecisionID      ID     `json:"decision_id,omitzero"` // outcome: the decision it belongs to
+	DecisionID      ID     `json:"decision_id,omitzero"` // in an outcome, the ID of the request's decision
 
-	Gap      *Span             `json:"gap,omitempty"`
-	Refusals *Span             `json:"refusals,omitempty"`
-	Detail   map[string]string `json:"detail,omitempty"` // joins, rotations, admin calls, runs, events
+	Gap      *Span `json:"gap,omitempty"`
+	Refusals *Span `json:"refusals,omitempty"`
+	// Detail holds additional fields for joins, rotations, admin calls, runs and events.
+	Detail map[string]string `json:"detail,omitempty"`
 
-	// SetContent sets both. Only AppendWithContent writes the content, so that nothing shows it by mistake.
+	// SetContent sets both ContentHash and Content. Only AppendWithContent encodes Content, so that it is not
+	// disclosed by accident.
 	ContentHash string   `json:"content_sha256,omitempty"`
 	Content     *Content `json:"-"`
 }
 
-// Actor is who a record is about, and by which keys that was believed.
+// Actor identifies who a record is about, and the keys that established that identity.
 type Actor struct {
 	Subject   string `json:"subject,omitempty"` // <idp>/<subject>
 	Email     string `json:"email,omitempty"`
 	SessionID string `json:"session_id,omitempty"`
-	// Under which the serving node joined.
+	// ProvisioningKey is the key with which the serving node joined.
 	ProvisioningKey string `json:"provisioning_key,omitempty"`
-	// Under which the node joined that minted the session.
+	// MintingProvisioningKey is the key with which MintingNode, the node that issued the session, joined.
 	MintingProvisioningKey string `json:"minting_provisioning_key,omitempty"`
 	MintingNode            string `json:"minting_node,omitempty"`
-	SigningKID             string `json:"signing_kid,omitempty"` // of the key that signed the session
+	SigningKID             string `json:"signing_kid,omitempty"` // ID of the key that signed the session
 
-	// If they were refused: the groups that policies name, and …+N for N others. In KindGroups: all groups.
+	// Groups lists all of the user's groups in a KindGroups record. In a denial, it lists only the groups that
+	// policies refer to, followed by "…+N" if there are N others.
 	Groups     []string  `json:"groups,omitempty"`
 	SignedInAt time.Time `json:"signed_in_at,omitzero"`
-	CheckedAt  time.Time `json:"checked_at,omitzero"` // when the identity provider last confirmed this
+	CheckedAt  time.Time `json:"checked_at,omitzero"` // time of the last check with the identity provider
 }
 
-// Span counts events that have no record of their own: From is the time of the first, To of the last.
+// Span counts events that have no record of their own. From and To are the times of the first and last event.
 type Span struct {
 	Count  uint64    `json:"count"`
 	Reason string    `json:"reason,omitempty"`
@@ -116,58 +121,62 @@ type Span struct {
 	Route  string    `json:"route,omitempty"`
 }
 
-// Revision is a revision.Revision that is text in JSON, as revision.Revision.Exact writes it.
+// Revision is a revision.Revision that is encoded in JSON as a string, in the format of
+// revision.Revision.Exact.
 type Revision revision.Revision
 
-// IsZero reports whether r names no state.
+// IsZero reports whether r is the zero revision.
 func (r Revision) IsZero() bool { return r == Revision{} }
 
 func (r Revision) String() string { return revision.Revision(r).String() }
 
-// MarshalText writes the revision as programs read it.
+// MarshalText encodes the revision in its exact, machine-readable form.
 func (r Revision) MarshalText() ([]byte, error) { return revision.Revision(r).AppendExact(nil), nil }
 
-// UnmarshalText reads what MarshalText wrote.
+// UnmarshalText parses the output of MarshalText.
 func (r *Revision) UnmarshalText(b []byte) error {
 	v, err := revision.Parse(string(b))
 	*r = Revision(v)
 	return err
 }
 
-// Decode reads the body of a frame. Fields that it does not know are ignored, so that an older reader can
-// read a newer node's audit log; what is proved is the body's bytes, never their decoding.
+// Decode parses the body of a record frame. It ignores unknown fields, so that an older reader can read a
+// newer node's audit log. Verification always uses the raw bytes, never the decoded record.
 func Decode(body []byte) (Record, error) {
 	if len(body) > MaxBody {
 		return Record{}, fault.New(fault.Invalid, "audit record: too long (%d bytes; the limit is %d)", len(body),
 			MaxBody)
 	}
+
 	leaf, salt, text := cutContent(body)
 	r, ok := decodePlain(leaf)
 	if !ok {
-		var slow Record // only this one is allocated
+		var slow Record // a separate variable, so that r does not escape to the heap
 		if err := json.Unmarshal(leaf, &slow); err != nil {
 			return Record{}, fault.New(fault.Invalid, "audit record: %w", err)
 		}
 		r = slow
 	}
+
 	r.Content = decodeContent(salt, text)
 	return r, nil
 }
 
-// DetailLoginCheck marks the decision of a proxy to log in at a server without a user. It is doctor or mesh.
+// DetailLoginCheck is the detail that marks a proxy's decision to log in to a server as a check, without a
+// user. Its value is "doctor" or "mesh".
 const DetailLoginCheck = "login_check"
 
-// HasOutcome reports whether the record of a decision also says how the request ended.
+// HasOutcome reports whether the record is a decision that also includes the request's outcome.
 func (r *Record) HasOutcome() bool { return r.Kind == KindDecision && r.DurationMS != 0 }
 
-// Privileged reports whether the record may use the room that a spool reserves: gaps, runs, revocations, and
-// denials of a user.
+// Privileged reports whether the record may use a spool's reserved space. This is true for gap, run and
+// revocation records, and for denials of an authenticated user.
 func (r *Record) Privileged() bool {
 	switch r.Kind {
 	case KindGap, KindRun, KindRevocation:
 		return true
 	}
-	return r.Decision == Deny && r.Actor.Subject != "" // strangers must not fill that room
+	return r.Decision == Deny && r.Actor.Subject != "" // unauthenticated clients must not fill the reserve
 }
 
 // Cause returns a code for why a request was denied or cut off, such as "policy" or "idle_timeout", or "" if
@@ -180,7 +189,7 @@ func (r *Record) Cause() string {
 		return cause
 	}
 	if r.Kind == KindOutcome {
-		return legacy.Cause(r.Reason, 0) // the status may be the application's
+		return legacy.Cause(r.Reason, 0) // ignore the status, which may come from the application
 	}
 	return legacy.Cause(r.Reason, r.Status)
 }

@@ -8,8 +8,8 @@ import (
 	"strconv"
 )
 
-// Report ends the verification: what no checkpoint covers is unproved, and each run must be the one that its
-// successor names.
+// Report finishes the verification and returns the result. It reports records that no checkpoint covers as
+// unproved, and checks each run against the description in the next run's first record.
 func (v *Verifier) Report() Report {
 	runs := slices.SortedFunc(maps.Values(v.runs), func(a, b *runState) int {
 		return cmp.Or(cmp.Compare(a.report.Node, b.report.Node), cmp.Compare(a.report.Run, b.report.Run))
@@ -24,6 +24,7 @@ func (v *Verifier) Report() Report {
 		s.deleted.explain(s.report.Findings)
 		v.linked(s)
 	}
+
 	var r Report
 	for len(runs) > 0 {
 		n := slices.IndexFunc(runs, func(s *runState) bool { return s.report.Node != runs[0].report.Node })
@@ -39,13 +40,14 @@ func (v *Verifier) Report() Report {
 	return r
 }
 
-// Require says that a run has at least this many records. So Report finds what the log alone cannot show:
-// that its end is missing, or the whole run. The number must never come from an aggregator.
+// Require declares that a run has at least size records. This lets Report detect that the end of the run or
+// the entire run is missing, which the log alone cannot show. The size must never come from an aggregator.
 func (v *Verifier) Require(node string, run Run, size uint64) {
 	v.change(node, run, func(s *runState) { s.required, s.signed = size, max(s.signed, size) })
 }
 
-// holdTo finds what is missing of the first size records, at their end. It reports whether any are.
+// checkSize adds a finding for the missing tail if the run has fewer than size records, and reports whether
+// it did.
 func (s *runState) holdTo(size uint64, text string) bool {
 	s.cutShort = s.cutShort || s.report.Size < size
 	if s.next >= size {
@@ -57,12 +59,13 @@ func (s *runState) holdTo(size uint64, text string) bool {
 	return true
 }
 
-// linked checks the run that the first record of s names.
+// checkPrevious checks the previous run against the ID, size and root in the first record of s.
 func (v *Verifier) linked(s *runState) {
 	name := s.previous["previous_run"]
 	if name == "" {
 		return
 	}
+
 	run, err := ParseRun(name)
 	before := v.runs[runKey{s.report.Node, run}]
 	size, root := s.previous["previous_size"], s.previous["previous_root"]
@@ -70,7 +73,7 @@ func (v *Verifier) linked(s *runState) {
 	lost := Loss{Node: s.report.Node, Run: name, ToRun: name, To: named, Since: run.Started(),
 		Until: s.times.began}
 	switch {
-	case size == "0": // nothing of it had become durable
+	case size == "0": // the previous run had no durable records
 	case err != nil || sizeErr != nil || before == nil:
 		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %q with %s records, is not in the audit log",
 			name, size))
@@ -90,7 +93,7 @@ func (v *Verifier) linked(s *runState) {
 	case before.report.Size != named || before.report.Root != root:
 		s.find(FindingNoRun, 0, 0, fmt.Sprintf("the previous run, %s, had %s records; %d of them are verified",
 			name, size, before.report.Size))
-		if before.report.Size < named { // else it has other records
+		if before.report.Size < named { // otherwise the records differ, but none are missing
 			before.cutShort = true
 			lost.From, lost.Since = before.next, before.times.last
 			s.lose(lost)
@@ -98,8 +101,8 @@ func (v *Verifier) linked(s *runState) {
 	}
 }
 
-// lose notes that the last finding means a loss in the run before this one. If l is empty, the findings of
-// that run say it all.
+// addLoss marks the latest finding as a loss in the previous run, and records l. An empty l is not recorded,
+// because the previous run's own findings already describe the loss.
 func (s *runState) lose(l Loss) {
 	last := &s.report.Findings[len(s.report.Findings)-1]
 	if last.Lost = true; l.From < l.To {

@@ -16,21 +16,23 @@ type FrameReader struct {
 	err   error
 }
 
-// NewFrameReader reads frames from r.
+// NewFrameReader returns a FrameReader that reads from r.
 func NewFrameReader(r io.Reader) *FrameReader { return &FrameReader{r: r} }
 
-// Next returns the next frame, whose Body holds until the call after. It returns io.EOF where zeros or the
-// end begin, an error of kind Invalid where there is no whole and intact frame, and the reader's error if
-// reading failed.
+// Next returns the next frame. Its Body is valid until the next call. Next returns io.EOF at the end of the
+// stream or at zero padding, Invalid for a truncated or corrupt frame, and the underlying reader's error if
+// reading fails.
 func (f *FrameReader) Next() (Frame, error) {
 	if err := f.fill(FrameHeader); err != nil {
 		return Frame{}, err
 	}
+
 	if head := f.buf[f.start:]; len(head) >= FrameHeader {
 		if err := f.fill(min(FrameHeader+bodySize(head), MaxFrame)); err != nil {
 			return Frame{}, err
 		}
 	}
+
 	frame, n, err := DecodeFrame(f.buf[f.start:])
 	if err != nil {
 		return Frame{}, fault.New(fault.Invalid, "at byte %d: %w", f.read, err)
@@ -38,12 +40,13 @@ func (f *FrameReader) Next() (Frame, error) {
 	if n == 0 {
 		return Frame{}, io.EOF
 	}
+
 	f.start += n
 	f.read += int64(n)
 	return frame, nil
 }
 
-// Offset is where in the stream the next frame begins.
+// Offset returns the byte offset of the next frame in the stream.
 func (f *FrameReader) Offset() int64 { return f.read }
 
 // fill reads until n bytes are buffered, or the stream has ended.
@@ -51,7 +54,7 @@ func (f *FrameReader) fill(n int) error {
 	for len(f.buf)-f.start < n && f.err == nil {
 		if cap(f.buf)-f.start < n {
 			room := f.buf[:0]
-			if cap(room) < 2*MaxFrame { // it begins small: many callers read a few frames only
+			if cap(room) < 2*MaxFrame { // start small, because many callers read only a few frames
 				room = make([]byte, 0, min(max(4<<10, 8*cap(room), n), 2*MaxFrame))
 			}
 			f.buf, f.start = append(room, f.buf[f.start:]...), 0
@@ -66,8 +69,8 @@ func (f *FrameReader) fill(n int) error {
 	return nil
 }
 
-// Resync skips bytes until an intact frame of the run begins, and returns how many. It returns io.EOF if
-// there is none.
+// Resync skips ahead to the next intact frame of the run and returns the number of bytes skipped. It returns
+// io.EOF if there is no such frame.
 func (f *FrameReader) Resync(run Run) (skipped int64, err error) {
 	for {
 		if err := f.fill(MaxFrame); err != nil {

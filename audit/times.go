@@ -6,23 +6,26 @@ import (
 	"time"
 )
 
-// maxDrift is how far the time of a record may lie from those of the checkpoints around it. A record is
-// signed within a second; a machine that sleeps, or a disk that stalls, takes longer.
+// maxDrift is the maximum difference between a record's timestamp and the times of the surrounding
+// checkpoints. A record is normally signed within a second, but a suspended machine or a stalled disk takes
+// longer.
 const maxDrift = 10 * time.Minute
 
-// maxWait is how long a record may wait between its date and its place in the log.
+// maxWait is the maximum delay between timestamping a record and appending it to the log.
 const maxWait = time.Minute
 
-// times holds the records of a run against its checkpoints. Their clock may be wrong, and may be set at any
-// moment: then the records before it fit the checkpoint before it, and those after it the one after it.
+// times checks the timestamps of a run's records against its checkpoints. The node's clock may be wrong and
+// may jump at any moment. Records from before a jump then match the preceding checkpoint, and records from
+// after the jump match the following checkpoint.
 type times struct {
-	began time.Time // when the run began
-	last  time.Time // of the checkpoint before; at first, when the run began
-	grown time.Time // of the last checkpoint that covered new records; at first, when the run began
-	// The checkpoints on both sides of the last jump of the clock; zero: there was none lately. A record is
-	// dated a moment before it is appended, so one of before the jump can follow the checkpoint after it.
+	began time.Time // the run's start time
+	last  time.Time // time of the previous checkpoint; initially the run's start time
+	grown time.Time // time of the last checkpoint that covered new records; initially the run's start time
+	// before and after are the times of the checkpoints around the last clock jump, or zero if there was no
+	// recent jump. A record is timestamped shortly before it is appended, so a record from before the jump can
+	// follow the first checkpoint after the jump.
 	before, after time.Time
-	early, late   dated // of the records since then; zero: there are none
+	early, late   dated // the earliest and latest records since the last checkpoint; zero if none
 	clockReported bool
 }
 
@@ -36,14 +39,14 @@ func (t *times) begin(run Run) {
 	t.last, t.grown = t.began, t.began
 }
 
-// repeated reports whether a checkpoint without new records may have been signed before the last one. A node
-// that connects again sends the checkpoint on its disk, which is as old as its last record.
+// repeated reports whether c, which covers no new records, may be an older checkpoint that was sent again. A
+// node that reconnects sends the checkpoint from its disk, which is as old as its last record.
 func (t *times) repeated(c Checkpoint) bool {
 	return c.Time.Before(t.last) && !c.Time.Before(t.grown.Add(-maxDrift))
 }
 
-// note takes a record that the next checkpoint covers. One that counts events that are over, or repeats a
-// record of another run ("of"), may be older.
+// note tracks the timestamp of a record that the next checkpoint covers. A record may be older than the
+// previous checkpoint if it counts past events or repeats a record of another run (the "of" detail).
 func (t *times) note(seq uint64, r *Record) {
 	if t.late.at.IsZero() || r.Time.After(t.late.at) {
 		t.late = dated{seq, r.Time}
@@ -54,14 +57,15 @@ func (t *times) note(seq uint64, r *Record) {
 	}
 }
 
-// check ends a stretch at a checkpoint that was verified. stored is when an aggregator countersigned it, by
-// its own clock; zero: unknown.
+// check compares the timestamps noted since the previous checkpoint with the verified checkpoint c. stored is
+// the time at which an aggregator countersigned c, by the aggregator's clock, or zero if unknown.
 func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 	from, to := t.last, c.Time
 	if to.Before(from) {
 		from, to = to, from
 		t.clock(s, c, t.last.Sub(c.Time), "was set back by")
 	}
+
 	if t.last.Sub(t.after).Abs() > maxWait {
 		t.before = time.Time{}
 	}
@@ -73,9 +77,11 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 	if jumped {
 		t.before, t.after = t.last, c.Time
 	}
+
 	if !stored.IsZero() {
 		t.clock(s, c, c.Time.Sub(stored), "was ahead of the aggregator's by")
 	}
+
 	if t.late.at.After(to.Add(maxDrift)) {
 		s.find(FindingForged, t.late.seq, t.late.seq+1,
 			fmt.Sprintf("it is dated %s, and was signed by %s", stamp(t.late.at), stamp(to)))
@@ -84,10 +90,11 @@ func (t *times) check(s *runState, c Checkpoint, stored time.Time) {
 		s.find(FindingForged, t.early.seq, t.early.seq+1,
 			fmt.Sprintf("it is dated %s, and was written after %s", stamp(t.early.at), stamp(from)))
 	}
+
 	t.last, t.early, t.late = c.Time, dated{}, dated{}
 }
 
-// clock reports, once for a run, a clock that was wrong.
+// clock adds a FindingClock if the node's clock was off by more than maxDrift, at most once per run.
 func (t *times) clock(s *runState, c Checkpoint, by time.Duration, what string) {
 	if by > maxDrift && !t.clockReported {
 		t.clockReported = true

@@ -10,32 +10,37 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// FindingKind says what is wrong with a stretch of an audit log.
+// FindingKind classifies a problem found in an audit log.
 type FindingKind string
 
 // The kinds of findings.
 const (
-	FindingMissing FindingKind = "missing" // records are not there
-	// The records are not those whose root was signed: one or more was changed, exchanged or moved.
+	FindingMissing FindingKind = "missing" // records are absent from the log
+	// FindingChanged means that the records do not match the signed root: at least one was modified, replaced
+	// or moved.
 	FindingChanged  FindingKind = "changed"
-	FindingDamaged  FindingKind = "damaged"  // bytes that are no intact frame
-	FindingUnsigned FindingKind = "unsigned" // a checkpoint that the node did not sign
+	FindingDamaged  FindingKind = "damaged"  // the log contains bytes that are not a valid frame
+	FindingUnsigned FindingKind = "unsigned" // a checkpoint was not signed by the node
 	FindingFork     FindingKind = "fork"     // the node signed two different trees
 	FindingUnproved FindingKind = "unproved" // no checkpoint covers the records (yet)
-	FindingNoRun    FindingKind = "no_run"   // a whole run is not there, or not the one that the next run names
-	FindingDiffers  FindingKind = "differs"  // two aggregators hold different records in the same place
-	// The next run began from an older copy of the node's data: nothing is missing.
+	FindingNoRun    FindingKind = "no_run"   // a run is missing, or differs from how the next run describes it
+	FindingDiffers  FindingKind = "differs"  // two aggregators hold different records at the same position
+	// FindingCopied means that the next run started from an older copy of the node's data. No records are
+	// missing.
 	FindingCopied FindingKind = "copied"
-	// The node wrote what it may not write, or under a time that its own checkpoints deny.
+	// FindingForged means that the node wrote a record that it is not allowed to write, or a record whose
+	// timestamp contradicts the node's own checkpoints.
 	FindingForged FindingKind = "forged"
 	FindingClock  FindingKind = "clock" // the node's clock was wrong
-	// An aggregator says that it has deleted the records for their age or size.
+	// FindingDeleted means that an aggregator claims to have deleted the records because of an age or size
+	// limit.
 	FindingDeleted FindingKind = "deleted"
-	// A checkpoint says that the run has a format that this program does not read. Nothing of it is proved.
+	// FindingNewer means that a checkpoint uses a newer format than this binary supports, so the run cannot be
+	// verified.
 	FindingNewer FindingKind = "newer"
 )
 
-// Finding is one thing wrong: with the records From ≤ seq < To of a run, where it concerns records.
+// Finding is a problem found in a run. If it concerns specific records, they are the range [From, To).
 type Finding struct {
 	Node string      `json:"node"`
 	Run  string      `json:"run"`
@@ -43,12 +48,12 @@ type Finding struct {
 	From uint64      `json:"from"`
 	To   uint64      `json:"to"`
 	Text string      `json:"text,omitempty"`
-	// Records that are missing were written between these times, by the node's clock. Zero: unknown.
+	// Since and Until bound when missing records were written, by the node's clock. They are zero if unknown.
 	Since time.Time `json:"since,omitzero"`
 	Until time.Time `json:"until,omitzero"`
-	// It says no more than the Losses of the report do.
+	// Lost indicates that the report's Losses fully describe this finding.
 	Lost bool `json:"lost,omitempty"`
-	// An owner has accepted these losses.
+	// Accepted indicates that an owner has accepted the losses that this finding describes.
 	Accepted bool `json:"accepted,omitempty"`
 
 	// OnlyReported marks missing records that are known only from the node's report to the leader.
@@ -61,35 +66,36 @@ func (f Finding) String() string {
 	return fmt.Sprintf("%s/%s %d-%d %s: %s", f.Node, f.Run, f.From, f.To, f.Kind, f.Text)
 }
 
-// Alarming reports whether the finding means that somebody has tampered. Records of the last second are
-// unproved in any audit log that is still growing, so that alone is no alarm.
+// Alarming reports whether the finding indicates tampering. Unproved records alone are not alarming, because
+// the last second of a growing audit log is always unproved.
 func (f Finding) Alarming() bool {
 	return f.Kind != FindingUnproved && f.Kind != FindingCopied && f.Kind != FindingClock &&
 		f.Kind != FindingDeleted && !f.Accepted
 }
 
-// Absent reports whether the finding says that something is not there. An aggregator that was not asked may
-// hold it.
+// Absent reports whether the finding is about missing records or a missing run. An aggregator that was not
+// queried may still have the data.
 func (f Finding) Absent() bool { return f.Kind == FindingMissing || f.Kind == FindingNoRun }
 
-// RunReport says what is proved of a run.
+// RunReport is the verification result for one run.
 type RunReport struct {
 	Node        string    `json:"node"`
 	Run         string    `json:"run"`
-	Records     uint64    `json:"records"`     // that are there
-	Proved      uint64    `json:"proved"`      // of these, covered by a verified checkpoint
-	Size        uint64    `json:"size"`        // of the largest verified checkpoint
-	Root        string    `json:"root"`        // its root, in hexadecimal
-	At          time.Time `json:"at"`          // its time
-	Checkpoints uint64    `json:"checkpoints"` // verified
-	// Of Records, those that were not checked again: an earlier verification has covered them.
+	Records     uint64    `json:"records"`     // number of records present
+	Proved      uint64    `json:"proved"`      // number of records covered by a verified checkpoint
+	Size        uint64    `json:"size"`        // tree size of the largest verified checkpoint
+	Root        string    `json:"root"`        // root hash of the largest verified checkpoint, in hexadecimal
+	At          time.Time `json:"at"`          // time of the largest verified checkpoint
+	Checkpoints uint64    `json:"checkpoints"` // number of verified checkpoints
+	// Earlier is the number of Records that were not checked again because an earlier verification covered
+	// them.
 	Earlier uint64 `json:"earlier,omitempty"`
-	// Size of the largest checkpoint that an aggregator countersigned.
+	// Countersigned is the size of the largest checkpoint that an aggregator countersigned.
 	Countersigned uint64 `json:"countersigned"`
-	// Requests that the node itself states to have served without a record.
+	// Gaps is the number of requests that the node reports having served without a record.
 	Gaps     uint64    `json:"gaps"`
 	Findings []Finding `json:"findings,omitempty"`
-	// What is lost of this run, and between it and the stored run before it.
+	// Losses lists the losses within this run, and between the previous stored run and this run.
 	Losses []Loss `json:"-"`
 }
 
@@ -110,39 +116,39 @@ func (r Report) Findings() []Finding {
 // OK reports whether nothing alarming was found.
 func (r Report) OK() bool { return !slices.ContainsFunc(r.Findings(), Finding.Alarming) }
 
-// ErrKeyLost is what Verifier.NodeKey returns for a node that may have been a member, but whose public key is
-// lost. Its checkpoints must then be countersigned by one of Verifier.Aggregators. Records that match them
-// are not proved: they are reported as a Loss with Unproved set.
+// ErrKeyLost is returned by Verifier.NodeKey for a node that may have been a member, but whose public key is
+// lost. The node's checkpoints must then be countersigned by one of Verifier.Aggregators. Records that match
+// such checkpoints do not count as proved, and are reported as a Loss with Unproved set.
 var ErrKeyLost = errors.New("the node's public key is lost")
 
-// Verifier checks audit logs with public keys alone. Frames of one run must be added in their order; runs may
-// be interleaved. It needs memory for the hashes of the records between two checkpoints.
+// Verifier checks audit logs using only public keys. The frames of each run must be added in order, but runs
+// may be interleaved. It keeps the hashes of the records since the last checkpoint in memory.
 type Verifier struct {
-	// NodeKey returns the public key of a node. It is asked once for each run.
+	// NodeKey returns the public key of a node. It is called once per run.
 	NodeKey func(node string) (ed25519.PublicKey, error)
-	// Writer returns what the mesh knows of a node, to find what it may not write; nil: nothing is known. It is
-	// asked once for each run.
+	// Writer returns what the mesh knows about a node, or nil if the node is unknown. The result is used to
+	// detect records that the node is not allowed to write. Writer is called once per run.
 	Writer func(node string) *Writer
-	// Aggregators are the public keys, by id, of those whose countersignatures are verified too.
+	// Aggregators maps aggregator IDs to the public keys used to verify their countersignatures.
 	Aggregators map[string]ed25519.PublicKey
 
 	runs map[runKey]*runState
-	held int // bytes, roughly
+	held int // approximate memory use in bytes
 }
 
-// maxHeld is far more than any intact log needs.
+// maxHeld limits a Verifier's memory use. It is far more than any intact log needs.
 const maxHeld = 256 << 20
 
-// Full reports whether so much is wrong, or not signed, that the Verifier should get no more frames: whoever
-// sends them could fill the memory.
+// Full reports whether findings and unsigned records have exceeded the Verifier's memory limit. The caller
+// should then stop adding frames, because a malicious sender could otherwise exhaust memory.
 func (v *Verifier) Full() bool { return v.held > maxHeld }
 
-// size is roughly how many bytes are kept of a run.
+// size estimates the memory used for the run, in bytes.
 func (s *runState) size() int {
 	return 1024 + len(s.leaves)*len(Hash{}) + len(s.report.Findings)*512 + s.first + len(s.kept)*16
 }
 
-// change lets f change what is known of a run.
+// change calls f with the state of a run, and updates the memory accounting.
 func (v *Verifier) change(node string, run Run, f func(*runState)) {
 	if s := v.runs[runKey{node, run}]; s != nil {
 		v.held -= s.size()
@@ -157,47 +163,48 @@ type runKey struct {
 	run  Run
 }
 
-// runState is what is known of a run so far.
+// runState is the verification state of one run.
 type runState struct {
 	report  RunReport
 	key     ed25519.PublicKey
 	keyLost bool
-	// Up to the last checkpoint or edge; nil after a checkpoint that did not match, until the next edge.
+	// tree covers the records up to the last checkpoint or edge. After a checkpoint fails to match, it is nil
+	// until the next edge.
 	tree     *Tree
-	leaves   []Hash // after tree
-	from     uint64 // where the stretch that the next checkpoint proves begins
+	leaves   []Hash // hashes of the records not yet added to tree
+	from     uint64 // seq of the first record that the next checkpoint will verify
 	next     uint64 // seq of the next record
 	previous map[string]string
-	first    int     // bytes of the record that previous is from
-	repeated *uint64 // the first record of the run before it that this run repeats; nil: none
-	writer   *Writer // nil: unknown
+	first    int     // size in bytes of the run's first record, which previous comes from
+	repeated *uint64 // the first record of the previous run that this run repeats, or nil
+	writer   *Writer // nil if the node is unknown
 	times    times
-	roots    map[uint64]Hash // of the newest verified checkpoint: what the next run names
-	claimed  deletion        // by the last edge that says so
-	deleted  deletion        // the last one whose edge a checkpoint has proved
+	roots    map[uint64]Hash // the newest verified checkpoint's root by size; the next run refers to it
+	claimed  deletion        // the latest deletion that an edge has claimed
+	deleted  deletion        // the latest deletion whose edge a checkpoint has verified
 	signed   uint64          // the largest size that the node has signed, whether or not the records match
-	dated    int             // the findings before this one have their Until
+	dated    int             // number of findings that setUntil has processed
 
 	mark     mark
-	resumed  uint64     // the size of the bookmark that it began at; 0: none
-	kept     []span     // records before that bookmark which an aggregator still has
-	expected *RunReport // of a bookmark that it must reach; nil: none
-	required uint64     // how many records the node has said that it has
+	resumed  uint64     // tree size of the bookmark passed to Resume, or 0
+	kept     []span     // records before the bookmark that an aggregator still stores
+	expected *RunReport // the report from the bookmark passed to Expect, or nil
+	required uint64     // number of records that the node has reported having
 
-	// Report sets these.
-	settled    uint64 // the records before it are proved, or a finding says why not
-	cutShort   bool   // the next run names records of this one that no checkpoint covers
-	lostBefore []Loss // of the run that this one names
+	// The following fields are set by Report.
+	settled    uint64 // every record before this seq is verified or has a finding
+	cutShort   bool   // the next run refers to records of this run that no checkpoint covers
+	lostBefore []Loss // losses in the previous run
 }
 
-// deletion is what an aggregator says that it has deleted: the records before one.
+// deletion is an aggregator's claim that it deleted all records of a run before a sequence number.
 type deletion struct {
 	before uint64
 	at     time.Time
-	signed time.Time // when the node signed the last of them
+	signed time.Time // when the node signed the last deleted record
 }
 
-// explain tells records that an aggregator has deleted from those that are missing.
+// explain changes FindingMissing to FindingDeleted for the records that the deletion covers.
 func (d deletion) explain(findings []Finding) {
 	for i := range findings {
 		if f := &findings[i]; f.Kind == FindingMissing && f.To <= d.before {
@@ -230,13 +237,13 @@ func (v *Verifier) Add(node string, f Frame) {
 	})
 }
 
-// Damaged notes that in the audit log of a run, where the next frame was due, there are bytes that are none.
+// Damaged records that a run's log contains invalid bytes where the next frame was expected.
 func (v *Verifier) Damaged(node string, run Run, text string) {
 	v.change(node, run, func(s *runState) { s.find(FindingDamaged, s.next, s.next, text) })
 }
 
-// Differs notes that two aggregators hold different records in one place. Either one was changed, or the node
-// wrote two: checkpoints tell.
+// Differs records that two aggregators hold different records at the same position. Either one copy was
+// modified or the node wrote both. The checkpoints show which is the case.
 func (v *Verifier) Differs(node string, run Run, seq uint64, text string) {
 	v.change(node, run, func(s *runState) { s.findEach(FindingDiffers, seq, text) })
 }
@@ -246,16 +253,19 @@ func (v *Verifier) state(node string, run Run) *runState {
 	if s := v.runs[k]; s != nil {
 		return s
 	}
+
 	s := &runState{report: RunReport{Node: node, Run: run.String()}, tree: NewTree(), roots: map[uint64]Hash{}}
 	if v.runs == nil {
 		v.runs = map[runKey]*runState{}
 	}
 	v.runs[k] = s
+
 	key, err := v.NodeKey(node)
 	s.keyLost = errors.Is(err, ErrKeyLost)
 	if err != nil && !s.keyLost {
 		s.find(FindingUnsigned, 0, 0, fmt.Sprintf("no public key for %s: %v", node, err))
 	}
+
 	s.key = key
 	if v.Writer != nil {
 		s.writer = v.Writer(node)
@@ -269,25 +279,26 @@ func (s *runState) find(kind FindingKind, from, to uint64, text string) {
 		Finding{Node: s.report.Node, Run: s.report.Run, Kind: kind, From: from, To: to, Text: text})
 }
 
-// missing finds that the records before one are not there.
+// missing adds a finding that the records [s.next, to) are missing.
 func (s *runState) missing(to uint64, text string) {
 	s.find(FindingMissing, s.next, to, text)
 	s.report.Findings[len(s.report.Findings)-1].Since = s.times.last
 }
 
-// date takes the time of what follows records that are missing.
+// setUntil sets Until on new FindingMissing findings to at, the time of the frame that follows the missing
+// records.
 func (s *runState) date(at time.Time) {
 	for ; s.dated < len(s.report.Findings); s.dated++ {
 		if f := &s.report.Findings[s.dated]; f.Kind == FindingMissing {
 			if at.Before(f.Since) {
-				return // a record that counts or repeats what is older
+				return // the record counts or repeats earlier events, so its time is not an upper bound
 			}
 			f.Until = at
 		}
 	}
 }
 
-// findEach is find for one record of what may be many: records that follow each other make one finding.
+// flagEach adds a finding for a single record. Consecutive records with the same problem share one finding.
 func (s *runState) findEach(kind FindingKind, seq uint64, text string) {
 	if n := len(s.report.Findings); n > 0 {
 		if last := &s.report.Findings[n-1]; last.Kind == kind && last.To == seq && last.Text == text {
@@ -298,8 +309,8 @@ func (s *runState) findEach(kind FindingKind, seq uint64, text string) {
 	s.find(kind, seq, seq+1, text)
 }
 
-// edge goes on from a tree of which the records are not needed: after records that are missing, or that did
-// not match.
+// edge handles an edge frame. After missing or mismatched records, the edge restores the tree so that
+// verification can continue without them.
 func (s *runState) edge(f Frame) {
 	tree, err := f.Tree()
 	switch {
@@ -309,23 +320,25 @@ func (s *runState) edge(f Frame) {
 	case !f.DeletedAt().IsZero():
 		s.claimed = deletion{before: f.Seq, at: f.DeletedAt()}
 	}
+
 	switch {
 	case f.Seq < s.next:
-		return // where the records of a later checkpoint are there already, it adds nothing
+		return // the edge adds nothing, because later records have already been read
 	case f.Seq > s.next:
 		s.missing(f.Seq, "records are not in the audit log")
 	case s.tree != nil:
-		// Our own tree goes on. If it has just been verified, the edge must be its own.
+		// Keep the tree computed so far. If it was just verified, the edge must match it.
 		if len(s.leaves) == 0 && s.from == f.Seq && s.tree.Root() != tree.Root() {
 			s.find(FindingDamaged, f.Seq, f.Seq, "the stored edge does not match the Merkle tree")
 		}
 		return
 	}
+
 	s.unproved("before records that are missing")
 	s.tree, s.leaves, s.from, s.next = tree, nil, f.Seq, f.Seq
 }
 
-// unproved gives up the records that no checkpoint has covered.
+// unproved adds a finding for any records that no checkpoint has covered yet.
 func (s *runState) unproved(text string) {
 	if s.next > s.from {
 		s.find(FindingUnproved, s.from, s.next, text)
@@ -342,9 +355,11 @@ func (s *runState) record(f Frame) {
 		s.unproved("before records that are missing")
 		s.tree, s.leaves, s.from, s.next = nil, nil, f.Seq, f.Seq
 	}
+
 	s.leaves = append(s.leaves, LeafHash(f.Body))
 	s.next++
 	s.report.Records++
+
 	rec, err := Decode(f.Body)
 	if err != nil {
 		s.findEach(FindingForged, f.Seq, "not a valid record")
@@ -357,17 +372,20 @@ func (s *runState) record(f Frame) {
 	if f.Seq == 0 && rec.Kind == KindRun {
 		s.previous, s.first = rec.Detail, len(f.Body)
 	}
+
 	if s.writer != nil {
 		if doubt := s.writer.Implausible(&rec); doubt != "" {
 			s.findEach(FindingForged, f.Seq, doubt)
 		}
 	}
+
 	if of, err := ParseID(rec.Detail["of"]); err == nil && of.Node == s.report.Node &&
 		of.Run == s.previous["previous_run"] {
 		if s.repeated == nil || of.Seq < *s.repeated {
 			s.repeated = &of.Seq
 		}
 	}
+
 	s.times.note(f.Seq, &rec)
 }
 
@@ -389,7 +407,8 @@ func (v *Verifier) open(s *runState, signed []byte) (Checkpoint, error) {
 	return c, errors.New("the mesh does not know the node, and no aggregator has countersigned its checkpoint")
 }
 
-// matched counts the records from ≤ seq < to, which match a checkpoint.
+// matched accounts for the records [from, to), which match a checkpoint. They count as proved unless the
+// node's key is lost.
 func (s *runState) matched(from, to uint64) {
 	if !s.keyLost {
 		s.report.Proved += to - from
@@ -414,10 +433,12 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		s.find(FindingUnsigned, s.from, s.next, err.Error())
 		return
 	}
+
 	if root, ok := s.roots[c.Size]; ok && root != c.Root {
 		s.find(FindingFork, c.Size, c.Size, fmt.Sprintf("signed roots %x and %x", root[:8], c.Root[:8]))
 		return
 	}
+
 	s.signed = max(s.signed, c.Size)
 	if c.Size > s.next {
 		s.missing(c.Size, "a checkpoint was signed over records that are not in the audit log")
@@ -427,20 +448,23 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		return
 	}
 	if c.Size < s.from {
-		return // older than what is proved: it adds nothing
+		return // the checkpoint adds nothing, because later records are already verified
 	}
+
 	s.date(c.Time)
 	n := c.Size - s.from
 	rewritten := s.expected.denies(c.Size, c.Root)
 	if s.tree != nil {
 		for _, leaf := range s.leaves[:n] {
-			// Records that were written anew need not have a checkpoint where the bookmark is.
+			// Compare roots leaf by leaf, because a rewritten log need not have a checkpoint at the bookmark's
+			// size.
 			if s.tree.Append(leaf); s.expected != nil && s.expected.Size == s.tree.Size() {
 				rewritten = s.expected.denies(s.tree.Size(), s.tree.Root())
 			}
 		}
 	}
 	s.leaves = s.leaves[n:]
+
 	if s.tree == nil || s.tree.Root() != c.Root {
 		if s.tree != nil {
 			s.find(FindingChanged, s.from, c.Size, fmt.Sprintf("the signed root at %d does not match these records",
@@ -451,6 +475,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		s.tree, s.from = nil, c.Size
 		return
 	}
+
 	s.matched(s.from, c.Size)
 	s.from = c.Size
 	s.report.Checkpoints++
@@ -458,6 +483,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 	clear(s.roots)
 	s.roots[c.Size] = c.Root
 	defer s.setMark()
+
 	if rewritten {
 		s.find(FindingFork, s.expected.Size, s.expected.Size, "these records differ from the ones verified earlier")
 	}
@@ -465,6 +491,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 		s.deleted = s.claimed
 		s.deleted.signed = c.Time
 	}
+
 	stored := time.Time{}
 	for aggregator, key := range v.Aggregators {
 		if at, err := VerifyCountersignature(signed, aggregator, key); err == nil {
@@ -472,6 +499,7 @@ func (v *Verifier) checkpoint(s *runState, signed []byte) {
 			break
 		}
 	}
+
 	if n > 0 {
 		s.times.grown = c.Time
 	} else if s.times.repeated(c) {

@@ -5,19 +5,19 @@ import (
 	"strings"
 )
 
-// Writer is the node in whose log a record stands, as the mesh knows it. A node that was taken over signs
-// whatever it likes: so what a record says of its own writer is derived from this, and only what the writer
-// can have seen or done is believed.
+// Writer holds what the mesh knows about the node that wrote a record. A compromised node can sign anything,
+// so a record's fields about its own writer are derived from Writer, and a record is trusted only about
+// things that the node could have seen or done.
 type Writer struct {
 	Node, Region    string
-	ProvisioningKey string // under which it joined
-	Control, Proxy  bool   // its roles
+	ProvisioningKey string // the key with which the node joined
+	Control, Proxy  bool   // the node's roles
 }
 
-// Writers says which nodes may write a kind of record.
+// Writers specifies which nodes may write a kind of record.
 type Writers string
 
-// Who may write. A row of WhoWrites holds one of these.
+// The values that WhoWrites returns.
 const (
 	EveryNode    Writers = "every node, about itself"
 	Proxies      Writers = "proxies, about their own users and requests"
@@ -25,8 +25,8 @@ const (
 	Nobody       Writers = "no node"
 )
 
-// WhoWrites is the table of all kinds of records and of who may write them. A kind without a row is believed
-// of no node.
+// WhoWrites returns which nodes may write records of kind k. If the kind is unknown, it returns Nobody and
+// false, so such records are never trusted.
 func WhoWrites(k Kind) (by Writers, known bool) {
 	switch k {
 	case KindRun, KindGap, KindRefusals:
@@ -41,15 +41,17 @@ func WhoWrites(k Kind) (by Writers, known bool) {
 	return Nobody, false
 }
 
-// Implausible says why a record of this writer is not to be believed, or nothing. It does not look at the
-// time, which a wrong clock changes, too.
+// Implausible returns the reason why this writer's record should not be trusted, or "" if the record is
+// plausible.
 //
-// Timestamps are compared with the node's own checkpoints, so a wrong clock raises no alarm.
+// It ignores the record's time, which may just reflect a wrong clock. Timestamps are compared with the node's
+// own checkpoints instead, so a wrong clock raises no alarm.
 func (w *Writer) Implausible(r *Record) string {
 	by, _ := WhoWrites(r.Kind)
 	if saysItStopped(r) {
 		by = EveryNode
 	}
+
 	switch {
 	case r.Node != "" && r.Node != w.Node:
 		return "it names another node, " + clip(r.Node, 64)
@@ -68,16 +70,16 @@ func (w *Writer) Implausible(r *Record) string {
 	return "its node may not write records of kind " + clip(string(r.Kind), 32)
 }
 
-// saysItStopped reports whether it is the record by which a node of 0.1 said that it had been evicted, and
-// had stopped to serve. It names nobody else.
+// isStandDown reports whether r is the record that a version 0.1 node wrote when it was evicted and stopped
+// serving. The record refers only to the node itself.
 func saysItStopped(r *Record) bool {
 	d := r.Detail
 	return r.Kind == KindRevocation && r.Actor.Subject == "" && len(d) == 3 &&
 		d["action"] == "node.stand-down" && d["state"] != "" && d["put_out"] != ""
 }
 
-// actsForMesh reports whether a subject is one of those that control nodes name. No identity provider has
-// such a name.
+// actsForMesh reports whether a subject has one of the prefixes reserved for records of control nodes. No
+// identity provider can have such a name.
 func actsForMesh(subject string) bool {
 	kind, _, _ := strings.Cut(subject, "/")
 	switch kind {
@@ -87,9 +89,9 @@ func actsForMesh(subject string) bool {
 	return false
 }
 
-// Read returns a record as it is to be read. Its node and region are the writer's. One that is doubted is of
-// KindForged, so that nobody takes it for what it claims to be; its details hold the kind that it claims, and
-// the doubt.
+// Read returns a record as it should be shown to readers, with the writer's node and region. An implausible
+// record is changed to KindForged so that it cannot be mistaken for a genuine one. Its details then hold the
+// claimed kind and the reason for the suspicion.
 func (w *Writer) Read(r Record) Record {
 	doubt := w.Implausible(&r)
 	r.Node, r.Region = w.Node, w.Region
@@ -100,7 +102,7 @@ func (w *Writer) Read(r Record) Record {
 	return r
 }
 
-// With adds a detail, and leaves those of the record that it was as they are.
+// With returns a copy of the record with a detail added. It does not modify the original Detail map.
 func (r Record) With(name, value string) Record {
 	r.Detail = maps.Clone(r.Detail)
 	if r.Detail == nil {

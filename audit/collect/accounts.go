@@ -10,14 +10,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
-// maxAccounts bounds the subjects of one e-mail address. Only a compromised node reports that many.
+// maxAccounts limits the number of subjects per email address. Only a compromised node reports that many.
 const maxAccounts = 1000
 
 func isEmail(text string) bool { return strings.Contains(text, "@") }
 
-// resolveAccounts finds the subjects that have used the filter's e-mail addresses, and adds them to the
-// filter. A search by address then also finds the records that name only the subject, such as an unblock.
-// Call it before survey.
+// resolveAccounts finds the subjects that have used the filter's email addresses, and adds them to the
+// filter. A search by address then also finds records that contain only the subject, such as an unblock. Call
+// it before survey.
 func (s *search) resolveAccounts(covered *coverage) error {
 	f := s.filter
 	emails := slices.DeleteFunc([]string{f.User, f.Text}, func(text string) bool { return !isEmail(text) })
@@ -25,7 +25,7 @@ func (s *search) resolveAccounts(covered *coverage) error {
 		return nil
 	}
 
-	// The sign-in can be of any time, so the whole log is consulted only if a record needs it.
+	// The sign-in may have happened at any time, so search the whole log only if some record needs the lookup.
 	wider := f
 	withoutUser(&wider)
 	wider.lacks = auditfacts.LacksTargetEmail
@@ -41,7 +41,7 @@ func (s *search) resolveAccounts(covered *coverage) error {
 			return errors.Join(err, s.ctx.Err())
 		}
 
-		// An unreachable bucket must not fail a search for records that are on the disk.
+		// An unreachable bucket must not fail a search for records that are on the local disk.
 		if err != nil || len(subjects) >= maxAccounts {
 			covered.add("accounts_not_resolved", "Some blocks and unblocks may be missing: the accounts of the "+
 				"email address could not all be looked up. Search for the user's subject instead.")
@@ -53,7 +53,7 @@ func (s *search) resolveAccounts(covered *coverage) error {
 	return nil
 }
 
-// findAccounts adds the subjects that have acted with an address, at any time and on any node.
+// findAccounts adds to subjects every subject that has used the email address, at any time and on any node.
 func (s *search) findAccounts(email string, subjects map[string]bool) error {
 	all := s
 	if s.filter.Node != "" {
@@ -84,7 +84,8 @@ func (s *search) findAccounts(email string, subjects map[string]bool) error {
 			errs = append(errs, all.indexFailed(p.file, err))
 		case p.index != nil, standsForDeleted(p.path):
 		case p.empty && writer != nil && !writer.Control:
-			// A proxy's old files are too large to read without an index. The leader records each sign-in too.
+			// A proxy's old files are too large to scan without an index. Skip them, since the leader also records
+			// each sign-in.
 		default:
 			_, err := byEmail.scan(p, func(r row) {
 				if facts := auditfacts.Of(r.record); strings.EqualFold(facts.Email, email) {

@@ -22,38 +22,40 @@ import (
 )
 
 // Aggregator stores the audit logs of all nodes. It serves AuditIngestService to nodes and AuditService to
-// administrators; who may call is decided before it. Run does its work in the background. Close ends it.
+// administrators, and expects calls to have been authorized already. Run performs its background work, and
+// Close shuts it down.
 type Aggregator struct {
 	iapmeshv1.UnimplementedAuditIngestServiceServer
 	iapmeshv1.UnimplementedAuditServiceServer
 
 	cfg     Config
 	metrics *metrics
-	unlock  func() error // nil: closed
+	unlock  func() error // releases the directory lock; nil after Close
 	changes changeLog
-	offline bool // it only reads, and knows nothing of the mesh
+	offline bool // true if the store is read-only and has no connection to the mesh
 
-	stopping atomic.Bool // it takes no more records from nodes
+	stopping atomic.Bool // true once records from nodes are no longer accepted
 
 	archive  *archive
-	bucket   *bucket            // nil: there is none
-	stop     context.CancelFunc // ends what the archive waits for
-	converts atomic.Bool        // the store has the format with packs
-	upkeep   sync.Mutex         // held while a segment is converted, index files are merged, or records deleted
+	bucket   *bucket            // nil if no bucket is configured
+	stop     context.CancelFunc // cancels the archive's pending operations
+	converts atomic.Bool        // true if the store's format allows packs
+	upkeep   sync.Mutex         // held while converting a segment, merging index files or deleting records
 
 	mu         sync.Mutex
-	runs       map[runKey]*runLog // the lanes that are open
+	runs       map[runKey]*runLog // the open lanes
 	known      map[runKey]bool    // all lanes, once listed is true
 	listed     bool
-	changed    chan struct{}         // closed and replaced when records were stored
-	unstored   error                 // why the store could not be used last; nil: it could
+	changed    chan struct{}         // closed and replaced whenever records are stored
+	unstored   error                 // the last storage error; nil if the store is healthy
 	remainders map[string]*remainder // by node; guarded by mu
-	retired    map[string]time.Time  // index files that are no longer used, and since when
+	retired    map[string]time.Time  // unused index files, with the time they were retired
 	exporters  []*Exporter
-	excess     time.Time // files that were last written by then were deleted for the size of the store
+	excess     time.Time // files last written by this time were deleted to enforce the size limit
 }
 
-// formatFile tells the format of all files of a store, those of its exports too. Without it, that is 1.
+// formatFile holds the format version of all files in a store, including the files of its exports. If it is
+// missing, the version is 1.
 const (
 	formatFile     = ".format"
 	formatSegments = 1
@@ -65,18 +67,21 @@ func writeFormat(dir string, version int) error {
 	return atomicfile.Write(filepath.Join(dir, formatFile), content, 0o600)
 }
 
-// Open opens an aggregator's store, or begins one. Errors: Invalid for the configuration and for a store of a
-// newer format, Conflict if another process has it open.
+// Open opens an aggregator's store, creating it if necessary. It returns Invalid if the configuration is
+// invalid or the store has a newer format, and Conflict if another process has the store open.
 func Open(cfg Config) (*Aggregator, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	cfg.fill()
-	// Before anything is written: frames of another format would look like a torn end, and be cut off.
+
+	// Check the format before writing anything. Frames in another format would look like a torn write and be
+	// truncated.
 	format := filepath.Join(cfg.Dir, formatFile)
 	if err := fileformat.CheckFile(format, formatPacks); err != nil {
 		return nil, fmt.Errorf("open audit store: %w", err)
 	}
+
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		return nil, fault.New(fault.Unavailable, "open audit store: %w", err)
 	}
@@ -88,6 +93,7 @@ func Open(cfg Config) (*Aggregator, error) {
 		// A store on a full disk must still open, and a missing file means the same version.
 		_ = writeFormat(cfg.Dir, formatSegments)
 	}
+
 	a := newAggregator(cfg, unlock)
 	a.converts.Store(fileformat.CheckFile(format, formatSegments) != nil)
 	if err := a.openArchive(); err != nil {
@@ -136,16 +142,18 @@ func (a *Aggregator) isClosed() bool {
 	return a.unlock == nil
 }
 
-// Close closes the files. A stream that has not ended yet is told Unavailable and writes no more: the
-// directory may be open elsewhere by then.
+// Close closes the store's files. Streams that are still open receive Unavailable and stop writing, because
+// another process may have opened the directory by then.
 func (a *Aggregator) Close() error {
 	a.stop()
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
+
 	if a.bucket != nil {
 		a.bucket.client.Close()
 		a.archive.forgetDropped(time.Time{})
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	var errs []error
@@ -153,6 +161,7 @@ func (a *Aggregator) Close() error {
 		errs = append(errs, l.close())
 	}
 	a.runs = map[runKey]*runLog{}
+
 	if a.unlock != nil {
 		errs = append(errs, a.unlock())
 		a.unlock = nil
@@ -165,7 +174,7 @@ func (a *Aggregator) log(node string, run audit.Run) (*runLog, error) {
 	return a.lane(runKey{node, run, firstHand})
 }
 
-// lane returns a lane, opening it first if need be. One that is not stored is empty.
+// lane returns a lane, opening it if necessary. A lane that does not exist on disk is returned empty.
 func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -175,6 +184,7 @@ func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	if l := a.runs[k]; l != nil {
 		return l, nil
 	}
+
 	l := &runLog{runKey: k, dir: k.dir(a.cfg.Dir), segmentBytes: a.cfg.SegmentBytes, daily: a.cfg.Keep > 0,
 		archive: a.archive}
 	if err := l.open(!a.offline); err != nil {
@@ -185,18 +195,20 @@ func (a *Aggregator) lane(k runKey) (*runLog, error) {
 	return l, nil
 }
 
-// forget makes the next use read the run anew from the disk: after a write that failed, memory is not what
-// counts.
+// evictLane closes a lane so that its next use reloads it from disk. After a failed write, the in-memory
+// state cannot be trusted.
 func (a *Aggregator) forget(l *runLog) {
-	_ = l.close() // first, so that nobody writes any more when it is read anew; its content is what counts
+	// Close first, so that nothing writes during the reload. Only the contents on disk matter, so ignore the
+	// error.
+	_ = l.close()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.runs[l.runKey] == l { // another stream may have had it read anew already
+	if a.runs[l.runKey] == l { // another stream may have reloaded the lane already
 		delete(a.runs, l.runKey)
 	}
 }
 
-// stored wakes those who follow.
+// notifyStored wakes the goroutines that are waiting for new records.
 func (a *Aggregator) stored() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -204,15 +216,15 @@ func (a *Aggregator) stored() {
 	a.changed = make(chan struct{})
 }
 
-// unwritten notes that the store could not be written, or, with nil, that it could.
+// setStoreErr records the result of a write to the store. A nil error marks the store as healthy.
 func (a *Aggregator) unwritten(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.unstored = err
 }
 
-// Healthy returns nil if records can be stored, else why not. After a failure it tries for itself: nodes may
-// have gone to another aggregator.
+// Healthy returns nil if records can be stored, and the last storage error otherwise. After a failure it
+// probes the disk itself, because nodes may have switched to another aggregator and stopped writing here.
 func (a *Aggregator) Healthy() error {
 	a.mu.Lock()
 	err := a.unstored
@@ -220,6 +232,7 @@ func (a *Aggregator) Healthy() error {
 	if err == nil {
 		return nil
 	}
+
 	path := filepath.Join(a.cfg.Dir, ".probe")
 	f, openErr := os.OpenFile(path, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
 	if openErr != nil {
@@ -232,7 +245,7 @@ func (a *Aggregator) Healthy() error {
 	return nil
 }
 
-// nodes lists whose audit logs are stored, in order of name.
+// nodes returns the sorted names of the nodes whose audit logs are stored in dir.
 func nodes(dir string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -266,26 +279,28 @@ func runsOf(dir, node string) ([]audit.Run, error) {
 	return runs, nil
 }
 
-// forkEvidence is the file "forked" in a run's directory.
+// forkEvidence is the content of the "forked" file in a run's directory.
 type forkEvidence struct {
 	Time time.Time `json:"time"`
 	Node string    `json:"node"`
 	Run  string    `json:"run"`
 	Seq  uint64    `json:"seq"`
 	Text string    `json:"text"`
-	// Shown is what contradicts what is stored: the frames or the signed checkpoint, verbatim.
+	// Shown holds the frames or signed checkpoint that contradict the stored log, verbatim.
 	Shown []byte `json:"shown"`
 }
 
-// alarm keeps the evidence and refuses the run from now on.
+// recordFork saves the evidence of a fork and marks the run so that further records are refused.
 func (a *Aggregator) alarm(l *runLog, fork *errFork, shown []byte) {
 	a.metrics.forks.Inc()
 	a.cfg.Logger.Error("a node has signed two different audit logs of the same run: treat it as "+
 		"compromised, and revoke it", "peer", l.node, "run", l.run.String(),
 		"seq", fork.seq, "reason", fork.text)
+
 	l.mu.Lock()
 	l.forked = true
 	l.mu.Unlock()
+
 	data, err := json.Marshal(forkEvidence{a.cfg.Now().UTC(), l.node, l.run.String(), fork.seq, fork.text,
 		shown})
 	if err == nil {
@@ -293,7 +308,7 @@ func (a *Aggregator) alarm(l *runLog, fork *errFork, shown []byte) {
 			err = atomicfile.WriteNew(filepath.Join(l.dir, "forked"), data, 0o600)
 		}
 	}
-	if err != nil && !errors.Is(err, fs.ErrExist) { // the first evidence counts
+	if err != nil && !errors.Is(err, fs.ErrExist) { // keep the first evidence
 		a.cfg.Logger.Error("cannot store the evidence of two different audit logs", "peer", l.node, "run",
 			l.run.String(), "error", err)
 	}

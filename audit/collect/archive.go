@@ -22,33 +22,34 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/pack"
 )
 
-// archiveDir is the directory of the store that has packs and index files. No node has this name.
+// archiveDir is the store's subdirectory for packs and index files. No node can have this name.
 const archiveDir = "archive"
 
-// archive is the catalogue of the packs and the index files. The names of the objects say all that it needs
-// to know of a pack, so there is no list that could differ from what is stored.
+// archive is the in-memory catalog of packs and index files. All metadata about a pack is encoded in its
+// object name, so there is no separate manifest that could disagree with what is stored.
 type archive struct {
 	objects objects.Store
-	dir     string          // of the aggregator's store
+	dir     string          // the store's root directory
 	ctx     context.Context //nolint:containedctx // readers of segments have none; it ends with the aggregator
-	damage  *damageList     // nil: nobody is told what readers meet
+	damage  *damageList     // receives reports of corruption from readers; may be nil
 
 	mu      sync.RWMutex
-	packs   map[string]map[string]*packed // by the directory of the lane, and the path of the segment
+	packs   map[string]map[string]*packed // by lane directory, then by segment path
 	files   map[*indexFile]bool
-	parts   map[string][]indexPart // by the name of the pack
+	parts   map[string][]indexPart // by pack name
 	dropped map[string]droppedCopy // by path
 }
 
-// packed is a pack. Its name is day=<written>/<owner>/<node>_<run>_<lane>_<first>_<next>_<size>_<written>
-// and .parquet.
+// packed is the catalog entry for a pack. The pack's object name has this form:
+//
+//	day=<written>/<owner>/<node>_<run>_<lane>_<first>_<next>_<size>_<written>.parquet
 type packed struct {
 	objects.Object
 	runKey
-	owner       string // the aggregator that made it
-	ownersLane  string // lane, unless it is in another one here
-	first, next uint64 // its records
-	size        int64  // of the segment
+	owner       string // the aggregator that created the pack
+	ownersLane  string // the pack's lane on its owner, which may differ from its lane here
+	first, next uint64 // the pack holds the records [first, next)
+	size        int64  // size of the original segment
 	written     time.Time
 }
 
@@ -64,16 +65,17 @@ func (p *packed) name() string {
 		packSuffix)
 }
 
-// parsePack returns nil for an object that is no pack.
+// parsePack parses a pack's object name. It returns nil if the object is not a pack.
 func parsePack(o objects.Object) *packed {
 	path := strings.Split(strings.TrimSuffix(o.Name, packSuffix), "/")
 	fields := strings.Split(path[len(path)-1], "_")
 	if len(path) != 3 || len(fields) < 7 {
 		return nil
 	}
+
 	node, fields := strings.Join(fields[:len(fields)-6], "_"), fields[len(fields)-6:]
 	number := func(text string) uint64 {
-		n, _ := strconv.ParseUint(text, 10, 63) // else the name differs below
+		n, _ := strconv.ParseUint(text, 10, 63) // an invalid number fails the name comparison below
 		return n
 	}
 	run, err := audit.ParseRun(fields[0])
@@ -82,6 +84,7 @@ func parsePack(o objects.Object) *packed {
 	if p.lane == firstHandName {
 		p.lane = firstHand
 	}
+
 	if err != nil || audit.CheckName(node) != nil || p.name() != o.Name || p.first >= p.next ||
 		p.lane != firstHand && !strings.HasPrefix(p.lane, copyPrefix) {
 		return nil
@@ -97,16 +100,16 @@ func (ar *archive) pathOf(p *packed) string {
 	return segmentPath(p.dir(ar.dir), p.first)
 }
 
-// indexFile is a file of the index. Its name is index/<owner>/<random>.index.
+// indexFile is a stored index file, named index/<owner>/<random>.index.
 type indexFile struct {
 	objects.Object
 	*index.File
-	made time.Time // zero: not by this process
+	made time.Time // when this process added the file; zero if it was loaded at startup
 }
 
 const indexPrefix = "index/"
 
-// indexPart is the index of a pack.
+// indexPart locates the index of one pack within an index file.
 type indexPart struct {
 	file *indexFile
 	part int
@@ -117,12 +120,13 @@ func newArchive(ctx context.Context, store objects.Store, dir string) *archive {
 		files: map[*indexFile]bool{}, parts: map[string][]indexPart{}, dropped: map[string]droppedCopy{}}
 }
 
-// loadPacks lists the packs, and returns their lanes.
+// loadPacks adds the stored packs to the catalog and returns their lanes.
 func (ar *archive) loadPacks() (lanes []runKey, err error) {
 	listed, err := ar.objects.List(ar.ctx, packPrefix)
 	if err != nil {
 		return nil, err
 	}
+
 	var all []*packed
 	for _, o := range listed {
 		if p := parsePack(o); p != nil {
@@ -132,16 +136,18 @@ func (ar *archive) loadPacks() (lanes []runKey, err error) {
 	slices.SortFunc(all, func(a, b *packed) int {
 		return cmp.Or(a.compare(b.runKey), cmp.Compare(a.first, b.first), cmp.Compare(b.next, a.next))
 	})
+
 	reached := map[runKey]uint64{}
 	for _, p := range all {
 		info, err := os.Stat(ar.pathOf(p))
 		switch {
 		case err == nil && info.Size() == p.size:
-			continue // a process ended before it had checked the pack: the segment is converted again
+			continue // a crash occurred before the pack was verified, so the segment will be converted again
 		case err != nil && !errors.Is(err, fs.ErrNotExist):
 			return nil, err
 		case err == nil || p.first < reached[p.runKey]:
-			// Files from different times were put together, as by restoring a backup. Both count.
+			// Files from different times were mixed, for example by restoring a backup. Keep both by giving the
+			// pack its own lane.
 			sum := sha256.Sum256([]byte(p.Name))
 			p.lane = fmt.Sprintf("%s%x", copyPrefix, sum[:8])
 		}
@@ -151,7 +157,7 @@ func (ar *archive) loadPacks() (lanes []runKey, err error) {
 	return slices.Collect(maps.Keys(reached)), nil
 }
 
-// loadIndex reads the footers of the index files, and returns those that are damaged.
+// loadIndex reads the footers of all index files, and returns the files that are corrupt.
 func (ar *archive) loadIndex() (damaged []objects.Object, err error) {
 	listed, err := ar.objects.List(ar.ctx, indexPrefix)
 	if err != nil {
@@ -187,7 +193,7 @@ func (ar *archive) find(path string) *packed {
 	return ar.packs[path[:max(0, strings.LastIndexByte(path, filepath.Separator))]][path]
 }
 
-// pathsIn lists the segments of a lane that are packs.
+// pathsIn returns the paths of the packed segments in a lane's directory.
 func (ar *archive) pathsIn(dir string) []string {
 	if ar == nil {
 		return nil
@@ -224,7 +230,7 @@ func (ar *archive) openPack(p *packed) (*packReader, error) {
 	}
 	r, err := pack.Open(file, p.Size)
 	if err != nil {
-		_ = file.Close() // it was only read
+		_ = file.Close() // read-only, so the error is irrelevant
 		return nil, fmt.Errorf("%s: %w", p.Name, err)
 	}
 	return &packReader{r, file}, nil
@@ -244,7 +250,7 @@ func (ar *archive) remove(p *packed) {
 	delete(ar.packs[p.dir(ar.dir)], ar.pathOf(p))
 }
 
-// addIndex reads the footer of a stored index file, and uses the file from now on.
+// addIndex reads the footer of a stored index file and adds the file to the catalog.
 func (ar *archive) addIndex(o objects.Object, made time.Time) error {
 	source, err := ar.objects.Open(ar.ctx, o)
 	if err != nil {
@@ -255,6 +261,7 @@ func (ar *archive) addIndex(o objects.Object, made time.Time) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", o.Name, err)
 	}
+
 	f := &indexFile{o, footer, made}
 	ar.mu.Lock()
 	defer ar.mu.Unlock()
@@ -288,14 +295,14 @@ func (ar *archive) indexFiles() []*indexFile {
 	return slices.SortedFunc(maps.Keys(ar.files), compareIndexFiles)
 }
 
-// compareIndexFiles has no ties: else two aggregators could each use the other's index of a pack, and delete
-// their own.
+// compareIndexFiles orders index files by size, then by name. The order must be total, or two aggregators
+// could each choose the other's index of a pack and delete their own.
 func compareIndexFiles(a, b *indexFile) int {
 	return cmp.Or(cmp.Compare(a.Size, b.Size), cmp.Compare(a.Name, b.Name))
 }
 
-// indexOf returns the index of a pack that was made with the same knowledge of its node: that in the largest
-// file. Its file is nil if there is none.
+// indexOf returns the index of a pack that was built with the same writer fingerprint. If there are several,
+// it returns the one in the largest file. If there is none, the result's file is nil.
 func (ar *archive) indexOf(p *packed, writer string) (best indexPart) {
 	ar.mu.RLock()
 	defer ar.mu.RUnlock()
@@ -307,7 +314,7 @@ func (ar *archive) indexOf(p *packed, writer string) (best indexPart) {
 	return best
 }
 
-// indexBytes is roughly what the index of a pack takes.
+// indexBytes estimates the size of a pack's index.
 func (ar *archive) indexBytes(p *packed) int64 {
 	ar.mu.RLock()
 	defer ar.mu.RUnlock()

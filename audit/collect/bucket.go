@@ -21,35 +21,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// Bucket names S3-compatible object storage.
+// Bucket configures S3-compatible object storage.
 type Bucket = objects.BucketConfig
 
-// Aggregators share a bucket without locks. Each object names its owner, and only the owner writes it, until
-// it has left the mesh:
+// Aggregators share a bucket without locking. Each object's name contains its owner, and only the owner
+// writes the object until the owner leaves the mesh. The layout is:
 //
-//	aggregators/<mesh>/<owner>/<retention>     empty: the owner uses this bucket
+//	aggregators/<mesh>/<owner>/<retention>     an empty object: the owner uses this bucket
 //	day=<date>/<owner>/….parquet               a pack
-//	index/<owner>/….index                      stored after its packs, so it tells others of them
-//	deleted/<owner>/<node>_<run>_<lane>_<next> a marker: it stands for the lane's packs before next
+//	index/<owner>/….index                      stored after its packs, to announce them to others
+//	deleted/<owner>/<node>_<run>_<lane>_<next> a marker that replaces the lane's packs before next
 const (
 	memberPrefix = "aggregators/"
 	markerPrefix = "deleted/"
 
-	// bucketFile is in the directory of a store from before its first pack goes to a bucket.
+	// bucketFile is written to the store's directory before the first pack is uploaded to a bucket.
 	bucketFile = ".bucket"
 
 	bucketCache   = 64 << 20
-	firstListWait = 30 * time.Second // how long a reader waits for the list after a start
+	firstListWait = 30 * time.Second // how long a reader waits for the first listing after startup
 )
 
 // bucketUse is the content of bucketFile.
 type bucketUse struct {
 	Version uint64    `json:"version"`
-	URL     string    `json:"url"` // for messages; the objects may be copied to another bucket
+	URL     string    `json:"url"` // only used in messages, since the objects may be copied to another bucket
 	Since   time.Time `json:"since"`
 }
 
-// readBucketUse returns the zero value for a store that has never used a bucket.
+// readBucketUse reads bucketFile. It returns the zero value if the store has never used a bucket.
 func readBucketUse(dir string) (use bucketUse, err error) {
 	path := filepath.Join(dir, bucketFile)
 	data, err := os.ReadFile(path)
@@ -68,41 +68,41 @@ func readBucketUse(dir string) (use bucketUse, err error) {
 	return use, nil
 }
 
-// bucket is what an aggregator knows of its bucket.
+// bucket holds an aggregator's state for its object storage bucket.
 type bucket struct {
 	a      *Aggregator
 	client *objects.Bucket
-	remote *objects.Cache // client, with a cache
-	disk   objects.Dir    // the archive from before the bucket
+	remote *objects.Cache // wraps client with a cache
+	disk   objects.Dir    // the local archive, from before the bucket was configured
 
-	loaded atomic.Bool   // the catalogue has the bucket's packs
-	stale  atomic.Bool   // it is known to be out of date
-	missed atomic.Bool   // a reader has missed a pack, so all are listed again
-	tried  chan struct{} // closed after the first attempt to list
+	loaded atomic.Bool   // true once the catalog contains the bucket's packs
+	stale  atomic.Bool   // true if the catalog is known to be out of date
+	missed atomic.Bool   // true if a reader could not find a pack, which forces a full listing
+	tried  chan struct{} // closed after the first listing attempt
 
 	// Guarded by Aggregator.upkeep.
 	use        bucketUse
-	members    map[string][]policy       // by aggregator
-	owners     map[string]bool           // all that have been members, or have had a pack there
-	local      map[string]objects.Object // what is on the disk yet
-	days       map[string]bool           // prefixes that are to be listed
+	members    map[string][]policy       // retention policies by aggregator
+	owners     map[string]bool           // every aggregator that has been a member or had a pack in the bucket
+	local      map[string]objects.Object // objects that are still on the local disk
+	days       map[string]bool           // prefixes to list next
 	listedAll  time.Time
-	deleted    map[series]uint64    // what markers stand for
-	doomed     map[string]time.Time // objects that a marker stands for, and since when
-	origins    map[string]string    // by path: the aggregator that got the records of a copy from their node
-	unfinished bool                 // there is more to move
+	deleted    map[series]uint64    // for each series, the seq before which a marker replaces the records
+	doomed     map[string]time.Time // objects that a marker has replaced, and since when
+	origins    map[string]string    // for each copy's path, the aggregator that received its records first-hand
+	unfinished bool                 // true if more objects remain to be moved
 
 	mu       sync.Mutex
-	listed   time.Time          // when the last attempt to list began; zero: it failed
-	upload   map[string]bool    // paths of the copies that belong in the bucket
-	stray    string             // an object of no aggregator of this mesh
-	vanished map[string]*packed // objects that are gone without a marker
+	listed   time.Time          // start time of the last listing attempt; zero if it failed
+	upload   map[string]bool    // paths of the copies that should be uploaded
+	stray    string             // name of an object that no aggregator of this mesh wrote
+	vanished map[string]*packed // objects that disappeared without a marker
 	trouble  error
 	troubled time.Time
 }
 
-// openBucket makes the archive use the bucket, if there is one. It sends no request: an aggregator must
-// start, and take records, while the bucket is down.
+// openBucket makes the archive use the bucket, if one is configured. It sends no requests, because an
+// aggregator must be able to start and accept records while the bucket is down.
 func (a *Aggregator) openBucket() error {
 	use, err := readBucketUse(a.cfg.Dir)
 	switch {
@@ -114,15 +114,18 @@ func (a *Aggregator) openBucket() error {
 	case a.cfg.Bucket == Bucket{}:
 		return nil
 	}
+
 	client, err := objects.NewBucket(a.cfg.Bucket)
 	if err != nil {
 		return fmt.Errorf("audit.bucket: %w", err)
 	}
+
 	b := &bucket{a: a, client: client, remote: objects.NewCache(client, bucketCache), use: use,
 		disk: objects.Dir(filepath.Join(a.cfg.Dir, archiveDir)), tried: make(chan struct{}),
 		local: map[string]objects.Object{}, days: map[string]bool{}, deleted: map[series]uint64{},
 		doomed: map[string]time.Time{}, origins: map[string]string{}, upload: map[string]bool{},
 		vanished: map[string]*packed{}, owners: map[string]bool{}}
+
 	for _, p := range a.archive.allPacks() {
 		b.local[p.Name] = p.Object
 	}
@@ -133,7 +136,8 @@ func (a *Aggregator) openBucket() error {
 	return nil
 }
 
-// diskThenBucket stores in the bucket, and also reads and deletes what has not moved there yet.
+// diskThenBucket is an objects.Store that writes to the bucket. It also reads and deletes local objects that
+// have not been moved to the bucket yet.
 type diskThenBucket struct {
 	objects.Store
 	disk objects.Dir
@@ -147,7 +151,7 @@ func (s diskThenBucket) Open(ctx context.Context, o objects.Object) (objects.Rea
 }
 
 func (s diskThenBucket) Put(ctx context.Context, o objects.Object, content io.ReaderAt) error {
-	if err := s.disk.Delete(ctx, o.Name); err != nil { // of an attempt that a crash has ended
+	if err := s.disk.Delete(ctx, o.Name); err != nil { // remove any leftover from a crash
 		return err
 	}
 	return s.Store.Put(ctx, o, content)
@@ -157,16 +161,18 @@ func (s diskThenBucket) Delete(ctx context.Context, name string) error {
 	return errors.Join(s.disk.Delete(ctx, name), s.Store.Delete(ctx, name))
 }
 
-// inUse reports whether there is a bucket, and the mesh allows packs.
+// inUse reports whether a bucket is configured and the mesh allows packs.
 func (b *bucket) inUse() bool {
 	return b != nil && (b.a.converts.Load() || b.a.cfg.Convert != nil && b.a.cfg.Convert())
 }
 
-// await returns nil once the catalogue is whole. Whoever read the store before would miss records.
+// waitLoaded waits for the first listing of the bucket, and returns nil if the catalog is complete. Reading
+// the store any earlier would miss records.
 func (b *bucket) await() error {
 	if !b.inUse() || b.loaded.Load() {
 		return nil
 	}
+
 	select {
 	case <-b.tried:
 	case <-b.a.archive.ctx.Done():
@@ -178,8 +184,8 @@ func (b *bucket) await() error {
 	return b.errUnlisted()
 }
 
-// current returns nil if the last attempt to list the bucket has succeeded. Otherwise packs
-// may have been deleted whose markers are not known here.
+// checkCurrent returns nil if the last attempt to list the bucket succeeded. Otherwise, packs may have been
+// deleted without this aggregator having seen their markers.
 func (b *bucket) current() error {
 	if !b.inUse() {
 		return nil
@@ -187,6 +193,7 @@ func (b *bucket) current() error {
 	if err := b.await(); err != nil {
 		return err
 	}
+
 	b.mu.Lock()
 	failed := b.listed.IsZero()
 	b.mu.Unlock()
@@ -196,8 +203,8 @@ func (b *bucket) current() error {
 	return nil
 }
 
-// forgetCached is for a reader that must see what the bucket has now: an object may have been overwritten or
-// deleted since it was last read.
+// forgetCached clears the cache for a reader that needs the bucket's current contents. An object may have
+// been overwritten or deleted since it was cached.
 func (b *bucket) forgetCached() {
 	if b != nil {
 		b.remote.Clear()
@@ -215,7 +222,7 @@ func (b *bucket) errUnlisted() error {
 		b.trouble.Error())
 }
 
-// note takes the result of work on the bucket.
+// noteResult records the result of a bucket operation for BucketTrouble.
 func (b *bucket) note(err error) {
 	if b == nil {
 		return
@@ -228,8 +235,9 @@ func (b *bucket) note(err error) {
 	b.trouble = err
 }
 
-// BucketTrouble says what is wrong with Config.Bucket, and since when if that is known. Records are taken and
-// kept on the disk all the same. The error is nil if all is well, or there is no bucket.
+// BucketTrouble returns the current problem with Config.Bucket and, if known, when it started. Records are
+// still accepted and kept on disk in the meantime. The error is nil if the bucket is healthy or not
+// configured.
 func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 	b := a.bucket
 	if b == nil {
@@ -239,6 +247,7 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 		return since, fault.New(fault.Conflict, "audit.bucket has no effect until an owner enables the feature "+
 			"audit-store")
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	switch {
@@ -254,7 +263,7 @@ func (a *Aggregator) BucketTrouble() (since time.Time, err error) {
 	return since, nil
 }
 
-// hasLeft reports whether an aggregator has left the mesh, so that the others look after its objects.
+// hasLeft reports whether an aggregator has left the mesh, in which case the others take over its objects.
 func (b *bucket) hasLeft(owner string) bool {
 	return owner != b.a.cfg.Node && b.a.cfg.Left != nil && b.a.cfg.Left(owner)
 }
@@ -271,14 +280,15 @@ func ownerOf(name string) string {
 	return owner
 }
 
-// join reads who uses the bucket, makes sure that it is the right one, and says there what this aggregator
-// keeps.
+// join lists the aggregators that use the bucket, checks that it is the right bucket, and publishes this
+// aggregator's retention policy there.
 func (b *bucket) join(ctx context.Context) error {
 	cfg := &b.a.cfg
 	listed, err := b.remote.List(ctx, memberPrefix)
 	if err != nil {
 		return err
 	}
+
 	members, announced := map[string][]policy{}, false
 	var outdated []string
 	for _, o := range listed {
@@ -297,11 +307,13 @@ func (b *bucket) join(ctx context.Context) error {
 			outdated = append(outdated, o.Name)
 		}
 	}
+
 	if b.use.URL != "" && !announced && outdated == nil {
 		b.loaded.Store(false)
 		return fault.New(fault.NotFound, "the bucket %s is missing objects that this aggregator stored in %s: "+
 			"fix audit.bucket, or restore the objects", cfg.Bucket.URL, b.use.URL)
 	}
+
 	if !announced {
 		if err := b.announce(ctx, cfg.Node); err != nil {
 			return err
@@ -312,6 +324,7 @@ func (b *bucket) join(ctx context.Context) error {
 			return err
 		}
 	}
+
 	members[cfg.Node] = []policy{policyOf(cfg)}
 	b.members = members
 	return b.remember()
@@ -322,7 +335,7 @@ func (b *bucket) announce(ctx context.Context, owner string) error {
 	return b.remote.Put(ctx, objects.Object{Name: name}, strings.NewReader(""))
 }
 
-// remember writes bucketFile, unless it is up to date.
+// saveUse writes bucketFile, unless it is up to date.
 func (b *bucket) remember() error {
 	cfg := &b.a.cfg
 	if b.use.URL == cfg.Bucket.URL {

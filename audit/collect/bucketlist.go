@@ -18,19 +18,19 @@ import (
 )
 
 const (
-	// Aggregators, markers and index files are few, and are listed often. Of the packs, only the days are
-	// listed that a new index file names, and all of them seldom.
+	// There are few aggregators, markers and index files, so they are listed every listEvery. Packs are listed
+	// only for the days that a new index file refers to, plus a full listing every listAllEvery.
 	listEvery    = 30 * time.Second
 	listAllEvery = time.Hour
 
-	// sharedPrefix begins the name of a lane that has no directory and is never written to: it has the packs
-	// and the marker of one lane of another aggregator.
+	// sharedPrefix is the name prefix of shared lanes. A shared lane is read-only and has no directory. It
+	// contains the packs and the marker of one of another aggregator's lanes.
 	sharedPrefix = "shared-"
 )
 
 func (k runKey) shared() bool { return strings.HasPrefix(k.lane, sharedPrefix) }
 
-// series is a lane as its aggregator knows it.
+// series identifies a lane in the bucket by its owner and the owner's key for the lane.
 type series struct {
 	owner string
 	runKey
@@ -38,8 +38,9 @@ type series struct {
 
 func seriesOf(p *packed) series { return series{p.owner, runKey{p.node, p.run, p.ownersLane}} }
 
-// tend brings the catalogue up to date if that is due, and then moves and deletes objects. If it cannot list,
-// nothing else may be done with the bucket. more says that it has stopped early.
+// tend refreshes the catalog if a listing is due, and then moves and deletes objects. If listed is false, the
+// listing failed and the caller must not do anything else with the bucket. If more is true, there are more
+// objects to move.
 func (b *bucket) tend(ctx context.Context) (listed, more bool, err error) {
 	if b == nil {
 		return true, false, nil
@@ -49,6 +50,7 @@ func (b *bucket) tend(ctx context.Context) (listed, more bool, err error) {
 	if b.a.isClosed() {
 		return true, false, nil
 	}
+
 	now := b.a.cfg.Now()
 	b.mu.Lock()
 	due := b.stale.Swap(false) || now.Sub(b.listed).Abs() >= listEvery
@@ -66,6 +68,7 @@ func (b *bucket) tend(ctx context.Context) (listed, more bool, err error) {
 	} else if !b.unfinished {
 		return true, false, nil
 	}
+
 	b.a.archive.forgetDropped(now)
 	b.unfinished, err = b.move(ctx, changed)
 	return true, b.unfinished, errors.Join(err, b.deleteDoomed(ctx))
@@ -86,7 +89,7 @@ func (b *bucket) noteListing(began time.Time, err error) {
 	}
 }
 
-// list adds to changed the runs that have got packs or markers.
+// list updates the catalog from the bucket, and adds the runs that gained packs or markers to changed.
 func (b *bucket) list(ctx context.Context, now time.Time, changed map[runKey]bool) error {
 	if err := b.join(ctx); err != nil {
 		return err
@@ -94,11 +97,13 @@ func (b *bucket) list(ctx context.Context, now time.Time, changed map[runKey]boo
 	if err := b.listIndex(ctx, now); err != nil {
 		return err
 	}
+
 	if b.missed.Swap(false) || !b.loaded.Load() || now.Sub(b.listedAll).Abs() >= listAllEvery {
 		b.days = map[string]bool{packPrefix: true}
 	}
+
 	var listed []objects.Object
-	// Markers last: one is stored before its packs are deleted.
+	// List markers last, because a marker is stored before its packs are deleted.
 	prefixes := append(slices.Sorted(maps.Keys(b.days)), markerPrefix)
 	for _, prefix := range prefixes {
 		some, err := b.remote.List(ctx, prefix)
@@ -107,12 +112,14 @@ func (b *bucket) list(ctx context.Context, now time.Time, changed map[runKey]boo
 		}
 		listed = append(listed, some...)
 	}
+
 	if b.days[packPrefix] {
 		b.setStray("")
 	}
 	if err := b.reconcile(listed, changed); err != nil {
 		return err
 	}
+
 	if b.days[packPrefix] {
 		b.listedAll = now
 	}
@@ -145,16 +152,19 @@ func (b *bucket) vanishedObjects() []*packed {
 
 func dayOf(pack string) string { return pack[:1+strings.IndexByte(pack, '/')] }
 
-// listIndex uses the index files that are there now, and notes the days in which they name new packs.
+// listIndex updates the catalog to match the bucket's index files, and schedules a listing of the days for
+// which they refer to new packs.
 func (b *bucket) listIndex(ctx context.Context, now time.Time) error {
 	listed, err := b.remote.List(ctx, indexPrefix)
 	if err != nil {
 		return err
 	}
+
 	a, gone := b.a, map[string]*indexFile{}
 	for _, f := range a.archive.indexFiles() {
 		gone[f.Name] = f
 	}
+
 	added := map[string]bool{}
 	for _, o := range listed {
 		a.mu.Lock()
@@ -178,9 +188,10 @@ func (b *bucket) listIndex(ctx context.Context, now time.Time) error {
 		}
 	}
 	b.noteDays(added)
+
 	for name, f := range gone {
 		if _, local := b.local[name]; !local {
-			a.archive.dropIndex(f) // its owner has merged it
+			a.archive.dropIndex(f) // the file's owner has merged it into another file
 		}
 	}
 	return nil
@@ -203,7 +214,7 @@ func (b *bucket) noteDays(files map[string]bool) {
 	}
 }
 
-// reconcile makes the catalogue agree with a listing of b.days and of all markers.
+// reconcile updates the catalog to match a listing of b.days and of all markers.
 func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) error {
 	all, unlisted := b.a.archive.allPacks(), map[objects.Object]*packed{}
 	for _, p := range all {
@@ -211,6 +222,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 			unlisted[p.Object] = p
 		}
 	}
+
 	var found []*packed
 	for _, o := range listed {
 		if _, local := b.local[o.Name]; local || unlisted[o] != nil {
@@ -230,12 +242,14 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 		}
 		found = append(found, p)
 	}
+
 	slices.SortFunc(found, func(x, y *packed) int { return cmp.Compare(x.first, y.first) })
-	// Markers come first, and packs go last, so that a reader finds one or the other.
+	// Add markers before removing packs, so that a reader always finds one or the other.
 	markers := slices.DeleteFunc(slices.Clone(found), func(p *packed) bool { return !p.isMarker() })
 	if err := b.placeAll(markers, changed); err != nil {
 		return err
 	}
+
 	for _, p := range all {
 		switch {
 		case b.hidden(p):
@@ -251,6 +265,7 @@ func (b *bucket) reconcile(listed []objects.Object, changed map[runKey]bool) err
 			return err
 		}
 	}
+
 	return b.placeAll(slices.DeleteFunc(found, (*packed).isMarker), changed)
 }
 
@@ -272,8 +287,9 @@ func (b *bucket) placeAll(found []*packed, changed map[runKey]bool) error {
 	return nil
 }
 
-// place puts a pack or a marker into a lane. This aggregator's own pack goes back into its lane if it fits
-// there, which it does unless the directory was lost or restored from a backup.
+// place adds a pack or a marker to a lane. This aggregator's own pack returns to its original lane if it
+// fits, which it does unless the directory was lost or restored from a backup. Everything else goes to a
+// shared lane.
 func (b *bucket) place(p *packed) error {
 	sum := sha256.Sum256([]byte(p.Name))
 	lanes := []string{p.lane, sharedPrefix + p.owner + "-" + p.lane, fmt.Sprintf("%s%x", sharedPrefix, sum[:8])}
@@ -294,15 +310,16 @@ func (b *bucket) place(p *packed) error {
 	return nil
 }
 
-// insert adds a pack to the catalogue and to the lane, unless it overlaps with a segment there. One whose
-// segment is still a file counts as placed: a process ended before it had checked the pack, and it is made
-// again.
+// insert adds a pack to the catalog and to the lane, unless it overlaps one of the lane's segments. A pack
+// whose segment file still exists is reported as placed: a crash occurred before the pack was verified, and
+// it will be rebuilt.
 func (l *runLog) insert(p *packed) (placed, closed bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return false, true
 	}
+
 	s := segment{l.archive.pathOf(p), p.size, l.archive}
 	i, taken := slices.BinarySearchFunc(l.segments, s.path, comparePath)
 	switch {
@@ -316,19 +333,20 @@ func (l *runLog) insert(p *packed) (placed, closed bool) {
 			return false, false
 		}
 	}
+
 	l.archive.add(p)
 	l.segments = slices.Insert(l.segments, i, s)
 	l.forgetPast()
 	return true, false
 }
 
-// remove takes a pack or a marker out of the catalogue and its lane.
+// remove removes a pack or a marker from the catalog and from its lane.
 func (b *bucket) remove(p *packed) error {
-	b.a.archive.remove(p) // first: the lane may be read anew at any time
+	b.a.archive.remove(p) // update the catalog first, because the lane may be reloaded at any time
 	return b.a.unlist(p.runKey, b.a.archive.pathOf(p))
 }
 
-// unlist takes a closed segment out of its lane.
+// unlist removes a closed segment from its lane.
 func (a *Aggregator) unlist(lane runKey, path string) error {
 	l, err := a.lane(lane)
 	if err != nil {

@@ -21,16 +21,18 @@ import (
 )
 
 const (
-	// copyWait is how long a copy waits for the aggregator that has the records first hand to store them in the
-	// bucket. That one closes a segment after a day at most.
+	// copyWait is how long a copy is withheld while waiting for the aggregator with the first-hand records to
+	// upload them. That aggregator closes a segment after at most a day.
 	copyWait = 26 * time.Hour
-	// So many objects are moved, and so many copies are read, before other work gets its turn.
+	// moveBatch is the maximum number of objects to move, and of copies to read, before yielding to other work.
 	moveAtOnce = 32
 )
 
-// move empties the disk: it drops the copies that the bucket has, and moves the archive there.
+// move frees local disk space. It drops the copies whose records are in the bucket, and moves the local
+// archive to the bucket.
 func (b *bucket) move(ctx context.Context, changed map[runKey]bool) (more bool, err error) {
 	moreCopies, copyErr := b.settleCopies(changed)
+
 	var due []objects.Object
 	copies := map[string]bool{}
 	if len(b.local) > 0 {
@@ -38,12 +40,13 @@ func (b *bucket) move(ctx context.Context, changed map[runKey]bool) (more bool, 
 			copies[p.Name] = b.withholds(p.runKey, b.a.archive.pathOf(p))
 		}
 	}
-	// Index files first, so that no other aggregator finds a pack without its index, and builds one.
+	// Move index files first, so that no other aggregator finds a pack without an index and builds its own.
 	for _, name := range slices.Backward(slices.Sorted(maps.Keys(b.local))) {
 		if !copies[name] {
 			due = append(due, b.local[name])
 		}
 	}
+
 	for _, o := range due[:min(len(due), moveAtOnce)] {
 		if err := b.moveObject(ctx, o); err != nil {
 			return false, errors.Join(copyErr, fmt.Errorf("move %s to the bucket: %w", o.Name, err))
@@ -53,22 +56,24 @@ func (b *bucket) move(ctx context.Context, changed map[runKey]bool) (more bool, 
 	return moreCopies && copyErr == nil || len(due) > moveAtOnce, copyErr
 }
 
-// moveObject removes an object from the disk after it was stored in the bucket and read back.
+// moveObject uploads an object to the bucket, reads it back to verify it, and then deletes it from disk.
 func (b *bucket) moveObject(ctx context.Context, o objects.Object) error {
 	source, err := b.disk.Open(ctx, o)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil // it was merged or deleted
+		return nil // the object was merged or deleted
 	}
 	if err != nil {
 		return err
 	}
 	defer source.Close()
-	if owner := ownerOf(o.Name); b.members[owner] == nil { // the directory comes from another aggregator
+
+	if owner := ownerOf(o.Name); b.members[owner] == nil { // the directory came from another aggregator
 		if err := b.announce(ctx, owner); err != nil {
 			return err
 		}
 		b.members[owner] = []policy{policyOf(&b.a.cfg)}
 	}
+
 	if err := b.client.Put(ctx, o, source); err != nil {
 		return err
 	}
@@ -77,6 +82,7 @@ func (b *bucket) moveObject(ctx context.Context, o objects.Object) error {
 		return err
 	}
 	defer stored.Close()
+
 	var sums [2][]byte
 	buffer := make([]byte, min(o.Size+1, 4<<20))
 	for i, r := range []io.ReaderAt{source, stored} {
@@ -92,7 +98,7 @@ func (b *bucket) moveObject(ctx context.Context, o objects.Object) error {
 	return b.disk.Delete(ctx, o.Name)
 }
 
-// withholds reports whether a closed segment is a copy that stays out of the bucket for now.
+// withholds reports whether a closed segment is a copy that should not be uploaded yet.
 func (b *bucket) withholds(lane runKey, path string) bool {
 	if b == nil || !strings.HasPrefix(lane.lane, copyPrefix) {
 		return false
@@ -102,8 +108,8 @@ func (b *bucket) withholds(lane runKey, path string) bool {
 	return !b.upload[path]
 }
 
-// settleCopies decides what becomes of the closed copies on the disk. It leaves the runs that have just
-// changed for the next time: a search that has begun may not know their new lanes.
+// settleCopies decides whether to drop, upload or keep withholding each closed copy on disk. It skips the
+// changed runs until the next pass, because a search in progress may not know about their new lanes.
 func (b *bucket) settleCopies(changed map[runKey]bool) (more bool, err error) {
 	runs, err := b.a.storedRuns("")
 	errs := []error{err}
@@ -118,11 +124,11 @@ func (b *bucket) settleCopies(changed map[runKey]bool) (more bool, err error) {
 	return s.budget == 0, errors.Join(errs...)
 }
 
-// settling is one pass over the copies.
+// settling holds the state of one settleCopies pass.
 type settling struct {
 	*bucket
 	budget  int
-	waiting map[string]bool // paths of the closed copies on the disk
+	waiting map[string]bool // paths of the closed copies on disk
 }
 
 func (s *settling) run(lanes []*runLog, later bool) error {
@@ -145,6 +151,7 @@ func (s *settling) run(lanes []*runLog, later bool) error {
 			}
 		}
 	}
+
 	inBucket := union(covered)
 	for _, c := range copies {
 		if later || s.budget == 0 || !s.withholds(c.lane.runKey, c.path) {
@@ -169,7 +176,7 @@ func (s *settling) run(lanes []*runLog, later bool) error {
 	return nil
 }
 
-// isOrphan reports whether the records of a copy will not get to the bucket in another way.
+// isOrphan reports whether a copy must be uploaded because no other aggregator will upload its records.
 func (s *settling) isOrphan(c laneStretch) (bool, error) {
 	info, err := c.stat()
 	if err != nil {
@@ -178,6 +185,7 @@ func (s *settling) isOrphan(c laneStretch) (bool, error) {
 	if now := s.a.cfg.Now(); min(now.Sub(info.written), now.Sub(s.use.Since)) >= copyWait {
 		return true, nil
 	}
+
 	if _, known := s.origins[c.path]; !known {
 		s.budget--
 		var f audit.Frame
@@ -191,12 +199,14 @@ func (s *settling) isOrphan(c laneStretch) (bool, error) {
 		}
 		s.origins[c.path], _ = lastSignature(f.Body)
 	}
-	// Records that this aggregator got first hand and then as a copy were lost here in between.
+
+	// If this aggregator originally received the records itself, it has since lost its first-hand segment.
 	return s.origins[c.path] == s.a.cfg.Node || s.hasLeft(s.origins[c.path]), nil
 }
 
-// dropIfSame removes a copy whose records the bucket has. Names of packs prove nothing, so it reads them. If
-// they are damaged or differ, the copy is needed.
+// dropIfSame deletes a copy whose records are in the bucket. It reads the packs to compare them, because
+// their names prove nothing. If the packs are corrupt or differ, it keeps the copy and reports that it is
+// needed.
 func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err error) {
 	s.budget--
 	stored = slices.DeleteFunc(slices.Clone(stored), func(st stretch) bool {
@@ -206,6 +216,7 @@ func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err
 	if same, err := holdSame(c, stored); err != nil || !same {
 		return err == nil, err
 	}
+
 	ar, p := s.a.archive, c.packed()
 	var file *os.File
 	if p == nil {
@@ -214,6 +225,7 @@ func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err
 		}
 	}
 	ar.noteDropped(c.path, droppedCopy{file, s.a.cfg.Now()})
+
 	if p == nil {
 		err = os.Remove(c.path)
 	} else if err = s.disk.Delete(ar.ctx, p.Name); err == nil {
@@ -226,11 +238,12 @@ func (s *settling) dropIfSame(c laneStretch, stored []stretch) (needed bool, err
 	return false, s.a.unlist(c.lane.runKey, c.path)
 }
 
-// holdSame reports whether packs, in the order of their first records, have each record of a copy, and a
-// checkpoint after it.
+// packsMatch reports whether packs contain every record of a copy, followed by a checkpoint. The packs must
+// be sorted by their first record.
 func holdSame(c laneStretch, packs []stretch) (bool, error) {
 	copied := cursor{run: c.lane.run, segments: []segment{c.segment}}
 	defer copied.close()
+
 	var want audit.Frame
 	done := false
 	advance := func() (err error) {
@@ -245,6 +258,7 @@ func holdSame(c laneStretch, packs []stretch) (bool, error) {
 	if err := advance(); err != nil {
 		return false, err
 	}
+
 	stored := cursor{run: c.lane.run}
 	defer stored.close()
 	for _, p := range packs {
@@ -273,8 +287,9 @@ func holdSame(c laneStretch, packs []stretch) (bool, error) {
 	return done, nil
 }
 
-// A reader that began before a copy was dropped may not know the packs that have taken its place. It can read
-// the removed file for a while, and later fails: to skip it would be to answer too little.
+// A reader that started before a copy was dropped may not know about the packs that replaced it. Such a
+// reader can still read the deleted file for keepDropped. After that it gets an error, because skipping the
+// file would give incomplete results.
 const (
 	keepDropped     = 15 * time.Minute
 	rememberDropped = 48 * time.Hour
@@ -284,11 +299,11 @@ var errDropped = fault.New(fault.Unavailable, "audit records were moved to anoth
 	"read: try again")
 
 type droppedCopy struct {
-	file *os.File // nil: it cannot be read
+	file *os.File // nil if the copy can no longer be read
 	at   time.Time
 }
 
-// sharedFile is a file that somebody else closes.
+// sharedFile wraps a file that is owned elsewhere, so Close does nothing.
 type sharedFile struct{ io.ReaderAt }
 
 func (sharedFile) Close() error { return nil }
@@ -297,12 +312,13 @@ func (ar *archive) noteDropped(path string, d droppedCopy) {
 	ar.mu.Lock()
 	defer ar.mu.Unlock()
 	if before := ar.dropped[path].file; before != nil {
-		_ = before.Close() // it was only read
+		_ = before.Close() // read-only, so the error is irrelevant
 	}
 	ar.dropped[path] = d
 }
 
-// openDropped opens a segment that is neither a file nor a pack. It returns missing unless that was dropped.
+// openDropped opens a dropped copy, for which there is neither a file nor a pack. If the segment was not
+// dropped, it returns the given missing error.
 func (ar *archive) openDropped(path string, missing error) (objects.Reader, error) {
 	if ar == nil {
 		return nil, missing
@@ -325,7 +341,7 @@ func (ar *archive) forgetDropped(now time.Time) {
 	for path, d := range ar.dropped {
 		age := now.Sub(d.at).Abs()
 		if d.file != nil && age >= keepDropped {
-			_ = d.file.Close() // it was only read
+			_ = d.file.Close() // read-only, so the error is irrelevant
 			ar.dropped[path] = droppedCopy{at: d.at}
 		}
 		if age >= rememberDropped {

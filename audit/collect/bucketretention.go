@@ -16,10 +16,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
-// deleteAfter is how long packs stay after their marker was stored: all aggregators learn of it meanwhile.
+// deleteAfter is how long packs are kept after their marker is stored, so that all aggregators see the marker
+// first.
 const deleteAfter = 5 * time.Minute
 
-// policy is the retention of one aggregator. Zero is no limit.
+// policy is one aggregator's retention policy. A zero field means no limit.
 type policy struct {
 	keep  time.Duration
 	bytes int64
@@ -29,10 +30,11 @@ func policyOf(cfg *Config) policy { return policy{cfg.Keep, cfg.KeepBytes} }
 
 func (p policy) String() string { return fmt.Sprintf("keep=%s_bytes=%d", p.keep, p.bytes) }
 
-// parsePolicy returns no limit for a text that it does not understand.
+// parsePolicy parses the output of policy.String. If the string is invalid, it returns a policy without
+// limits.
 func parsePolicy(text string) (p policy) {
 	keep, size, _ := strings.Cut(strings.TrimPrefix(text, "keep="), "_bytes=")
-	p.keep, _ = time.ParseDuration(keep) // else the text differs below
+	p.keep, _ = time.ParseDuration(keep) // an invalid value fails the comparison below
 	p.bytes, _ = strconv.ParseInt(size, 10, 64)
 	if p.String() != text {
 		return policy{}
@@ -40,8 +42,8 @@ func parsePolicy(text string) (p policy) {
 	return p
 }
 
-// counts reports whether a segment adds to the size of the log. A copy on the disk does not: the bucket has
-// its records, or will get them from another aggregator.
+// countsToSize reports whether a segment counts toward the size of the log. A copy on the local disk does
+// not, because the bucket has its records or will receive them from another aggregator.
 func (b *bucket) counts(lane runKey, s segment) bool {
 	if b == nil || !strings.HasPrefix(lane.lane, copyPrefix) {
 		return true
@@ -50,10 +52,10 @@ func (b *bucket) counts(lane runKey, s segment) bool {
 	return p != nil && b.local[p.Name].Name == ""
 }
 
-// longest narrows an expiry to what each aggregator of the bucket would delete.
+// limitExpiry restricts x to the records that every aggregator sharing the bucket would delete.
 func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
 	for owner := range b.owners {
-		if b.members[owner] == nil && !b.hasLeft(owner) { // the object that says what it keeps is gone
+		if b.members[owner] == nil && !b.hasLeft(owner) { // its retention policy is unknown, so delete nothing
 			x.old, x.excess = time.Time{}, time.Time{}
 		}
 	}
@@ -62,6 +64,7 @@ func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
 			if owner == b.a.cfg.Node || b.hasLeft(owner) {
 				continue
 			}
+
 			until := excess(files, p.bytes)
 			if old := x.confirmed.Add(-p.keep); p.keep > 0 && old.After(until) {
 				until = old
@@ -77,8 +80,8 @@ func (b *bucket) longest(x expiry, files []segmentInfo) expiry {
 	return x
 }
 
-// A marker in the bucket is catalogued like a pack without records. It is not Parquet: it has the same frames
-// as a marker on the disk.
+// isMarker reports whether p is a marker. A marker in the bucket is cataloged like a pack without records. It
+// is not Parquet, but contains the same frames as a marker on disk.
 func (p *packed) isMarker() bool { return p.first == p.next }
 
 func markerName(s series, next uint64) string {
@@ -86,18 +89,19 @@ func markerName(s series, next uint64) string {
 		next)
 }
 
-// maxMarker is more than an edge and a checkpoint take.
+// maxMarker is an upper bound on the size of a marker, which is an edge and a checkpoint.
 const maxMarker = 2 * audit.MaxFrame
 
-// parseMarker returns nil for an object that is no marker.
+// parseMarker parses a marker's object name. It returns nil if the object is not a marker.
 func parseMarker(o objects.Object) *packed {
 	fields := strings.Split(o.Name[1+strings.LastIndexByte(o.Name, '/'):], "_")
 	n := len(fields)
 	if n < 4 || o.Size > maxMarker {
 		return nil
 	}
+
 	run, err := audit.ParseRun(fields[n-3])
-	next, _ := strconv.ParseUint(fields[n-1], 10, 63) // else the name differs below
+	next, _ := strconv.ParseUint(fields[n-1], 10, 63) // an invalid number fails the name comparison below
 	s := series{ownerOf(o.Name), runKey{strings.Join(fields[:n-3], "_"), run, fields[n-2]}}
 	if s.lane == firstHandName {
 		s.lane = firstHand
@@ -110,13 +114,13 @@ func parseMarker(o objects.Object) *packed {
 		size: o.Size}
 }
 
-// hidden reports whether a marker stands for a pack, or for an older marker.
+// superseded reports whether p, a pack or an older marker, has been replaced by a marker.
 func (b *bucket) hidden(p *packed) bool {
 	next := b.deleted[seriesOf(p)]
 	return p.next < next || p.next == next && !p.isMarker()
 }
 
-// doom notes that an object is to be deleted, if that is for this aggregator to do.
+// doom schedules an object for deletion, if this aggregator is responsible for the object.
 func (b *bucket) doom(p *packed) {
 	_, local := b.local[p.Name]
 	if _, known := b.doomed[p.Name]; !known && (local || b.tends(p.Name)) {
@@ -138,9 +142,9 @@ func (b *bucket) deleteDoomed(ctx context.Context) error {
 	return nil
 }
 
-// expire is runLog.expire for a store with a bucket. The marker goes there first, so that every aggregator
-// can prove the rest. It leaves the open segment alone, and does not hold the lane's lock while it waits for
-// the bucket: the node goes on sending.
+// expire is the equivalent of runLog.expire for a store with a bucket. It uploads the marker first, so that
+// every aggregator can still prove the remaining records. Because the node keeps sending, expire never
+// touches the open segment and does not hold the lane's lock while waiting for the bucket.
 func (b *bucket) expire(l *runLog, x expiry) (from, to uint64, err error) {
 	segments, size := l.extent()
 	s := series{b.a.cfg.Node, l.runKey}
@@ -157,6 +161,7 @@ func (b *bucket) expire(l *runLog, x expiry) (from, to uint64, err error) {
 		last := len(segments) - 1
 		segments, size = segments[:last], firstOf(segments[last].path)
 	}
+
 	n, to, err := l.expired(segments, size, x)
 	if n == 0 {
 		return 0, 0, err
@@ -165,9 +170,10 @@ func (b *bucket) expire(l *runLog, x expiry) (from, to uint64, err error) {
 	if data == nil {
 		return 0, 0, err
 	}
-	if l.shared() { // its size is not known
+	if l.shared() { // the size of a shared lane is unknown
 		to = next
 	}
+
 	if err := b.putMarker(s, next, data); err != nil {
 		return 0, 0, l.errDelete(err)
 	}
@@ -177,6 +183,7 @@ func (b *bucket) expire(l *runLog, x expiry) (from, to uint64, err error) {
 			return 0, 0, l.errDelete(err)
 		}
 	}
+
 	for _, old := range segments[:n] {
 		if old.path == marker {
 			continue
@@ -194,7 +201,7 @@ func (b *bucket) expire(l *runLog, x expiry) (from, to uint64, err error) {
 	return firstOf(segments[0].path), to, nil
 }
 
-// putMarker stores a marker, unless the bucket has one for as many records.
+// putMarker uploads a marker, unless the bucket already has one that covers at least as many records.
 func (b *bucket) putMarker(s series, next uint64, data []byte) error {
 	if next <= b.deleted[s] {
 		return nil

@@ -10,16 +10,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// IndexCheck is how far CheckIndex has come, and what it has found.
+// IndexCheck holds the progress and results of CheckIndex.
 type IndexCheck struct {
 	Packs, Checked int
-	Wrong          []string // names of the packs whose index was not that of their records
+	Wrong          []string // names of the packs whose index did not match their records
 }
 
-// CheckIndex builds the index of each pack again, and compares it with the one that searches use. So it finds
-// an index that hides a record, also if its checksums are right. A wrong index is not used any more, and Run
-// replaces it. The index of open segments is in memory, and is not checked. progress is called after each
-// pack, unless it is nil.
+// CheckIndex rebuilds the index of each pack and compares it with the index that searches use. This detects
+// an index that hides a record, even if its checksums are valid. A wrong index is discarded, and Run replaces
+// it. The in-memory indexes of open segments are not checked. If progress is not nil, it is called after each
+// pack.
 func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) (IndexCheck, error) {
 	a.bucket.forgetCached()
 	var check IndexCheck
@@ -27,11 +27,14 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 	for _, parts := range a.usedParts() {
 		check.Packs += len(parts)
 	}
-	// Files are merged meanwhile. The loop ends when it finds none with a pack that is older than the check.
+
+	// Index files may be merged during the check, so loop until no file has an unchecked pack that existed at
+	// the start.
 	wanted := map[*packed]bool{}
 	for _, p := range a.archive.allPacks() {
 		wanted[p] = true
 	}
+
 	for {
 		file, parts := a.uncheckedFile(func(p *packed) bool { return wanted[p] && !done[p] })
 		if file == nil {
@@ -41,6 +44,7 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 		if lost != nil && !lostIndex(lost) {
 			return check, fault.New(fault.Unavailable, "check the index of the audit log: %w", lost)
 		}
+
 		before := len(check.Wrong)
 		for _, part := range slices.Sorted(maps.Keys(parts)) {
 			p, right := parts[part], false
@@ -51,23 +55,25 @@ func (a *Aggregator) CheckIndex(ctx context.Context, progress func(IndexCheck)) 
 					return check, fault.New(fault.Unavailable, "check the index of %s: %w", p.Name, err)
 				}
 				built.Name = p.Name
-				// A pack that cannot be read says nothing of its index. Verification finds what it lacks.
+				// Do not blame the index for an unreadable pack. Verification reports the missing records.
 				right = built.unread != nil || built.Part == file.Parts[part] && x.Digest() == digests[part]
 			}
-			if !right && a.archive.find(a.archive.pathOf(p)) == p { // else retention has deleted it meanwhile
+			if !right && a.archive.find(a.archive.pathOf(p)) == p { // skip a pack that retention has just deleted
 				check.Wrong = append(check.Wrong, p.Name)
 			}
 			if done[p], check.Checked = true, check.Checked+1; progress != nil {
 				progress(check)
 			}
 		}
+
 		for _, name := range check.Wrong[before:] {
 			a.discardIndexOf(name)
 		}
 	}
 }
 
-// uncheckedFile returns an index file with parts of packs for which unchecked is true, and these; or nil.
+// uncheckedFile returns an index file that covers packs for which unchecked is true, together with those
+// packs. It returns nil if there is no such file.
 func (a *Aggregator) uncheckedFile(unchecked func(*packed) bool) (*indexFile, map[int]*packed) {
 	for file, parts := range a.usedParts() {
 		if maps.DeleteFunc(parts, func(_ int, p *packed) bool { return !unchecked(p) }); len(parts) > 0 {
@@ -77,7 +83,8 @@ func (a *Aggregator) uncheckedFile(unchecked func(*packed) bool) (*indexFile, ma
 	return nil, nil
 }
 
-// discardIndexOf stops using every file that has an index of a pack: a wrong one may have been merged by now.
+// discardIndexOf discards every file that contains an index of the pack, because a wrong index may already
+// have been merged into another file.
 func (a *Aggregator) discardIndexOf(pack string) {
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
@@ -95,14 +102,15 @@ type IndexService struct {
 	Aggregator *Aggregator
 }
 
-// CheckIndex implements AuditIndexService. It reads all segments first, and ends with an error of kind
-// Conflict that names the damaged ones.
+// CheckIndex implements AuditIndexService. It first reads all segments, and returns a Conflict error that
+// lists any damaged segments.
 func (s IndexService) CheckIndex(
 	_ *iapmeshv1.CheckIndexRequest, stream iapmeshv1.AuditIndexService_CheckIndexServer,
 ) error {
 	if err := s.Aggregator.checkSegments(stream.Context()); err != nil {
 		return fault.ToStatus(err)
 	}
+
 	told := 0
 	tell := func(c IndexCheck) error {
 		resp := &iapmeshv1.CheckIndexResponse{Files: uint64(c.Packs), Checked: uint64(c.Checked),
@@ -110,7 +118,8 @@ func (s IndexService) CheckIndex(
 		told = len(c.Wrong)
 		return stream.Send(resp)
 	}
-	// If a message cannot be sent, the stream's context ends.
+
+	// Ignore send errors, because a failed send cancels the stream's context.
 	check, err := s.Aggregator.CheckIndex(stream.Context(), func(c IndexCheck) { _ = tell(c) })
 	if err == nil {
 		err = tell(check)

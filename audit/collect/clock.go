@@ -12,29 +12,30 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// maxAhead is how much later than it was stored a record may be dated. Smaller differences stand as they are,
-// since it may be the aggregator's clock that is wrong. One that is wrong by more can verify no certificate,
-// and takes no records.
+// maxAhead is how far a record's timestamp may be ahead of the time it was stored. Smaller differences are
+// not corrected, since the aggregator's own clock may be the wrong one. An aggregator whose clock is off by
+// more cannot verify certificates, and so accepts no records.
 const maxAhead = 24 * time.Hour
 
-// clock keeps an audit log's records from being dated long after they were stored: else a node whose clock is
-// wrong, or which lies, puts them where no query looks, or at the head of the newest for ever. When they were
-// stored is what the countersignatures say.
+// clock corrects record timestamps that are far later than the time the records were stored, according to the
+// countersignatures. Otherwise, a malicious node or a node with a wrong clock could place records where no
+// query looks, or keep them at the top of the newest results forever.
 type clock struct {
-	on bool // false: every time stands as it was written
+	on bool // if false, timestamps are left unchanged
 
-	passed []byte    // the checkpoint that was read last, as long as nobody asked for its time
-	by     time.Time // a time that the aggregator's clock had reached before the records that are read now
+	passed []byte    // the last checkpoint read, until its time has been parsed into by
+	by     time.Time // a lower bound on when the current records were stored, by the aggregator's clock
 	run    audit.Run
-	until  uint64 // the records of run before it were stored by next
+	until  uint64 // the records of run before this seq had been stored by the time next
 	next   time.Time
 }
 
-// pass takes a checkpoint that was read.
+// pass remembers a checkpoint that the cursor has read.
 func (k *clock) pass(f audit.Frame) { k.passed = append(k.passed[:0], f.Body...) }
 
-// storedAt is the time of the last signature of a stored checkpoint: that of the aggregator which got it from
-// the node. It was checked before it was stored. Zero: it is no countersignature.
+// storedAt returns the time in a stored checkpoint's last signature, which belongs to the aggregator that
+// received the checkpoint from the node. The signature was verified before it was stored. storedAt returns
+// the zero time if the last signature is not a countersignature.
 func storedAt(signed []byte) time.Time {
 	const keyHash = 4
 	last := bytes.TrimSuffix(signed[bytes.LastIndexByte(signed, ' ')+1:], []byte("\n"))
@@ -45,8 +46,9 @@ func storedAt(signed []byte) time.Time {
 	return time.Unix(int64(binary.BigEndian.Uint64(signature[keyHash:])), 0).UTC()
 }
 
-// correct dates the record that the cursor has just read when it was stored, if it says that it is of later.
-// A detail then tells the time that it was written with.
+// correct checks the record that the cursor has just read. If its timestamp is more than maxAhead after it
+// was stored, correct replaces the timestamp with the storage time and keeps the original in the "node_time"
+// detail.
 func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, err error) {
 	if !k.on || !r.Time.After(k.by.Add(maxAhead)) {
 		return false, nil
@@ -57,6 +59,7 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 			return false, nil
 		}
 	}
+
 	if k.run != c.run || seq >= k.until {
 		if err := k.look(c, seq); err != nil {
 			return false, err
@@ -65,18 +68,20 @@ func (k *clock) correct(c *cursor, seq uint64, r *audit.Record) (redated bool, e
 	if k.next.IsZero() || !r.Time.After(k.next.Add(maxAhead)) {
 		return false, nil
 	}
+
 	*r = r.With("node_time", r.Time.UTC().Format(time.RFC3339Nano))
 	r.Time = k.next
 	return true, nil
 }
 
-// look finds the next checkpoint of the segment, which the cursor has not come to yet: it covers record seq.
-// Records that none covers count as stored when the segment was last written.
+// lookAhead reads ahead of the cursor to the segment's next checkpoint, which covers record seq. If there is
+// no such checkpoint, the segment's modification time is used as the storage time.
 func (k *clock) look(at *cursor, seq uint64) error {
-	// It does not open the segment again: if a node's clock is wrong, this is called for each checkpoint.
+	// Reuse the open segment, because this runs for every checkpoint of a node whose clock is wrong.
 	ahead := cursor{run: at.run, segments: []segment{at.reading}, at: at.at}
 	ahead.reading, ahead.f = at.reading, lent{at.f}
 	k.run, k.until, k.next = at.run, seq+1, time.Time{}
+
 	for {
 		f, err := ahead.next()
 		if errors.Is(err, io.EOF) {
@@ -93,12 +98,12 @@ func (k *clock) look(at *cursor, seq uint64) error {
 			return nil
 		}
 		if f.Kind == audit.RecordFrame {
-			k.until = f.Seq + 1 // so far there is none
+			k.until = f.Seq + 1 // no checkpoint found yet
 		}
 	}
 }
 
-// lent is a reader that another cursor closes.
+// borrowedReader wraps a reader that another cursor owns, so Close does nothing.
 type lent struct{ io.ReaderAt }
 
 func (lent) Close() error { return nil }

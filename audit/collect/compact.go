@@ -15,17 +15,18 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/objects"
 )
 
-// Index files of a similar size are merged, so that their number grows little with the log.
+// Index files of similar size are merged, so that their number grows slowly as the log grows.
 const (
 	mergeAtOnce = 8
-	largeIndex  = 64 << 20 // such a file is not merged with others
-	// An index file names users. So it is written again once a day while retention deletes its packs.
+	largeIndex  = 64 << 20 // files of at least this size are not merged with others
+	// purgeEvery is how often an index file is rewritten while retention deletes its packs. The rewrite is
+	// needed because the index contains user names.
 	purgeEvery = 24 * time.Hour
-	// A file that is no longer used stays for searches that have begun.
+	// retireFor is how long a retired index file is kept for searches in progress.
 	retireFor = time.Minute
 )
 
-// putIndex stores an index file, and uses it from now on.
+// putIndex stores an index file and adds it to the catalog.
 func (a *Aggregator) putIndex(ctx context.Context, content io.ReaderAt, size int64) error {
 	o := objects.Object{Name: indexPrefix + a.cfg.Node + "/" + rand.Text() + ".index", Size: size}
 	if err := a.archive.objects.Put(ctx, o, content); err != nil {
@@ -37,10 +38,10 @@ func (a *Aggregator) putIndex(ctx context.Context, content io.ReaderAt, size int
 	return nil
 }
 
-// discardIndex stops using a file that is damaged or missing. Its packs are indexed again.
+// discardIndex stops using an index file that is corrupt or missing. Its packs will be reindexed.
 func (a *Aggregator) discardIndex(f *indexFile, why error) {
 	if a.bucket != nil && errors.Is(why, fs.ErrNotExist) && ownerOf(f.Name) != a.cfg.Node {
-		a.archive.dropIndex(f) // its owner has merged it
+		a.archive.dropIndex(f) // the file's owner has merged it into another file
 		a.bucket.stale.Store(true)
 	} else if a.retire(f) {
 		a.cfg.Logger.Warn("a file of the audit log's index cannot be used; it is built again, and searches are "+
@@ -48,7 +49,7 @@ func (a *Aggregator) discardIndex(f *indexFile, why error) {
 	}
 }
 
-// retire stops using an index file, and reports whether it was in use. It is deleted later.
+// retire stops using an index file and schedules its deletion. It reports whether the file was in use.
 func (a *Aggregator) retire(f *indexFile) bool {
 	if !a.archive.dropIndex(f) {
 		return false
@@ -76,7 +77,7 @@ func (a *Aggregator) usedParts() map[*indexFile]map[int]*packed {
 	return used
 }
 
-// tendIndex merges index files, and removes what they have of deleted packs.
+// tendIndex merges index files and purges the entries of deleted packs from them.
 func (a *Aggregator) tendIndex(ctx context.Context) error {
 	for merged := true; merged; {
 		var err error
@@ -93,9 +94,10 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 	if a.isClosed() {
 		return false, nil
 	}
+
 	used, tiers := a.usedParts(), map[int][]*indexFile{}
 	for _, f := range a.archive.indexFiles() {
-		tier := bits.Len64(uint64(f.Size)>>14) / 3 // each tier is 8 times as large
+		tier := bits.Len64(uint64(f.Size)>>14) / 3 // each tier holds files 8 times as large as the previous tier
 		switch {
 		case !a.bucket.tends(f.Name):
 		case used[f] == nil:
@@ -111,7 +113,7 @@ func (a *Aggregator) mergeNext(ctx context.Context) (merged bool, err error) {
 	return false, nil
 }
 
-// merge replaces index files by one that has their used parts.
+// merge replaces index files with a single file that contains only the parts still in use.
 func (a *Aggregator) merge(
 	ctx context.Context, files []*indexFile, used map[*indexFile]map[int]*packed,
 ) error {
@@ -120,9 +122,10 @@ func (a *Aggregator) merge(
 		return err
 	}
 	defer out.Close()
-	if err := os.Remove(out.Name()); err != nil { // so that no crash leaves it behind
+	if err := os.Remove(out.Name()); err != nil { // unlink now so that a crash leaves nothing behind
 		return err
 	}
+
 	var readers []*index.Reader
 	for _, f := range files {
 		source, err := a.archive.objects.Open(ctx, f.Object)
@@ -132,10 +135,12 @@ func (a *Aggregator) merge(
 		defer source.Close()
 		readers = append(readers, f.Reader(stoppable{ctx, source}))
 	}
+
 	keep := func(file, part int) bool { return used[files[file]][part] != nil }
 	if err := index.Merge(out, readers, keep); err != nil {
 		return a.discardDamaged(ctx, files, err)
 	}
+
 	size, err := out.Seek(0, io.SeekCurrent)
 	if err == nil {
 		err = a.putIndex(ctx, out, size)
@@ -143,13 +148,14 @@ func (a *Aggregator) merge(
 	if err != nil {
 		return err
 	}
+
 	for _, f := range files {
 		a.retire(f)
 	}
 	return nil
 }
 
-// stoppable reads until a context ends.
+// ctxReader is an io.ReaderAt that fails once its context is canceled.
 type stoppable struct {
 	ctx    context.Context //nolint:containedctx // ReadAt has none
 	source io.ReaderAt
@@ -166,7 +172,8 @@ func lostIndex(err error) bool {
 	return errors.Is(err, index.ErrDamaged) || errors.Is(err, fs.ErrNotExist) || unreadable(err)
 }
 
-// discardDamaged finds the file that has made a merge fail. It returns the failure if there is none.
+// discardDamaged finds and discards the corrupt file that caused a merge to fail. If no file is corrupt, it
+// returns the original failure.
 func (a *Aggregator) discardDamaged(ctx context.Context, files []*indexFile, failure error) error {
 	if !lostIndex(failure) {
 		return failure

@@ -16,43 +16,45 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Config says where an aggregator stores, as whom it countersigns, and how it knows nodes.
+// Config configures an aggregator's storage, its signing identity, and how it looks up nodes.
 type Config struct {
 	Dir  string
 	Mesh string
 	Node string // the aggregator's own name
-	// Signer countersigns what was stored.
+	// Signer countersigns the checkpoints that the aggregator stores.
 	Signer audit.Signer
-	// Peer returns the node that the connection of a Ship stream has authenticated.
+	// Peer returns the authenticated node on the other end of a Ship stream.
 	Peer func(ctx context.Context) (node string, err error)
-	// NodeKey returns a node's public key, also of a node that has left.
+	// NodeKey returns a node's public key, even if the node has left the mesh.
 	NodeKey func(node string) (ed25519.PublicKey, error)
-	// Writer returns what the mesh knows of a node, so that it can write records about itself alone; nil:
-	// nothing is known of it. The field may be nil, too: then every record is read as it was written.
+	// Writer returns what the mesh knows about a node, or nil if the node is unknown. It is used to ensure that
+	// a node can only write records about itself. If Writer is nil, every record is read as it was written.
 	Writer func(node string) *audit.Writer
-	// Trusted reports whether a node may write what it likes; of others little is taken (remainder.go). nil: all
-	// may.
+	// Trusted reports whether a node may write without limits. Only a small amount of data is accepted from
+	// other nodes (see evicted.go). If nil, all nodes are trusted.
 	Trusted func(node string) bool
-	// Convert reports whether closed segments become packs with an index. Releases before 0.3 cannot read such
-	// a store. Once it has begun, it goes on. nil: they do not.
+	// Convert reports whether closed segments should be converted to indexed packs. Releases before 0.3 cannot
+	// read such a store. Once conversion has started, it cannot be turned off. If nil, conversion does not
+	// start.
 	Convert func() bool
-	// Bucket has the packs and their index instead of Dir, for all aggregators that name it. It is used once
-	// Convert is true, and then for good. Zero: there is none.
+	// Bucket stores the packs and index files instead of Dir, and is shared by all aggregators that configure
+	// it. It takes effect permanently once Convert returns true. The zero value means no bucket.
 	Bucket Bucket
-	// Left reports whether an aggregator has left the mesh. Its retention then counts no more, and the
-	// others look after its objects in the bucket. It acknowledges no more records. nil: none has.
+	// Left reports whether an aggregator has left the mesh. Such an aggregator stops acknowledging records, its
+	// retention policy is ignored, and the others take over its objects in the bucket. If nil, no aggregator
+	// has left.
 	Left func(node string) bool
 
-	SegmentBytes int64 // a file is ended once it is longer; 64 MiB if zero
-	MaxPending   int   // bytes of a run that may wait for a checkpoint; 256 MiB if zero
+	SegmentBytes int64 // size above which a segment is closed; 64 MiB if zero
+	MaxPending   int   // maximum bytes per run waiting for a checkpoint; 256 MiB if zero
 
-	Keep      time.Duration // DeleteOld deletes older records; zero: none
-	KeepBytes int64         // DeleteOld deletes the oldest records of a larger store; zero: none
+	Keep      time.Duration // age at which DeleteOld deletes records; no limit if zero
+	KeepBytes int64         // store size above which DeleteOld deletes the oldest records; no limit if zero
 
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: metrics are not registered
+	Registerer prometheus.Registerer // if nil, metrics are not registered
 	Now        func() time.Time      // time.Now if nil
-	Clock      *nodeclock.Clock      // says how far Now can be relied on; nil: one that begins now
+	Clock      *nodeclock.Clock      // tracks how reliable Now is; if nil, a new clock is started
 }
 
 func (c *Config) fill() {
@@ -63,7 +65,7 @@ func (c *Config) fill() {
 	c.Clock = nodeclock.Or(c.Clock, c.Now)
 }
 
-// Validate reports all that is wrong with the configuration.
+// Validate returns an error that lists every problem with the configuration.
 func (c Config) Validate() error {
 	var errs []error
 	check := func(ok bool, text string) {
@@ -71,6 +73,7 @@ func (c Config) Validate() error {
 			errs = append(errs, fault.New(fault.Invalid, "aggregator: %s", text))
 		}
 	}
+
 	check(c.Dir != "", "dir: empty")
 	check(audit.CheckName(c.Mesh) == nil, "mesh: no name")
 	check(audit.CheckName(c.Node) == nil, "node: no name")

@@ -18,18 +18,19 @@ import (
 )
 
 const (
-	archivePause = time.Second // between two looks at a small store
+	archivePause = time.Second // interval between archive passes for a small store
 	archiveRetry = time.Minute
-	// So many segments are converted before the open ones are looked at again.
+	// convertBatch is the number of segments converted before the open segments are checked again.
 	convertAtOnce = 4
-	// Closed segments keep their index in memory up to the size of so many full ones: those that wait to be
-	// converted, and the copies that wait for another aggregator to store their records in the bucket.
+	// These limit the closed segments that keep an in-memory index, as multiples of the full segment size. The
+	// first applies to segments waiting to be converted, and the second to copies waiting for another
+	// aggregator to upload their records.
 	maxWaitingIndexed  = 3
 	maxWithheldIndexed = 8
 )
 
-// Run does Archive whenever there may be something to do, until ctx ends. Call it once the mesh is known:
-// what Config.Writer says goes into the index.
+// Run calls Archive periodically until ctx is canceled. Call it only after the mesh's state is known, because
+// the results of Config.Writer are stored in the index.
 func (a *Aggregator) Run(ctx context.Context) error {
 	for {
 		pause := a.pauseBetweenLooks()
@@ -45,8 +46,9 @@ func (a *Aggregator) Run(ctx context.Context) error {
 	}
 }
 
-// pauseBetweenLooks grows with the store, since each look goes over all lanes and packs. So an idle
-// aggregator stays idle. Meanwhile, a search indexes the newest records itself.
+// archiveInterval returns the pause between calls to Archive. Each call visits all lanes and packs, so the
+// pause grows with the store to keep an idle aggregator's load low. In between, searches index the newest
+// records themselves.
 func (a *Aggregator) pauseBetweenLooks() time.Duration {
 	a.mu.Lock()
 	n := 8 * len(a.known) // a lane costs about as much as eight packs
@@ -56,14 +58,15 @@ func (a *Aggregator) pauseBetweenLooks() time.Duration {
 	return min(archivePause*time.Duration(1+(n+len(a.archive.parts))/8000), archiveRetry/2)
 }
 
-// Archive turns all closed segments into packs, and brings the index up to date. It does nothing until
-// Config.Convert is true. Records can be stored and searched meanwhile. If it fails or its process ends, at
-// whatever step, no record is lost: a segment is removed only after its pack was stored and read back.
+// Archive converts all closed segments to packs and updates the index. It does nothing until Config.Convert
+// returns true. Records can be stored and searched concurrently. No failure or crash can lose a record,
+// because a segment is removed only after its pack has been stored and read back.
 func (a *Aggregator) Archive(ctx context.Context) (err error) {
 	defer func() { a.bucket.note(err) }()
 	if converts, err := a.beginConverting(); !converts {
 		return err
 	}
+
 	var errs []error
 	failed := map[string]bool{} // one bad segment must not hold up the others
 	for ctx.Err() == nil {
@@ -72,15 +75,17 @@ func (a *Aggregator) Archive(ctx context.Context) (err error) {
 		if errs = append(errs, bucketErr); !listed {
 			return bucketErr
 		}
+
 		closed = slices.DeleteFunc(closed, func(c closedSegment) bool { return failed[c.path] })
 		for _, c := range closed[:min(len(closed), convertAtOnce)] {
 			if err := a.convert(ctx, c); err != nil {
 				failed[c.path], errs = true, append(errs, fmt.Errorf("convert %s: %w", c.path, err))
 				if errors.Is(err, errNotStored) {
-					return errors.Join(append(errs, a.deleteRetired(ctx))...) // they may take the room
+					return errors.Join(append(errs, a.deleteRetired(ctx))...) // deleting retired files may free space
 				}
 			}
 		}
+
 		if err = errors.Join(err, a.tendIndex(ctx)); len(closed) == 0 && !moving {
 			return errors.Join(append(errs, err)...)
 		}
@@ -88,11 +93,11 @@ func (a *Aggregator) Archive(ctx context.Context) (err error) {
 	return ctx.Err()
 }
 
-// errNotStored says that the archive takes nothing now, whichever segment it is.
+// errNotStored indicates that the archive cannot currently store anything, regardless of the segment.
 var errNotStored = fault.New(fault.Unavailable, "the archive cannot be written")
 
-// beginConverting reports whether the store has packs, or is to get them. Before the first one, it raises
-// the format: an older release would take their records for missing.
+// beginConverting reports whether packs are enabled for the store. It raises the format version before the
+// first pack is written, because an older release would treat packed records as missing.
 func (a *Aggregator) beginConverting() (bool, error) {
 	if a.converts.Load() || a.cfg.Convert == nil || !a.cfg.Convert() {
 		return a.converts.Load(), nil
@@ -104,23 +109,24 @@ func (a *Aggregator) beginConverting() (bool, error) {
 	return true, nil
 }
 
-// closedSegment is one that is written to no more, and lacks its pack or its index.
+// closedSegment is a closed segment that still needs its pack or its index.
 type closedSegment struct {
 	segment
 	lane    *runLog
 	written time.Time
 }
 
-// tendLanes closes the segments that are due, and indexes the open ones. It returns what is to be converted,
-// the newest first: people search for those.
+// tendLanes closes the segments that are due and indexes the open ones. It returns the segments to convert,
+// newest first, because recent records are searched most.
 func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err error) {
 	runs, err := a.storedRuns("")
 	if err != nil {
 		return nil, err
 	}
+
 	var errs []error
 	var waiting int64
-	var withheld []closedSegment // copies that wait for another aggregator to store their records in the bucket
+	var withheld []closedSegment // copies waiting for another aggregator to upload their records
 	for _, l := range slices.Concat(runs...) {
 		overdue := l.closeIfDue(a.cfg.Now())
 		errs = append(errs, overdue)
@@ -129,14 +135,14 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 		segments, _ := l.extent()
 		for i, s := range segments {
 			if a.archive.damage.of(s.path).State != "" {
-				continue // its index would hide records when it is whole again
+				continue // an index built now would hide records after the segment is repaired
 			}
 			if p := s.packed(); p != nil {
 				if !p.isMarker() && a.archive.indexOf(p, knowledge).file == nil {
 					closed = append(closed, closedSegment{s, l, p.written})
 				}
 			} else if i == len(segments)-1 || standsForDeleted(s.path) || l.hasNoRecords(s) {
-				if overdue == nil { // else a full disk would bring the end of each old run into memory
+				if overdue == nil { // otherwise a full disk would load the tail of every old run into memory
 					errs = append(errs, l.indexInMemory(ctx, s, reader))
 				}
 			} else if info, err := s.stat(); err != nil { // retention has just deleted it
@@ -148,16 +154,19 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 			}
 		}
 	}
+
 	a.metrics.unconverted.Set(float64(waiting))
 	newestFirst := func(x, y closedSegment) int { return y.written.Compare(x.written) }
 	slices.SortStableFunc(closed, newestFirst)
 	slices.SortStableFunc(withheld, newestFirst)
+
 	room := maxWaitingIndexed * a.cfg.SegmentBytes
 	for _, c := range closed {
 		if room -= c.end; room < 0 {
 			c.lane.indexers.Delete(c.path)
 		}
 	}
+
 	room = maxWithheldIndexed * a.cfg.SegmentBytes
 	for _, c := range withheld {
 		if room -= c.end; room < 0 {
@@ -169,14 +178,16 @@ func (a *Aggregator) tendLanes(ctx context.Context) (closed []closedSegment, err
 	return closed, errors.Join(errs...)
 }
 
-// closeIfDue begins a new segment if the open one has records, and is a day old, or an hour old and not
-// small, or if its node has ended. So the open segments of all nodes hold little more than an hour.
+// closeIfDue starts a new segment if the open segment has records and is a day old, is an hour old and not
+// small, or is no longer being written. As a result, the open segments of all nodes hold little more than an
+// hour of records.
 func (l *runLog) closeIfDue(now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed || len(l.segments) == 0 {
 		return nil
 	}
+
 	last := l.segments[len(l.segments)-1]
 	if firstOf(last.path) == l.tree.Size() || !last.writable() {
 		return nil
@@ -188,25 +199,29 @@ func (l *runLog) closeIfDue(now time.Time) error {
 	if err != nil {
 		return err
 	}
+
 	age := now.Sub(l.openSince)
-	// A copy is dated by its records, however recently it was written.
+	// Also check copiedAt, because a copy's modification time is the time of its records, not of the last
+	// write.
 	inUse := now.Sub(info.written) < time.Hour || now.Sub(l.copiedAt) < time.Minute
 	if age < 24*time.Hour && (age < time.Hour || last.end < l.segmentBytes/8) && inUse {
 		return nil
 	}
+
 	if err := l.begin(); err != nil {
 		return err
 	}
 	return l.rest()
 }
 
-// hasNoRecords reports whether a closed segment is known to have only checkpoints. It gets no pack.
+// hasNoRecords reports whether a closed segment is known to contain only checkpoints. Such a segment is not
+// packed.
 func (l *runLog) hasNoRecords(s segment) bool {
 	next, known := l.nexts.Load(s.path)
 	return known && next == firstOf(s.path)
 }
 
-// indexerOf returns the index of a segment that is in memory, or nil.
+// indexerOf returns a segment's in-memory index, or nil.
 func (l *runLog) indexerOf(path string) *indexer {
 	x, _ := l.indexers.Load(path)
 	found, _ := x.(*indexer)
@@ -223,13 +238,14 @@ func (l *runLog) indexInMemory(ctx context.Context, s segment, reader recordRead
 	}
 	done, err := x.catchUp(ctx, s, nil)
 	if err != nil || done.Writer != reader.knowledge() {
-		l.indexers.Delete(s.path) // it is made again the next time
+		l.indexers.Delete(s.path) // the next call rebuilds the index
 	}
 	return err
 }
 
-// startIndexer gives a segment an index in memory, and returns the segment as it is now: one without records
-// may have been begun anew or deleted.
+// startIndexer registers an in-memory index for a segment and returns the segment's current state, because a
+// segment without records may have been recreated or deleted. It returns the zero segment if the segment is
+// gone.
 func (l *runLog) startIndexer(path string, x *indexer) segment {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -242,20 +258,21 @@ func (l *runLog) startIndexer(path string, x *indexer) segment {
 	return segment{}
 }
 
-// convert makes the pack and the index of a closed segment, as far as it lacks them.
+// convert builds the pack and the index of a closed segment, whichever are missing.
 func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
 	if segments, _ := c.lane.extent(); !slices.Contains(segments, c.segment) || a.isClosed() {
-		return nil // retention has deleted it
+		return nil // retention has deleted the segment
 	}
+
 	reader := a.recordReader(c.lane.node)
 	x, p := newIndexer(reader, c.lane.run), c.packed()
 	read := func(visit func(row) error) (next uint64, err error) {
 		done, err := x.catchUp(ctx, c.segment, visit)
 		return done.next, err
 	}
-	if begun := c.lane.indexerOf(c.path); begun != nil { // most of it was indexed while it was open
+	if begun := c.lane.indexerOf(c.path); begun != nil { // reuse the index built while the segment was open
 		if done, err := begun.catchUp(ctx, c.segment, nil); err == nil && done.Writer == reader.knowledge() {
 			x, read = begun, func(visit func(row) error) (uint64, error) {
 				w := walker{recordReader: reader, cursor: cursor{run: c.lane.run}}
@@ -263,30 +280,34 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 			}
 		}
 	}
+
 	var err error
 	if p == nil {
 		if p, err = a.makePack(ctx, c, read); p == nil {
 			return err
 		}
 	}
+
 	done, err := x.catchUp(ctx, c.segment, nil)
 	if err != nil {
 		return err
 	}
-	if done.unread != nil { // such an index would hide the records when the pack is whole again
+	if done.unread != nil { // a partial index would hide records after the pack is repaired
 		c.lane.indexers.Delete(c.path)
 		return errUnread(p, done.unread)
 	}
+
 	done.Name = p.Name
 	var file bytes.Buffer
 	if err := x.Write(&file, done.Part); err != nil {
 		return err
 	}
-	// The index first, so that searches seldom find the pack without it. If there is no room for it, the pack
-	// counts all the same: that makes room, and retention knows of it.
+	// Store the index first, so that searches rarely see the pack without it. If there is no space for the
+	// index, add the pack anyway: that frees the segment's space and makes the pack visible to retention.
 	if err = a.putIndex(ctx, bytes.NewReader(file.Bytes()), int64(file.Len())); err == nil {
 		defer c.lane.indexers.Delete(c.path)
 	}
+
 	a.archive.add(p)
 	if removeErr := os.Remove(c.path); !errors.Is(removeErr, fs.ErrNotExist) {
 		return errors.Join(err, removeErr)
@@ -294,8 +315,8 @@ func (a *Aggregator) convert(ctx context.Context, c closedSegment) error {
 	return err
 }
 
-// makePack stores the pack of a segment, and reads it back. It returns nil for one that has no records. read
-// visits the records, and returns the one after the last.
+// makePack stores the pack of a segment and reads it back to verify it. It returns nil if the segment has no
+// records. read must visit each record and return the sequence number after the last one.
 func (a *Aggregator) makePack(
 	ctx context.Context, c closedSegment, read func(visit func(row) error) (uint64, error),
 ) (*packed, error) {
@@ -304,6 +325,7 @@ func (a *Aggregator) makePack(
 		return nil, err
 	}
 	defer source.Close()
+
 	var file bytes.Buffer
 	w := pack.NewWriter(&file, pack.Segment{ReaderAt: source, Node: c.lane.node, Run: c.lane.run,
 		BlockBytes: a.recordReader(c.lane.node).blockBytes})
@@ -311,6 +333,7 @@ func (a *Aggregator) makePack(
 	if err != nil {
 		return nil, err
 	}
+
 	p := &packed{runKey: c.lane.runKey, owner: a.cfg.Node, first: firstOf(c.path), next: next, size: c.end,
 		written: c.written.Truncate(time.Millisecond), ownersLane: c.lane.lane}
 	if p.next <= p.first {
@@ -320,10 +343,12 @@ func (a *Aggregator) makePack(
 	if err := w.Close(c.end); err != nil {
 		return nil, err
 	}
+
 	p.Object = objects.Object{Name: p.name(), Size: int64(file.Len())}
 	if parsePack(p.Object) == nil {
 		return nil, fmt.Errorf("%s is not a valid pack name", p.Name)
 	}
+
 	if err := a.archive.objects.Put(ctx, p.Object, bytes.NewReader(file.Bytes())); err != nil {
 		return nil, fmt.Errorf("%w: %w", errNotStored, err)
 	}

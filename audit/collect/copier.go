@@ -19,29 +19,30 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CopierConfig says with whom an aggregator exchanges copies. All functions are required.
+// CopierConfig configures replication with other aggregators. All functions are required.
 type CopierConfig struct {
-	// Peers names the other aggregators that are trusted now. It does not wait.
+	// Peers returns the names of the other aggregators that are currently trusted. It must not block.
 	Peers func() []string
-	// Connect returns a client of an aggregator, over a connection that authenticates both sides, and what
-	// releases it. It is called again after a failure.
+	// Connect returns a client for an aggregator over a mutually authenticated connection, and a function that
+	// releases the client. It is called again after a failure.
 	Connect func(aggregator string) (client iapmeshv1.AuditCopyServiceClient, release func(), err error)
-	// Admit returns nil if the caller may read all records now.
+	// Admit returns nil if the caller is currently authorized to read all records.
 	Admit func(ctx context.Context) error
-	// AggregatorKey returns the public key of an aggregator, also of one that has left. The error is of kind
+	// AggregatorKey returns an aggregator's public key, even if the aggregator has left the mesh. It returns
 	// NotFound if the mesh does not know the node.
 	AggregatorKey func(node string) (ed25519.PublicKey, error)
-	Interval      time.Duration // between two comparisons; 1 s if zero
+	Interval      time.Duration // time between comparisons with a peer; 1s if zero
 }
 
-// Copier fetches from other aggregators what its own lacks, and serves AuditCopyService to them. Nodes do not
-// wait for it: a record is acknowledged when one aggregator has stored it.
+// Copier replicates records between aggregators. It fetches the records that the local aggregator is missing,
+// and serves AuditCopyService to the others. Replication is asynchronous: a record is acknowledged as soon as
+// one aggregator has stored it.
 type Copier struct {
 	iapmeshv1.UnimplementedAuditCopyServiceServer
 
 	a       *Aggregator
 	cfg     CopierConfig
-	writing sync.Mutex // held from the look at what is lacking until it is stored
+	writing sync.Mutex // held from determining which records are missing until they are stored
 
 	mu        sync.Mutex
 	peers     map[string]*copyPeer
@@ -49,13 +50,13 @@ type Copier struct {
 }
 
 const (
-	copyLagToReport = time.Minute     // a restart is no fault
-	answerWithin    = 5 * time.Minute // for a list, and for the next part that is proved
+	copyLagToReport = time.Minute     // long enough that a restart is not reported
+	answerWithin    = 5 * time.Minute // timeout for a listing, and for each next verified part
 	maxPostponed    = 4 * maxListedRuns
-	maxCopyPause    = 600 // intervals
+	maxCopyPause    = 600 // in multiples of CopierConfig.Interval
 )
 
-// NewCopier makes the copier of an aggregator, which has one at most; Run copies.
+// NewCopier returns a Copier for the aggregator, which must have at most one. Call Run to start copying.
 func (a *Aggregator) NewCopier(cfg CopierConfig) *Copier {
 	cfg.Interval = cmp.Or(cfg.Interval, time.Second)
 	c := &Copier{a: a, cfg: cfg, peers: map[string]*copyPeer{}, bookmarks: map[runKey][]bookmark{}}
@@ -68,12 +69,14 @@ func (a *Aggregator) NewCopier(cfg CopierConfig) *Copier {
 	return c
 }
 
-// Run copies until ctx ends. Each peer has a goroutine, so that a slow one does not hold up the others.
+// Run copies records until ctx is canceled. Each peer has its own goroutine, so that a slow peer does not
+// delay the others.
 func (c *Copier) Run(ctx context.Context) error {
 	var group sync.WaitGroup
 	defer group.Wait()
 	for range wait.NowAndTicks(ctx, c.cfg.Interval) {
 		names := c.cfg.Peers()
+
 		c.mu.Lock()
 		for name, p := range c.peers {
 			if !slices.Contains(names, name) {
@@ -81,6 +84,7 @@ func (c *Copier) Run(ctx context.Context) error {
 				delete(c.peers, name)
 			}
 		}
+
 		for _, name := range names {
 			if c.peers[name] == nil {
 				ctx, stop := context.WithCancel(ctx)
@@ -95,8 +99,8 @@ func (c *Copier) Run(ctx context.Context) error {
 	return nil
 }
 
-// Behind lists the aggregators of which this one has lacked records for a minute or more, or cannot tell, by
-// name. Err is nil if there is only much to copy.
+// Behind returns the peers, sorted by name, that this aggregator has not been able to confirm it is caught up
+// with for at least a minute. Err is nil if the only cause is a large backlog.
 func (c *Copier) Behind() []FailingAggregator { return c.behind(copyLagToReport) }
 
 func (c *Copier) behind(least time.Duration) (out []FailingAggregator) {
@@ -110,28 +114,29 @@ func (c *Copier) behind(least time.Duration) (out []FailingAggregator) {
 	return out
 }
 
-// copyPeer is another aggregator, as the source of copies.
+// copyPeer is another aggregator from which records are copied.
 type copyPeer struct {
 	*Copier
 	name      string
 	stop      context.CancelFunc
-	position  uint64 // in its list of changes
+	position  uint64 // position in the peer's change log
 	postponed map[runKey]*postponed
 	rounds    int
-	loggedAt  time.Time           // when a failure was logged last
-	saw       func(frames []byte) // gets all that it sends; may be nil
+	loggedAt  time.Time           // when a failure was last logged
+	saw       func(frames []byte) // called with all frames that the peer sends; may be nil
 
-	done     bool      // the last round has left nothing to copy; guarded by Copier.mu
-	complete time.Time // all that it had then is here; guarded by Copier.mu
-	err      error     // why that is not now; guarded by Copier.mu
+	done     bool      // true if the last round left nothing to copy; guarded by Copier.mu
+	complete time.Time // the last time this aggregator was caught up with the peer; guarded by Copier.mu
+	err      error     // the error from the last round; guarded by Copier.mu
 }
 
-// postponed is what a peer has offered of a run and has not given. It is asked for less and less often.
+// postponed tracks the records of a run that a peer offered but did not deliver. They are requested again
+// with exponential backoff.
 type postponed struct {
 	offer        holding
 	ranges       ranges
 	pause, until int   // in rounds
-	err          error // nil: no checkpoint covers the records, or nobody can verify them
+	err          error // nil if no checkpoint covers the records, or they cannot be verified
 }
 
 func (p *copyPeer) run(ctx context.Context) {
@@ -145,10 +150,11 @@ func (p *copyPeer) run(ctx context.Context) {
 		}
 		if err != nil {
 			client = nil
-		} else if more, err = p.round(ctx, client); err != nil { // it may have another address now
+		} else if more, err = p.round(ctx, client); err != nil { // reconnect, since the address may have changed
 			release()
 			client = nil
 		}
+
 		if ctx.Err() == nil {
 			p.report(began, more, err)
 		}
@@ -159,7 +165,7 @@ func (p *copyPeer) run(ctx context.Context) {
 	}
 }
 
-// report notes how a round has ended, and logs one failure a minute.
+// report records the result of a round. It logs at most one failure per minute.
 func (p *copyPeer) report(began time.Time, more bool, err error) {
 	for _, k := range slices.SortedFunc(maps.Keys(p.postponed), runKey.compare) {
 		if failed := p.postponed[k].err; err == nil && failed != nil {
@@ -179,7 +185,8 @@ func (p *copyPeer) report(began time.Time, more bool, err error) {
 	}
 }
 
-// round copies what one list of changes offers, and what is due again.
+// round fetches one page of the peer's changes and copies the missing records. It also retries the postponed
+// runs that are due.
 func (p *copyPeer) round(
 	ctx context.Context, client iapmeshv1.AuditCopyServiceClient,
 ) (more bool, err error) {
@@ -193,11 +200,13 @@ func (p *copyPeer) round(
 	if len(list.Runs) > maxListedRuns {
 		return false, fault.New(fault.Invalid, "it lists %d runs at once", len(list.Runs))
 	}
+
 	for k, again := range p.postponed {
 		if again.until <= p.rounds && ctx.Err() == nil {
 			p.copyRun(ctx, client, k, again.offer)
 		}
 	}
+
 	for _, run := range list.Runs {
 		k, err := parseRunKey(run.Node, run.Run)
 		if err = cmp.Or(err, ctx.Err()); err != nil {
@@ -208,11 +217,13 @@ func (p *copyPeer) round(
 		}
 		p.copyRun(ctx, client, k, holding{records: rangesOf(run.Ranges), deleted: run.DeletedBefore})
 	}
+
 	p.position = list.Position
 	return list.More, nil
 }
 
-// full reports whether too much is postponed: a peer that offers what it has not could fill the memory.
+// full reports whether too much has been postponed. Without this limit, a peer could exhaust memory by
+// offering records that it does not have.
 func (p *copyPeer) full() bool {
 	n := 0
 	for _, again := range p.postponed {
@@ -221,7 +232,7 @@ func (p *copyPeer) full() bool {
 	return len(p.postponed) >= maxPostponed || n > 10*maxListedRanges
 }
 
-// copyRun fetches what is lacking of a run, and postpones what it does not get.
+// copyRun fetches the missing records of a run, and postpones any that it does not receive.
 func (p *copyPeer) copyRun(
 	ctx context.Context, client iapmeshv1.AuditCopyServiceClient, k runKey, offer holding,
 ) {
@@ -230,6 +241,7 @@ func (p *copyPeer) copyRun(
 	if due {
 		again.ranges, again.err = nil, nil
 	}
+
 	h, err := p.a.holding(k)
 	if wanted := h.lacks(offer).without(again.ranges); err == nil && len(wanted) > 0 {
 		err = p.fetch(ctx, client, k, wanted)
@@ -237,13 +249,15 @@ func (p *copyPeer) copyRun(
 		h, after = p.a.holding(k)
 		err = cmp.Or(err, after)
 	}
+
 	if again.offer, again.ranges = offer, h.lacks(offer); len(again.ranges) == 0 {
 		delete(p.postponed, k)
 		return
 	}
-	if err != nil && !fault.Is(err, fault.NotFound) { // of a node that this aggregator does not know (yet)
+	if err != nil && !fault.Is(err, fault.NotFound) { // NotFound means that the node is not known here yet
 		again.err = err
 	}
+
 	if due {
 		again.pause = min(max(2*again.pause, 1), maxCopyPause)
 		again.until = p.rounds + again.pause
@@ -258,11 +272,13 @@ func (p *copyPeer) fetch(
 	if err != nil {
 		return err
 	}
+
 	r := &receiver{Copier: p.Copier, peer: p.name, run: k, key: key, wanted: wanted, expired: p.a.expiredBy()}
 	req := &iapmeshv1.FetchRangesRequest{Node: k.node, Run: k.run.String(), Ranges: wanted.message()}
 	if !r.expired.IsZero() {
 		req.Expired = timestamppb.New(r.expired)
 	}
+
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	silence := time.AfterFunc(answerWithin, end)
@@ -271,6 +287,7 @@ func (p *copyPeer) fetch(
 	if err != nil {
 		return fault.FromStatus(err)
 	}
+
 	for {
 		resp, err := stream.Recv()
 		if errors.Is(err, io.EOF) {

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A list of ranges ends after so many runs, or ranges: it must fit into one message.
+// Limits on the runs and ranges in a ListRanges response, which must fit in one message.
 const (
 	maxListedRuns   = 1000
 	maxListedRanges = 50_000
@@ -30,6 +30,7 @@ func (c *Copier) ListRanges(
 	if err != nil {
 		return nil, fault.ToStatus(err)
 	}
+
 	out, listed := &iapmeshv1.ListRangesResponse{Position: req.GetPosition()}, 0
 	for _, change := range changes {
 		if out.More = len(out.Runs) == maxListedRuns || listed > maxListedRanges; out.More {
@@ -46,7 +47,7 @@ func (c *Copier) ListRanges(
 	return out, nil
 }
 
-// FetchRanges implements AuditCopyService. The caller is checked again before each message.
+// FetchRanges implements AuditCopyService. The caller's authorization is checked again before each message.
 func (c *Copier) FetchRanges(
 	req *iapmeshv1.FetchRangesRequest, stream iapmeshv1.AuditCopyService_FetchRangesServer,
 ) error {
@@ -73,15 +74,15 @@ func parseRunKey(node, name string) (runKey, error) {
 	return runKey{node, run, firstHand}, err
 }
 
-// sender answers one call of FetchRanges.
+// sender streams the response to one FetchRanges call.
 type sender struct {
 	*Copier
 	run    runKey
 	stream iapmeshv1.AuditCopyService_FetchRangesServer
 	wanted ranges
-	sent   uint64 // no record before it is sent any more
-	frames []byte // that wait for the next message
-	damage error  // the first that was found
+	sent   uint64 // records before this seq need no further sending
+	frames []byte // frames buffered for the next message
+	damage error  // the first corruption found
 }
 
 func (s *sender) send(expired time.Time) error {
@@ -89,7 +90,8 @@ func (s *sender) send(expired time.Time) error {
 	if err != nil {
 		return err
 	}
-	var deleted, old laneStretch // the last of each
+
+	var deleted, old laneStretch // the last marker and the last expired segment
 	for _, st := range stretches {
 		switch {
 		case standsForDeleted(st.path):
@@ -99,6 +101,7 @@ func (s *sender) send(expired time.Time) error {
 			old = st
 		}
 	}
+
 	for _, st := range []laneStretch{old, deleted} {
 		if s.wanted.overlap(0, st.next) {
 			if err := s.marker(st); err != nil {
@@ -106,6 +109,7 @@ func (s *sender) send(expired time.Time) error {
 			}
 		}
 	}
+
 	s.sent = old.next
 	for _, st := range stretches {
 		for {
@@ -118,6 +122,7 @@ func (s *sender) send(expired time.Time) error {
 			}
 		}
 	}
+
 	if err := s.flush(); err != nil {
 		return err
 	}
@@ -129,7 +134,7 @@ func writtenBy(s segment, t time.Time) bool {
 	return err == nil && !info.written.After(t)
 }
 
-// read returns a cursor that begins at an offset of a segment.
+// read returns a cursor that starts at the given offset of a segment.
 func (s *sender) read(st laneStretch, offset int64) *cursor {
 	c := &cursor{run: s.run.run, segments: []segment{st.segment}, damaged: func(text string) {
 		if s.damage == nil {
@@ -140,10 +145,11 @@ func (s *sender) read(st laneStretch, offset int64) *cursor {
 	return c
 }
 
-// marker sends what stands for all records up to the last checkpoint of a segment.
+// marker queues a marker that replaces all records up to the segment's last checkpoint.
 func (s *sender) marker(st laneStretch) error {
 	c := s.read(st, 0)
 	defer c.close()
+
 	var edge, checkpoint audit.Frame
 	for {
 		f, err := c.next()
@@ -160,6 +166,7 @@ func (s *sender) marker(st laneStretch) error {
 			checkpoint, checkpoint.Body = f, bytes.Clone(f.Body)
 		}
 	}
+
 	if tree, err := edge.Tree(); err == nil && checkpoint.Body != nil && checkpoint.Seq == edge.Seq {
 		if edge.DeletedAt().IsZero() {
 			edge = audit.DeletedEdge(s.run.run, tree, s.a.cfg.Now())
@@ -169,17 +176,18 @@ func (s *sender) marker(st laneStretch) error {
 	return nil
 }
 
-// parts sends the parts of a segment that have records of r. It leaves out the checkpoints of a node that was
-// idle.
+// parts sends the parts of a segment that contain records in r. It omits the empty checkpoints of an idle
+// node.
 func (s *sender) parts(st laneStretch, r recordRange) error {
 	offset, err := s.seek(st, r.first)
 	if err != nil {
 		return err
 	}
+
 	c := s.read(st, offset)
 	defer c.close()
 	s.sent = r.next
-	var edge []byte // that waits for a record
+	var edge []byte // held back until a record follows
 	for begun := false; ; {
 		before := c.at.end
 		f, err := c.next()
@@ -189,6 +197,7 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 		if err != nil {
 			return err
 		}
+
 		switch {
 		case f.Kind == audit.EdgeFrame && f.Seq >= r.next:
 			s.sent = f.Seq
@@ -200,6 +209,7 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 			s.frames = audit.AppendFrame(append(s.frames, edge...), f)
 			edge, begun = edge[:0], true
 		}
+
 		if len(s.frames) >= fetchChunk {
 			if err := s.flush(); err != nil {
 				return err
@@ -208,15 +218,16 @@ func (s *sender) parts(st laneStretch, r recordRange) error {
 	}
 }
 
-// seek returns where in a segment the part begins that has a record.
+// seek returns the offset in a segment of the part that contains record seq.
 func (s *sender) seek(st laneStretch, seq uint64) (offset int64, err error) {
 	mark := s.recall(st, seq)
 	if mark.seq == seq {
 		return mark.offset, nil
 	}
+
 	c := s.read(st, mark.offset)
 	defer c.close()
-	c.damaged = nil // nothing of it is wanted
+	c.damaged = nil // ignore corruption in data that was not requested
 	for offset = mark.offset; ; {
 		before := c.at.end
 		f, err := c.next()
@@ -245,15 +256,15 @@ func (s *sender) flush() error {
 	return s.stream.Send(&iapmeshv1.FetchRangesResponse{Frames: frames})
 }
 
-// bookmark is an edge at which an answer has ended. The next one begins there, and need not read the open
-// segment from its beginning each second.
+// bookmark is the position of the edge at which a response ended. The next response starts there, which
+// avoids rereading the open segment from its start every second.
 type bookmark struct {
 	path   string
 	seq    uint64
 	offset int64
 }
 
-// maxBookmarks is how many are kept of a lane: one for each aggregator that may copy it.
+// maxBookmarks is the number of bookmarks kept per lane, one for each aggregator that may copy the lane.
 const maxBookmarks = 8
 
 func (c *Copier) remember(lane runKey, b bookmark) {
@@ -265,7 +276,8 @@ func (c *Copier) remember(lane runKey, b bookmark) {
 	}
 }
 
-// recall returns the last bookmark of a segment that is not past a record, or else its beginning.
+// findBookmark returns the segment's last bookmark at or before record seq, or the start of the segment if
+// there is none.
 func (c *Copier) recall(st laneStretch, seq uint64) bookmark {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -18,42 +18,44 @@ import (
 )
 
 const (
-	// maxCopyLanes bounds the lanes of a run. One is added only if older records come after newer ones.
+	// maxCopyLanes limits the copy lanes of a run. A lane is added only when older records arrive after newer
+	// ones.
 	maxCopyLanes = 64
-	// maxUnused is how many parts of one answer may be unproved or not wanted. The others are still taken:
-	// damage on the other aggregator's disk must not hold up what follows it.
+	// maxUnused is the number of unverified or unrequested parts that one response may contain. The other parts
+	// are still accepted, so that corruption on the peer's disk does not block the records after it.
 	maxUnused = 32
 )
 
-// part is records from an edge to the checkpoint that proves them. A marker has no records.
+// part holds the records between an edge and the checkpoint that proves them. A marker is a part without
+// records.
 type part struct {
 	from, to *audit.Tree
-	records  []byte // their frames
+	records  []byte // the encoded record frames
 	note     []byte
-	deleted  time.Time // of a marker: when the records before it were deleted
-	stored   time.Time // when an aggregator got the records from their node
+	deleted  time.Time // for a marker, when the preceding records were deleted
+	stored   time.Time // when an aggregator first received the records from their node
 }
 
-// receiver verifies and stores the answer to one call of FetchRanges. It believes nothing of it.
+// receiver verifies and stores the response to one FetchRanges call. It treats the response as untrusted.
 type receiver struct {
 	*Copier
 	peer     string
 	run      runKey
-	key      ed25519.PublicKey // of the run's node
+	key      ed25519.PublicKey // public key of the run's node
 	wanted   ranges
-	expired  time.Time // records that are not newer would be deleted at once
-	replaces string    // the path of a damaged segment, whose records count as lacking
+	expired  time.Time // retention would immediately delete records stored by this time
+	replaces string    // path of a damaged segment whose records are treated as missing
 
-	open    *part // nil: frames are skipped until the next edge
-	bytes   int   // since the last part that was proved
+	open    *part // the current part; if nil, frames are skipped until the next edge
+	bytes   int   // bytes received since the last verified part
 	markers int
-	unused  int    // parts that were begun and not taken
-	next    uint64 // the first record after the last part that was taken
-	proved  []part // that wait to be stored
-	refusal error  // why the first part was not taken
+	unused  int    // number of parts that were started but not accepted
+	next    uint64 // seq of the first record after the last accepted part
+	proved  []part // verified parts waiting to be stored
+	refusal error  // the error for the first rejected part
 }
 
-// receive takes one message. It reports whether anything in it was proved.
+// receive processes one message. It reports whether the message completed any verified part.
 func (r *receiver) receive(data []byte) (progress bool, err error) {
 	for len(data) > 0 && err == nil {
 		f, n, decodeErr := audit.DecodeFrame(data)
@@ -68,6 +70,7 @@ func (r *receiver) receive(data []byte) (progress bool, err error) {
 		}
 		data = data[n:]
 	}
+
 	if len(r.proved) == 0 {
 		return false, err
 	}
@@ -80,7 +83,7 @@ func (r *receiver) frame(f audit.Frame, raw []byte) {
 	p := r.open
 	switch {
 	case f.Kind == audit.EdgeFrame:
-		r.unused++ // until it is proved
+		r.unused++ // decremented when the part is verified
 		tree, err := f.Tree()
 		if err != nil {
 			r.refuse(err)
@@ -111,7 +114,7 @@ func (r *receiver) refuse(err error) {
 	}
 }
 
-// verify proves a part, and dates it.
+// verify checks a part's checkpoint and countersignature, and sets p.stored.
 func (r *receiver) verify(p *part) error {
 	first, next := p.from.Size(), p.to.Size()
 	if marker := !p.deleted.IsZero(); marker {
@@ -121,6 +124,7 @@ func (r *receiver) verify(p *part) error {
 	} else if next <= r.next || !r.wanted.overlap(first, next) {
 		return fault.New(fault.Invalid, "the records before %d were not requested", next)
 	}
+
 	c, err := audit.OpenCheckpoint(p.note, r.run.node, r.key)
 	if err != nil {
 		return err
@@ -128,15 +132,18 @@ func (r *receiver) verify(p *part) error {
 	if c.Mesh != r.a.cfg.Mesh || c.Run != r.run.run || c.Size != next || c.Root != p.to.Root() {
 		return fault.New(fault.Denied, "the records before %d do not match what the node signed", next)
 	}
+
 	aggregator, countersigned := lastSignature(p.note)
 	key, err := r.cfg.AggregatorKey(aggregator)
-	if err != nil { // never of kind NotFound, which would not be reported: these records have one copy
+	if err != nil { // NotFound would not be reported, which would hide that the records have only one copy
 		return fault.New(fault.Denied, "countersignature at %d: %w", next, err)
 	}
 	if p.stored, err = audit.VerifyCountersignature(countersigned, aggregator, key); err != nil {
 		return err
 	}
-	// An aggregator can countersign with any time, but cannot make records older than their node says.
+
+	// An aggregator can countersign with any time, so do not let it make records older than the node's own
+	// checkpoint.
 	now := r.a.cfg.Clock.Read().Latest
 	if c.Time.After(p.stored) && c.Time.Before(now.Add(maxAhead)) {
 		p.stored = c.Time
@@ -144,14 +151,15 @@ func (r *receiver) verify(p *part) error {
 	if p.stored.After(now) {
 		p.stored = now
 	}
+
 	if first < next {
 		r.next = next
 	}
 	return nil
 }
 
-// lastSignature returns a note with only its last signature, which dates the records, and the node that this
-// names. Nothing is verified.
+// lastSignature returns the name of a note's last signer, and the note with only that signature, which
+// carries the records' storage time. It verifies nothing.
 func lastSignature(note []byte) (node string, alone []byte) {
 	line := note[1+bytes.LastIndexByte(bytes.TrimSuffix(note, []byte("\n")), '\n'):]
 	if fields := strings.Fields(string(line)); len(fields) == 3 {
@@ -161,7 +169,8 @@ func lastSignature(note []byte) (node string, alone []byte) {
 	return node, slices.Concat(text, []byte("\n\n"), line)
 }
 
-// expiredBy is the time up to which retention would delete a file at once; zero: it would delete none.
+// expiredBy returns the cutoff up to which retention would delete a file immediately. It returns the zero
+// time if retention would delete nothing.
 func (a *Aggregator) expiredBy() time.Time {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -171,7 +180,7 @@ func (a *Aggregator) expiredBy() time.Time {
 	return a.excess
 }
 
-// noteExcess remembers until when files were deleted for the size of the store.
+// noteExcess records the time up to which files were deleted to enforce the store's size limit.
 func (a *Aggregator) noteExcess(until time.Time) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -180,7 +189,8 @@ func (a *Aggregator) noteExcess(until time.Time) {
 	}
 }
 
-// store writes the parts that are still lacking: another aggregator may have given them meanwhile.
+// store writes the parts that are still missing. Another aggregator may have supplied some of them in the
+// meantime.
 func (r *receiver) store(parts []part) error {
 	r.writing.Lock()
 	defer r.writing.Unlock()
@@ -188,6 +198,7 @@ func (r *receiver) store(parts []part) error {
 	if err != nil {
 		return err
 	}
+
 	var expired, deleted *part
 	var lacking []part
 	needless := h.needless()
@@ -205,6 +216,7 @@ func (r *receiver) store(parts []part) error {
 			lacking = append(lacking, p)
 		}
 	}
+
 	if expired == nil && deleted == nil && lacking == nil {
 		return nil
 	}
@@ -212,8 +224,10 @@ func (r *receiver) store(parts []part) error {
 	if err := cmp.Or(r.mark(expiredLane, expired), r.mark(deletedLane, deleted)); err != nil {
 		return err
 	}
+
 	for len(lacking) > 0 {
-		// One write and one sync for many parts. A file has one age, so they are of one hour.
+		// Batch consecutive parts into one write and sync. A file has a single age, so a batch spans less than an
+		// hour.
 		n := 1
 		for n < len(lacking) && sameTree(lacking[n-1].to, lacking[n].from) &&
 			lacking[n].stored.Sub(lacking[0].stored) < time.Hour {
@@ -229,7 +243,7 @@ func (r *receiver) store(parts []part) error {
 
 func sameTree(a, b *audit.Tree) bool { return a.Size() == b.Size() && a.Root() == b.Root() }
 
-// append stores parts that follow each other, in the first lane that is not past them.
+// append stores consecutive parts in the first copy lane that has not advanced beyond them.
 func (r *receiver) append(parts []part) error {
 	for i := 1; i <= maxCopyLanes; i++ {
 		l, err := r.a.lane(runKey{r.run.node, r.run.run, copyPrefix + strconv.Itoa(i)})
@@ -249,25 +263,29 @@ func (r *receiver) append(parts []part) error {
 	return fault.New(fault.Exhausted, "its copies arrived out of order %d times", maxCopyLanes)
 }
 
-// appendCopy stores parts that follow each other, unless the lane is past them, or ends with another history.
-// The file gets the age of its newest records: retention and searches go by it.
+// appendCopy stores consecutive parts, unless the lane has advanced beyond them or ends with a different
+// history. It sets the file's modification time to the time of its newest records, because retention and
+// searches rely on that time.
 func (l *runLog) appendCopy(parts []part, now time.Time) (taken bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return false, l.errClosed()
 	}
+
 	from := parts[0].from
 	if l.tree.Size() >= from.Size() && !sameTree(l.tree, from) {
 		return false, nil
 	}
-	defer func() { _ = l.rest() }() // its content is synced
+
+	defer func() { _ = l.rest() }() // the data has already been synced
 	if l.tree.Size() < from.Size() {
 		l.tree = from
 		if err := l.begin(); err != nil {
 			return false, err
 		}
 	}
+
 	var raw []byte
 	for _, p := range parts {
 		raw = audit.AppendFrame(append(raw, p.records...), p.checkpoint(l.run))
@@ -276,12 +294,14 @@ func (l *runLog) appendCopy(parts []part, now time.Time) (taken bool, err error)
 			l.notedAt = p.stored
 		}
 	}
+
 	if err := l.endOld(l.notedAt); err != nil {
 		return false, err
 	}
 	if err := l.append(raw, true); err != nil {
 		return false, err
 	}
+
 	l.tree, l.copiedAt = parts[len(parts)-1].to, now
 	if err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, l.notedAt); err != nil {
 		return false, fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
@@ -293,7 +313,7 @@ func (p *part) checkpoint(run audit.Run) audit.Frame {
 	return audit.Frame{Kind: audit.CheckpointFrame, Run: run, Seq: p.to.Size(), Body: p.note}
 }
 
-// mark stores a marker for all records up to the end of a part, if there is one.
+// mark stores a marker for all records up to the end of p. It does nothing if p is nil.
 func (r *receiver) mark(lane string, p *part) error {
 	if p == nil {
 		return nil
@@ -312,13 +332,14 @@ func (r *receiver) mark(lane string, p *part) error {
 	return l.replaceMarker(p)
 }
 
-// replaceMarker writes the one file of a lane that has only a marker.
+// replaceMarker replaces the only file of a lane that holds just a marker.
 func (l *runLog) replaceMarker(p *part) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return l.errClosed()
 	}
+
 	data := audit.AppendFrame(nil, audit.DeletedEdge(l.run, p.to, p.deleted))
 	data = audit.AppendFrame(data, p.checkpoint(l.run))
 	path, run := filepath.Join(l.dir, fmt.Sprintf("%020d%s", p.to.Size(), deletedSuffix)), filepath.Dir(l.dir)
@@ -332,8 +353,9 @@ func (l *runLog) replaceMarker(p *part) error {
 	if err != nil {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}
+
 	left := slices.DeleteFunc(l.segments, func(s segment) bool {
-		return s.path == path || os.Remove(s.path) == nil // an older marker does no harm
+		return s.path == path || os.Remove(s.path) == nil // a leftover older marker is harmless
 	})
 	l.tree, l.segments = p.to, append(left, segment{path, int64(len(data)), l.archive})
 	return nil

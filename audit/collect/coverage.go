@@ -12,11 +12,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gapKind is one way in which an answer can be incomplete, because stored records lack a fact.
+// gapKind describes one way in which search results can be incomplete because stored records lack a fact.
 type gapKind struct {
 	lack          auditfacts.Lack
 	code, message string
-	// widen reports whether the filter needs the fact, and removes the fields that need it.
+	// widen removes the filter's fields that depend on the fact, and reports whether there were any.
 	widen func(*Filter) bool
 }
 
@@ -84,14 +84,14 @@ func withoutRoutes(f *Filter) bool {
 
 func asksForRefusals(f *Filter) bool { return f.Decision == audit.Deny || f.Kind == audit.KindRefusals }
 
-// coverage finds and reports what one search could not cover. A nil coverage does nothing.
+// coverage detects and reports the gaps in one search's results. A nil coverage does nothing.
 type coverage struct {
 	send    func(*iapmeshv1.SearchCoverage) error
 	pending []possibleGap
 	found   []*iapmeshv1.CoverageGap
 }
 
-// possibleGap is a gap that the search has if a record matches the selector.
+// possibleGap is a gap that applies to the search if any record matches the selector.
 type possibleGap struct {
 	gapKind
 	selector
@@ -109,7 +109,7 @@ func newCoverage(f Filter, send func(*iapmeshv1.SearchCoverage) error) *coverage
 	return c
 }
 
-// add notes a gap, unless it is known.
+// add records a gap, unless it has already been found.
 func (c *coverage) add(code, message string) (added bool) {
 	if c == nil || slices.ContainsFunc(c.found, func(g *iapmeshv1.CoverageGap) bool { return g.Code == code }) {
 		return false
@@ -137,7 +137,7 @@ func (c *coverage) inspect(s *search) error {
 	return nil
 }
 
-// observe reports a gap that a followed record opens.
+// observe checks a new record in follow mode, and reports any new gap that the record causes.
 func (c *coverage) observe(r *audit.Record) error {
 	if c == nil {
 		return nil
@@ -158,7 +158,7 @@ func (c *coverage) report() error {
 	return c.send(&iapmeshv1.SearchCoverage{Gaps: slices.Clone(c.found)})
 }
 
-// hasLacking reports whether the search's pieces have a record that f selects. f.lacks must be set.
+// hasLacking reports whether any record in the search's pieces matches f. f.lacks must be set.
 func (s *search) hasLacking(f Filter) (found bool, err error) {
 	if err := s.findLacks(); err != nil || *s.lacks&f.lacks == 0 {
 		return false, err
@@ -175,8 +175,8 @@ func (s *search) hasLacking(f Filter) (found bool, err error) {
 	return found, err
 }
 
-// findLacks notes, once, which facts the records of the search may lack. In most logs that is none, and one
-// look at each index shows it.
+// findLacks determines which facts the search's records may lack, and caches the result. Most logs lack none,
+// which one lookup in each index can confirm.
 func (s *search) findLacks() error {
 	if s.lacks != nil {
 		return nil
@@ -212,7 +212,8 @@ func fileOf(pieces map[int]*piece) *indexFile {
 	return nil
 }
 
-// with returns a search of the same pieces by another filter. It shares the open files, and is not closed.
+// with returns a search over the same pieces with a different filter. The result shares the open files of s
+// and must not be closed.
 func (s *search) with(f Filter) *search {
 	other := &search{selector: newSelector(f), a: s.a, ctx: s.ctx, clauses: f.clauses(), files: s.files}
 	for _, pieces := range s.nodes {

@@ -14,35 +14,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// cursor reads the frames of a run. At the end it keeps its place, so that it can go on once segments has
-// been replaced by a longer list.
+// cursor reads the frames of a run. It keeps its position at the end, so it can continue after segments is
+// replaced by a longer list.
 type cursor struct {
 	run      audit.Run
 	segments []segment
-	damaged  func(text string) // called where bytes are no frame; they are skipped
-	verifies bool              // its reader notices missing records, so it may skip a copy that was dropped
-	strict   bool              // its reader gets no second chance, so a pack that cannot be read is an error
+	damaged  func(text string) // called for invalid bytes, which are then skipped
+	verifies bool              // the caller detects missing records, so a dropped copy may be skipped
+	strict   bool              // the caller cannot reread later, so an unreadable pack is an error
 
-	// unread says why a pack, or a block of it, was skipped. Its index and its name still count the records.
+	// unread is the reason why a pack, or one of its blocks, was skipped. The pack's index and name still
+	// include the skipped records.
 	unread error
-	// skipped is the path of the last segment of which something could not be read.
+	// skipped is the path of the last segment that could not be fully read.
 	skipped string
 
 	at      position
-	reading segment // that at is in, while it is open
+	reading segment // the segment that is currently open
 	f       objects.Reader
 	reader  *audit.FrameReader
-	base    int64 // where in the file reader began
-	end     int64 // where it ends
+	base    int64 // file offset at which reader starts
+	end     int64 // file offset at which reader ends
 }
 
-// position is a segment, and how far it has been read.
+// position is a read offset within a segment.
 type position struct {
 	path string
 	end  int64
 }
 
-// next returns the next frame, whose Body holds until the call after, or io.EOF.
+// next returns the next frame, or io.EOF. The frame's Body is valid until the next call.
 func (c *cursor) next() (audit.Frame, error) {
 	for {
 		if c.reader == nil {
@@ -50,14 +51,16 @@ func (c *cursor) next() (audit.Frame, error) {
 				return audit.Frame{}, err
 			}
 		}
+
 		frame, err := c.reader.Next()
 		if err == nil && frame.Run != c.run {
 			err = fault.New(fault.Invalid, "a frame of run %s", frame.Run)
 		}
 		c.at.end = c.base + c.reader.Offset()
 		if errors.Is(err, io.EOF) && c.at.end < c.end {
-			err = fault.New(fault.Invalid, "zeros") // they end a spool's segment; here none belong
+			err = fault.New(fault.Invalid, "zeros") // only spool segments have zero padding
 		}
+
 		switch {
 		case err == nil:
 			return frame, nil
@@ -75,7 +78,7 @@ func (c *cursor) next() (audit.Frame, error) {
 				c.damaged(fmt.Sprintf("%s: %d bytes: %v", filepath.Base(c.at.path), skipped, err))
 			}
 			if resyncErr != nil {
-				c.at.end = c.end // what is written later can be read
+				c.at.end = c.end // data appended later can still be read
 				c.close()
 			}
 		case unreadable(err) && c.mayPass(c.reading):
@@ -87,7 +90,7 @@ func (c *cursor) next() (audit.Frame, error) {
 	}
 }
 
-// open opens the segment being read if it has grown, else the one after it.
+// open reopens the current segment if it has grown, and otherwise opens the next segment.
 func (c *cursor) open() error {
 	for _, s := range c.segments {
 		var from int64
@@ -107,8 +110,8 @@ func (c *cursor) open() error {
 	return io.EOF
 }
 
-// seek prepares to read a part of a segment. It does not open one that was deleted since it was listed, or a
-// pack that is damaged as a whole: whoever verifies finds that records are missing.
+// seek prepares to read the byte range [from, to) of a segment. It skips a segment that was deleted after
+// being listed, and a pack that is entirely corrupt. Verification then reports those records as missing.
 func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 	if c.f == nil || c.reading.path != s.path {
 		c.close()
@@ -133,12 +136,13 @@ func (c *cursor) seek(s segment, from, to int64) (opened bool, err error) {
 			return false, fault.New(fault.Unavailable, "%w", err)
 		}
 	}
+
 	c.reading, c.base, c.end, c.at = s, from, to, position{s.path, from}
 	c.reader = audit.NewFrameReader(io.NewSectionReader(c.f, from, to-from))
 	return true, nil
 }
 
-// suspect has the Scrubber look at a segment of which something could not be read.
+// suspect asks the Scrubber to check a segment that could not be fully read.
 func (c *cursor) suspect(s segment) {
 	c.skipped = s.path
 	if s.archive != nil && s.archive.damage != nil {
@@ -146,15 +150,15 @@ func (c *cursor) suspect(s segment) {
 	}
 }
 
-// mayPass reports whether the cursor may skip a segment that the disk cannot read. A verification does once
-// that is confirmed: else it could not list what is lost.
+// mayPass reports whether the cursor may skip a segment that cannot be read from disk. Verification may do so
+// once the damage is confirmed, because it could not otherwise list the lost records.
 func (c *cursor) mayPass(s segment) bool {
 	c.suspect(s)
 	return c.verifies && s.archive != nil && s.archive.damage.of(s.path).State != ""
 }
 
-// cannotRead takes note of why a segment cannot be read, if it is a pack. It returns nil if the cursor may
-// skip it.
+// cannotRead records why a segment cannot be read, if the segment is a pack. It returns nil if the cursor may
+// skip the segment.
 func (c *cursor) cannotRead(s segment, why error) error {
 	p := s.packed()
 	if p == nil {
@@ -166,8 +170,8 @@ func (c *cursor) cannotRead(s segment, why error) error {
 	return nil
 }
 
-// within yields the frames in a part of a segment, for a cursor that has no segments. If the loop ends
-// early, the segment stays open for another part.
+// within yields the frames in the byte range [from, to) of a segment. The cursor's own segments must be
+// empty. If the loop exits early, the segment stays open for reading another range.
 func (c *cursor) within(s segment, from, to int64) iter.Seq2[audit.Frame, error] {
 	return func(yield func(audit.Frame, error) bool) {
 		opened, err := c.seek(s, from, to)
@@ -185,7 +189,7 @@ func (c *cursor) within(s segment, from, to int64) iter.Seq2[audit.Frame, error]
 
 func (c *cursor) close() {
 	if c.f != nil {
-		_ = c.f.Close() // it was only read
+		_ = c.f.Close() // read-only, so the error is irrelevant
 	}
 	c.f, c.reader = nil, nil
 }

@@ -19,45 +19,45 @@ import (
 )
 
 const (
-	// damageFile lists the damaged segments. Like scrubFile it has no version: what cannot be read of it is
-	// found again.
+	// damageFile lists the damaged segments. Like scrubFile, it has no format version, because any entries that
+	// cannot be read are rediscovered.
 	damageFile = ".damage"
-	// keptDir has damaged files that were taken out of their lanes, and may still be of use to somebody.
+	// keptDir holds damaged files that were removed from their lanes but may still be useful.
 	keptDir = ".damaged"
-	// changedSuffix ends the name of such a file whose records are not those that its checkpoints cover.
+	// changedSuffix marks a file in keptDir whose records do not match its checkpoints.
 	changedSuffix = ".changed"
 )
 
-// damageState says what has become of a damaged segment.
+// damageState is the repair status of a damaged segment.
 type damageState string
 
 const (
 	damageOpen damageState = "open"
-	// It stays in its lane as it is: an owner has accepted what it has lost.
+	// damageAccepted means that an owner has accepted the loss, and the segment stays in its lane unchanged.
 	damageAccepted damageState = "accepted"
-	// It is out of its lane, and copy lanes have its records. It stays on the list for exports, which must
-	// find them there, or because it is still in the bucket.
+	// damageReplaced means that the segment was removed from its lane and its records are in copy lanes. The
+	// entry is kept so that exports can find the records there, or because the object is still in the bucket.
 	damageReplaced damageState = "replaced"
 )
 
-// damage is a segment that does not read as it was written.
+// damage describes a segment whose contents differ from what was written.
 type damage struct {
 	Node    string    `json:"node"`
 	Run     audit.Run `json:"run"`
 	Lane    string    `json:"lane"`
-	Segment string    `json:"segment"` // the last part of its path
-	Name    string    `json:"name"`    // of its file in the store, or of its object in the bucket
-	Remote  bool      `json:"remote"`  // it is in the bucket
+	Segment string    `json:"segment"` // base name of the segment's path
+	Name    string    `json:"name"`    // file name in the store, or object name in the bucket
+	Remote  bool      `json:"remote"`  // true if the segment is in the bucket
 
 	State   damageState `json:"state"`
 	Since   time.Time   `json:"since"`
 	Why     string      `json:"why"`
-	Changed bool        `json:"changed"` // its checksums are right, and its hashes are not
-	// It has records, and no read of it fails.
+	Changed bool        `json:"changed"` // true if the checksums are valid but the Merkle hashes do not match
+	// Readable is true if the segment has records and can be read without I/O errors.
 	Readable bool        `json:"readable"`
-	Records  recordRange `json:"records"` // that it had, at most
-	Bad      ranges      `json:"bad"`     // that it can no longer prove
-	Bytes    int64       `json:"bytes"`   // of the segment
+	Records  recordRange `json:"records"` // the largest range that the segment may have held
+	Bad      ranges      `json:"bad"`     // the records that can no longer be verified
+	Bytes    int64       `json:"bytes"`   // size of the segment
 }
 
 func (d damage) lane() runKey { return runKey{d.Node, d.Run, d.Lane} }
@@ -65,10 +65,10 @@ func (d damage) run() runKey  { return runKey{d.Node, d.Run, firstHand} }
 
 func (d damage) path(store string) string { return filepath.Join(d.lane().dir(store), d.Segment) }
 
-// MarshalJSON writes [first, next].
+// MarshalJSON encodes the range as the array [first, next].
 func (r recordRange) MarshalJSON() ([]byte, error) { return json.Marshal([2]uint64{r.first, r.next}) }
 
-// UnmarshalJSON reads [first, next].
+// UnmarshalJSON decodes the array [first, next].
 func (r *recordRange) UnmarshalJSON(data []byte) error {
 	var pair [2]uint64
 	err := json.Unmarshal(data, &pair)
@@ -76,19 +76,19 @@ func (r *recordRange) UnmarshalJSON(data []byte) error {
 	return err
 }
 
-// damageList is where readers and the Scrubber meet: readers suspect a segment, and learn which ones are
-// damaged. Who changes an entry holds Aggregator.upkeep.
+// damageList is the state shared between readers and the Scrubber. Readers use it to report suspect segments
+// and to look up damaged ones. Aggregator.upkeep must be held to change an entry.
 type damageList struct {
-	dir  string        // of the store
-	wake chan struct{} // there is something to do for the Scrubber
+	dir  string        // the store's root directory
+	wake chan struct{} // signals that the Scrubber has work to do
 
 	mu       sync.Mutex
 	segments map[string]damage // by path
-	suspects map[string]bool   // paths
-	recent   []string          // names of the last ones that were found since a verification began
+	suspects map[string]bool   // paths of the segments that need checking
+	recent   []string          // names of the latest segments found damaged since a verification started
 }
 
-// maxRecent bounds damageList.recent.
+// maxRecent limits the length of damageList.recent.
 const maxRecent = 100
 
 func loadDamage(dir string) *damageList {
@@ -103,7 +103,7 @@ func loadDamage(dir string) *damageList {
 	return list
 }
 
-// suspect asks the Scrubber to read a segment at once.
+// suspect asks the Scrubber to check a segment immediately.
 func (list *damageList) suspect(path string) {
 	list.mu.Lock()
 	defer list.mu.Unlock()
@@ -120,7 +120,8 @@ func (list *damageList) takeSuspects() []string {
 	return slices.Sorted(maps.Keys(list.suspects))
 }
 
-// of returns the damage of a segment that is in its lane. Its State is empty if it has none.
+// of returns the entry for a damaged segment that is still in its lane. If there is none, the result's State
+// is empty.
 func (list *damageList) of(path string) damage {
 	list.mu.Lock()
 	defer list.mu.Unlock()
@@ -130,7 +131,7 @@ func (list *damageList) of(path string) damage {
 	return damage{}
 }
 
-// where lists entries by run and first record.
+// where returns the selected entries, sorted by run and first record.
 func (list *damageList) where(selected func(damage) bool) (found []damage) {
 	list.mu.Lock()
 	defer list.mu.Unlock()
@@ -149,19 +150,20 @@ func (list *damageList) open() []damage {
 	return list.where(func(d damage) bool { return d.State == damageOpen })
 }
 
-// in lists the entries of one lane.
+// in returns the entries of one lane.
 func (list *damageList) in(lane runKey) []damage {
 	return list.where(func(d damage) bool { return d.lane() == lane })
 }
 
-// hides reports whether an object of the bucket was replaced, and is not to be used again.
+// hides reports whether an object in the bucket has been replaced and must not be used again.
 func (list *damageList) hides(object string) bool {
 	return list.where(func(d damage) bool {
 		return d.Remote && d.State == damageReplaced && d.Name == object
 	}) != nil
 }
 
-// put adds or changes an entry; without a State, it removes it. It holds also if it cannot be saved.
+// put adds or updates an entry, or removes it if d.State is empty. The change takes effect in memory even if
+// it cannot be saved.
 func (list *damageList) put(d damage) error {
 	path := d.path(list.dir)
 	list.mu.Lock()
@@ -178,7 +180,7 @@ func (list *damageList) put(d damage) error {
 	return atomicfile.WriteJSON(filepath.Join(list.dir, damageFile), all)
 }
 
-// takeRecent returns the names of the segments that were found damaged since it was last called.
+// takeRecent returns the names of the segments found damaged since the previous call.
 func (list *damageList) takeRecent() (names []string) {
 	list.mu.Lock()
 	defer list.mu.Unlock()
@@ -186,10 +188,11 @@ func (list *damageList) takeRecent() (names []string) {
 	return names
 }
 
-// deleteKept deletes the files of keptDir that were last written by a time, apart from evidence.
+// deleteKept deletes the files in keptDir that were last written no later than until. It keeps evidence of
+// tampering.
 func deleteKept(store string, until time.Time) error {
 	dir := filepath.Join(store, keptDir)
-	entries, _ := os.ReadDir(dir) // mostly there is none
+	entries, _ := os.ReadDir(dir) // the directory usually does not exist
 	var errs []error
 	for _, e := range entries {
 		info, err := e.Info()
@@ -200,14 +203,15 @@ func deleteKept(store string, until time.Time) error {
 	return errors.Join(errs...)
 }
 
-// keptPath makes room in keptDir for a file of the store, and returns the path that it gets there.
+// keptPath creates keptDir if necessary, and returns the path there to which a file of the store should be
+// moved.
 func keptPath(store, path string) (string, error) {
 	dir := filepath.Join(store, keptDir)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
 	name := filepath.Base(path)
-	if filepath.Ext(name) != packSuffix { // the name of a pack has the node and the run
+	if filepath.Ext(name) != packSuffix { // a pack's name already includes the node and the run
 		for up := filepath.Dir(path); len(up) > len(store); up = filepath.Dir(up) {
 			name = filepath.Base(up) + "_" + name
 		}
@@ -215,8 +219,8 @@ func keptPath(store, path string) (string, error) {
 	return filepath.Join(dir, name+time.Now().UTC().Format(".20060102T150405.000")), atomicfile.SyncDir(store)
 }
 
-// unreadable reports whether an error is the fault of a file on this disk, and not of the process or the
-// bucket.
+// unreadable reports whether an error was caused by a file on the local disk, rather than by the process or
+// the bucket.
 func unreadable(err error) bool {
 	var ofFile *fs.PathError
 	return errors.As(err, &ofFile) && !errors.Is(err, syscall.EMFILE) && !errors.Is(err, syscall.ENFILE) &&

@@ -1,19 +1,20 @@
 // Package collect implements the aggregator, which verifies and stores the audit logs of all nodes, answers
 // queries, and exports records. The node's shipper and the independent verifier are in internal/auditlog.
 //
-// The aggregator stores frames exactly as they arrive, and only together with a checkpoint that proves
-// them. It acknowledges them when they are on disk. If a connection breaks before that, the node sends the
-// records again, so each one is stored once. The certificate of the connection says which node it is, not
-// the message. If a node sends a log that contradicts what it sent before, the aggregator logs an error,
-// stores the evidence, and accepts no more of that run. Records that a node may not write are stored, but
-// not believed: docs/decisions/0006.
+// The aggregator stores frames exactly as they arrive, and only together with a checkpoint that proves them.
+// It acknowledges them once they are on disk. If the connection breaks before that, the node resends the
+// records, and each record is still stored only once. The sender is identified by the connection's
+// certificate, not by the message. If a node sends a log that contradicts what it sent before, the aggregator
+// logs an error, stores the evidence, and refuses the rest of that run. Records that a node is not allowed to
+// write are stored but not trusted (docs/decisions/0006).
 //
-// A run is in <dir>/<node>/<run>/<first record>.segment: an edge, then records. After each part follow the
-// checkpoint that proves it, the aggregator's countersignature, and the edge at which the next part begins.
-// The Copier fetches what other aggregators have, into further lanes (lanes.go). A closed segment becomes a
-// pack in the archive, and gets an index (convert.go). A search asks the index where there is one, and
-// reads the other segments (search.go): docs/decisions/0057-the-audit-store-is-parquet-with-an-index.md.
-// The Scrubber reads old files again, and repairs them (scrub.go).
+// A run is stored in files named <dir>/<node>/<run>/<first record>.segment. Each file starts with an edge,
+// followed by records. Each batch of records is followed by the checkpoint that proves it, the aggregator's
+// countersignature, and the edge at which the next batch starts. The Copier replicates records from other
+// aggregators into additional lanes (lanes.go). A closed segment is converted to a pack in the archive and
+// indexed (convert.go). A search uses the index where there is one, and scans the other segments (search.go;
+// see docs/decisions/0057-the-audit-store-is-parquet-with-an-index.md). The Scrubber rereads old files and
+// repairs them (scrub.go).
 //
 // # Terms
 //
@@ -58,8 +59,8 @@
 //     truncates an unfinished write but keeps complete writes that follow damage.
 //  3. Closed. A segment becomes immutable when it is full or old, or when the lane skips records.
 //  4. Packed. With the audit-store feature, convert writes, verifies, indexes and catalogs the pack before
-//     removing the file. Empty segments get no pack. With a bucket, copies are withheld and packed only if
-//     nobody else will upload them.
+//     removing the file. Empty segments get no pack. With a bucket, copies are withheld and packed only if no
+//     other aggregator will upload them.
 //  5. Deleted. Retention writes a marker and then removes the lane's oldest segments.
 //
 // A segment can be damaged at any stage. checkSegment confirms the damage under upkeep, closes the segment

@@ -6,21 +6,22 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// A search for events also finds them by what the user has sent. It looks only at details, which every
-// administrator may read. It never looks at content: whether a search matches would tell what that says.
+// A search for events also matches the text that the user sent. It only examines details, which every
+// administrator may read. It never examines content, because the presence of a match would reveal the
+// content.
 
-// searchesEvents reports whether Text can be a part of an event, which the index does not have.
+// searchesEvents reports whether Text may match a substring of an event, which the index does not cover.
 func (f *Filter) searchesEvents() bool { return f.Kind == Events && f.Text != "" }
 
-// words are a text in lower case, with one space between two of them.
+// words is normalized text: lowercase, with single spaces between words.
 type words string
 
 func wordsOf(text string) words {
 	return words(strings.Join(strings.Fields(strings.ToLower(text)), " "))
 }
 
-// isIn reports whether an event has the words in a statement, a command or a file's name, or as the id of
-// its process at the database. Events about cancels are also found by their name.
+// isIn reports whether w occurs in an event's statement, command or file name, or equals its database process
+// ID. Cancellation events also match by their event name.
 func (w words) isIn(r *audit.Record) bool {
 	if w == "" {
 		return false
@@ -31,7 +32,7 @@ func (w words) isIn(r *audit.Record) bool {
 		}
 	}
 
-	// Other names do not count: "prepare" or "fetch" would bury the statements that have these words.
+	// Do not match other event names: "prepare" or "fetch" would bury the statements that contain those words.
 	event := r.Detail[audit.DetailEvent]
 	if strings.Contains(string(w), "cancel") && strings.Contains(event, string(w)) {
 		return true

@@ -20,16 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// prover cuts frames into the parts whose records have the root that their checkpoint names. It checks no
-// signature. Unlike a receiver, it does without an edge or a checkpoint that is gone, as a verification does.
+// prover splits a stream of frames into parts whose records match the root in their checkpoint. It does not
+// check signatures. Like verification, and unlike receiver, it tolerates a missing edge or checkpoint.
 type prover struct {
-	keep    bool  // parts get their records
-	open    *part // nil: frames are skipped until the next edge
-	broken  error // the first place at which a frame did not follow the one before it
+	keep    bool  // whether to keep the records in each part
+	open    *part // the current part; if nil, frames are skipped until the next edge
+	broken  error // the first discontinuity between frames
 	changed bool
 }
 
-// add returns the part that a frame ends, or nil. That of an idle node has no records.
+// add processes a frame and returns the part that it completes, or nil. A part from an idle node has no
+// records.
 func (p *prover) add(f audit.Frame) *part {
 	switch open := p.open; {
 	case f.Kind == audit.EdgeFrame:
@@ -71,30 +72,32 @@ func (p *prover) edge(f audit.Frame) {
 
 func (p *prover) fail(why error) { p.open, p.broken = nil, cmp.Or(p.broken, why) }
 
-// examination reads one segment from its disk or from the bucket itself, past the caches of the aggregator.
+// examination reads one segment directly from the disk or the bucket, bypassing the aggregator's caches.
 type examination struct {
 	segment
 	lane          *runLog
-	name          string  // of its file in the store, or of its object in the bucket
-	remote        bool    // it is in the bucket
-	before, after segment // its neighbours in the lane; their path is empty if it has none
+	name          string  // file name in the store, or object name in the bucket
+	remote        bool    // true if the segment is in the bucket
+	before, after segment // the adjacent segments in the lane; the path is empty if there is none
 }
 
-// examinationCache lets a pack be read from the bucket in few requests.
+// examinationCache is the size of the cache that lets a pack be read from the bucket in a few requests.
 const examinationCache = 16 << 20
 
-// examine prepares to read a segment; nil: it is not in its lane.
+// examine prepares an examination of a segment. It returns nil if the segment is not in its lane.
 func (a *Aggregator) examine(ctx context.Context, lane runKey, path string) (*examination, error) {
 	l, err := a.lane(lane)
 	if err != nil {
 		return nil, err
 	}
+
 	segments, _ := l.extent()
 	i, found := slices.BinarySearchFunc(segments, path, comparePath)
 	if !found {
 		return nil, nil
 	}
-	// A catalogue of its own, so that what it meets raises no new suspicion.
+
+	// Use a private catalog, so that read errors do not flag segments as suspect again.
 	own := newArchive(ctx, a.uncached(), a.cfg.Dir)
 	view := func(i int) segment {
 		if i < 0 || i == len(segments) {
@@ -105,6 +108,7 @@ func (a *Aggregator) examine(ctx context.Context, lane runKey, path string) (*ex
 		}
 		return segment{segments[i].path, segments[i].end, own}
 	}
+
 	x := &examination{segment: view(i), lane: l, before: view(i - 1), after: view(i + 1)}
 	x.name = filepath.ToSlash(strings.TrimPrefix(path, a.cfg.Dir+string(filepath.Separator)))
 	if p := x.packed(); p != nil {
@@ -116,7 +120,7 @@ func (a *Aggregator) examine(ctx context.Context, lane runKey, path string) (*ex
 	return x, nil
 }
 
-// uncached reads the archive as it is now.
+// uncached returns the archive's object store without the shared cache.
 func (a *Aggregator) uncached() objects.Store {
 	if a.bucket == nil {
 		return a.archive.objects
@@ -124,7 +128,7 @@ func (a *Aggregator) uncached() objects.Store {
 	return diskThenBucket{objects.NewCache(a.bucket.client, examinationCache), a.bucket.disk}
 }
 
-// inBucket reports whether an object of the archive is to be read from the bucket.
+// inBucket reports whether an archive object must be read from the bucket rather than from disk.
 func (a *Aggregator) inBucket(object string) bool {
 	if a.bucket == nil {
 		return false
@@ -133,16 +137,16 @@ func (a *Aggregator) inBucket(object string) bool {
 	return errors.Is(err, fs.ErrNotExist)
 }
 
-// verdict is what an examination has found.
+// verdict is the result of an examination.
 type verdict struct {
-	why      error // nil: the segment is intact
+	why      error // nil if the segment is intact
 	changed  bool
-	readable bool   // it has records, and no read has failed
-	proved   ranges // also with the help of its neighbours
+	readable bool   // true if the segment has records and no read failed
+	proved   ranges // the verified records, including those verified using adjacent segments
 }
 
-// read gives visit the intact frames of the segment. why says what else it has met. err says that this is not
-// known, as while the bucket is down.
+// read calls visit for each intact frame of the segment. why describes any damage found. err is set if the
+// segment could not be checked, for example because the bucket is down.
 func (x *examination) read(ctx context.Context, visit func(audit.Frame) error) (why, err error) {
 	c := cursor{run: x.lane.run, segments: []segment{x.segment}}
 	c.damaged = func(text string) { why = cmp.Or(why, c.unread, errors.New(text)) }
@@ -162,7 +166,7 @@ func (x *examination) read(ctx context.Context, visit func(audit.Frame) error) (
 	return nil, err
 }
 
-// columns reads what only SQL reads of a pack.
+// columns checks the columns of a pack that only SQL queries read.
 func (x *examination) columns() (why, err error) {
 	f, err := x.open()
 	if err == nil {
@@ -177,11 +181,13 @@ func (x *examination) columns() (why, err error) {
 	return nil, err
 }
 
-// judge reads all of the segment. Unless found is nil, it gets each part that is proved, with its records.
+// judge reads and checks the entire segment. If found is not nil, it is called with each verified part,
+// including its records.
 func (x *examination) judge(ctx context.Context, found func(*part) error) (v verdict, err error) {
 	p := prover{keep: found != nil}
 	var begins, covered bool
 	frames := 0
+
 	add := func(f audit.Frame) error {
 		done := p.add(f)
 		covered = covered || done != nil
@@ -195,6 +201,7 @@ func (x *examination) judge(ctx context.Context, found func(*part) error) (v ver
 		}
 		return found(done)
 	}
+
 	v.why, err = x.read(ctx, func(f audit.Frame) error {
 		if frames == 0 {
 			begins = f.Kind == audit.EdgeFrame && f.Seq == firstOf(x.path)
@@ -209,19 +216,22 @@ func (x *examination) judge(ctx context.Context, found func(*part) error) (v ver
 	if err != nil {
 		return v, err
 	}
+
 	v.changed, v.readable = p.changed, v.readable && !unreadable(v.why)
 	ofColumns, err := x.columns()
 	v.why = cmp.Or(v.why, ofColumns, p.broken)
 	if v.why == nil && (!begins || standsForDeleted(x.path) && !covered) {
 		v.why = errors.New("its beginning or its end is missing")
 	}
+
 	if err != nil || v.why == nil || p.open == nil || p.open.from.Size() == p.open.to.Size() {
 		return v, err
 	}
-	return v, x.firstPartAfter(add) // it may prove records whose own checkpoint is damaged
+	return v, x.firstPartAfter(add) // the next checkpoint may verify records whose own checkpoint is corrupt
 }
 
-// beginWithoutEdge gives a prover the edge that ends the segment before this one, if that is its own.
+// beginWithoutEdge handles a segment whose first edge is missing. It starts p from the last edge of the
+// previous segment, if that edge is at the right position.
 func (x *examination) beginWithoutEdge(p *prover) {
 	if first := firstOf(x.path); first == 0 {
 		p.edge(audit.EdgeOf(x.lane.run, audit.NewTree()))
@@ -251,7 +261,8 @@ func (x *examination) firstPartAfter(visit func(audit.Frame) error) error {
 	return nil
 }
 
-// records are those that the segment had, at most: if its end is gone, the lane may have jumped there.
+// records returns the largest range of records that the segment may have held. If the segment's end is lost,
+// the range may include records that the lane skipped.
 func (x *examination) records() recordRange {
 	first := firstOf(x.path)
 	edge, ends := x.lastEdge()
@@ -269,8 +280,8 @@ func (x *examination) records() recordRange {
 	return recordRange{first, size}
 }
 
-// checkSegment reads a segment, and brings its entry in the list of damage up to date. It returns how many
-// bytes it has read.
+// checkSegment checks a segment and updates its entry in the damage list. It returns the number of bytes
+// read.
 func (a *Aggregator) checkSegment(ctx context.Context, lane runKey, path string) (read int64, err error) {
 	if a.archive.damage.of(path).State == "" {
 		x, err := a.examine(ctx, lane, path)
@@ -281,18 +292,22 @@ func (a *Aggregator) checkSegment(ctx context.Context, lane runKey, path string)
 			return x.end, err
 		}
 	}
-	// It may have been packed, moved or deleted while it was read. With the lock, none of this happens.
+
+	// The segment may have been packed, moved or deleted during the read. Check again under upkeep, which
+	// prevents all three.
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
 	x, err := a.examine(ctx, lane, path)
 	if x == nil {
 		return 0, err
 	}
+
 	ending := x.lane.endSegment(path)
-	x, err = a.examine(ctx, lane, path) // as it is now
+	x, err = a.examine(ctx, lane, path) // pick up the changes made by endSegment
 	if x == nil {
 		return 0, err
 	}
+
 	v, err := x.judge(ctx, nil)
 	if err != nil {
 		return x.end, err
@@ -300,7 +315,7 @@ func (a *Aggregator) checkSegment(ctx context.Context, lane runKey, path string)
 	return x.end, errors.Join(ending, a.noteVerdict(x, v))
 }
 
-// endSegment closes a segment if it is the open one. If it has no records, it is written anew.
+// endSegment closes a segment if it is the open one. An open segment without records is recreated instead.
 func (l *runLog) endSegment(path string) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -316,18 +331,20 @@ func (l *runLog) endSegment(path string) error {
 	return l.rest()
 }
 
-// noteVerdict is for a caller that holds upkeep.
+// noteVerdict updates the damage list with the result of an examination. The caller must hold upkeep.
 func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 	known := a.archive.damage.of(x.path)
 	if v.why == nil && known.State == "" {
 		return nil
 	}
 	if x.remote && errors.Is(v.why, fs.ErrNotExist) && a.bucket.local[x.name].Name == "" {
-		// Another aggregator may have deleted it: the next listing shows its marker, or that it is gone.
+		// Another aggregator may have deleted the object. The next listing will show either its marker or that it
+		// vanished.
 		a.bucket.missed.Store(true)
 		a.bucket.stale.Store(true)
 		return nil
 	}
+
 	k := x.lane.runKey
 	d := damage{Node: k.node, Run: k.run, Lane: k.lane, Segment: filepath.Base(x.path), Name: x.name}
 	if v.why != nil {
@@ -339,6 +356,7 @@ func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 			d.Bad = union(ranges{{0, d.Records.first}})
 		}
 	}
+
 	switch {
 	case v.why == nil:
 		a.cfg.Logger.Info("a damaged file of the audit log is intact again", "file", d.Name)
@@ -349,7 +367,8 @@ func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 	case slices.Equal(known.Bad, d.Bad) && known.Readable == d.Readable && known.Name == d.Name:
 		return nil
 	}
-	// What was read of it before is out of date.
+
+	// Discard everything that was cached about the segment.
 	a.bucket.forgetCached()
 	x.lane.nexts.Delete(x.path)
 	x.lane.indexers.Delete(x.path)
@@ -357,13 +376,14 @@ func (a *Aggregator) noteVerdict(x *examination, v verdict) error {
 	return a.archive.damage.put(d)
 }
 
-// checkSegments reads all segments at once. It returns an error of kind Conflict if one is damaged, or was
-// until the verification that has just read them had it repaired.
+// checkSegments checks all segments immediately. It returns Conflict if any segment is damaged, or was
+// damaged until the preceding verification triggered its repair.
 func (a *Aggregator) checkSegments(ctx context.Context) error {
 	runs, err := a.storedRuns("")
 	if err != nil {
 		return err
 	}
+
 	for _, l := range slices.Concat(runs...) {
 		segments, _ := l.extent()
 		for _, s := range segments {
@@ -372,6 +392,7 @@ func (a *Aggregator) checkSegments(ctx context.Context) error {
 			}
 		}
 	}
+
 	names := a.archive.damage.takeRecent()
 	for _, d := range a.archive.damage.open() {
 		names = append(names, d.Name)

@@ -19,58 +19,64 @@ import (
 )
 
 const (
-	exportBatch = 500         // records that a receiver gets at once
-	exportBytes = 1 << 20     // of them: a hostile node writes large ones, which formats enlarge
-	exportPause = time.Second // between two looks at the store, and after a first failure
+	exportBatch = 500 // maximum number of records in a batch
+	// exportBytes limits the size of a batch. A hostile node can write large records, and export formats
+	// enlarge them further.
+	exportBytes = 1 << 20
+	exportPause = time.Second // minimum time between polls of the store, and the first retry delay
 )
 
-// ErrRefused says that a receiver does not take these records, whenever they are sent.
+// ErrRefused indicates that a receiver permanently rejects the records, so retrying will not help.
 var ErrRefused = fault.New(fault.Invalid, "the receiver rejected the records")
 
-// Exporter sends every stored record to one receiver, at least once. The records of a run come in their
-// order, and the runs of a node one after the other. It keeps one batch in memory: while the receiver takes
-// nothing, records wait in the store. So do those of a node from a damaged file on, until it is
-// repaired (exportdamaged.go).
+// Exporter sends every stored record to one receiver, at least once. A run's records are sent in order, and a
+// node's runs are sent one after another. Only one batch is kept in memory, so records wait in the store
+// while the receiver is unavailable. A damaged file holds back its node's later records until it is repaired
+// (see exportdamaged.go).
 type Exporter struct {
 	a        *Aggregator
 	name     string
-	path     string // of the file that says what the receiver has taken
+	path     string // the file that stores the export positions
 	send     func(context.Context, []Entry) error
 	sent     prometheus.Counter
 	refused  prometheus.Counter
-	loggedAt time.Time // when a failure was logged last
-	known    []Entry   // one that the receiver takes, as far as is known
-	searched time.Time // the time of the last record that takesAnother has tried
+	loggedAt time.Time // when a failure was last logged
+	known    []Entry   // a single record that the receiver is believed to accept
+	searched time.Time // timestamp of the last record that acceptsOther tried
 	progress exportProgress
 
-	mu    sync.Mutex // guards what follows, also within the runs, against waiting; only Run writes
+	// mu synchronizes the waiting method with Run, the only writer. It guards the fields below, including the
+	// contents of each run.
+	mu    sync.Mutex
 	runs  map[runKey]*exportedRun
 	taken map[string]exportPosition // by node/run
 }
 
-// exportPosition is how much of a run the receiver has taken.
+// exportPosition records how much of a run the receiver has accepted.
 type exportPosition struct {
-	Segment string `json:"segment"` // the name of the file that was read last
-	End     int64  `json:"end"`     // how far it was read
-	Next    uint64 `json:"next"`    // the first record that was not taken
+	Segment string `json:"segment"` // name of the last file read
+	End     int64  `json:"end"`     // read offset in that file
+	Next    uint64 `json:"next"`    // seq of the first record not yet accepted
 }
 
-// exportedRun is a run as an exporter reads it.
+// exportedRun is an exporter's read state for one run.
 type exportedRun struct {
 	key  runKey
 	log  laneReader
-	next uint64 // the first record that was not read
+	next uint64 // seq of the first unread record
 
-	open     bool // when it was looked at last, the aggregator had it open
+	open     bool // whether the aggregator had the run open at the last refresh
 	segments []segment
-	size     uint64   // of the tree over them
-	damaged  []damage // among them, or once among them
-	detour   position // how far another lane was read for a damaged segment
+	size     uint64   // tree size at the end of segments
+	damaged  []damage // the run's damaged segments, including those already replaced
+	detour   position // read position in the lane that substitutes for a damaged segment
 }
 
-// NewExporter makes an exporter. It goes on where the last one with this name ended. send returns nil once
-// the receiver has taken all entries; otherwise it gets them again. After ErrRefused, it gets fewer at once.
-// Errors: Unavailable if the file with the position cannot be read.
+// NewExporter returns an Exporter that resumes where the last exporter with the same name stopped. It returns
+// Unavailable if the saved position cannot be read.
+//
+// send must return nil only once the receiver has accepted all entries. After an error, the entries are sent
+// again. After ErrRefused, they are sent in smaller batches.
 func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry) error) (*Exporter, error) {
 	e := &Exporter{a: a, name: name, path: filepath.Join(a.cfg.Dir, "export-"+name+".json"),
 		runs: map[runKey]*exportedRun{}, taken: map[string]exportPosition{}}
@@ -86,7 +92,7 @@ func (a *Aggregator) NewExporter(name string, send func(context.Context, []Entry
 	return e, nil
 }
 
-// Run exports until ctx ends.
+// Run exports records until ctx is canceled.
 func (e *Exporter) Run(ctx context.Context) error {
 	var counting sync.WaitGroup
 	counting.Go(func() { e.countWaiting(ctx) })
@@ -100,6 +106,7 @@ func (e *Exporter) Run(ctx context.Context) error {
 		changed := e.a.changed
 		e.a.mu.Unlock()
 		pause := time.After(exportPause)
+
 		more, err := e.pass(ctx)
 		if err != nil {
 			e.failed(ctx, err)
@@ -107,6 +114,7 @@ func (e *Exporter) Run(ctx context.Context) error {
 		if more {
 			continue
 		}
+
 		if err == nil {
 			e.progress.catchUp()
 			_ = wait.For(ctx, changed)
@@ -116,7 +124,7 @@ func (e *Exporter) Run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// failed records a failure, and logs at most one a minute.
+// failed records a failure, and logs at most one failure per minute.
 func (e *Exporter) failed(ctx context.Context, err error) {
 	if ctx.Err() != nil {
 		return
@@ -130,18 +138,19 @@ func (e *Exporter) failed(ctx context.Context, err error) {
 	}
 }
 
-// pass exports what is stored now, at most one batch of each node, so that one with many records does not
-// delay the others. A run that cannot be read delays the later ones of its node.
+// pass exports the currently stored records, at most one batch per node, so that a busy node does not delay
+// the others. An unreadable run holds back the later runs of the same node.
 func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 	runs, err := e.follow(ctx)
 	errs := []error{err}
 	var b batch
 	var read []*exportedRun
-	var over string // the node whose turn is over
+	var over string // the node to skip for the rest of this pass
 	for _, r := range runs {
 		if r.key.node == over {
 			continue
 		}
+
 		before, next := r.log.cursor.at, r.next
 		err = e.read(ctx, r, &b)
 		if r.log.cursor.at != before || len(r.damaged) > 0 && r.next != next {
@@ -150,6 +159,7 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 		if err != nil {
 			errs, over = append(errs, err), r.key.node
 		}
+
 		if b.full() {
 			errs = append(errs, e.deliver(ctx, b.entries, read))
 			more, over, b, read = true, r.key.node, batch{}, nil
@@ -158,14 +168,15 @@ func (e *Exporter) pass(ctx context.Context) (more bool, err error) {
 			return false, ctx.Err()
 		}
 	}
+
 	return more, errors.Join(append(errs, e.deliver(ctx, b.entries, read))...)
 }
 
-// follow lists what is stored: each node's runs, oldest first.
+// listRuns returns the stored runs, grouped by node, oldest first.
 func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) {
 	keys, err := e.a.laneKeys("")
 	errs := []error{err}
-	var failed string // the node of which a run cannot be read
+	var failed string // the node that has an unreadable run
 	for _, k := range keys {
 		if k.lane != firstHand || k.node == failed {
 			continue
@@ -184,7 +195,8 @@ func (e *Exporter) follow(ctx context.Context) (runs []*exportedRun, err error) 
 	return runs, errors.Join(errs...)
 }
 
-// look finds what is stored of a run now. It does not open the run's log: this would delay nodes that send.
+// refresh updates a run's list of stored segments. It does not open the run's log, because that would delay
+// nodes that are sending records.
 func (e *Exporter) look(k runKey) (*exportedRun, error) {
 	r := e.runs[k]
 	dir := filepath.Join(e.a.cfg.Dir, k.node, k.run.String())
@@ -196,6 +208,7 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 			r.log.cursor.at = position{filepath.Join(dir, taken.Segment), taken.End}
 		}
 	}
+
 	e.a.mu.Lock()
 	l := e.a.runs[k]
 	e.a.mu.Unlock()
@@ -217,25 +230,26 @@ func (e *Exporter) look(k runKey) (*exportedRun, error) {
 			}
 		}
 	}
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	r.open, r.segments, r.size = l != nil, segments, size
 	if at := &r.log.cursor.at; size > r.next && firstOf(at.path) == r.next {
-		at.end = 0 // the file had no records when it was read, and may have been begun anew since
+		at.end = 0 // the file had no records when last read, and may have been recreated since
 	}
 	e.runs[k], r.log.cursor.segments = r, segments
 	r.leaveOutDamaged(e.a.archive.damage)
 	return r, nil
 }
 
-// extent is what is durable, and the size of the tree over it.
+// extent returns the lane's durable segments and the tree size at their end.
 func (l *runLog) extent() ([]segment, uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.segments), l.tree.Size()
 }
 
-// grown reports whether a lane has more than what was read.
+// grown reports whether a lane has data beyond the read position.
 func (read position) grown(dir string, packs *archive) (bool, error) {
 	segments, err := listSegments(dir, packs)
 	if err != nil || len(segments) == 0 {
@@ -245,21 +259,22 @@ func (read position) grown(dir string, packs *archive) (bool, error) {
 	return last.path != read.path || last.end > read.end, nil
 }
 
-// batch is what a receiver gets at once.
+// batch is a group of records that are sent to the receiver together.
 type batch struct {
 	entries []Entry
-	bytes   int64 // that were read for them
+	bytes   int64 // bytes read from the store for these entries
 }
 
 func (b *batch) full() bool { return len(b.entries) >= exportBatch || b.bytes >= exportBytes }
 
-// read adds a run's next records to a batch until it is full.
+// read adds a run's next records to a batch until the batch is full.
 func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 	if e.a.cfg.Writer != nil {
 		r.log.writer = e.a.cfg.Writer(r.key.node)
 	}
+
 	c := &r.log.cursor
-	defer c.close() // it keeps its place
+	defer c.close() // the cursor keeps its position
 	for !b.full() {
 		before := c.at
 		entry, err := r.log.next(ctx, &selector{})
@@ -267,6 +282,7 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 		if entry != nil {
 			reached = entry.ID.Seq
 		}
+
 		if d, found := r.damagedBefore(reached); found && err == nil {
 			c.close()
 			c.at = before
@@ -275,16 +291,18 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 			}
 			continue
 		}
+
 		if err == nil {
 			err = e.passedOver(r.key, c, r.next, reached)
 		}
 		if err != nil {
 			if c.at = before; e.a.bucket != nil && errors.Is(c.unread, fs.ErrNotExist) {
-				e.a.bucket.missed.Store(true) // another aggregator may have deleted it
+				e.a.bucket.missed.Store(true) // another aggregator may have deleted the pack
 			}
 			c.unread = nil
 			return err
 		}
+
 		b.bytes += c.at.end
 		if c.at.path == before.path {
 			b.bytes -= before.end
@@ -299,7 +317,7 @@ func (e *Exporter) read(ctx context.Context, r *exportedRun, b *batch) error {
 	return nil
 }
 
-// deliver sends a batch until the receiver has taken it, and then saves how far the runs were read.
+// deliver retries a batch until the receiver accepts it, and then saves the runs' read positions.
 func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedRun) error {
 	retry := wait.Backoff{First: exportPause, Max: time.Minute}
 	for first := true; len(batch) > 0; first = false {
@@ -316,6 +334,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 			return err
 		}
 	}
+
 	if len(read) == 0 {
 		return nil
 	}
@@ -325,15 +344,16 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 		e.taken[r.key.String()] = exportPosition{filepath.Base(at.path), at.end, r.next}
 	}
 	e.mu.Unlock()
+
 	if err := atomicfile.WriteJSON(e.path, e.taken); err != nil {
 		return fault.New(fault.Unavailable, "save the export position: %w", err)
 	}
 	return nil
 }
 
-// hand gives records to the receiver. If it refuses them, it gets one half after the other, down to a single
-// record. That one is skipped if the receiver takes another record at the same time. Otherwise the receiver
-// is at fault, and all records wait.
+// sendBatch sends records to the receiver. If the receiver refuses them, sendBatch bisects the batch down to
+// a single record. That record is skipped only if the receiver accepts a different record at the same time.
+// Otherwise the receiver is at fault, and all records wait.
 func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 	rejected := 0
 	err := e.send(rejections.Count(ctx, &rejected), entries)
@@ -354,16 +374,17 @@ func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 	case !e.takesAnother(ctx, entries[0]) || !errors.Is(e.send(ctx, entries), ErrRefused):
 		return err
 	}
+
 	e.refused.Inc()
 	e.a.cfg.Logger.Error("a receiver has rejected records of the audit log: it does not have them",
 		"export", e.name, "records", 1, "record", entries[0].ID.String(), "reason", err)
 	return nil
 }
 
-// takesAnother reports whether the receiver takes another record than the one that it has refused. If it
-// refuses the known one, too, it may refuse all old records, as Loki does. Then it gets one of each batch
-// that follows, and the last record. These are tried once, and the oldest first: a receiver may also refuse
-// records that are much older than the newest that it has.
+// acceptsOther reports whether the receiver accepts any record other than the refused one. It first tries
+// e.known. If that is refused too, the receiver may refuse all old records, as Loki does, so acceptsOther
+// tries one record from each later batch, and the last record. Each is tried once, oldest first, because a
+// receiver may also refuse records that are much older than its newest record.
 func (e *Exporter) takesAnother(ctx context.Context, refused Entry) bool {
 	err := ErrRefused
 	try := func(other Entry) {
@@ -374,13 +395,16 @@ func (e *Exporter) takesAnother(ctx context.Context, refused Entry) bool {
 			e.known = []Entry{other}
 		}
 	}
+
 	if try(e.known[0]); !errors.Is(err, ErrRefused) {
 		return err == nil
 	}
-	later := Filter{From: e.searched, To: e.a.cfg.Now()} // a node can write any time
+
+	later := Filter{From: e.searched, To: e.a.cfg.Now()} // a node can write arbitrary timestamps
 	if at := refused.Record.Time; at.After(later.From) && at.Before(later.To) {
 		later.From = at
 	}
+
 	var last Entry
 	passed := 0
 	for other, unreadable := range e.a.Records(ctx, later) {
@@ -394,6 +418,7 @@ func (e *Exporter) takesAnother(ctx context.Context, refused Entry) bool {
 			e.searched, passed = last.Record.Time, 0
 		}
 	}
+
 	if passed > 0 {
 		if try(last); errors.Is(err, ErrRefused) {
 			e.searched = last.Record.Time
@@ -402,12 +427,13 @@ func (e *Exporter) takesAnother(ctx context.Context, refused Entry) bool {
 	return err == nil
 }
 
-// waiting counts the stored records that the receiver has not taken yet.
+// waiting returns the number of stored records that the receiver has not accepted yet.
 func (e *Exporter) waiting() float64 {
 	e.a.mu.Lock()
 	open := maps.Clone(e.a.runs)
 	e.a.mu.Unlock()
 	maps.DeleteFunc(open, func(k runKey, _ *runLog) bool { return k.lane != firstHand })
+
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	var sum uint64
@@ -416,6 +442,7 @@ func (e *Exporter) waiting() float64 {
 			sum += size - min(size, max(firstOf(segments[0].path), e.taken[k.String()].Next))
 		}
 	}
+
 	for k, l := range open {
 		segments, size := l.extent()
 		add(k, segments, size)

@@ -7,10 +7,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// An export reads the first-hand lane. The records of a damaged segment it takes from whichever lane has them
-// intact. For those that none has, it waits until they are repaired, or their loss is accepted.
+// An export normally reads the first-hand lane. For a damaged segment, it reads the records from any lane
+// that has them intact. If no lane does, it waits until the records are repaired or their loss is accepted.
 
-// leaveOutDamaged keeps the cursor of a run away from the damaged ones among its segments.
+// leaveOutDamaged removes the damaged segments from the run's cursor.
 func (r *exportedRun) leaveOutDamaged(list *damageList) {
 	r.damaged = list.in(r.key)
 	if len(r.damaged) == 0 {
@@ -21,7 +21,7 @@ func (r *exportedRun) leaveOutDamaged(list *damageList) {
 	})
 }
 
-// damagedBefore returns the first damaged segment that had records which were not read, and come before one.
+// damagedBefore returns the first damaged segment that held unread records before seq.
 func (r *exportedRun) damagedBefore(seq uint64) (damage, bool) {
 	for _, d := range r.damaged {
 		if max(d.Records.first, r.next) < min(d.Records.next, seq) {
@@ -31,8 +31,8 @@ func (r *exportedRun) damagedBefore(seq uint64) (damage, bool) {
 	return damage{}, false
 }
 
-// passedOver returns an error if a cursor has come to a later record than the next one by skipping damage.
-// The Scrubber has been told of it.
+// passedOver returns an error if the cursor missed records between next and reached by skipping damaged data.
+// The cursor has already notified the Scrubber.
 func (e *Exporter) passedOver(lane runKey, c *cursor, next, reached uint64) error {
 	path := c.skipped
 	c.skipped = ""
@@ -44,7 +44,7 @@ func (e *Exporter) passedOver(lane runKey, c *cursor, next, reached uint64) erro
 		return err
 	}
 	if !l.has(path) {
-		return nil // retention has deleted it
+		return nil // retention has deleted the segment
 	}
 	return errDamagedFile(path)
 }
@@ -55,8 +55,9 @@ func (e *Exporter) readDamaged(ctx context.Context, r *exportedRun, d damage, b 
 	if err != nil {
 		return err
 	}
+
 	r.next = max(r.next, d.Records.first)
-	goesOn := d.Records.next // if the next record is lost
+	goesOn := d.Records.next // where to resume if the next record is lost
 	for _, st := range stretches {
 		intact, ok := st.intact().within(recordRange{r.next, d.Records.next})
 		if ok && intact.first == r.next {
@@ -66,6 +67,7 @@ func (e *Exporter) readDamaged(ctx context.Context, r *exportedRun, d damage, b 
 			goesOn = min(goesOn, intact.first)
 		}
 	}
+
 	if d.State == damageOpen && holdingOf(stretches).deleted < goesOn {
 		return errDamagedFile(d.Name)
 	}
@@ -73,7 +75,7 @@ func (e *Exporter) readDamaged(ctx context.Context, r *exportedRun, d damage, b 
 	return nil
 }
 
-// readStretch adds the next records before until to a batch, from a segment of any lane.
+// readStretch reads from a segment of any lane, and adds the run's next records before until to a batch.
 func (e *Exporter) readStretch(
 	ctx context.Context, r *exportedRun, st laneStretch, until uint64, b *batch,
 ) error {
@@ -84,12 +86,14 @@ func (e *Exporter) readStretch(
 		c.at = r.detour
 	}
 	r.detour = position{}
+
 	for r.next < until && !b.full() {
 		before := c.at.end
 		entry, err := from.next(ctx, &selector{})
 		if err != nil {
 			return err
 		}
+
 		reached := until
 		if entry != nil {
 			reached = min(entry.ID.Seq, until)
@@ -98,6 +102,7 @@ func (e *Exporter) readStretch(
 			return errDamagedFile(c.skipped)
 		}
 		c.skipped = ""
+
 		switch {
 		case reached == until:
 			r.next = until
@@ -107,6 +112,7 @@ func (e *Exporter) readStretch(
 			b.entries = append(b.entries, *entry)
 		}
 	}
+
 	r.detour = c.at
 	return nil
 }

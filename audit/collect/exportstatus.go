@@ -9,19 +9,20 @@ import (
 )
 
 const (
-	// exportStalledAfter is how long records may wait without any delivery before an export is stalled.
+	// exportStalledAfter is how long records may wait without any delivery before an export is considered
+	// stalled.
 	exportStalledAfter = 90 * time.Second
 	// exportTransit is how long a delivery may take before its records count as waiting.
 	exportTransit = 2 * time.Second
 )
 
-// ExportStatus says whether an export keeps up with the audit log.
+// ExportStatus describes whether an export is keeping up with the audit log.
 type ExportStatus struct {
 	// Waiting counts the stored records that the receiver has not accepted. It is zero while the export keeps
 	// up, even though a few records are in transit. After Run has returned, it includes those records.
 	Waiting uint64
-	// StalledSince is zero unless records have waited 90 seconds without any delivery. Then it is the time at
-	// which that wait began.
+	// StalledSince is when the export stopped making progress, if records have waited 90 seconds without any
+	// delivery. Otherwise it is zero.
 	StalledSince time.Time
 	// Err is the last failure since the last delivery, or nil.
 	Err error
@@ -40,8 +41,8 @@ func (e *Exporter) Status() ExportStatus {
 	return s
 }
 
-// Drain waits until Run has delivered all stored records, the export fails, or ctx ends. Call it before
-// stopping Run, because no other aggregator exports these records.
+// Drain waits until Run has delivered all stored records, the export fails, or ctx is canceled. Call it
+// before stopping Run, because no other aggregator exports these records.
 func (e *Exporter) Drain(ctx context.Context) {
 	for range wait.NowAndTicks(ctx, exportPause/20) {
 		if e.Status().Err != nil || e.waiting() == 0 {
@@ -50,8 +51,8 @@ func (e *Exporter) Drain(ctx context.Context) {
 	}
 }
 
-// countWaiting keeps ExportStatus.Waiting current until ctx ends. It has its own goroutine because counting
-// takes locks that are held during disk writes, and because Run may be waiting for the receiver.
+// countWaiting keeps ExportStatus.Waiting current until ctx is canceled. It has its own goroutine because
+// counting takes locks that are held during disk writes, and because Run may be waiting for the receiver.
 func (e *Exporter) countWaiting(ctx context.Context) {
 	for range wait.Ticks(ctx, time.Second) {
 		if e.progress.lagging() {
@@ -65,15 +66,15 @@ type exportProgress struct {
 	now func() time.Time
 
 	mu          sync.Mutex
-	behindSince time.Time // since when the export has had work without catching up; zero if it has none
+	behindSince time.Time // when the export started to have pending work; zero if it is caught up
 	idleSince   time.Time // the later of behindSince and the last delivery
 	err         error
 	waiting     uint64
-	// A retry starts its batch again, so only records beyond the best earlier attempt are progress.
+	// A retry restarts its batch, so only records beyond the best earlier attempt count as progress.
 	accepted, mostAccepted int
 }
 
-// watching returns send, with its failures recorded.
+// watching wraps send to record its failures.
 func (p *exportProgress) watching(
 	send func(context.Context, []Entry) error,
 ) func(context.Context, []Entry) error {
@@ -117,7 +118,7 @@ func (p *exportProgress) fail(err error) {
 	p.err = err
 }
 
-// fallBehind starts the clocks unless they are running. The caller holds p.mu.
+// fallBehind marks the export as behind, unless it already is. The caller must hold p.mu.
 func (p *exportProgress) fallBehind() {
 	if p.behindSince.IsZero() {
 		p.behindSince = p.now()
@@ -139,7 +140,8 @@ func (p *exportProgress) lagging() bool {
 	return p.err != nil || !p.behindSince.IsZero() && p.now().Sub(p.behindSince) >= exportTransit
 }
 
-// setWaiting stores a count. Unless it is the final count, it is outdated if the export has caught up.
+// setWaiting updates the number of waiting records. Unless final is set, it ignores the count as stale if the
+// export has caught up.
 func (p *exportProgress) setWaiting(records uint64, final bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

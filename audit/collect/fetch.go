@@ -9,11 +9,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// fetchChunk bounds the frames of one message.
+// fetchChunk limits the bytes of frames in one message.
 const fetchChunk = 256 << 10
 
-// Fetch streams the stored audit log of one node, or of all, for verification by who does not trust the
-// aggregator. It leaves out content, which no proof needs.
+// Fetch streams the stored audit log of one node or of all nodes, so that a client can verify it without
+// trusting the aggregator. It omits record content, which verification does not need.
 func (a *Aggregator) Fetch(req *iapmeshv1.FetchRequest, stream iapmeshv1.AuditService_FetchServer) error {
 	return fault.ToStatus(a.fetch(req, stream.Send))
 }
@@ -24,12 +24,14 @@ func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.Fet
 	}
 	a.bucket.forgetCached()
 	if len(req.GetStarts()) == 0 {
-		a.archive.damage.takeRecent() // what was repaired before now does not fail this verification
+		a.archive.damage.takeRecent() // earlier repairs must not fail this verification
 	}
+
 	runs, err := a.storedRuns(req.GetNode())
 	if err != nil {
 		return err
 	}
+
 	starts := map[[2]string]uint64{}
 	for _, s := range req.GetStarts() {
 		starts[[2]string{s.GetNode(), s.GetRun()}] = s.GetSeq()
@@ -42,24 +44,27 @@ func (a *Aggregator) fetch(req *iapmeshv1.FetchRequest, send func(*iapmeshv1.Fet
 	return nil
 }
 
-// from returns the segments that have records from start on, and says which records the others have.
+// from returns the segments that contain records at or after start, and the record ranges of the skipped
+// segments.
 func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.SkippedRecords, err error) {
 	if start == 0 {
 		segments, _ = l.extent()
 		return segments, nil, nil
 	}
+
 	all, err := l.stretchesIf(false)
 	for i, s := range all {
 		if standsForDeleted(s.path) {
 			s.first = 0
 		} else if s.packed() == nil && i < len(all)-1 && s.first < start {
-			// The name of the next file does not tell where this one ends: one between them may be gone.
+			// The next file's name does not show where this file ends, because a file between them may be missing.
 			if edge, ok := s.lastEdge(); ok {
 				s.next = edge.Seq
 			} else if s.next, err = l.nextAfter(s.segment); err != nil {
 				return nil, nil, err
 			}
 		}
+
 		switch n := len(skipped) - 1; {
 		case s.next > start:
 			segments = append(segments, s.segment)
@@ -72,7 +77,8 @@ func (l *runLog) from(start uint64) (segments []segment, skipped []*iapmeshv1.Sk
 	return segments, skipped, err
 }
 
-// lastEdge returns the edge that ends a segment, as one does after each checkpoint. It reads only that.
+// lastEdge returns the edge at the end of a segment, reading only the segment's tail. An edge follows every
+// checkpoint.
 func (s segment) lastEdge() (edge audit.Frame, ok bool) {
 	const hash, most = len(audit.Hash{}), 64
 	f, err := s.open()
@@ -92,7 +98,7 @@ func (s segment) lastEdge() (edge audit.Frame, ok bool) {
 	return edge, false
 }
 
-// fetchRun sends a run, without the files that have only records before start.
+// fetchRun sends a run, skipping the files whose records are all before start.
 func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse) error) error {
 	l := lanes[0]
 	var segments [][]segment
@@ -106,6 +112,7 @@ func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse)
 		}
 		segments = append(segments, durable)
 	}
+
 	c := merge(l.run, segments...)
 	defer c.close()
 	var frames []byte
@@ -118,6 +125,7 @@ func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse)
 		frames = nil
 		return send(part)
 	}
+
 	for {
 		f, err := c.next()
 		if errors.Is(err, io.EOF) {
@@ -126,6 +134,7 @@ func fetchRun(lanes []*runLog, start uint64, send func(*iapmeshv1.FetchResponse)
 		if err != nil {
 			return err
 		}
+
 		if f.Kind == audit.RecordFrame {
 			f.Body = audit.WithoutContent(f.Body)
 		}

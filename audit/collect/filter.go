@@ -15,48 +15,49 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Limits of a query.
+// Query limits.
 const (
 	maxNewest       = 100_000
 	maxRoutes       = 10_000
 	maxKeys         = 10_000
-	maxRouteNeedles = 16 // to look for more costs as much as to decode
+	maxRouteNeedles = 16 // searching for more routes costs as much as decoding the record
 )
 
-// Filter selects records; a zero field selects all. It compares what a record reports, wherever the record
-// keeps it: for example, Source also selects joins, and Route also selects changes to the route.
+// Filter selects records. A zero field matches all records. Fields match the facts that a record reports,
+// regardless of where the record stores them: for example, Source also matches joins, and Route also matches
+// changes to the route.
 type Filter struct {
-	User             string // subject or e-mail of who acted, or whom it was done to
+	User             string // subject or email address of the actor or the target
 	Route            string
-	Routes           map[string]bool // one of these
+	Routes           map[string]bool // matches any of these routes
 	Decision         string          // audit.Allow or audit.Deny
 	From, To         time.Time       // From ≤ time < To
-	ProvisioningKeys map[string]bool // IDs of provisioning or service keys, one of which the record names
+	ProvisioningKeys map[string]bool // matches any of these provisioning or service key IDs
 	Node             string
-	Kind             audit.Kind // or "change", Searches, or Events, which audit.KindOutcome does not select
+	Kind             audit.Kind // also "change", Searches or Events; audit.KindOutcome excludes events
 	WithoutEvents    bool
-	FirstEvents      bool   // of the events of a request, only the first
-	RequestID        string // whole, or its first audit.ShortID or more characters
-	SessionID        string // the same
+	FirstEvents      bool   // match only the first event of each request
+	RequestID        string // a full ID, or a prefix of at least audit.ShortID characters
+	SessionID        string // a full ID or a prefix, like RequestID
 	Source           netip.Prefix
-	Path             string // and all below it
-	// Text selects what User, RequestID, SessionID, Source, Path or ProvisioningKeys would select, and the
-	// records of the device or the SSH fleet server with this name or host. With the Kind Events, it also
-	// selects the statements and commands that contain it.
+	Path             string // matches the path and everything below it
+	// Text matches anything that User, RequestID, SessionID, Source, Path or ProvisioningKeys would match, and
+	// the records of the device or SSH fleet server with this name or host. If Kind is Events, it also matches
+	// statements and commands that contain the text.
 	Text   string
-	Limit  int  // 0: none
-	Newest bool // with Limit: the newest, still oldest first
-	Follow bool // go on with what is stored later
+	Limit  int  // 0 means no limit
+	Newest bool // with Limit, return the newest records, still ordered oldest first
+	Follow bool // keep streaming new records as they are stored
 
-	server          string // a reading of Text, in lower case
+	server          string // Text interpreted as a server name, in lowercase
 	withoutSearches bool
-	device          string // AUTHORITY/ID, in lower case
+	device          string // AUTHORITY/ID, in lowercase
 	region          string
 	errors          bool
 	rateLimited     bool
-	textKeys        []string            // IDs of the keys that Text names
-	accounts        map[string][]string // the subjects of User and Text, if these are e-mail addresses
-	lacks           auditfacts.Lack     // only the records that lack this
+	textKeys        []string            // IDs of the keys that Text refers to
+	accounts        map[string][]string // the subjects for User and Text, if those are email addresses
+	lacks           auditfacts.Lack     // match only records that lack this fact
 }
 
 func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
@@ -70,13 +71,14 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 		device: strings.ToLower(req.GetDevice()), region: req.GetRegion(),
 		errors: req.GetErrors(), rateLimited: req.GetRateLimited(), textKeys: req.GetTextKeys(),
 	}
-	f.WithoutEvents = f.Kind == "" // one request can have thousands
+	f.WithoutEvents = f.Kind == "" // one request can have thousands of events
 	if text := req.GetSourceAddress(); text != "" {
 		if f.Source = auditfacts.ParseSource(text); !f.Source.IsValid() {
 			return f, fault.New(fault.Invalid, "source address %.60q: expected an IP address, or a network such "+
 				"as 10.0.0.0/8", text)
 		}
 	}
+
 	switch {
 	case f.Newest && f.Limit > maxNewest:
 		return f, fault.New(fault.Invalid, "query: limit %d is too high: at most %d", f.Limit, maxNewest)
@@ -90,6 +92,7 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 	case f.Path != "" && f.Path[0] != '/':
 		return f, fault.New(fault.Invalid, "path %.60q: must begin with /", f.Path)
 	}
+
 	f.Routes, f.ProvisioningKeys = setOf(req.GetRoutes()), setOf(req.GetProvisioningKeys())
 	if key := req.GetProvisioningKey(); key != "" {
 		f.ProvisioningKeys[key] = true
@@ -101,8 +104,8 @@ func filterOf(req *iapmeshv1.QueryRequest) (Filter, error) {
 		f.To = t.AsTime()
 	}
 
-	// Every query adds a record, which must not change the answer to the next query. The exception is a query
-	// for one instant: verifiers, including release 0.4, use it to check that no stored record is hidden.
+	// Every query adds a record, which must not change the results of the next query. The exception is a query
+	// for a single instant: verifiers, including release 0.4, use it to check that no stored record is hidden.
 	oneInstant := f.To.Sub(f.From) == time.Nanosecond
 	f.withoutSearches = (f.Kind == "" || f.Kind == audit.KindAdmin) && !oneInstant
 
@@ -117,7 +120,7 @@ func setOf(values []string) map[string]bool {
 	return set
 }
 
-// readings returns a filter for each thing that Text can be.
+// readings returns a filter for each possible interpretation of Text.
 func (f *Filter) readings() []Filter {
 	switch network := auditfacts.ParseSource(f.Text); {
 	case f.Text == "":
@@ -139,8 +142,9 @@ const deviceWord = `device"`
 
 func isError(r *audit.Record) bool { return r.Status >= 500 }
 
-// isRateLimited recognizes a refusal by a route's rate limit, or a count of such refusals. The status cannot
-// tell: applications also send 429, and gRPC clients and some ingresses get another status.
+// isRateLimited reports whether r is a refusal by a route's rate limit, or a count of such refusals. The
+// status is not a reliable indicator: applications also send 429, and gRPC clients and some ingresses get a
+// different status.
 func isRateLimited(r *audit.Record) bool {
 	if r.Refusals != nil {
 		return r.Refusals.Reason == "rate_limited"
@@ -148,8 +152,8 @@ func isRateLimited(r *audit.Record) bool {
 	return r.Decision == audit.Deny && r.Cause() == diag.CauseRateLimited
 }
 
-// serverOf returns the name and the host name of the server of an SSH fleet that a record is about. Both are
-// empty for any other record.
+// serverOf returns the name and host name of the SSH fleet server that a record is about. Both are empty for
+// any other record.
 func serverOf(r *audit.Record) (name, host string) {
 	name = r.Detail["server"]
 	if name == "" {
@@ -165,14 +169,14 @@ func isAtServer(r *audit.Record, server string) bool {
 	return server == name || server == host
 }
 
-// selector applies a filter to records. The zero value selects all.
+// selector applies a filter to records. The zero value selects all records.
 type selector struct {
 	filter  Filter
 	needles []needle
-	text    []Filter // one of them must select a record; none: Filter.Text is empty
-	words   words    // selects an event, too
+	text    []Filter // the interpretations of Filter.Text, one of which must match; empty if there is no Text
+	words   words    // text that also selects the events containing it
 
-	covered *coverage // of a search that follows new records; may be nil
+	covered *coverage // set if the search follows new records; may be nil
 }
 
 func newSelector(f Filter) selector {
@@ -183,7 +187,8 @@ func newSelector(f Filter) selector {
 	return s
 }
 
-// maySelect is false for most bodies of records that are not selected, and costs less than to decode them.
+// maySelect is a prefilter that is cheaper than decoding. It returns false for most records that would not be
+// selected.
 func (s *selector) maySelect(body []byte) bool {
 	return !s.filter.tooOld(body) &&
 		(containsAll(body, s.needles) && s.filter.mayNameKey(body) || !auditfacts.IsLiteral(body))
@@ -203,7 +208,7 @@ func (s *selector) selects(r *audit.Record) bool {
 	return len(s.text) == 0 || s.words.isIn(r)
 }
 
-// matches reports whether a record is selected by all fields but Text.
+// matches reports whether a record matches all fields except Text.
 func (f *Filter) matches(r *audit.Record, facts *auditfacts.Facts) bool {
 	return (f.User == "" || f.matchesUser(r, facts)) &&
 		(f.Route == "" || facts.Route == f.Route || slices.Contains(facts.ChangedRoutes, f.Route)) &&
@@ -225,12 +230,13 @@ func (f *Filter) matches(r *audit.Record, facts *auditfacts.Facts) bool {
 		(!f.FirstEvents || !r.IsEvent() || r.Detail[audit.DetailPiece] == "1") &&
 		(beginsID(r.RequestID, f.RequestID) || readsRequest(r, f.RequestID)) &&
 		(beginsID(facts.Session, f.SessionID) || beginsID(facts.TargetSession, f.SessionID)) &&
-		// A record that counts refusals names a network.
+		// A refusal count has a network as its source, so test for overlap.
 		(!f.Source.IsValid() || f.Source.Overlaps(facts.Source)) &&
 		(f.Path == "" || strings.HasPrefix(r.Path+"/", strings.TrimSuffix(f.Path, "/")+"/") && r.Path != "")
 }
 
-// matchesUser also compares the subject as it is stored, because verifiers search for that.
+// matchesUser reports whether a record matches f.User. It also compares the subject exactly as stored,
+// because verifiers search for that value.
 func (f *Filter) matchesUser(r *audit.Record, facts *auditfacts.Facts) bool {
 	isUser := func(email string) bool { return strings.EqualFold(email, f.User) }
 
@@ -245,7 +251,7 @@ func (f *Filter) matchesKey(facts *auditfacts.Facts) bool {
 		hasAny(keys, facts.CallerKey, facts.IssuedName) || hasAny(keys, facts.TargetKeys...)
 }
 
-// hasAny reports whether the set has one of the values that are not empty.
+// hasAny reports whether the set contains any of the non-empty values.
 func hasAny(set map[string]bool, values ...string) bool {
 	return slices.ContainsFunc(values, func(value string) bool { return value != "" && set[value] })
 }
@@ -254,12 +260,13 @@ func beginsID(id, asked string) bool {
 	return asked == "" || id == asked || len(asked) >= audit.ShortID && strings.HasPrefix(id, asked)
 }
 
-// needle is byte strings, one of which the JSON of each selected record contains, if auditfacts.IsLiteral is
-// true of the record. To look for them costs far less than to decode.
+// needle is a set of byte strings used to prefilter records, which is far cheaper than decoding them. The
+// JSON of every selected record contains one of the strings, provided that auditfacts.IsLiteral is true for
+// the record.
 type needle [][]byte
 
-// needleOf finds the JSON strings that begin with one of the texts; nil if these can be written in several
-// ways.
+// needleOf returns a needle that matches JSON strings starting with any of the texts. It returns nil if a
+// text has more than one possible encoding.
 func needleOf(texts ...string) (n needle) {
 	for _, text := range texts {
 		quoted := audit.AppendString(nil, text)
@@ -271,8 +278,8 @@ func needleOf(texts ...string) (n needle) {
 	return n
 }
 
-// userNeedle is needleOf for a text that may be an e-mail address. A record may have that in any letter case,
-// so only its @ is certain.
+// userNeedle is like needleOf for a string that may be an email address. A record may spell the address in
+// any case, so only the @ can be matched.
 func userNeedle(text string) needle {
 	if strings.Contains(text, "@") {
 		return needle{[]byte("@")}
@@ -280,7 +287,8 @@ func userNeedle(text string) needle {
 	return needleOf(text)
 }
 
-// textNeedle is userNeedle for a text that may also be a server, which records have in lower case.
+// textNeedle is like userNeedle for a string that may also be a server name, which records store in
+// lowercase.
 func textNeedle(text string) needle {
 	lower := strings.ToLower(text)
 	if lower == text || strings.Contains(text, "@") {
@@ -293,16 +301,17 @@ func (f *Filter) needles() []needle {
 	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision),
 		needleOf(shortened(f.RequestID)), needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
 	switch f.Kind {
-	case audit.KindForged, audit.KindOutcome: // those kinds are written otherwise, too
+	case audit.KindForged, audit.KindOutcome: // these also match records stored with another kind
 	case Searches:
 		all = append(all, needleOf(string(audit.KindAdmin)))
 	default:
 		all = append(all, needleOf(string(f.Kind)))
 	}
+
 	if f.device != "" {
 		all = append(all, needle{[]byte(deviceWord)})
 	}
-	if f.lacks != 0 { // of the literal records, only events can lack a fact
+	if f.lacks != 0 { // among literal records, only events can lack a fact
 		all = append(all, needleOf(audit.DetailEvent))
 	}
 	if f.errors {
@@ -314,14 +323,15 @@ func (f *Filter) needles() []needle {
 	if len(f.Routes) <= maxRouteNeedles {
 		all = append(all, needleOf(slices.Collect(maps.Keys(f.Routes))...))
 	}
+
 	switch readings := f.readings(); {
-	case f.searchesEvents(): // in any letter case
-	case len(f.textKeys) > 0: // records have the ID of a key, and not its name
+	case f.searchesEvents(): // event text matches case-insensitively
+	case len(f.textKeys) > 0: // records contain a key's ID, not its name
 	case len(readings) == 1:
 		all = append(all, readings[0].needles()...)
 	default:
 		text := textNeedle(f.Text)
-		if text != nil && strings.Contains(f.Text, "/") { // a record may spell a device in any letter case
+		if text != nil && strings.Contains(f.Text, "/") { // a record may spell a device in any case
 			text = append(text, []byte(deviceWord))
 		}
 		all = append(all, text)
@@ -338,7 +348,8 @@ func containsAll(body []byte, needles []needle) bool {
 	return true
 }
 
-// tooOld reports whether a record says that it is from before From: a clock never makes a record younger.
+// tooOld reports whether a record's raw timestamp is before From. This is safe because clock correction only
+// moves timestamps earlier.
 func (f *Filter) tooOld(body []byte) bool {
 	if f.From.IsZero() {
 		return false
@@ -347,7 +358,7 @@ func (f *Filter) tooOld(body []byte) bool {
 	return ok && at.Before(f.From)
 }
 
-// tooNew reports whether a record says that it is from To or later.
+// tooNew reports whether a record's raw timestamp is at or after To.
 func (f *Filter) tooNew(body []byte) bool {
 	if f.To.IsZero() {
 		return false
@@ -356,8 +367,8 @@ func (f *Filter) tooNew(body []byte) bool {
 	return ok && !at.Before(f.To)
 }
 
-// writtenTime looks for the time of a record where Record.AppendJSON writes it. That costs far less than to
-// decode.
+// writtenTime extracts a record's timestamp from the position at which Record.AppendJSON writes it. This is
+// far cheaper than decoding the record.
 func writtenTime(body []byte) (at time.Time, ok bool) {
 	_, rest, _ := bytes.Cut(body[:min(len(body), 80)], []byte(`","time":`))
 	text, _, _ := bytes.Cut(rest, []byte(","))
@@ -365,18 +376,18 @@ func writtenTime(body []byte) (at time.Time, ok bool) {
 	return at, ok
 }
 
-// showsTime reports whether tooOld and tooNew can judge a record.
+// showsTime reports whether tooOld and tooNew can extract the record's timestamp.
 func showsTime(body []byte) bool {
 	_, ok := writtenTime(body)
 	return ok
 }
 
-// keyField is how the name of either field of a record ends that names a provisioning key, with what lies
-// between it and its value. It cannot stand within a string: there the quotes would be escaped.
+// keyField is the common suffix of the two JSON fields that hold a provisioning key, up to the start of the
+// value. It cannot occur inside a string, where the quotes would be escaped.
 var keyField = []byte(`provisioning_key":"`)
 
-// mayNameKey reports whether a record may name one of the provisioning keys. To look costs far less than to
-// decode.
+// mayNameKey reports whether a record may contain one of the filter's provisioning keys. It is far cheaper
+// than decoding the record.
 func (f *Filter) mayNameKey(body []byte) bool {
 	for len(f.ProvisioningKeys) > 0 {
 		at := bytes.Index(body, keyField)

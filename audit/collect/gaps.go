@@ -16,23 +16,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A file that is gone when the aggregator starts leaves no trace but a gap in the log. A gap is a loss when
-// the other aggregators were asked for it, and it is still there at the next look.
+// A file that is missing when the aggregator starts leaves no trace except a gap in the log. A gap becomes a
+// loss if it is still there on the next check, after its records were requested from the other aggregators.
 
 const (
-	// firstsAtOnce is of how many runs the first record is read at one look, the newest first.
+	// firstsPerCheck is the maximum number of runs whose first record is read in one check, newest runs first.
 	firstsAtOnce = 16
-	// repeatsWithin is among how many records a run shows that it repeats those of the run before it.
+	// repeatsWithin is the number of records at the start of a run that are checked for repeats of the previous
+	// run's records.
 	repeatsWithin = 16
 )
 
-// gaps is what the Scrubber remembers between two looks.
+// gaps is the state that the Scrubber keeps between checks for gaps.
 type gaps struct {
-	asked    inventory           // no other aggregator has given them
-	previous map[runKey]audit.ID // the end of the run that a run's first record names; zero: it names none
+	asked inventory // records that were requested from the other aggregators but not received
+	// previous holds the end of the previous run, according to each run's first record, or zero if there is no
+	// previous run.
+	previous map[runKey]audit.ID
 }
 
-// findLosses brings the list of lost records up to date.
+// findLosses updates the list of lost records.
 func (s *Scrubber) findLosses(ctx context.Context) error {
 	if s.a.bucket.current() != nil {
 		return nil //nolint:nilerr // BucketTrouble says why
@@ -41,6 +44,7 @@ func (s *Scrubber) findLosses(ctx context.Context) error {
 	if len(known) == 0 && !caughtUp {
 		return nil
 	}
+
 	missing, err := s.missing(known)
 	if err == nil {
 		missing, err = s.unaccepted(ctx, missing)
@@ -48,9 +52,10 @@ func (s *Scrubber) findLosses(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var lost, unasked []audit.Loss
 	for _, l := range missing {
-		k, _ := parseRunKey(l.Node, l.Run) // they come from a key
+		k, _ := parseRunKey(l.Node, l.Run) // cannot fail, since the values came from a runKey
 		switch {
 		case known[k].overlap(l.From, l.To), caughtUp && s.gaps.asked[k].overlap(l.From, l.To):
 			lost = append(lost, l)
@@ -58,6 +63,7 @@ func (s *Scrubber) findLosses(ctx context.Context) error {
 			unasked = append(unasked, l)
 		}
 	}
+
 	s.noteLost(lost)
 	s.gaps.asked = inventoryOf(unasked)
 	for _, peer := range s.copier.cfg.Peers() {
@@ -83,18 +89,20 @@ func (s *Scrubber) noteLost(lost []audit.Loss) {
 	s.save()
 }
 
-// missing lists the records that are known to have been stored, among them those of earlier, and that no
-// segment has or had. What a damaged segment lacks is in the list of damage.
+// missing returns the records that are known to have been stored, including those in earlier, but are not in
+// any segment. Records lost from a damaged segment are excluded, because the damage list tracks them.
 func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 	runs, err := s.a.storedRuns("")
 	if err != nil {
 		return nil, err
 	}
+
 	held, wanted := inventory{}, maps.Clone(earlier)
 	for _, d := range s.a.archive.damage.open() {
 		held[d.run()] = union(held[d.run()], d.Bad)
 	}
-	deletedIn := map[string]audit.Run{} // by node: the last run of which retention has deleted records
+
+	deletedIn := map[string]audit.Run{} // for each node, the last run from which retention deleted records
 	forked, firsts := map[runKey]bool{}, 0
 	slices.SortStableFunc(runs, func(x, y []*runLog) int { return cmp.Compare(y[0].run, x[0].run) })
 	for _, lanes := range runs {
@@ -102,6 +110,7 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		k, h := runKey{lanes[0].node, lanes[0].run, firstHand}, holdingOf(stretches)
 		held[k], forked[k] = union(held[k], h.accounted()), lanes[0].hasForked()
 		for _, st := range stretches {
@@ -110,6 +119,7 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 		if h.deleted > 0 {
 			deletedIn[k.node] = max(deletedIn[k.node], k.run)
 		}
+
 		if _, read := s.gaps.previous[k]; !read && firsts < firstsAtOnce && h.records.overlap(0, 1) {
 			firsts++
 			if s.gaps.previous[k], err = previousRun(stretches); err != nil {
@@ -119,13 +129,15 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 		end := s.gaps.previous[k]
 		wanted.addBefore(k.node, end.Run, end.Seq)
 	}
+
 	for _, end := range s.cfg.Acknowledged() {
 		wanted.addBefore(end.Node, end.Run, end.Seq)
 	}
-	for id, log := range s.unfinished { // these nodes send nothing more
+	for id, log := range s.unfinished { // these nodes will send no more records
 		wanted.addBefore(id, log.node.AuditLogEnd.GetRun(), log.node.AuditLogEnd.GetSize())
 	}
-	// A verification may list no loss for these, and then nobody could accept one.
+
+	// Ignore runs for which verification might not list a loss, because such a loss could never be accepted.
 	maps.DeleteFunc(wanted, func(k runKey, _ ranges) bool {
 		_, unknown := s.a.cfg.NodeKey(k.node)
 		_, stored := held[k]
@@ -134,7 +146,7 @@ func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 	return wanted.without(held), nil
 }
 
-// previousRun returns how far the run before one must reach, by its first records.
+// previousRun reads the first records of a run and returns the position that the previous run must reach.
 func previousRun(stretches []laneStretch) (end audit.ID, err error) {
 	at := slices.IndexFunc(stretches, func(st laneStretch) bool { return st.first == 0 && st.next > 0 })
 	c := cursor{run: stretches[at].lane.run, segments: []segment{stretches[at].segment}}
@@ -147,13 +159,14 @@ func previousRun(stretches []laneStretch) (end audit.ID, err error) {
 		if err != nil {
 			return end, err
 		}
+
 		r, err := audit.Decode(f.Body)
 		switch {
 		case err != nil || f.Kind != audit.RecordFrame:
 		case f.Seq == 0 && r.Kind == audit.KindRun:
 			end.Run = r.Detail["previous_run"]
-			end.Seq, _ = strconv.ParseUint(r.Detail["previous_size"], 10, 63) // a first run names none
-		default: // what an aggregator has refused of that run is written again in this one
+			end.Seq, _ = strconv.ParseUint(r.Detail["previous_size"], 10, 63) // absent in a node's first run
+		default: // records that an aggregator refused in the previous run are repeated in this run
 			if of, err := audit.ParseID(r.Detail["of"]); err == nil && of.Run == end.Run {
 				end.Seq = min(end.Seq, of.Seq)
 			}
@@ -161,7 +174,8 @@ func previousRun(stretches []laneStretch) (end audit.ID, err error) {
 	}
 }
 
-// forgetVanished ends the warning of objects that are gone from the bucket once their loss is accepted.
+// forgetVanished clears the warning about objects that vanished from the bucket, once their loss has been
+// accepted.
 func (s *Scrubber) forgetVanished(ctx context.Context) error {
 	b := s.a.bucket
 	if b == nil {
@@ -180,7 +194,7 @@ func (s *Scrubber) forgetVanished(ctx context.Context) error {
 	return nil
 }
 
-// unaccepted returns those of some losses that no owner has accepted.
+// unaccepted returns the losses that no owner has accepted.
 func (s *Scrubber) unaccepted(ctx context.Context, losses []audit.Loss) (open []audit.Loss, err error) {
 	if len(losses) == 0 {
 		return nil, nil
@@ -201,7 +215,7 @@ func (s *Scrubber) unaccepted(ctx context.Context, losses []audit.Loss) (open []
 	return slices.DeleteFunc(open, func(l audit.Loss) bool { return !l.Open() }), nil
 }
 
-// inventoryOf takes losses that lie within one run each.
+// inventoryOf converts losses to an inventory. Each loss must be within a single run.
 func inventoryOf(losses []audit.Loss) inventory {
 	inv := inventory{}
 	for _, l := range losses {
@@ -212,7 +226,7 @@ func inventoryOf(losses []audit.Loss) inventory {
 	return inv
 }
 
-// caughtUp reports whether the last comparison with each other aggregator has left nothing to copy.
+// caughtUp reports whether the last round with every peer left nothing to copy.
 func (c *Copier) caughtUp() bool {
 	names := c.cfg.Peers()
 	c.mu.Lock()
@@ -221,8 +235,8 @@ func (c *Copier) caughtUp() bool {
 	return !slices.ContainsFunc(names, behind)
 }
 
-// findUnfinishedLogs updates the nodes whose logs may lack their end. A node counts only from the second
-// look on, because a node that was just removed may still deliver its log.
+// findUnfinishedLogs updates the set of nodes whose logs may be missing their end. A node is only considered
+// overdue from the second check onward, because a node that was just removed may still deliver its log.
 func (s *Scrubber) findUnfinishedLogs() {
 	if s.cfg.Unfinished == nil {
 		return
@@ -240,7 +254,8 @@ type unfinishedLog struct {
 	overdue bool
 }
 
-// findUnknownEnds lists the proxies that have left, and whose unknown end fails a verification.
+// findUnknownEnds lists the proxies that have left the mesh and fail verification because the end of their
+// log is unknown.
 func (s *Scrubber) findUnknownEnds(ctx context.Context) error {
 	var unknown []string
 	for id, log := range s.unfinished {
@@ -264,7 +279,8 @@ func (s *Scrubber) findUnknownEnds(ctx context.Context) error {
 	return nil
 }
 
-// lossTexts describes the lost records for the warning: first the records that were stored, then the ends.
+// lossTexts describes the lost records for the warning: first records that had been stored, then missing log
+// ends.
 func (s *Scrubber) lossTexts() (texts []string) {
 	var stored, unsent uint64
 	var names []string

@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/pack"
 )
 
-// recordReader reads the records of a node as they are to be believed.
+// recordReader decodes a node's records and applies the plausibility checks and clock correction.
 type recordReader struct {
 	node       string
-	writer     *audit.Writer // nil: nothing is known of the node
+	writer     *audit.Writer // nil if the node is unknown
 	clock      clock
-	blockBytes int64 // of packs and their index
+	blockBytes int64 // block size of packs and their indexes
 }
 
 func (a *Aggregator) recordReader(node string) recordReader {
@@ -30,7 +30,8 @@ func (a *Aggregator) recordReader(node string) recordReader {
 	return r
 }
 
-// knowledge is all that decides, beside the segment, what its index has.
+// fingerprint returns a string that captures all inputs, other than the segment itself, that determine a
+// segment's index.
 func (r *recordReader) knowledge() string {
 	known := fmt.Sprint(termsVersion, " ", r.blockBytes)
 	if w := r.writer; w != nil {
@@ -39,8 +40,9 @@ func (r *recordReader) knowledge() string {
 	return known
 }
 
-// read decodes into a record the frame that the cursor has just read. ok is false if the body is no record:
-// verification finds that. redated says that the clock has changed its time.
+// read decodes the frame that the cursor has just read. If the body is not a valid record, ok is false and
+// there is no error, because verification reports such records. redated reports whether clock correction
+// changed the record's time.
 func (r *recordReader) read(c *cursor, f audit.Frame, into *audit.Record) (ok, redated bool, err error) {
 	var invalid error
 	if *into, invalid = audit.Decode(f.Body); invalid != nil {
@@ -54,29 +56,30 @@ func (r *recordReader) read(c *cursor, f audit.Frame, into *audit.Record) (ok, r
 	return err == nil, redated, err
 }
 
-// walker reads a segment from its beginning, numbers its records, and cuts it into blocks.
+// walker reads a segment from the start, numbers its records, and splits it into blocks.
 type walker struct {
 	recordReader
 	cursor cursor
 	layout index.Layout
 	rows   uint32
-	next   uint64 // the record after the last one
-	joins  bool   // whether row.joined is completed from the decision
+	next   uint64 // seq after the last record read
+	joins  bool   // whether to complete row.joined from the record's decision
 }
 
-// row is a record of a segment.
+// row is one record of a segment.
 type row struct {
 	number uint32
 	offset int64
 	frame  audit.Frame
-	record *audit.Record // nil: it is none, or it was not wanted
-	joined *audit.Record // record, or the copy of it that decisionJoiner has completed
+	record *audit.Record // nil if the record is invalid or was not wanted
+	joined *audit.Record // record, or a copy of it completed by decisionJoiner
 }
 
-// walk reads on to the end of the segment. It decodes the records whose body is wanted.
+// walk reads from the current position to the end of the segment. It decodes only the records for which
+// wanted returns true.
 func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, visit func(row) error) error {
 	w.cursor.segments = []segment{s}
-	defer w.cursor.close() // it keeps its place
+	defer w.cursor.close() // the cursor keeps its position
 	var record audit.Record
 	var joiner decisionJoiner
 	for {
@@ -88,6 +91,7 @@ func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, 
 		if err != nil {
 			return err
 		}
+
 		if f.Kind == audit.CheckpointFrame {
 			w.clock.pass(f)
 			w.layout.Note = append(w.layout.Note[:0], f.Body...)
@@ -95,16 +99,18 @@ func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, 
 		if f.Kind != audit.RecordFrame {
 			continue
 		}
+
 		r := row{number: w.rows, offset: w.cursor.at.end - int64(audit.FrameHeader+len(f.Body)), frame: f}
 		blocks := &w.layout.Blocks
 		if n := len(*blocks); n == 0 {
 			*blocks = append(*blocks, index.Block{Seq: f.Seq})
-		} else if r.offset-(*blocks)[n-1].Offset >= w.blockBytes { // where the pack begins one
+		} else if r.offset-(*blocks)[n-1].Offset >= w.blockBytes { // same block boundaries as the pack
 			*blocks = append(*blocks, index.Block{Offset: r.offset, Row: r.number, Seq: f.Seq})
 			if err := ctx.Err(); err != nil {
 				return err
 			}
 		}
+
 		if block := &(*blocks)[len(*blocks)-1]; wanted(f.Body) {
 			ok, redated, err := w.read(&w.cursor, f, &record)
 			if err != nil {
@@ -115,6 +121,7 @@ func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, 
 				block.Period = block.Period.With(index.Period{From: at, To: at + 1})
 			}
 		}
+
 		r.joined = r.record
 		if w.joins && r.record != nil {
 			r.joined, err = joiner.complete(&w.recordReader, &w.cursor, *blocks, r.record)
@@ -122,6 +129,7 @@ func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, 
 				return err
 			}
 		}
+
 		w.rows, w.next = w.rows+1, max(w.next, f.Seq+1)
 		if err := visit(r); err != nil {
 			return err
@@ -129,29 +137,31 @@ func (w *walker) walk(ctx context.Context, s segment, wanted func([]byte) bool, 
 	}
 }
 
-// indexer builds the index of a segment. That of an open segment stays in memory, and grows with it.
+// indexer builds the index of a segment. The index of an open segment stays in memory and grows with the
+// segment.
 type indexer struct {
 	index.Builder
 
-	mu     sync.Mutex // guards what follows
+	mu     sync.Mutex // guards the fields below
 	walker walker
 	terms  termList
-	failed error // then it may lack a record
+	failed error // if set, the index may be missing a record
 }
 
 func newIndexer(r recordReader, run audit.Run) *indexer {
 	return &indexer{walker: walker{recordReader: r, cursor: cursor{run: run}, joins: true}}
 }
 
-// indexed is how far an indexer has come.
+// indexed describes an indexer's progress.
 type indexed struct {
 	index.Part
 	end    int64
-	next   uint64 // the record after the last one
-	unread error  // as in cursor: the index lacks records that the pack should have
+	next   uint64 // seq after the last indexed record
+	unread error  // as in cursor; if set, the index is missing records that the pack should contain
 }
 
-// catchUp indexes at least as much as s has. also gets each record, too, unless it is nil.
+// catchUp extends the index to cover at least all of s. If also is not nil, it is called for each newly
+// indexed record.
 func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) (indexed, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()

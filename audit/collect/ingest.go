@@ -10,9 +10,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Ship takes a node's audit log: hello and welcome, then frames and checkpoints; each checkpoint that has
-// been verified and stored is acknowledged. It ends with an error of kind Invalid if the node does not follow
-// the protocol, Denied if a signature is wrong, Unavailable if the store cannot write.
+// Ship receives a node's audit log. After a hello and welcome handshake, the node sends frames and
+// checkpoints, and each checkpoint is acknowledged once it has been verified and stored. Ship returns Invalid
+// if the node violates the protocol, Denied if a signature is wrong, and Unavailable if the store cannot be
+// written.
 func (a *Aggregator) Ship(stream iapmeshv1.AuditIngestService_ShipServer) error {
 	err := a.ship(stream)
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -32,6 +33,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	if node == archiveDir {
 		return fault.New(fault.Invalid, "ship: invalid node id %q", node)
 	}
+
 	first, err := stream.Recv()
 	if err != nil {
 		return err
@@ -40,6 +42,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	if err != nil {
 		return err
 	}
+
 	defer a.rest(node, anew)
 	for {
 		req, err := stream.Recv()
@@ -49,12 +52,14 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 		if a.stopping.Load() {
 			return fault.New(fault.Unavailable, "ship: this aggregator is shutting down")
 		}
+
 		answer, err := a.take(node, req, anew)
 		if err != nil {
 			return err
 		}
 		if answer != nil {
-			// Nobody copies from a removed aggregator. Without an acknowledgement, the node sends elsewhere.
+			// No peer copies from a removed aggregator. Withhold the acknowledgment so that the node sends its
+			// records elsewhere.
 			if a.cfg.Left != nil && a.cfg.Left(a.cfg.Node) {
 				return fault.New(fault.Unavailable, "ship: this aggregator has left the mesh")
 			}
@@ -65,7 +70,7 @@ func (a *Aggregator) ship(stream iapmeshv1.AuditIngestService_ShipServer) error 
 	}
 }
 
-// rest closes the files of runs that a stream has written to.
+// closeFiles closes the files of the runs that a stream has written to.
 func (a *Aggregator) rest(node string, runs map[audit.Run]bool) {
 	for run := range runs {
 		a.mu.Lock()
@@ -73,15 +78,15 @@ func (a *Aggregator) rest(node string, runs map[audit.Run]bool) {
 		a.mu.Unlock()
 		if l != nil {
 			l.mu.Lock()
-			_ = l.rest() // their content is synced
+			_ = l.rest() // the data has already been synced
 			l.mu.Unlock()
 		}
 	}
 }
 
-// joinResponse says where to go on with each run, and returns those runs. It leaves out those that have
-// forked, which are true in what it returns: the node sends them anew from the last record that was
-// acknowledged, so that each can be compared.
+// sendWelcome tells the node where to resume each stored run, and returns those runs. Forked runs map to true
+// and are omitted from the welcome. The node resends them from the last acknowledged record, so that each
+// record can be compared.
 func (a *Aggregator) joinResponse(
 	stream iapmeshv1.AuditIngestService_ShipServer, node string, hello *iapmeshv1.ShipHello,
 ) (anew map[audit.Run]bool, err error) {
@@ -89,6 +94,7 @@ func (a *Aggregator) joinResponse(
 		return nil, fault.New(fault.Invalid, "ship: the first message must be hello, with at most %d runs",
 			ship.MaxRuns)
 	}
+
 	stored, err := runsOf(a.cfg.Dir, node)
 	if err != nil {
 		return nil, err
@@ -97,6 +103,7 @@ func (a *Aggregator) joinResponse(
 	for _, run := range stored {
 		have[run] = true
 	}
+
 	anew = map[audit.Run]bool{}
 	joinResponse := &iapmeshv1.ShipWelcome{}
 	for _, name := range hello.Runs {
@@ -117,12 +124,13 @@ func (a *Aggregator) joinResponse(
 		}
 		joinResponse.Positions = append(joinResponse.Positions, &iapmeshv1.RunPosition{Run: name, NextSeq: next})
 	}
+
 	return anew, stream.Send(
 		&iapmeshv1.ShipResponse{Message: &iapmeshv1.ShipResponse_Welcome{Welcome: joinResponse}})
 }
 
-// take takes one message; the answer is nil if there is none. The node sends the runs in anew from the last
-// record that was acknowledged.
+// handle processes one message and returns the response, or nil if there is none. anew marks the runs that
+// the node is resending from the last acknowledged record.
 func (a *Aggregator) take(
 	node string, req *iapmeshv1.ShipRequest, anew map[audit.Run]bool,
 ) (*iapmeshv1.ShipResponse, error) {
@@ -136,6 +144,7 @@ func (a *Aggregator) take(
 	default:
 		return nil, fault.New(fault.Invalid, "ship: the message has neither frames nor a checkpoint")
 	}
+
 	run, err := audit.ParseRun(name)
 	if err != nil {
 		return nil, err
@@ -148,18 +157,21 @@ func (a *Aggregator) take(
 	if err != nil {
 		return nil, err
 	}
+
 	if _, ok := anew[run]; !ok {
 		anew[run] = false
 	}
 	if l.hasForked() {
 		return a.takeForked(l, req, anew[run])
 	}
+
 	var answer *iapmeshv1.ShipResponse
 	if req.GetFrames() != nil {
 		err = l.receive(shown, maxPending)
 	} else {
 		answer, err = a.prove(l, shown)
 	}
+
 	var fork *errFork
 	switch {
 	case err == nil:
@@ -177,16 +189,16 @@ func (a *Aggregator) take(
 	return nil, err
 }
 
-// takeForked takes a message of a run of which two histories were shown. Nothing more is stored of it. The
-// node learns which of its records are stored all the same, so that it can send the others in another run: of
-// that it is sure only if it sends the run anew.
+// handleForked processes a message for a forked run, of which nothing more is stored. It still tells the node
+// which records were stored, so that the node can send the others in another run. That position is only exact
+// if the node is resending the run.
 func (a *Aggregator) takeForked(
 	l *runLog, req *iapmeshv1.ShipRequest, anew bool,
 ) (*iapmeshv1.ShipResponse, error) {
 	before := &errFork{text: "the run has forked before"}
 	if frames := req.GetFrames(); frames != nil {
 		if !anew {
-			return nil, nil // it is told with the next checkpoint
+			return nil, nil // the fork is reported with the next checkpoint
 		}
 		seq, refused, err := l.firstRefused(frames.GetFrames())
 		if err != nil || !refused {
@@ -208,7 +220,7 @@ func forkAlarm(l *runLog, fork *errFork, exact bool) *iapmeshv1.ShipResponse {
 		Fork: &iapmeshv1.ForkAlarm{Run: l.run.String(), Seq: fork.seq, Message: fork.text, Exact: exact}}}
 }
 
-// prove verifies a checkpoint, stores what it covers and acknowledges.
+// prove verifies a checkpoint, stores the records that it covers, and returns the acknowledgment.
 func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, error) {
 	key, err := a.cfg.NodeKey(l.node)
 	if err != nil {
@@ -223,6 +235,7 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 			"%s of mesh %s", c.Run,
 			c.Mesh, l.run, a.cfg.Mesh)
 	}
+
 	now := a.cfg.Now()
 	records, countersigned, err := l.prove(c, now, func() ([]byte, error) {
 		return audit.Countersign(signed, a.cfg.Node, a.cfg.Signer, now)
@@ -233,6 +246,7 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 	if err := a.keepDate(l); err != nil {
 		return nil, err
 	}
+
 	if len(records) > 0 {
 		a.inspect(l, records)
 		a.changes.note(l.runKey)
@@ -242,9 +256,9 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 		Run: l.run.String(), NextSeq: c.Size, Root: c.Root[:], Note: countersigned}}}, nil
 }
 
-// inspect counts the records that their node may not write. They are stored all the same: a record that was
-// left out would break the proof of those after it, and hold up a node whose fault is small. Whoever reads
-// them is told (read.go).
+// inspect counts the records that their node is not allowed to write. They are stored anyway, because
+// omitting a record would break the proof of later records and block a node over a minor fault. Readers see
+// them as audit.KindForged (see recordReader.read).
 func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 	if a.cfg.Writer == nil {
 		return
@@ -253,6 +267,7 @@ func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 	if w == nil {
 		return
 	}
+
 	for _, p := range records {
 		doubt := "it is no record"
 		if r, err := audit.Decode(p.raw[audit.FrameHeader:]); err == nil {
@@ -261,6 +276,7 @@ func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {
 		if doubt == "" {
 			continue
 		}
+
 		a.metrics.forged.Inc()
 		l.mu.Lock()
 		accused := l.accused

@@ -9,28 +9,29 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
-// maxJoinedBlocks is how many blocks a decisionJoiner keeps. Most decisions are in the block of their
-// outcome, or in the block before it.
+// maxJoinedBlocks is the number of blocks that a decisionJoiner caches. Most decisions are in the same block
+// as their outcome, or in the previous block.
 const maxJoinedBlocks = 4
 
-// decisionJoiner completes the outcome records of release 0.6 and earlier, which do not name their user,
-// source or keys, from their decisions. Filters and the index use the completed copy, and readers get the
-// record as it is stored. The zero value is ready for use on one segment.
+// decisionJoiner fills in the user, source and keys of outcome records from release 0.6 and earlier, using
+// the corresponding decisions. Filters and the index use the completed copy, while readers get the record as
+// it is stored. The zero value is ready for use on one segment.
 //
-// It looks only in the outcome's own segment. Otherwise the index of a pack would depend on other packs, and
-// would seem damaged once retention had deleted them. A search reports the remaining outcomes as a gap.
+// It only looks in the outcome's own segment. Otherwise the index of a pack would depend on other packs, and
+// would appear corrupt once retention had deleted them. A search reports the remaining outcomes as a coverage
+// gap.
 type decisionJoiner struct {
-	blocks map[int]map[uint64][]byte // the bodies of records, by block and sequence number
+	blocks map[int]map[uint64][]byte // record bodies, by block and sequence number
 }
 
-// needsRequest reports whether the filter asks for what an old outcome has only through its decision.
+// needsRequest reports whether the filter uses fields that an old outcome can only get from its decision.
 func (f *Filter) needsRequest() bool {
 	return f.User != "" || len(f.ProvisioningKeys) > 0 || f.Source.IsValid() || f.SessionID != "" ||
 		f.Path != "" || f.device != "" || f.Text != "" || f.lacks == auditfacts.LacksActor
 }
 
-// complete returns a completed copy of the record that the cursor has just read. It returns the record itself
-// if that lacks nothing, or if its decision is not in the blocks.
+// complete returns a completed copy of the record that the cursor has just read. It returns r itself if r is
+// already complete, or if its decision is not in blocks.
 func (j *decisionJoiner) complete(
 	reader *recordReader, at *cursor, blocks []index.Block, r *audit.Record,
 ) (*audit.Record, error) {

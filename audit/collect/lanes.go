@@ -16,15 +16,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A run is stored in lanes. Each lane is a runLog: it only grows at its end, and may jump over records. The
-// first-hand lane has what the node sent to this aggregator. Other lanes have copies, and lie in directories
-// below it. Lanes may overlap.
+// A run is stored in lanes. Each lane is a runLog, which is append-only but may skip records. The first-hand
+// lane holds the records that the node sent to this aggregator. The other lanes hold copies and are stored in
+// its subdirectories. Lanes may overlap.
 const (
 	firstHand  = ""
 	copyPrefix = "copy-"
 )
 
-// runKey names a lane of a run.
+// runKey identifies a lane of a run.
 type runKey struct {
 	node string
 	run  audit.Run
@@ -43,6 +43,7 @@ func storedLanes(dir string) ([]runKey, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var keys []runKey
 	for _, node := range names {
 		runs, err := runsOf(dir, node)
@@ -66,7 +67,7 @@ func storedLanes(dir string) ([]runKey, error) {
 	return keys, nil
 }
 
-// laneKeys lists the lanes of one node, or of all if only is empty, by node, run and lane.
+// laneKeys returns the lanes of one node, or of all nodes if only is empty, sorted by node, run and lane.
 func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 	if only != "" {
 		if err := audit.CheckName(only); err != nil {
@@ -76,6 +77,7 @@ func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 	if err := a.bucket.await(); err != nil {
 		return nil, err
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if !a.listed {
@@ -92,7 +94,8 @@ func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 		func(k runKey) bool { return only != "" && k.node != only }), nil
 }
 
-// storedRuns returns the lanes of each run of one node, or of all if only is empty, by node and run.
+// storedRuns returns the lanes of one node, or of all nodes if only is empty, grouped by run and sorted by
+// node and run.
 func (a *Aggregator) storedRuns(only string) ([][]*runLog, error) {
 	keys, err := a.laneKeys(only)
 	if err != nil {
@@ -112,24 +115,23 @@ func (a *Aggregator) storedRuns(only string) ([][]*runLog, error) {
 	return runs, nil
 }
 
-// has reports whether a segment is in the lane. It waits for a deletion.
+// has reports whether a segment is in the lane. It waits for any deletion in progress.
 func (l *runLog) has(path string) bool {
 	segments, _ := l.extent()
 	_, found := slices.BinarySearchFunc(segments, path, comparePath)
 	return found
 }
 
-// stretch is a segment with the records first ≤ seq < next.
+// stretch is a segment and its record range [first, next).
 type stretch struct {
 	segment
 	first, next uint64
 }
 
-// stretches is what is durable, with the records of each segment. Those that stand for deleted ones have
-// none.
+// stretches returns the lane's durable segments with their record ranges. A marker has an empty range.
 func (l *runLog) stretches() ([]stretch, error) { return l.stretchesIf(true) }
 
-// stretchesIf is stretches, but unless exact is true, next may be too high.
+// stretchesIf is like stretches, but if exact is false, a stretch's next may be too high.
 func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 	segments, size := l.extent()
 	all := make([]stretch, len(segments))
@@ -149,8 +151,8 @@ func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 	return all, nil
 }
 
-// nextAfter returns the first record after a closed segment. The name of the segment after it does not tell:
-// the lane may jump there.
+// nextAfter returns the sequence number after the last record of a closed segment. The following segment's
+// name cannot be used for this, because the lane may skip records.
 func (l *runLog) nextAfter(s segment) (uint64, error) {
 	if next, known := l.nexts.Load(s.path); known {
 		return next.(uint64), nil
@@ -162,6 +164,7 @@ func (l *runLog) nextAfter(s segment) (uint64, error) {
 		l.nexts.Store(s.path, edge.Seq)
 		return edge.Seq, nil
 	}
+
 	c := cursor{run: l.run, segments: []segment{s}}
 	defer c.close()
 	for next := firstOf(s.path); ; {
@@ -178,14 +181,14 @@ func (l *runLog) nextAfter(s segment) (uint64, error) {
 	}
 }
 
-// merged reads the lanes of a run as one stream of frames. A record that several lanes have comes once. If
-// they differ it comes from each, so that verification finds it.
+// merged reads the lanes of a run as a single stream of frames. A record that is in several lanes is returned
+// once. If the copies differ, each is returned, so that verification detects the difference.
 type merged struct {
 	cursors []*cursor
-	heads   []audit.Frame // of the cursors; Body is nil: the next one is to be read
+	heads   []audit.Frame // the next frame of each cursor; a nil Body means it has not been read yet
 }
 
-// merge reads lists of segments, one for each lane.
+// merge returns a merged reader over the given lists of segments, one list per lane.
 func merge(run audit.Run, lanes ...[]segment) *merged {
 	m := &merged{heads: make([]audit.Frame, len(lanes))}
 	for _, segments := range lanes {
@@ -194,7 +197,7 @@ func merge(run audit.Run, lanes ...[]segment) *merged {
 	return m
 }
 
-// next returns the next frame, whose Body holds until the call after, or io.EOF.
+// next returns the next frame, or io.EOF. The frame's Body is valid until the next call.
 func (m *merged) next() (audit.Frame, error) {
 	first := -1
 	for i, c := range m.cursors {
@@ -215,6 +218,7 @@ func (m *merged) next() (audit.Frame, error) {
 	if first < 0 {
 		return audit.Frame{}, io.EOF
 	}
+
 	f := m.heads[first]
 	for i, other := range m.heads {
 		if i == first || f.Kind == audit.RecordFrame && verify.CompareFrames(other, f) == 0 &&

@@ -8,17 +8,17 @@ import (
 	"github.com/iapmesh/iapmesh/audit/internal/index"
 )
 
-// hit is the rows of a piece that have a term.
+// hit holds the rows of a piece that contain a term.
 type hit struct {
 	index.Postings
 	field byte
 }
 
-// hits is what the index has of a piece: a list for each clause, one for termOther, and one for the events
-// and searches that the filter leaves out. It is nil if all are empty.
+// hits holds the index results for a piece: one list per clause, one for termOther, and one for the events
+// and searches that the filter excludes. It is nil if all lists are empty.
 type hits [][]hit
 
-// none reports whether no record can be selected.
+// none reports whether the hits rule out every record.
 func (h hits) none(clauses int) bool {
 	if h == nil {
 		return clauses > 0
@@ -26,13 +26,13 @@ func (h hits) none(clauses int) bool {
 	return len(h[clauses]) == 0 && slices.ContainsFunc(h[:clauses], func(l []hit) bool { return len(l) == 0 })
 }
 
-// few reports whether the hits are small enough to keep for every piece until the search ends. A network or
-// a set of routes can have thousands.
+// few reports whether the hits are small enough to keep for every piece until the search ends. A query for a
+// network or a set of routes can have thousands of hits.
 func (h hits) few() bool {
 	return !slices.ContainsFunc(h, func(list []hit) bool { return len(list) > 8 })
 }
 
-// lookUp asks the index that the pieces share, and returns what it has by part.
+// lookUp queries the index that the pieces share, and returns the hits by part.
 func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 	var one *piece
 	for _, one = range pieces {
@@ -73,7 +73,7 @@ func (s *search) lookUp(pieces map[int]*piece) (map[int]hits, error) {
 	return found, s.ctx.Err()
 }
 
-// excludes reports whether no time of a period is selected, and includes whether all are.
+// excludes reports whether a period is entirely outside the filter's time range.
 func (f *Filter) excludes(p index.Period) bool {
 	return !f.From.IsZero() && !time.UnixMicro(p.To).After(f.From) ||
 		!f.To.IsZero() && !time.UnixMicro(p.From).Before(f.To)
@@ -84,12 +84,13 @@ func (f *Filter) includes(p index.Period) bool {
 		(f.To.IsZero() || !time.UnixMicro(p.To).After(f.To))
 }
 
-// whole reports whether all rows that the index has of the piece are of the search's time and lanes.
+// whole reports whether all indexed rows of the piece are within the search's time range and are not
+// duplicated in another lane.
 func (s *search) whole(p *piece) bool {
 	return p.file != nil && p.from == 0 && s.filter.includes(p.about.Period)
 }
 
-// count counts the selected records of a piece. Mostly the index has that number.
+// count returns the number of selected records in a piece. Usually the index alone provides it.
 func (s *search) count(p *piece, found hits) (n uint32, err error) {
 	plain := found == nil || len(found[len(s.clauses)])+len(found[len(s.clauses)+1]) == 0
 	if s.whole(p) && !s.filter.needsRecords() && plain {
@@ -103,6 +104,7 @@ func (s *search) count(p *piece, found hits) (n uint32, err error) {
 			return n, nil
 		}
 	}
+
 	sel, err := s.resolve(p, found)
 	if err != nil {
 		return 0, err
@@ -111,22 +113,24 @@ func (s *search) count(p *piece, found hits) (n uint32, err error) {
 	return sel.rows.Count(), nil
 }
 
-// disjoint reports whether each row of the hits is selected, and is in one of them alone.
+// disjoint reports whether every row in the hits is a definite match and occurs in only one hit.
 func disjoint(hits []hit) bool {
 	field := hits[0].field
-	repeats := field == termKey || field == termChanged || field == termMention // in one record
+	// One record can have several terms with these fields.
+	repeats := field == termKey || field == termChanged || field == termMention
 	return field != termRequest && (!repeats || len(hits) == 1) &&
 		!slices.ContainsFunc(hits, func(h hit) bool { return h.field != field })
 }
 
-// candidates returns the rows of a piece that the index proves to be selected, and those that must be read
-// to know.
+// candidates returns the rows of a piece that definitely match according to the index, and the doubtful rows
+// that must be read to decide.
 func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful index.Set, err error) {
 	rows := p.about.Rows
 	sel, doubtful = &selection{piece: p, rows: index.NewSet(rows)}, index.NewSet(rows)
 	if sel.layout, err = p.index.Layout(p.part); err != nil {
 		return nil, doubtful, s.indexFailed(p.file, err)
 	}
+
 	for i, b := range sel.layout.Blocks {
 		if s.filter.excludes(b.Period) || i+1 < len(sel.layout.Blocks) && sel.layout.Blocks[i+1].Seq <= p.from {
 			continue
@@ -136,6 +140,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 			doubtful.AddRange(sel.rowsOf(i))
 		}
 	}
+
 	if found == nil {
 		found = make(hits, len(s.clauses)+2)
 	}
@@ -144,6 +149,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 	for _, h := range found[len(s.clauses)] {
 		add(other, h)
 	}
+
 	for _, clause := range found[:len(s.clauses)] {
 		some.Clear()
 		some.Union(other)
@@ -154,6 +160,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 		sel.rows.Intersect(some)
 	}
+
 	if omitted := found[len(s.clauses)+1]; len(omitted) > 0 {
 		some.Clear()
 		for _, h := range omitted {
@@ -161,6 +168,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 		}
 		sel.rows.Subtract(some)
 	}
+
 	sel.other = other
 	doubtful.Union(other)
 	doubtful.Intersect(sel.rows)
@@ -168,7 +176,7 @@ func (s *search) candidates(p *piece, found hits) (sel *selection, doubtful inde
 	return sel, doubtful, s.indexFailed(p.file, err)
 }
 
-// settle reads doubtful rows, and visits those that are selected.
+// settle reads the doubtful rows, and visits the ones that match.
 func (s *search) settle(sel *selection, doubtful index.Set, visit func(row)) error {
 	for block := range sel.layout.Blocks {
 		if doubtful.CountRange(sel.rowsOf(block)) == 0 {
@@ -182,7 +190,7 @@ func (s *search) settle(sel *selection, doubtful index.Set, visit func(row)) err
 	return nil
 }
 
-// resolve returns the selected records of a piece that has an index. The caller closes their cursor.
+// resolve returns the selected records of an indexed piece. The caller must close the selection's cursor.
 func (s *search) resolve(p *piece, found hits) (*selection, error) {
 	sel, doubtful, err := s.candidates(p, found)
 	if err != nil {
@@ -191,7 +199,8 @@ func (s *search) resolve(p *piece, found hits) (*selection, error) {
 	return sel, s.settle(sel, doubtful, func(r row) { sel.rows.AddRange(r.number, r.number+1) })
 }
 
-// selection returns the selected records of any piece. The caller closes their cursor.
+// selection returns the selected records of a piece, with or without an index. The caller must close the
+// selection's cursor.
 func (s *search) selection(p *piece) (*selection, error) {
 	if p.index != nil {
 		var sel *selection
@@ -207,11 +216,13 @@ func (s *search) selection(p *piece) (*selection, error) {
 			return sel, err
 		}
 	}
+
 	var numbers []uint32
 	w, err := s.scan(p, func(r row) { numbers = append(numbers, r.number) })
 	if err != nil {
 		return nil, err
 	}
+
 	sel := &selection{piece: p, layout: w.layout, rows: index.NewSet(w.rows)}
 	for _, n := range numbers {
 		sel.rows.AddRange(n, n+1)
@@ -219,9 +230,9 @@ func (s *search) selection(p *piece) (*selection, error) {
 	return sel, nil
 }
 
-// tally visits the terms of some ranges that the records of the filter's time have, with a number: of those
-// records, for termOpened a second, and for termSubject at least 1. A term may come several times. The
-// filter's other fields must be zero.
+// tally visits the terms within ranges that occur in records from the filter's time range. n is the number of
+// records with the term, except that it is a Unix time for termOpened and only a lower bound of at least 1
+// for termSubject. A term may be visited several times. The filter's other fields must be zero.
 func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) error {
 	var terms termList
 	one := func(r row) {
@@ -235,12 +246,14 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 			}
 		}
 	}
+
 	indexed, others := s.byIndex()
 	for _, p := range others {
 		if _, err := s.scan(p, one); err != nil {
 			return err
 		}
 	}
+
 	for idx, pieces := range indexed {
 		found, err := s.lookUp(pieces)
 		if err != nil {
@@ -263,6 +276,7 @@ func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) 
 			sel.cursor.close()
 			t.parts[part].mask = &sel.rows
 		}
+
 		for _, r := range ranges {
 			if err := idx.Scan(r, t.add); err != nil || t.err != nil {
 				return s.indexFailed(t.file, errors.Join(err, t.err))
@@ -281,7 +295,7 @@ type tallier struct {
 	err   error
 }
 
-// talliedPart says which rows of a part count: all, those of a mask, or none.
+// talliedPart specifies which rows of a part are counted: all of them, the rows in mask, or none.
 type talliedPart struct {
 	whole bool
 	mask  *index.Set
@@ -289,10 +303,12 @@ type talliedPart struct {
 
 func (t *tallier) add(term []byte, postings []index.Postings) {
 	whole := func(p index.Postings) bool { return p.Part < len(t.parts) && t.parts[p.Part].whole }
-	if term[0] == termSubject && slices.ContainsFunc(postings, whole) { // so no rows are read
+	// Only the presence of a subject matters, so avoid reading rows.
+	if term[0] == termSubject && slices.ContainsFunc(postings, whole) {
 		t.visit(term, 1)
 		return
 	}
+
 	var n uint64
 	for _, p := range postings {
 		switch {
@@ -306,6 +322,7 @@ func (t *tallier) add(term []byte, postings []index.Postings) {
 			n, t.err = n+uint64(among), errors.Join(t.err, err)
 		}
 	}
+
 	if n > 0 {
 		t.visit(term, n)
 	}

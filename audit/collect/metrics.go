@@ -5,7 +5,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// metrics are those of one aggregator.
+// metrics holds an aggregator's Prometheus metrics.
 type metrics struct {
 	forks, forged, unexported prometheus.Counter
 	copied, refusedCopies     prometheus.Counter
@@ -23,6 +23,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 		return auto.NewCounter(prometheus.CounterOpts{Namespace: "iapmesh", Subsystem: "audit_aggregator",
 			Name: name, Help: help})
 	}
+
 	return &metrics{
 		registerer: r,
 		exported: auto.NewCounterVec(prometheus.CounterOpts{Name: "iapmesh_audit_export_records_total",
@@ -48,8 +49,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	}
 }
 
-// export returns the counters of the records that the receiver of an export has taken and refused, and
-// registers how many wait for it.
+// export registers the gauge of an export's waiting records, and returns the counters of the records that its
+// receiver has accepted and refused.
 func (m *metrics) export(export string, waiting func() float64) (sent, refused prometheus.Counter) {
 	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{Name: "iapmesh_audit_export_waiting_records",
 		Help:        "Stored records that an export's receiver has not accepted yet.",
@@ -57,7 +58,7 @@ func (m *metrics) export(export string, waiting func() float64) (sent, refused p
 	return m.exported.WithLabelValues(export), m.refused.WithLabelValues(export)
 }
 
-// copyLag registers how far this aggregator is behind the others.
+// copyLag registers the gauge of how far this aggregator is behind the others.
 func (m *metrics) copyLag(seconds func() float64) {
 	promauto.With(m.registerer).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "iapmesh_audit_aggregator_copy_lag_seconds",

@@ -11,7 +11,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// These released types have moved to packages ship and verify, which document them.
+// These are aliases for released types that are defined and documented in packages ship and verify.
 type (
 	Shipper           = ship.Shipper
 	ShipperConfig     = ship.Config

@@ -14,10 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// ReadStore yields the records of a store that no process has open, as Aggregator.Records would, and changes
-// nothing: what no checkpoint proves stays where it is, and is left out. Errors: Conflict if an aggregator
-// has it open, Invalid if it has a newer format, Unavailable if it cannot be read. If a pack is damaged,
-// or the store uses a bucket, an error of kind Unavailable follows the records that could be read.
+// ReadStore is like Aggregator.Records for a store that no process has open. It does not modify the store:
+// records that no checkpoint covers are skipped but left in place.
+//
+// It yields Conflict if an aggregator has the store open, Invalid if the store has a newer format, and
+// Unavailable if it cannot be read. If a pack is corrupt or the store uses a bucket, it yields the readable
+// records and then Unavailable.
 func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		a, err := openOffline(dir)
@@ -26,12 +28,14 @@ func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error
 			return
 		}
 		defer a.Close()
+
 		f.Follow = false
 		for e, err := range a.Records(ctx, f) {
 			if !yield(e, err) || err != nil {
 				return
 			}
 		}
+
 		if use, err := readBucketUse(dir); err != nil {
 			yield(Entry{}, err)
 		} else if use.URL != "" {
@@ -41,20 +45,22 @@ func ReadStore(ctx context.Context, dir string, f Filter) iter.Seq2[Entry, error
 	}
 }
 
-// openOffline opens a store to read it, and keeps aggregators out meanwhile. It uses no index: that depends
-// on what the mesh knows of its nodes.
+// openOffline opens a store read-only, and locks out aggregators while it is open. It does not use the index,
+// which depends on what the mesh knows about its nodes.
 func openOffline(dir string) (*Aggregator, error) {
 	unlock, err := atomicfile.LockShared(os.Open(filepath.Join(dir, ".lock")))
-	if errors.Is(err, fs.ErrNotExist) { // it was never opened
+	if errors.Is(err, fs.ErrNotExist) { // the store has never been opened
 		unlock, err = func() error { return nil }, nil
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read audit store: %w", err)
 	}
+
 	cfg := Config{Dir: dir}
 	cfg.fill()
 	a := newAggregator(cfg, unlock)
 	a.offline = true
+
 	if err := fileformat.CheckFile(filepath.Join(dir, formatFile), formatPacks); err != nil {
 		return nil, errors.Join(fmt.Errorf("read audit store: %w", err), a.Close())
 	}

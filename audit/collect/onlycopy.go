@@ -22,24 +22,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Departure is an aggregator that is about to leave the mesh.
+// Departure describes an aggregator that is about to leave the mesh.
 type Departure struct {
-	Leaving string // its id
-	// Connections to the aggregators that run, by id. That of Leaving may be among them.
+	Leaving string // ID of the leaving aggregator
+	// Running holds connections to the running aggregators by ID, and may include Leaving.
 	Running  map[string]grpc.ClientConnInterface
-	Nodes    []*iapmeshv1.Node // all that the mesh knows, with the newest ends of their logs
+	Nodes    []*iapmeshv1.Node // all known nodes, with the latest reported ends of their logs
 	Accepted []*iapmeshv1.AcceptedLoss
 }
 
 const (
-	listWithin = 30 * time.Second // for all that one aggregator has
-	// maxInventory bounds the runs and ranges of one aggregator: a stolen one could fill the memory.
+	listWithin = 30 * time.Second // timeout for listing one aggregator's records
+	// maxInventory limits the runs and ranges read from one aggregator, so that a compromised aggregator cannot
+	// exhaust memory.
 	maxInventory = 2_000_000
 )
 
-// Check returns a Denied error unless the other aggregators have all records that the leaving one may have.
-// If that one runs, it says what it has. Else it may have any record that the mesh knows to be stored. The
-// aggregators are believed: only Prove checks records.
+// Check returns Denied unless the other aggregators have every record that the leaving aggregator may have.
+// If the leaving aggregator is running, it is asked for its inventory. Otherwise it is assumed to have any
+// record that the mesh knows was stored. Check trusts the aggregators' responses; only Prove verifies
+// records.
 func (d *Departure) Check(ctx context.Context) error {
 	for began := time.Now(); ; {
 		again, why := d.compare(ctx)
@@ -59,14 +61,16 @@ func (d *Departure) Check(ctx context.Context) error {
 	}
 }
 
-// compare says why the aggregator must stay; empty: it may leave. With again, others may still be copying.
+// compare returns the reason why the aggregator must stay, or "" if it may leave. If again is true, the
+// others may still be copying, so the caller should retry.
 func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 	others, answered, unasked := d.askOthers(ctx)
 	var wanted inventory
 	own := errors.ErrUnsupported
-	if conn := d.Running[d.Leaving]; conn != nil { // last, so that it cannot have taken more meanwhile
+	if conn := d.Running[d.Leaving]; conn != nil { // query it last, to include anything received meanwhile
 		wanted, own = listInventory(ctx, conn)
 	}
+
 	var lacking []audit.Loss
 	switch {
 	case own == nil:
@@ -78,9 +82,11 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 			return false, strings.Join(append([]string{why}, unasked...), "; ")
 		}
 	}
+
 	if len(lacking) == 0 {
 		return false, ""
 	}
+
 	records, nodes := uint64(0), map[string]bool{}
 	for _, l := range lacking {
 		records += l.Count()
@@ -91,8 +97,8 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 	return own == nil && len(answered) > 0, strings.Join(append([]string{why}, unasked...), "; ")
 }
 
-// askOthers returns what the other aggregators have together, the ids of those that have said so, and why
-// the rest has not.
+// askOthers returns the combined inventory of the other aggregators, the IDs of those that responded, and a
+// reason for each one that did not.
 func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, unasked []string) {
 	lists, errs := make([]inventory, len(d.Nodes)), make([]error, len(d.Nodes))
 	var group sync.WaitGroup
@@ -106,6 +112,7 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 		}
 	}
 	group.Wait()
+
 	all = inventory{}
 	for i, n := range d.Nodes {
 		switch {
@@ -123,8 +130,8 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 	return all, answered, unasked
 }
 
-// mayHave lists what the others lack of the whole log, apart from accepted losses. why is set if that cannot
-// be counted.
+// mayHave returns the records of the entire log that the other aggregators lack, excluding accepted losses.
+// If they cannot be determined, why explains the reason.
 func (d *Departure) mayHave(
 	ctx context.Context, others inventory, answered []string,
 ) (lacking []audit.Loss, why string) {
@@ -135,19 +142,21 @@ func (d *Departure) mayHave(
 			stored[k.node] = true
 		}
 	}
+
 	for _, id := range answered {
 		if err := wanted.addEarlierRuns(ctx, d.Running[id]); err != nil {
 			return nil, fmt.Sprintf("aggregator %s did not respond (%.200s)",
 				verify.NodeByID(d.Nodes, id).Name, err.Error())
 		}
 	}
+
 	accepted := verify.AcceptedRanges(d.Accepted)
 	for _, n := range d.Nodes {
 		end := n.AuditLogEnd
 		wanted.addBefore(n.Id, end.GetRun(), end.GetStored())
 		switch whole := []audit.Loss{{Node: n.Id, ToRun: audit.EndOfLog}}; {
 		case !verify.MakesDecisions(n):
-		case n.Id == d.Leaving && end != nil: // its spool goes with it
+		case n.Id == d.Leaving && end != nil: // its spool leaves with it
 			wanted.addBefore(n.Id, end.Run, end.Size)
 		case verify.Trusted(n) && !verify.ReportsEnd(n):
 			return nil, "node " + n.Name + " runs a release that does not report where its log ends"
@@ -157,16 +166,18 @@ func (d *Departure) mayHave(
 			return nil, "no other aggregator has any records from node " + n.Name
 		}
 	}
+
 	lacking = audit.Cover(wanted.without(others), accepted)
 	return slices.DeleteFunc(lacking, func(l audit.Loss) bool { return !l.Open() }), ""
 }
 
-// inventory has the records of each run that are stored, or that retention has deleted.
+// inventory holds, for each run, the records that are stored or that retention has deleted.
 type inventory map[runKey]ranges
 
 func listInventory(ctx context.Context, conn grpc.ClientConnInterface) (inventory, error) {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
+
 	all, client := inventory{}, iapmeshv1.NewAuditCopyServiceClient(conn)
 	for req, size := (&iapmeshv1.ListRangesRequest{}), 0; size < maxInventory; size++ {
 		page, err := client.ListRanges(ctx, req)
@@ -189,15 +200,15 @@ func listInventory(ctx context.Context, conn grpc.ClientConnInterface) (inventor
 	return nil, fault.New(fault.Exhausted, "it lists more than %d runs and ranges", maxInventory)
 }
 
-// addBefore adds the first records of a run. A name that is none adds nothing.
+// addBefore adds the records [0, next) of a run. It ignores an invalid node or run name.
 func (inv inventory) addBefore(node, run string, next uint64) {
 	if k, err := parseRunKey(node, run); err == nil {
 		inv[k] = union(inv[k], ranges{{0, next}})
 	}
 }
 
-// addEarlierRuns adds the runs that the first records of an aggregator's runs name. Nothing else shows that a
-// whole run is missing, or the end of one that is not its node's last.
+// addEarlierRuns adds the previous runs named in the first records of an aggregator's runs. This is the only
+// way to detect that an entire run is missing, or the end of a run other than a node's last.
 func (inv inventory) addEarlierRuns(ctx context.Context, conn grpc.ClientConnInterface) error {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
@@ -209,10 +220,11 @@ func (inv inventory) addEarlierRuns(ctx context.Context, conn grpc.ClientConnInt
 			break
 		}
 		if r, err := audit.Decode(found.Record); err == nil {
-			size, _ := strconv.ParseUint(r.Detail["previous_size"], 10, 63) // a first run names none
+			size, _ := strconv.ParseUint(r.Detail["previous_size"], 10, 63) // absent in a node's first run
 			inv.addBefore(r.Node, r.Detail["previous_run"], size)
 		}
 	}
+
 	switch {
 	case err == nil:
 		return fault.New(fault.Exhausted, "it has more than %d runs", maxInventory)
@@ -222,7 +234,7 @@ func (inv inventory) addEarlierRuns(ctx context.Context, conn grpc.ClientConnInt
 	return fault.FromStatus(err)
 }
 
-// without lists the records that are not among the others.
+// without returns the records that are in inv but not in others.
 func (inv inventory) without(others inventory) (lacking []audit.Loss) {
 	for _, k := range slices.SortedFunc(maps.Keys(inv), runKey.compare) {
 		for _, r := range inv[k].without(others[k]) {
@@ -233,9 +245,10 @@ func (inv inventory) without(others inventory) (lacking []audit.Loss) {
 	return lacking
 }
 
-// HandOver is for an aggregator that stops. It takes no more records, so that nodes turn to another one. Then
-// it waits a moment until another one has fetched the newest: else these would have one copy, and the
-// aggregator could not leave the mesh. AuditCopyService must be served until it returns.
+// HandOver prepares the aggregator to stop. It stops accepting records, so that nodes fail over, and then
+// waits briefly for another aggregator to fetch the newest records. Otherwise those records would have only
+// one copy, and this aggregator could not leave the mesh. AuditCopyService must be served until HandOver
+// returns.
 func (c *Copier) HandOver(ctx context.Context) {
 	c.a.stopping.Store(true)
 	ctx, cancel := context.WithTimeout(ctx, verify.CopyWithin)

@@ -9,17 +9,17 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// track yields the selected records of one node, in the order in which it wrote them or backward. It reads
-// a block only when no other node can have the next record.
+// track yields one node's selected records, in the order they were written or in reverse. It reads a block
+// only when no other node can supply the next record.
 type track struct {
 	s        *search
 	backward bool
 	node     string
-	pieces   []*piece // that were not begun, the next one first
-	bounds   []int64  // for each of them: no record of it or of those after it comes before this time
+	pieces   []*piece // pieces not yet started, in reading order
+	bounds   []int64  // for each piece, a time that no record in it or a later piece precedes in reading order
 	current  *selection
-	blocks   []int   // of current, with selected records that were not read
-	entries  []Entry // that were read and not yielded
+	blocks   []int   // unread blocks of current that contain selected records
+	entries  []Entry // entries that have been read but not yet yielded
 }
 
 func (s *search) newTrack(pieces []*piece, backward bool) *track {
@@ -29,6 +29,7 @@ func (s *search) newTrack(pieces []*piece, backward bool) *track {
 			t.node, t.pieces = p.lane.node, append(t.pieces, p)
 		}
 	}
+
 	bound := int64(math.MaxInt64)
 	if t.bounds = make([]int64, len(t.pieces)); backward {
 		slices.Reverse(t.pieces)
@@ -47,7 +48,8 @@ func (s *search) newTrack(pieces []*piece, backward bool) *track {
 
 func (t *track) ended() bool { return len(t.entries)+len(t.blocks)+len(t.pieces) == 0 }
 
-// next is the time of its next record. If that was not read yet, it is a time that does not come after it.
+// next returns the time of the track's next record. If that record has not been read yet, it returns a bound
+// that does not sort after the record.
 func (t *track) next() time.Time {
 	switch {
 	case len(t.entries) > 0:
@@ -68,8 +70,8 @@ func (t *track) compare(o *track) int {
 	return order
 }
 
-// advance begins the next piece, or reads the next block. Going backward, it keeps at most that many records
-// of it.
+// advance starts the next piece or reads the next block. When reading backward, it keeps no more than most
+// records from the block.
 func (t *track) advance(most int) (err error) {
 	if len(t.blocks) == 0 {
 		t.close()
@@ -87,10 +89,12 @@ func (t *track) advance(most int) (err error) {
 		}
 		return nil
 	}
+
 	sel, block, skip := t.current, t.blocks[0], 0
 	if t.blocks = t.blocks[1:]; t.backward {
 		skip = max(0, int(sel.rows.CountRange(sel.rowsOf(block)))-most)
 	}
+
 	run := sel.lane.run.String()
 	err = t.s.read(sel, block, sel.rows, uint32(skip), func(r row) {
 		id := audit.ID{Node: t.node, Run: run, Seq: r.frame.Seq}
@@ -109,10 +113,10 @@ func (t *track) close() {
 	}
 }
 
-// ordered visits the selected records of all nodes, merged by time, until visit returns false or, if limit is
-// not 0, that many were visited.
+// ordered visits the selected records of all nodes, merged by time. It stops when visit returns false or, if
+// limit is not 0, after limit records.
 func (s *search) ordered(backward bool, limit int, visit func(Entry) bool) error {
-	var tracks []*track // the next one first
+	var tracks []*track // sorted by the time of their next record
 	for _, pieces := range s.nodes {
 		if t := s.newTrack(pieces, backward); !t.ended() {
 			tracks = append(tracks, t)
@@ -120,6 +124,7 @@ func (s *search) ordered(backward bool, limit int, visit func(Entry) bool) error
 		}
 	}
 	slices.SortFunc(tracks, (*track).compare)
+
 	for left := cmp.Or(limit, math.MaxInt); left > 0 && len(tracks) > 0; {
 		t := tracks[0]
 		if len(t.entries) == 0 {
@@ -132,11 +137,13 @@ func (s *search) ordered(backward bool, limit int, visit func(Entry) bool) error
 			}
 			t.entries, left = t.entries[1:], left-1
 		}
+
 		if t.ended() {
 			t.close()
 			t.entries, tracks = nil, tracks[1:]
 			continue
 		}
+
 		at, _ := slices.BinarySearchFunc(tracks[1:], t, (*track).compare)
 		copy(tracks, tracks[1:at+1])
 		tracks[at] = t

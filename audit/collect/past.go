@@ -9,18 +9,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// past reads the stored records of a run again, to compare them with what its node sends a second time. It
-// goes forward: what a node repeats comes in order.
+// past rereads a run's stored records to compare them with records that the node resends. It only reads
+// forward, because a node resends records in order.
 type past struct {
 	cursor cursor
-	tree   *audit.Tree // over what was read; nil: nothing yet
-	leaf   audit.Hash  // of the record at had
-	had    uint64      // the last record that was read, plus one; 0: none since the last edge
-	before uint64      // the size at which records are missing that the last edge stands for
+	tree   *audit.Tree // the tree over the records read so far; nil before the first edge
+	leaf   audit.Hash  // leaf hash of the last record read
+	had    uint64      // seq of the last record read plus one; 0 if none since the last edge
+	before uint64      // seq of the first missing record that the last edge skipped over
 }
 
-// past returns the reader at the tree of a size, or nil if the records around it are missing here. The caller
-// holds mu.
+// past returns a reader positioned at the given tree size, or nil if the records at that position are not
+// stored here. The caller must hold mu.
 func (l *runLog) past(size uint64) (*past, error) {
 	p := l.review
 	if p == nil || (p.tree != nil && p.tree.Size() > size && p.before >= size) {
@@ -35,6 +35,7 @@ func (l *runLog) past(size uint64) (*past, error) {
 		l.review = p
 	}
 	p.cursor.segments = slices.Clone(l.segments)
+
 	for p.tree == nil || p.tree.Size() < size {
 		f, err := p.cursor.next()
 		if errors.Is(err, io.EOF) {
@@ -58,6 +59,7 @@ func (l *runLog) past(size uint64) (*past, error) {
 			p.had = f.Seq + 1
 		}
 	}
+
 	if p.tree.Size() > size {
 		return nil, nil
 	}
@@ -71,8 +73,9 @@ func (l *runLog) forgetPast() {
 	}
 }
 
-// holds reports whether a record is stored as it was sent, and whether another one is stored in its place.
-// Neither: it is missing here. The caller holds mu.
+// holds compares a resent record with the stored one. It reports whether the same record or a different one
+// is stored at that position. If both results are false, the record is not stored here. The caller must hold
+// mu.
 func (l *runLog) holds(f audit.Frame) (same, other bool, err error) {
 	if f.Seq >= l.tree.Size() {
 		return false, false, nil
@@ -85,15 +88,16 @@ func (l *runLog) holds(f audit.Frame) (same, other bool, err error) {
 	return same, !same, nil
 }
 
-// proveAgain acknowledges a checkpoint over records that are stored already: of a node that runs with an
-// older copy of its data. The caller holds mu.
+// proveAgain acknowledges a checkpoint that covers only records that are already stored. This happens when a
+// node runs with an older copy of its data. The caller must hold mu.
 func (l *runLog) proveAgain(c audit.Checkpoint, countersign func() ([]byte, error)) ([]byte, error) {
 	p, err := l.past(c.Size)
 	switch {
 	case err != nil:
 		return nil, err
 	case p == nil && l.deleted(c.Size):
-		// What is deleted cannot be compared. The node sends it in another run, so that nothing is lost.
+		// Deleted records cannot be compared. Report a fork, so that the node resends them in another run and
+		// nothing is lost.
 		return nil, &errFork{c.Size, "the records were deleted here: the node runs with an old copy of its data"}
 	case p == nil:
 		return nil, fault.New(fault.NotFound, "run %s: this aggregator has no records before %d: ask another "+
@@ -105,14 +109,15 @@ func (l *runLog) proveAgain(c audit.Checkpoint, countersign func() ([]byte, erro
 	return countersign()
 }
 
-// firstRefused returns the first record among frames that is not stored as it was sent. The run has forked,
-// so that none is taken.
+// firstRefused returns the first record in frames that is not stored exactly as sent. It is used for forked
+// runs, and stores nothing.
 func (l *runLog) firstRefused(frames []byte) (seq uint64, refused bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return 0, false, l.errClosed()
 	}
+
 	for len(frames) > 0 {
 		f, n, err := audit.DecodeFrame(frames)
 		if err != nil || n == 0 || f.Run != l.run {

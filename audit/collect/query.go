@@ -15,23 +15,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Entry is a stored record, as it is to be read.
+// Entry is a stored record, as presented to readers.
 type Entry struct {
 	ID     audit.ID
 	Record audit.Record
-	// With Filter.Newest: how many stored records are selected, also those beyond the limit.
+	// Matches is the total number of matching records, including those beyond the limit. It is set only with
+	// Filter.Newest.
 	Matches uint64
-	Copies  uint64 // of Matches: those that were copied from other aggregators
+	Copies  uint64 // how many of Matches were copied from other aggregators
 }
 
-// Records yields the selected records, oldest first as far as the clocks of the nodes agree. With Follow it
-// goes on with those that nodes send to this aggregator, and ends with ctx's error. If a pack is damaged
-// or missing, it yields the other records, and then an error of kind Unavailable.
+// Records yields the selected records, oldest first to the extent that the nodes' clocks agree. With
+// f.Follow, it continues with the records that nodes send to this aggregator, and ends with ctx's error. If a
+// pack is corrupt or missing, it yields the other records and then an Unavailable error.
 func (a *Aggregator) Records(ctx context.Context, f Filter) iter.Seq2[Entry, error] {
 	return a.records(ctx, f, nil)
 }
 
-// records is Records. It also reports what the search could not cover, unless covered is nil.
+// records implements Records. If covered is not nil, it also reports the gaps in the search's coverage.
 func (a *Aggregator) records(ctx context.Context, f Filter, covered *coverage) iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		given, wanted, more := 0, true, true
@@ -55,8 +56,8 @@ func (a *Aggregator) records(ctx context.Context, f Filter, covered *coverage) i
 	}
 }
 
-// giveStored gives what is stored now until give returns false. It returns the closed search, which says
-// where that ended.
+// yieldStored passes the matching stored records to give until give returns false. It returns the closed
+// search, whose tails mark where the stored records ended.
 func (a *Aggregator) giveStored(
 	ctx context.Context, f Filter, covered *coverage, give func(Entry) bool,
 ) (*search, error) {
@@ -76,10 +77,12 @@ func (a *Aggregator) giveStored(
 		return nil, err
 	}
 	defer s.close()
+
 	if !newest {
 		err := s.ordered(false, 0, give)
 		return s, cmp.Or(err, s.unread)
 	}
+
 	var found []Entry
 	if err := s.ordered(true, f.Limit, func(e Entry) bool {
 		found = append(found, e)
@@ -87,6 +90,7 @@ func (a *Aggregator) giveStored(
 	}); err != nil {
 		return nil, err
 	}
+
 	for _, e := range slices.Backward(found) {
 		if e.Matches, e.Copies = matches, copies; !give(e) {
 			break
@@ -95,24 +99,26 @@ func (a *Aggregator) giveStored(
 	return s, s.unread
 }
 
-// follow gives the selected records that come after the tails, until give returns false.
+// follow passes the selected records after tails to give as they arrive, until give returns false.
 func (a *Aggregator) follow(
 	ctx context.Context, selected selector, tails map[runKey]position, give func(Entry) bool,
 ) error {
 	f, followed := &selected.filter, map[runKey]*laneReader{}
-	var seen uint64 // of the changes: most runs have ended long ago, and are not looked at again
+	var seen uint64 // position in the change log, to skip the many runs that ended long ago
 	for {
 		a.mu.Lock()
 		changed := a.changed
 		a.mu.Unlock()
+
 		changes, err := a.changesAfter(seen)
 		if err != nil {
 			return err
 		}
 		slices.SortFunc(changes, func(x, y change) int { return x.run.compare(y.run) })
+
 		for _, c := range changes {
 			a.mu.Lock()
-			known := a.known[c.run] // else it has copies only
+			known := a.known[c.run] // false if the run has only copy lanes
 			a.mu.Unlock()
 			if seen = max(seen, c.position); !known || f.Node != "" && f.Node != c.run.node {
 				continue
@@ -121,6 +127,7 @@ func (a *Aggregator) follow(
 			if err != nil {
 				return err
 			}
+
 			r := followed[l.runKey]
 			if r == nil {
 				r = &laneReader{a.recordReader(l.node), cursor{run: l.run, at: tails[l.runKey], strict: true}}
@@ -132,20 +139,21 @@ func (a *Aggregator) follow(
 				return err
 			}
 		}
+
 		if err := wait.For(ctx, changed); err != nil {
 			return err
 		}
 	}
 }
 
-// laneReader reads the records of a lane as they come.
+// laneReader reads the records of a lane as they arrive.
 type laneReader struct {
 	recordReader
 	cursor cursor
 }
 
 func (r *laneReader) giveAll(ctx context.Context, s *selector, give func(Entry) bool) (more bool, err error) {
-	defer r.cursor.close() // it keeps its place
+	defer r.cursor.close() // the cursor keeps its position
 	for {
 		e, err := r.next(ctx, s)
 		if err != nil || e == nil {
@@ -157,7 +165,7 @@ func (r *laneReader) giveAll(ctx context.Context, s *selector, give func(Entry) 
 	}
 }
 
-// next reads on to the next record that is selected; nil: there is none yet.
+// next returns the next selected record, or nil if there is none yet.
 func (r *laneReader) next(ctx context.Context, s *selector) (*Entry, error) {
 	e := &Entry{}
 	for n := 1; ; n++ {
@@ -192,7 +200,7 @@ func (r *laneReader) next(ctx context.Context, s *selector) (*Entry, error) {
 	}
 }
 
-// Query serves Records.
+// Query implements AuditService by streaming the results of Records.
 func (a *Aggregator) Query(req *iapmeshv1.QueryRequest, stream iapmeshv1.AuditService_QueryServer) error {
 	f, err := filterOf(req)
 	if err != nil {

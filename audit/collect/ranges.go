@@ -11,19 +11,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Two lanes of a run have nothing but a marker of deleted records, so that the rest can be verified.
+// These lanes contain only a marker for deleted records, so that the rest of the run can be verified.
 const (
-	expiredLane = copyPrefix + "expired" // not copied, because this aggregator would delete them at once
-	deletedLane = copyPrefix + "deleted" // deleted by another aggregator; a third one may still have them
+	expiredLane = copyPrefix + "expired" // records not copied because they would be deleted immediately
+	deletedLane = copyPrefix + "deleted" // records deleted by a peer; another peer may still have them
 )
 
-// recordRange is the records first ≤ seq < next of a run.
+// recordRange is the half-open range [first, next) of a run's records.
 type recordRange struct{ first, next uint64 }
 
-// ranges are in order, and neither overlap nor touch.
+// ranges is a sorted list of record ranges that neither overlap nor touch.
 type ranges []recordRange
 
-// union takes ranges in any order.
+// union merges lists of ranges, which need not be sorted.
 func union(lists ...[]recordRange) (out ranges) {
 	all := slices.Concat(lists...)
 	slices.SortFunc(all, func(a, b recordRange) int { return cmp.Compare(a.first, b.first) })
@@ -39,7 +39,7 @@ func union(lists ...[]recordRange) (out ranges) {
 	return out
 }
 
-// without is the records that are not among the others.
+// without returns the records that are in rs but not in others.
 func (rs ranges) without(others ranges) (out ranges) {
 	for _, r := range rs {
 		for len(others) > 0 && others[0].first < r.next {
@@ -48,7 +48,7 @@ func (rs ranges) without(others ranges) (out ranges) {
 				out = append(out, recordRange{r.first, o.first})
 			}
 			if r.first = max(r.first, o.next); o.next > r.next {
-				break // it may reach into the next one
+				break // o may also overlap the next range
 			}
 			others = others[1:]
 		}
@@ -59,7 +59,7 @@ func (rs ranges) without(others ranges) (out ranges) {
 	return out
 }
 
-// within returns the first of the ranges, as far as it lies in r; false: none reaches into r.
+// within returns the intersection of r with the first range that overlaps it, or false if no range does.
 func (rs ranges) within(r recordRange) (recordRange, bool) {
 	i, _ := slices.BinarySearchFunc(rs, r.first, func(o recordRange, first uint64) int {
 		if o.next <= first {
@@ -94,31 +94,31 @@ func rangesOf(message []*iapmeshv1.RecordRange) ranges {
 	return union(all)
 }
 
-// holding is what an aggregator has of a run, in all lanes together.
+// holding describes what an aggregator stores of a run, across all lanes.
 type holding struct {
 	records ranges
-	deleted uint64 // a marker stands for the records before it
-	expired uint64 // the same, by this aggregator's own retention: they are not wanted again
+	deleted uint64 // a marker replaces the records before this seq
+	expired uint64 // like deleted, but by this aggregator's own retention; never fetched again
 }
 
-// lacks returns what is to be fetched from an aggregator that has the offer: records, and deleted ones for
-// which no marker stands here.
+// lacks returns the ranges to fetch from a peer whose holding is offer. They include missing records, and
+// records that the peer has deleted if no local marker covers them.
 func (h holding) lacks(offer holding) ranges {
 	return union(offer.records, ranges{{h.deleted, offer.deleted}}).without(h.needless())
 }
 
 func (h holding) needless() ranges { return union(h.records, ranges{{0, h.expired}}) }
 
-// accounted are the records that are stored, or that retention has deleted.
+// accounted returns the records that are stored or that retention has deleted.
 func (h holding) accounted() ranges { return union(h.records, ranges{{0, h.deleted}}) }
 
-// laneStretch is a stretch, and where it is.
+// laneStretch is a stretch together with its lane.
 type laneStretch struct {
 	stretch
 	lane *runLog
 }
 
-// stretchesOf returns the stretches of all lanes of a run, by their first records.
+// stretchesOf returns the stretches of all lanes of a run, sorted by first record.
 func (a *Aggregator) stretchesOf(run runKey) ([]laneStretch, error) {
 	lanes, err := a.lanesOf(run)
 	if err != nil {
@@ -142,7 +142,7 @@ func stretchesIn(lanes []*runLog) ([]laneStretch, error) {
 	return all, nil
 }
 
-// lanesOf returns the lanes of one run. It creates none.
+// lanesOf returns the existing lanes of a run, without creating any.
 func (a *Aggregator) lanesOf(run runKey) (lanes []*runLog, err error) {
 	keys, err := a.laneKeys(run.node)
 	if err != nil {
@@ -163,13 +163,13 @@ func (a *Aggregator) lanesOf(run runKey) (lanes []*runLog, err error) {
 
 func (a *Aggregator) holding(run runKey) (holding, error) { return a.holdingWithout(run, "") }
 
-// holdingWithout leaves out the segment that has a path.
+// holdingWithout returns the holding of a run, ignoring the segment at path.
 func (a *Aggregator) holdingWithout(run runKey, path string) (holding, error) {
 	stretches, err := a.stretchesOf(run)
 	return holdingOf(slices.DeleteFunc(stretches, func(st laneStretch) bool { return st.path == path })), err
 }
 
-// intact are its records, apart from those that are known to be damaged.
+// intact returns the stretch's records, excluding those known to be damaged.
 func (st laneStretch) intact() ranges {
 	return ranges{{st.first, st.next}}.without(st.lane.archive.damage.of(st.path).Bad)
 }
@@ -189,25 +189,25 @@ func holdingOf(stretches []laneStretch) (h holding) {
 	return h
 }
 
-// changeLog knows in which order the runs have last got records, so that another aggregator need not compare
-// all of them each time. Positions begin at random: one from before a restart is then unknown.
+// changeLog tracks the order in which runs last received records, so that a peer need not compare every run
+// each time. Positions start at a random value, so that a position from before a restart is not recognized.
 type changeLog struct {
 	mu   sync.Mutex
-	runs map[runKey]uint64 // the position of each one's last change; nil: nobody has asked yet
+	runs map[runKey]uint64 // position of each run's last change; nil until first requested
 	last uint64
-	// The last position with which an aggregator has come back: it has fetched what there was until then.
+	// fetched is the last position up to which a peer is known to have fetched everything.
 	fetched uint64
 	askedAt time.Time
 }
 
-// awaited reports whether another aggregator is copying from this one, and none has the last change yet.
+// awaitsCopy reports whether a peer is copying from this aggregator and no peer has the latest change yet.
 func (c *changeLog) awaited() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.fetched != c.last && time.Since(c.askedAt) < verify.EndsWithin
 }
 
-// note takes a change that is durable.
+// note records a change to a run. The change must already be durable.
 func (c *changeLog) note(k runKey) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -221,17 +221,18 @@ func (c *changeLog) add(k runKey) {
 	}
 }
 
-// change is a run, and the position of its last change.
+// change holds a run and the position of its last change.
 type change struct {
 	run      runKey
 	position uint64
 }
 
-// changesAfter lists the runs that have changed after a position, the oldest change first.
+// changesAfter returns the runs that have changed after a position, oldest change first.
 func (a *Aggregator) changesAfter(position uint64) (changes []change, err error) {
-	if err := a.bucket.await(); err != nil { // not with the lock, which nodes that send wait for
+	if err := a.bucket.await(); err != nil { // wait before locking, so that ingestion is not blocked
 		return nil, err
 	}
+
 	c := &a.changes
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -245,6 +246,7 @@ func (a *Aggregator) changesAfter(position uint64) (changes []change, err error)
 			c.add(k)
 		}
 	}
+
 	c.askedAt = time.Now()
 	if position == c.last {
 		c.fetched = position
@@ -253,6 +255,7 @@ func (a *Aggregator) changesAfter(position uint64) (changes []change, err error)
 	if position > c.last {
 		position = 0
 	}
+
 	for k, at := range c.runs {
 		if at > position {
 			changes = append(changes, change{k, at})

@@ -11,14 +11,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Events is the Kind by which a Filter selects events. No record has this kind: they are stored as outcomes.
+// Events is the Filter.Kind that selects events. No record has this kind, because events are stored as
+// outcomes.
 const Events audit.Kind = "event"
 
-// Searches is the Kind by which a Filter selects the records of searches and exports of the audit log. They
-// are stored as audit.KindAdmin, because older releases treat an unknown kind as forged.
+// Searches is the Filter.Kind that selects the records of audit log searches and exports. They are stored as
+// audit.KindAdmin, because older releases treat an unknown kind as forged.
 const Searches audit.Kind = "search"
 
-// kindOf is the kind by which a search finds a record.
+// kindOf returns the kind that searches use for a record.
 func kindOf(r *audit.Record) audit.Kind {
 	if r.IsEvent() {
 		return Events
@@ -26,15 +27,16 @@ func kindOf(r *audit.Record) audit.Kind {
 	return r.Kind
 }
 
-// RecordOfReading says that an owner has asked for the recording of a request. Only a control node may write
-// it. It is written before the search, so it has the id as the owner has given it.
+// RecordOfReading returns the audit record for an owner's access to the recording of a request. Only a
+// control node may write it. It is written before the search runs, so it contains the request ID as the owner
+// entered it.
 func RecordOfReading(by audit.Actor, request string, now time.Time) *audit.Record {
 	request = fmt.Sprintf("%.64s", request)
 	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: by, RequestID: request,
 		Detail: map[string]string{"action": audit.ActionReadRecording, "request": request}}
 }
 
-// CheckRequestID refuses a text that is neither the id of a request nor enough of its beginning.
+// CheckRequestID returns Invalid unless id is a request ID or a long enough prefix of one.
 func CheckRequestID(id string) error {
 	if len(id) < audit.ShortID {
 		return fault.New(fault.Invalid, "request id %q: specify at least the first "+
@@ -50,12 +52,14 @@ func mayBeRequestID(text string) bool {
 	return len(text) >= audit.ShortID && len(text) <= 64 && strings.Trim(text, "0123456789abcdef-") == ""
 }
 
-// readsRequest reports whether a record is a reading that names this request by the beginning of its id.
+// readsRequest reports whether r logs an access to the recording of the given request, which r may identify
+// by an ID prefix.
 func readsRequest(r *audit.Record, id string) bool {
 	return r.IsReading() && r.RequestID != "" && mayBeRequestID(id) && beginsID(id, r.RequestID)
 }
 
-// shortened is as much of a request id as each record has that it selects. Other texts stay whole.
+// shortened truncates a request ID to the prefix that every matching record contains. It returns other
+// strings unchanged.
 func shortened(text string) string {
 	if mayBeRequestID(text) {
 		return text[:audit.ShortID]
@@ -63,15 +67,15 @@ func shortened(text string) string {
 	return text
 }
 
-// RecordingService serves RecordingService. Apart from exports and copies, content leaves an aggregator only
-// here.
+// RecordingService implements the RecordingService RPCs. Apart from exports and replication, it is the only
+// way for record content to leave an aggregator.
 type RecordingService struct {
 	iapmeshv1.UnimplementedRecordingServiceServer
 	Aggregator *Aggregator
-	Admit      func(context.Context) error // returns nil if the caller may read content; it is required
+	Admit      func(context.Context) error // required; returns nil if the caller may read content
 }
 
-// ReadRecording implements RecordingService. The caller is checked again before each message.
+// ReadRecording implements RecordingService. The caller's authorization is checked again before each message.
 func (s RecordingService) ReadRecording(
 	req *iapmeshv1.ReadRecordingRequest, stream iapmeshv1.RecordingService_ReadRecordingServer,
 ) error {
@@ -82,6 +86,7 @@ func (s RecordingService) ReadRecording(
 	if err := CheckRequestID(req.GetRequestId()); err != nil {
 		return fault.ToStatus(err)
 	}
+
 	f := Filter{Kind: Events, RequestID: req.GetRequestId(), Node: req.GetNode()}
 	for e, err := range s.Aggregator.Records(ctx, f) {
 		if err == nil {

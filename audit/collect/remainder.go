@@ -5,22 +5,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// An evicted node may upload what it decided before it heard of that, and no more than it can have. Otherwise
-// a thief could go on filling this disk and this memory. This is counted from the start of the process.
+// An evicted node may still upload the decisions that it made before learning of its eviction. These limits,
+// counted from the start of the aggregator's process, prevent an attacker who controls the node from filling
+// the disk or memory.
 const (
-	maxRemainder        = 1 << 30 // bytes of frames: a spool's default
+	maxRemainder        = 1 << 30 // bytes of frames; the default size of a spool
 	maxRemainderRuns    = 32
-	maxRemainderPending = 8 << 20 // bytes of a run that wait for a checkpoint; a node signs one each second
+	maxRemainderPending = 8 << 20 // bytes per run awaiting a checkpoint; a node signs one every second
 )
 
-// remainder is what a node has uploaded since it was evicted.
+// remainder counts what a node has uploaded since it was evicted.
 type remainder struct {
 	bytes int
 	runs  map[audit.Run]bool
 }
 
-// admit takes note of frames, nil for a checkpoint, or refuses them. It returns how many bytes of the run may
-// wait for a checkpoint.
+// admit charges frames to an evicted node's upload limits, and returns Exhausted if they are exceeded. frames
+// is nil for a checkpoint. admit returns how many bytes of the run may wait for a checkpoint.
 func (a *Aggregator) admit(node string, run audit.Run, frames []byte) (maxPending int, err error) {
 	trusted := a.cfg.Trusted == nil || a.cfg.Trusted(node)
 	a.mu.Lock()
@@ -29,6 +30,7 @@ func (a *Aggregator) admit(node string, run audit.Run, frames []byte) (maxPendin
 		delete(a.remainders, node)
 		return a.cfg.MaxPending, nil
 	}
+
 	r := a.remainders[node]
 	if r == nil {
 		r = &remainder{runs: map[audit.Run]bool{}}
@@ -40,6 +42,7 @@ func (a *Aggregator) admit(node string, run audit.Run, frames []byte) (maxPendin
 				"accepts no more",
 			node, r.bytes, len(r.runs))
 	}
+
 	r.bytes += len(frames)
 	r.runs[run] = true
 	return maxRemainderPending, nil

@@ -12,25 +12,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
-// When a lane is opened, its last segment may end with a write that a crash has torn. That was never
-// acknowledged, and is cut off. It may also be damaged, and then what follows must not be cut off.
+// When a lane is opened, its last segment may end with a write that was torn by a crash. Such a write was
+// never acknowledged, so it is truncated. The segment may instead be corrupt, in which case the data after
+// the corruption must be kept.
 
-// afterBreak is what a segment has after the place where its frames stop following each other.
+// afterBreak describes what a segment contains after its first discontinuity.
 type afterBreak struct {
-	signed bool // it has a checkpoint or an edge: so the write may have been finished
-	// The last checkpoint and its edge, if a later write than the broken one has stored them; else nil.
+	signed bool // a checkpoint or an edge follows, so the write may have completed
+	// note and tree are the last checkpoint and its edge, if a write after the broken one stored them.
+	// Otherwise they are nil.
 	note []byte
 	tree *audit.Tree
 	end  int64
 }
 
-// readAfterBreak reads on from where scanUntilBreak has found the last checkpoint or edge.
+// readAfterBreak continues reading from the last checkpoint or edge that scanUntilBreak found.
 func readAfterBreak(s segment, run audit.Run, from int64) (after afterBreak, err error) {
 	c := cursor{run: run}
 	defer c.close()
 	var note []byte
 	var size uint64
 	later := false
+
 	for f, err := range c.within(s, from, s.end) {
 		if err != nil {
 			return after, err
@@ -49,7 +52,8 @@ func readAfterBreak(s segment, run audit.Run, from int64) (after afterBreak, err
 	return after, nil
 }
 
-// keepCut copies what is about to be cut off a file to keptDir, unless only a crash explains it.
+// keepCut copies the data that is about to be truncated from a file to keptDir, unless it is clearly just a
+// torn write.
 func (l *runLog) keepCut(path string, from int64) error {
 	f, err := os.Open(path)
 	if err != nil {
@@ -60,9 +64,11 @@ func (l *runLog) keepCut(path string, from int64) error {
 	if err != nil {
 		return err
 	}
+
 	if after, err := readAfterBreak(segment{path: path, end: info.Size()}, l.run, from); !after.signed {
 		return err
 	}
+
 	cut, err := io.ReadAll(io.NewSectionReader(f, from, info.Size()-from))
 	if err != nil {
 		return err
@@ -74,9 +80,9 @@ func (l *runLog) keepCut(path string, from int64) error {
 	return atomicfile.Write(kept, cut, 0o600)
 }
 
-// keepUnreadable moves a segment to keptDir if the disk cannot read it, and reports whether it has. Else its
-// lane could not be opened, and no search would work. Its records are then missing, and are copied again.
-// Wrong permissions are left for the administrator to correct.
+// keepUnreadable moves a segment that the disk cannot read to keptDir, and reports whether it did. Otherwise
+// the lane could not be opened and every search would fail. The segment's records then count as missing, and
+// are copied again. Permission errors are left for the administrator to fix.
 func (l *runLog) keepUnreadable(why error) bool {
 	var ofFile *os.PathError
 	if !errors.As(why, &ofFile) || filepath.Dir(ofFile.Path) != l.dir ||

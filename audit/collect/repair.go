@@ -17,13 +17,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditlog/verify"
 )
 
-// No segment is written again, because readers and exports remember offsets. A repair stores its records in
-// copy lanes, proved like all copies, and then takes it out of its lane.
+// Segments are never rewritten, because readers and exports remember offsets. A repair stores the segment's
+// records in copy lanes, verifying them like any other copy, and then removes the segment from its lane.
 
 const (
-	// askWithin is how long the Scrubber waits for another aggregator. What has come by then is kept.
+	// askTimeout is how long the Scrubber waits for another aggregator. Records received by then are kept.
 	askWithin = 30 * time.Second
-	// salvageBytes of records are stored at once.
+	// salvageBytes is the batch size for storing salvaged records.
 	salvageBytes = 4 << 20
 )
 
@@ -31,7 +31,7 @@ const (
 type repair struct {
 	*Scrubber
 	damage
-	x *examination // nil: the segment is gone
+	x *examination // nil if the segment no longer exists
 }
 
 var (
@@ -39,12 +39,14 @@ var (
 	errNoCopies = errors.New("there is no copy, because the audit-store feature is not enabled")
 )
 
-// repair replaces a damaged segment, or leaves it as it is if its loss is accepted. Else it says why not.
+// repair replaces a damaged segment, or leaves it unchanged if its loss has been accepted. If it can do
+// neither, it returns the reason.
 func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	a, path := s.a, d.path(s.a.cfg.Dir)
 	if err := a.bucket.await(); err != nil {
 		return err
 	}
+
 	x, err := a.examine(ctx, d.lane(), path)
 	if err != nil {
 		return err
@@ -52,11 +54,13 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	if x == nil {
 		d.Bad, d.Readable = union(d.Bad, ranges{d.Records}), false
 	}
+
 	r, copies := &repair{s, d, x}, a.converts.Load()
-	obstacle := errNoCopies // release 0.2, which may come back until then, reads no copy lanes
+	obstacle := errNoCopies // a rollback to release 0.2 is still possible, and it cannot read copy lanes
 	if copies {
 		obstacle = cmp.Or(r.fetch(ctx), errNoCopy)
 	}
+
 	lost, err := r.elsewhereLacks(d.Bad)
 	if err != nil {
 		return err
@@ -65,29 +69,30 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	switch {
 	case err != nil:
 		return err
-	case x == nil && !copies: // another aggregator may have had some of its records from the start
+	case x == nil && !copies: // some of its records may have been sent to another aggregator
 		return r.replace(ctx, lost)
 	case len(open) > 0 && d.State == damageOpen:
 		return obstacle
-	case len(open) > 0: // a restore has undone the acceptance
+	case len(open) > 0: // a restore has rolled back the acceptance
 		return r.become(damageOpen)
 	case d.Readable && (!copies || len(lost) > 0 && slices.Equal(lost, d.Bad)):
 		return r.become(damageAccepted)
 	}
+
 	if err := r.salvage(ctx, lost); err != nil {
 		return err
 	}
 	return r.replace(ctx, lost)
 }
 
-// become gives the entry another state; an empty one takes it off the list.
+// setState changes the state of the damage entry. An empty state removes the entry from the list.
 func (r *repair) become(state damageState) error {
 	r.a.upkeep.Lock()
 	defer r.a.upkeep.Unlock()
 	return r.settle(state)
 }
 
-// settle is become for a caller that holds upkeep.
+// setStateLocked is like setState, but the caller must hold upkeep.
 func (r *repair) settle(state damageState) error {
 	if r.State == state || r.a.isClosed() {
 		return nil
@@ -96,13 +101,13 @@ func (r *repair) settle(state damageState) error {
 	return r.a.archive.damage.put(r.damage)
 }
 
-// elsewhereLacks returns the records that no other segment has, and that retention has not deleted.
+// elsewhereLacks returns the wanted records that are in no other segment and that retention has not deleted.
 func (r *repair) elsewhereLacks(wanted ranges) (ranges, error) {
 	h, err := r.a.holdingWithout(r.run(), r.path(r.a.cfg.Dir))
 	return wanted.without(h.accounted()), err
 }
 
-// fetch asks the other aggregators for what the segment has lost, until it is all here.
+// fetch requests the segment's lost records from each peer in turn, until all are recovered.
 func (r *repair) fetch(ctx context.Context) (failure error) {
 	for _, peer := range r.copier.cfg.Peers() {
 		wanted, err := r.elsewhereLacks(r.Bad)
@@ -122,8 +127,8 @@ func (r *repair) fetch(ctx context.Context) (failure error) {
 	return failure
 }
 
-// ask stores what another aggregator has of some records, as far as it is proved. saw gets its whole answer,
-// unless it is nil.
+// ask fetches the wanted records from a peer and stores those that can be verified. If saw is not nil, it
+// receives all frames of the response.
 func (s *Scrubber) ask(ctx context.Context, peer string, run runKey, wanted ranges, saw func([]byte)) error {
 	client, release, err := s.copier.cfg.Connect(peer)
 	if err != nil {
@@ -135,12 +140,14 @@ func (s *Scrubber) ask(ctx context.Context, peer string, run runKey, wanted rang
 	return (&copyPeer{Copier: s.copier, name: peer, saw: saw}).fetch(ctx, client, run, wanted)
 }
 
-// combine proves the parts that are damaged both here and in another aggregator's answer, in other records.
+// combine recovers parts that are corrupt both here and in a peer's response, but in different records, by
+// merging the intact frames of both.
 func (r *repair) combine(ctx context.Context, answer []byte) error {
 	wanted, err := r.elsewhereLacks(r.Bad)
 	if err != nil || len(wanted) == 0 || len(answer) == 0 || r.x == nil {
 		return err
 	}
+
 	var frames []audit.Frame
 	add := func(f audit.Frame) error {
 		if f.Run == r.damage.Run && wanted.overlap(max(f.Seq, 1)-1, f.Seq+1) {
@@ -149,19 +156,22 @@ func (r *repair) combine(ctx context.Context, answer []byte) error {
 		}
 		return nil
 	}
+
 	for f, n, _ := audit.DecodeFrame(answer); n > 0; f, n, _ = audit.DecodeFrame(answer) {
-		_ = add(f) // it cannot fail
+		_ = add(f) // cannot fail
 		answer = answer[n:]
 	}
 	if _, err := r.x.read(ctx, add); err != nil {
 		return err
 	}
+
 	slices.SortStableFunc(frames, verify.CompareFrames)
 	frames = slices.CompactFunc(frames, func(x, y audit.Frame) bool { return verify.CompareFrames(x, y) == 0 })
 	to, err := r.receiver(wanted)
 	if err != nil {
 		return err
 	}
+
 	p := prover{keep: true}
 	var parts []part
 	for _, f := range frames {
@@ -172,15 +182,15 @@ func (r *repair) combine(ctx context.Context, answer []byte) error {
 	return to.store(parts)
 }
 
-// receiver verifies and stores parts as if the damaged segment were gone.
+// receiver returns a receiver that verifies and stores parts as if the damaged segment did not exist.
 func (r *repair) receiver(wanted ranges) (*receiver, error) {
 	key, err := r.a.cfg.NodeKey(r.Node)
 	return &receiver{Copier: r.copier, run: r.run(), key: key, wanted: wanted,
 		replaces: r.path(r.a.cfg.Dir)}, err
 }
 
-// salvage copies the intact parts of the segment. It returns nil if other segments, which it has just read,
-// have all its records but those that are lost.
+// salvage copies the segment's intact parts to a copy lane. It returns nil only after checking that other
+// segments hold all of the segment's records, except the lost ones.
 func (r *repair) salvage(ctx context.Context, lost ranges) error {
 	whole := union(ranges{r.Records}).without(lost)
 	wanted, err := r.elsewhereLacks(whole)
@@ -190,6 +200,7 @@ func (r *repair) salvage(ctx context.Context, lost ranges) error {
 	if err != nil {
 		return fmt.Errorf("copy its intact records: %w", err)
 	}
+
 	others, err := r.a.stretchesOf(r.run())
 	if err != nil {
 		return err
@@ -201,6 +212,7 @@ func (r *repair) salvage(ctx context.Context, lost ranges) error {
 			}
 		}
 	}
+
 	if wanted, err = r.elsewhereLacks(whole); err == nil && len(wanted) > 0 {
 		err = errors.New("its copy is not complete yet")
 	}
@@ -212,6 +224,7 @@ func (r *repair) copyParts(ctx context.Context, wanted ranges) error {
 	if err != nil {
 		return err
 	}
+
 	var parts []part
 	size := 0
 	_, err = r.x.judge(ctx, func(p *part) error {
@@ -232,8 +245,9 @@ func (r *repair) copyParts(ctx context.Context, wanted ranges) error {
 	return errors.Join(err, to.store(parts))
 }
 
-// replace takes the segment out of its lane. Its file is kept if it is evidence, or if records are lost with
-// it. An object stays in the bucket, where other aggregators count on it, until retention deletes it.
+// replace removes the segment from its lane. The file is kept if it is evidence of tampering, or if some of
+// its records are lost. An object stays in the bucket until retention deletes it, because other aggregators
+// rely on it.
 func (r *repair) replace(ctx context.Context, lost ranges) error {
 	a, path := r.a, r.path(r.a.cfg.Dir)
 	a.upkeep.Lock()
@@ -247,11 +261,13 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 	case x != nil:
 		r.Name, r.Remote = x.name, x.remote
 	}
+
 	state := damageReplaced
 	if !r.Remote && (r.Lane != firstHand || standsForDeleted(path)) {
-		state = "" // nobody will look for it
+		state = "" // no export or listing will need the entry
 	}
-	// First the list, so that no export passes over its records.
+
+	// Update the damage list first, so that no export skips the segment's records.
 	if err := r.settle(state); err != nil {
 		return errors.Join(err, r.settle(damageOpen))
 	}
@@ -260,6 +276,7 @@ func (r *repair) replace(ctx context.Context, lost ranges) error {
 			return errors.Join(err, r.settle(damageOpen))
 		}
 	}
+
 	a.changes.note(r.run())
 	a.stored()
 	if len(lost) == 0 && x != nil {

@@ -13,26 +13,26 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// deletedSuffix ends the name of the small file that stands for the deleted files of a run: an edge with the
-// time of the deletion, and the last checkpoint over the deleted records. So the rest can be proved, the next
-// run finds the one that it names, and the node sends nothing again. It is never written to, and sorts before
-// the file that begins with the same record.
+// deletedSuffix is the file name suffix of a marker, the small file that replaces a run's deleted files. A
+// marker holds an edge with the deletion time, and the last checkpoint over the deleted records. It keeps the
+// remaining records verifiable, lets the next run's reference to this run be checked, and stops the node from
+// resending. A marker is never appended to, and sorts before the file that starts at the same record.
 const deletedSuffix = ".deleted.segment"
 
 func standsForDeleted(path string) bool { return strings.HasSuffix(path, deletedSuffix) }
 
-// expiry says which files are deleted: those that were last written no later than this.
+// expiry holds the retention cutoffs. Files last written at or before a cutoff are deleted.
 type expiry struct {
-	now       time.Time // dates the deletion
-	confirmed time.Time // by which the age of a file is measured
-	old       time.Time // for their age, if all their records are exported
-	excess    time.Time // for the size of the store
-	exported  uint64    // the first record of the run that is not exported
-	bucket    *bucket   // nil: all files are on the disk
+	now       time.Time // the deletion time to record
+	confirmed time.Time // the time against which a file's age is measured
+	old       time.Time // age cutoff; applies only to files whose records are all exported
+	excess    time.Time // cutoff that enforces the store's size limit
+	exported  uint64    // seq of the run's first record that has not been exported
+	bucket    *bucket   // nil if all files are on the local disk
 }
 
-// DeleteOld deletes what Config.Keep and Config.KeepBytes do not keep: whole files, the first ones of each
-// run. It measures their age by the confirmed time of Config.Clock.
+// DeleteOld enforces Config.Keep and Config.KeepBytes by deleting whole files from the start of each run. It
+// measures their age against the confirmed time of Config.Clock.
 func (a *Aggregator) DeleteOld() error {
 	if a.cfg.Keep == 0 && a.cfg.KeepBytes == 0 {
 		return nil
@@ -42,12 +42,13 @@ func (a *Aggregator) DeleteOld() error {
 		shared = a.bucket
 	}
 	if shared.current() != nil {
-		return nil // what the others keep is not known; BucketTrouble says why
+		return nil // the other aggregators' retention is unknown; BucketTrouble reports why
 	}
+
 	a.upkeep.Lock()
 	defer a.upkeep.Unlock()
 	var files []segmentInfo
-	first := map[runKey]time.Time{} // when the first file of a run was last written
+	first := map[runKey]time.Time{} // modification time of each lane's first file
 	keys, err := a.laneKeys("")
 	errs := []error{err}
 	for _, k := range keys {
@@ -67,6 +68,7 @@ func (a *Aggregator) DeleteOld() error {
 			}
 		}
 	}
+
 	x := expiry{now: a.cfg.Now(), confirmed: a.cfg.Clock.Confirmed(), excess: excess(files, a.cfg.KeepBytes)}
 	if a.cfg.Keep > 0 {
 		x.old = x.confirmed.Add(-a.cfg.Keep)
@@ -76,6 +78,7 @@ func (a *Aggregator) DeleteOld() error {
 	}
 	a.noteExcess(x.excess)
 	errs = append(errs, deleteKept(a.cfg.Dir, x.old), deleteKept(a.cfg.Dir, x.excess))
+
 	for k, written := range first {
 		if written.After(x.old) && written.After(x.excess) {
 			continue
@@ -90,8 +93,9 @@ func (a *Aggregator) DeleteOld() error {
 	return errors.Join(errs...)
 }
 
-// keepDate dates the file that a run has just written to by the latest time that it may be. By a clock that
-// was set back, all records in it would be old once the clock is right.
+// keepDate handles a clock that was set back, by setting the modification time of the file just written to
+// the latest possible current time. Otherwise all records in the file would appear old once the clock is
+// corrected.
 func (a *Aggregator) keepDate(l *runLog) error {
 	now := a.cfg.Clock.Read()
 	if now.Jump() >= 0 {
@@ -103,13 +107,14 @@ func (a *Aggregator) keepDate(l *runLog) error {
 		return nil
 	}
 	err := os.Chtimes(l.segments[len(l.segments)-1].path, time.Time{}, now.Latest)
-	if err != nil && !errors.Is(err, os.ErrNotExist) { // it is in a pack, so nothing was written to it
+	if err != nil && !errors.Is(err, os.ErrNotExist) { // a missing file was packed, not written to
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}
 	return nil
 }
 
-// excess is when the newest of the files was last written that are too many; zero: none is.
+// excess returns the modification time of the newest file that does not fit within keep bytes, or zero if all
+// files fit.
 func excess(files []segmentInfo, keep int64) time.Time {
 	slices.SortFunc(files, func(a, b segmentInfo) int { return b.written.Compare(a.written) })
 	var sum int64
@@ -121,7 +126,7 @@ func excess(files []segmentInfo, keep int64) time.Time {
 	return time.Time{}
 }
 
-// exported is the first record of a run that some export has not sent.
+// exported returns the sequence number of a run's first record that some export has not sent yet.
 func (a *Aggregator) exported(k runKey) uint64 {
 	a.mu.Lock()
 	exporters := slices.Clone(a.exporters)
@@ -135,7 +140,7 @@ func (a *Aggregator) exported(k runKey) uint64 {
 	repaired := a.archive.damage.in(runKey{k.node, k.run, firstHand})
 	unsent := func(d damage) bool { return d.Records.next > next }
 	if k.lane != firstHand && !slices.ContainsFunc(repaired, unsent) {
-		return math.MaxUint64 // exports send no copies but those that replace a damaged segment
+		return math.MaxUint64 // exports only send copies that replace a damaged segment
 	}
 	return next
 }
@@ -160,14 +165,15 @@ func (a *Aggregator) expire(l *runLog, x expiry) error {
 	return err
 }
 
-// expire deletes the run's first files, and returns which records were in them. The file that stands for them
-// is written first, so that a process that ends in between leaves a log that can be proved.
+// expire deletes the lane's oldest files and returns the range of records that they held. It writes the
+// marker first, so that the log stays verifiable after a crash.
 func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.closed {
 		return 0, 0, l.errClosed()
 	}
+
 	n, to, err := l.expired(l.segments, l.tree.Size(), x)
 	if n == 0 {
 		return 0, 0, err
@@ -176,11 +182,13 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	if err != nil || stands.path == "" {
 		return 0, 0, err
 	}
+
 	from = firstOf(l.segments[0].path)
 	if n == len(l.segments) {
-		_ = l.rest() // its content is synced
+		_ = l.rest() // the data has already been synced
 	}
 	l.forgetPast()
+
 	var left []segment
 	for _, s := range l.segments[:n] {
 		l.indexers.Delete(s.path)
@@ -196,8 +204,8 @@ func (l *runLog) expire(x expiry) (from, to uint64, err error) {
 	return from, to, err
 }
 
-// expired returns how many of the first segments are to be deleted, and the record after them. size is the
-// record after the last segment.
+// expired returns the number of leading segments to delete, and the sequence number that follows them. size
+// is the sequence number that follows the last segment.
 func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to uint64, err error) {
 	for i, s := range segments {
 		if standsForDeleted(s.path) {
@@ -207,6 +215,7 @@ func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to u
 		if err != nil {
 			return 0, 0, l.errDelete(err)
 		}
+
 		next := size
 		if i+1 < len(segments) {
 			next = firstOf(segments[i+1].path)
@@ -220,7 +229,8 @@ func (l *runLog) expired(segments []segment, size uint64, x expiry) (n int, to u
 	return n, to, nil
 }
 
-// standFor writes the file that stands for others. It writes none if no checkpoint is in them.
+// writeMarker writes the marker that replaces the deleted segments. It writes nothing if they contain no
+// checkpoint.
 func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
 	data, next, err := l.markerFor(deleted, now)
 	if data == nil {
@@ -233,7 +243,8 @@ func (l *runLog) standFor(deleted []segment, now time.Time) (segment, error) {
 	return segment{path, int64(len(data)), l.archive}, nil
 }
 
-// markerFor returns the content of the file that stands for others, and the record after them; or nil.
+// markerFor returns the contents of the marker for the deleted segments, and the sequence number that follows
+// them. It returns nil if they contain no checkpoint.
 func (l *runLog) markerFor(deleted []segment, now time.Time) (data []byte, next uint64, err error) {
 	for _, s := range slices.Backward(deleted) {
 		_, tree, note, err := scan(s, l.run)
@@ -250,7 +261,7 @@ func (l *runLog) markerFor(deleted []segment, now time.Time) (data []byte, next 
 	return nil, 0, nil
 }
 
-// deleted reports whether the records around a size were deleted. The caller holds mu.
+// deleted reports whether the records at the given tree size have been deleted. The caller must hold mu.
 func (l *runLog) deleted(size uint64) bool {
 	return slices.ContainsFunc(l.segments, func(s segment) bool {
 		return standsForDeleted(s.path) && size < firstOf(s.path)
@@ -261,15 +272,15 @@ func (l *runLog) errDelete(err error) error {
 	return fault.New(fault.Unavailable, "delete old records of run %s of %s: %w", l.run, l.node, err)
 }
 
-// endOld ends a file after a day if records are deleted for their age: else the first ones in it would wait
-// for the last ones. The caller holds mu.
+// rotateDaily starts a new file after a day if age-based retention is enabled. Otherwise a file's first
+// records could not be deleted until its last records expired. The caller must hold mu.
 func (l *runLog) endOld(now time.Time) error {
 	if !l.daily || now.Sub(l.begunAt) < 24*time.Hour {
 		return nil
 	}
 	l.begunAt = now
 	if n := len(l.segments); n == 0 || firstOf(l.segments[n-1].path) == l.tree.Size() {
-		return nil // no record is in it
+		return nil // the file has no records
 	}
 	return l.begin()
 }

@@ -17,31 +17,32 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// runLog is one lane of a run of a node: its files, and what came in and no checkpoint has proved yet.
+// runLog is one lane of a node's run. It holds the lane's files, and the received records that are waiting
+// for a checkpoint.
 type runLog struct {
 	runKey
 	dir          string
 	segmentBytes int64
-	daily        bool // a file is ended after a day
+	daily        bool // whether to start a new file every day
 	archive      *archive
-	nexts        sync.Map // by path: the first record after a closed segment
-	indexers     sync.Map // by path: the *indexer of a segment that has no pack
+	nexts        sync.Map // by path, the seq after each closed segment's last record
+	indexers     sync.Map // by path, the *indexer of each segment that has no pack
 
 	mu        sync.Mutex
-	segments  []segment // oldest first; the last is written to
-	file      *os.File  // of the last segment; nil: not open
+	segments  []segment // oldest first; writes go to the last one
+	file      *os.File  // the last segment's file; nil if it is not open
 	tree      *audit.Tree
-	notedAt   time.Time // when a note was last stored
+	notedAt   time.Time // when a checkpoint was last stored
 	copiedAt  time.Time // when a copy was last stored
-	begunAt   time.Time // when a file was last ended for its age
+	begunAt   time.Time // when a file was last rotated because of its age
 	openSince time.Time // when closeIfDue first saw records in the last segment
-	latest    []byte    // the newest note, countersigned: of tree as it is; nil: the newest stored one
+	latest    []byte    // the newest countersigned checkpoint of tree; if nil, the last stored one is the newest
 	pending   []pendingFrame
-	bytes     int   // of pending
-	forked    bool  // refused from now on
-	accused   bool  // the log has said that records of this run are forged
-	review    *past // nil: nothing came a second time
-	closed    bool  // nothing more is taken: the files may be somebody else's by now
+	bytes     int   // total size of pending
+	forked    bool  // the run has forked, so further records are refused
+	accused   bool  // forged records in this run have already been logged
+	review    *past // nil unless the node has resent records
+	closed    bool  // no more writes are allowed, because the files may have a new owner
 }
 
 type pendingFrame struct {
@@ -49,13 +50,14 @@ type pendingFrame struct {
 	raw  []byte
 }
 
-// open reads what is stored of the lane. With repair, it cuts off what no checkpoint proves: that was never
-// acknowledged and is sent again.
+// open loads the lane from disk. If repair is true, it truncates data that no checkpoint covers, which was
+// never acknowledged and will be resent.
 func (l *runLog) open(repair bool) error {
 	l.tree = audit.NewTree()
 	if _, err := os.Stat(filepath.Join(l.dir, "forked")); err == nil {
 		l.forked = true
 	}
+
 	segments, tree, begun, err := proved(l.dir, l.run, l.archive)
 	for repair && l.keepUnreadable(err) {
 		segments, tree, begun, err = proved(l.dir, l.run, l.archive)
@@ -66,6 +68,7 @@ func (l *runLog) open(repair bool) error {
 	if tree != nil {
 		l.tree, l.segments = tree, segments
 	}
+
 	if !repair {
 		return nil
 	}
@@ -77,12 +80,13 @@ func (l *runLog) open(repair bool) error {
 			return err
 		}
 	}
+
 	if tree == nil || segments[len(segments)-1].packed() != nil {
 		return nil
 	}
 	last := segments[len(segments)-1]
 	info, err := os.Stat(last.path)
-	if err != nil || info.Size() == last.end { // else it would count as written now, and be kept longer
+	if err != nil || info.Size() == last.end { // needless truncation would update the mtime and delay deletion
 		return err
 	}
 	if err := l.keepCut(last.path, last.end); err != nil {
@@ -91,8 +95,8 @@ func (l *runLog) open(repair bool) error {
 	return os.Truncate(last.path, last.end)
 }
 
-// proved finds how much of each segment of a lane counts, and the tree at the end. Of the files that were
-// begun not even the edge was written.
+// proved returns a lane's segments, limited to their valid data, and the tree at their end. begun lists the
+// trailing files in which not even the first edge was written.
 func proved(
 	dir string, run audit.Run, packs *archive,
 ) (segments []segment, tree *audit.Tree, begun []string, err error) {
@@ -105,7 +109,7 @@ func proved(
 		switch {
 		case err != nil && (last.packed() == nil || !unreadable(err)):
 			return nil, nil, nil, err
-		case last.packed() != nil: // it was closed, so all of it counts
+		case last.packed() != nil: // a packed segment was closed, so all of it is valid
 			return segments, cmp.Or(tree, audit.NewTree()), begun, nil
 		case tree != nil:
 			last.end = end
@@ -116,8 +120,8 @@ func proved(
 	return nil, nil, begun, nil
 }
 
-// scan returns where the last stretch ends that a checkpoint follows, the tree up to there, and the last
-// checkpoint; nil: there is none.
+// scan returns the offset at which a segment's checkpointed data ends, the tree at that point, and the last
+// checkpoint, or nil if there is none.
 func scan(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
 	if proved, tree, note, err = scanUntilBreak(s, run); err != nil || proved == s.end {
 		return proved, tree, note, err
@@ -129,7 +133,7 @@ func scan(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte
 	return after.end, after.tree, after.note, err
 }
 
-// scanUntilBreak is scan up to the first frame that is damaged, or does not follow the one before it.
+// scanUntilBreak is like scan, but stops at the first frame that is corrupt or out of sequence.
 func scanUntilBreak(s segment, run audit.Run) (proved int64, tree *audit.Tree, note []byte, err error) {
 	f, err := s.open()
 	if errors.Is(err, pack.ErrDamaged) {
@@ -139,6 +143,7 @@ func scanUntilBreak(s segment, run audit.Run) (proved int64, tree *audit.Tree, n
 		return 0, nil, nil, err
 	}
 	defer f.Close()
+
 	r := audit.NewFrameReader(io.NewSectionReader(f, 0, s.end))
 	var growing *audit.Tree
 	for {
@@ -172,7 +177,7 @@ func scanUntilBreak(s segment, run audit.Run) (proved int64, tree *audit.Tree, n
 	}
 }
 
-// restart forgets what is not proved, and returns the record that is wanted next.
+// restart discards the pending records, and returns the sequence number that is expected next.
 func (l *runLog) restart() uint64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -181,7 +186,7 @@ func (l *runLog) restart() uint64 {
 	return l.tree.Size()
 }
 
-// errFork is what the run's node has shown twice, differently.
+// errFork reports that a node has presented two different histories of a run.
 type errFork struct {
 	seq  uint64
 	text string
@@ -189,8 +194,8 @@ type errFork struct {
 
 func (e *errFork) Error() string { return e.text }
 
-// receive takes frames; they wait for a checkpoint, no more than maxPending bytes of them. Records that are
-// here already are compared.
+// receive buffers frames until a checkpoint covers them, up to maxPending bytes. Records that were already
+// received are compared with the earlier copy.
 func (l *runLog) receive(data []byte, maxPending int) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -206,6 +211,7 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 		if err != nil {
 			return fault.New(fault.Invalid, "frames of run %s: %w", l.run, err)
 		}
+
 		raw := data[:n:n]
 		data = data[n:]
 		next := l.tree.Size() + uint64(len(l.pending))
@@ -235,16 +241,18 @@ func (l *runLog) receive(data []byte, maxPending int) error {
 	return nil
 }
 
-// jump goes on from an edge, past records that the node says it has lost or has given to another aggregator.
-// Verification reports them as missing. What is pending before them can no longer be proved, but is kept.
+// jump continues the lane from an edge, skipping records that the node has lost or sent to another
+// aggregator. Verification reports those records as missing. Pending records from before the gap can no
+// longer be verified, but are stored anyway.
 func (l *runLog) jump(edge audit.Frame, next uint64) error {
 	tree, err := edge.Tree()
 	if err != nil {
 		return fault.New(fault.Invalid, "run %s: edge at %d: %w", l.run, edge.Seq, err)
 	}
 	if edge.Seq <= next {
-		return nil // the records before it are here
+		return nil // no records are skipped
 	}
+
 	if len(l.pending) > 0 {
 		var raw []byte
 		for _, p := range l.pending {
@@ -254,11 +262,12 @@ func (l *runLog) jump(edge audit.Frame, next uint64) error {
 			return err
 		}
 	}
+
 	l.tree, l.latest, l.pending, l.bytes = tree, nil, nil, 0
 	return l.begin()
 }
 
-// compare checks a record that came again.
+// compare checks that a resent record matches the earlier copy.
 func (l *runLog) compare(f audit.Frame) error {
 	if size := l.tree.Size(); f.Seq >= size {
 		if l.pending[f.Seq-size].leaf != audit.LeafHash(f.Body) {
@@ -273,8 +282,8 @@ func (l *runLog) compare(f audit.Frame) error {
 	return err
 }
 
-// prove stores what a verified checkpoint covers, and returns these records. countersign is called once the
-// tree has been found to be the node's.
+// prove stores and returns the records that a verified checkpoint covers. It calls countersign once the local
+// tree is known to match the node's signed root.
 func (l *runLog) prove(
 	c audit.Checkpoint, now time.Time, countersign func() ([]byte, error),
 ) (records []pendingFrame, signed []byte, err error) {
@@ -292,6 +301,7 @@ func (l *runLog) prove(
 			"arrived", l.run,
 			c.Size, size+uint64(len(l.pending)))
 	}
+
 	n := int(c.Size - size)
 	tree := l.tree.Clone()
 	var raw []byte
@@ -302,10 +312,12 @@ func (l *runLog) prove(
 	if tree.Root() != c.Root {
 		return nil, nil, &errFork{c.Size, "the signed root is not that of the records"}
 	}
+
 	if signed, err = countersign(); err != nil {
 		return nil, nil, err
 	}
-	// That a node was idle is worth a note a minute.
+
+	// For an idle node, store at most one checkpoint per minute.
 	if n > 0 || now.Sub(l.notedAt) >= time.Minute {
 		raw = audit.AppendFrame(raw, audit.Frame{Kind: audit.CheckpointFrame, Run: l.run, Seq: c.Size,
 			Body: signed})
@@ -318,6 +330,7 @@ func (l *runLog) prove(
 		}
 		l.notedAt = now
 	}
+
 	for _, p := range l.pending[:n] {
 		l.bytes -= len(p.raw)
 	}
@@ -330,7 +343,8 @@ func (l *runLog) prove(
 	return records, signed, nil
 }
 
-// append writes and syncs. If that fails the file is as long as before, for what anybody is told.
+// append writes raw to the open segment and syncs it. If that fails, readers still see the segment's previous
+// length.
 func (l *runLog) append(raw []byte, rotate bool) error {
 	if n := len(l.segments); l.file == nil && n > 0 && l.segments[n-1].writable() {
 		f, err := os.OpenFile(l.segments[len(l.segments)-1].path, os.O_RDWR, 0)
@@ -339,15 +353,17 @@ func (l *runLog) append(raw []byte, rotate bool) error {
 		}
 		l.file = f
 	}
+
 	if l.file == nil || (rotate && l.segments[len(l.segments)-1].end+int64(len(raw)) > l.segmentBytes) {
 		if err := l.begin(); err != nil {
 			return err
 		}
 	}
+
 	last := &l.segments[len(l.segments)-1]
 	if err := writeSynced(l.file, raw, last.end); err != nil {
-		// After a sync that failed, the kernel may have dropped pages: the file is not trusted before it has been
-		// read anew.
+		// After a failed sync, the kernel may have dropped pages. Do not trust the file until it has been
+		// reloaded.
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node,
 			errors.Join(err, l.file.Truncate(last.end)))
 	}
@@ -355,7 +371,7 @@ func (l *runLog) append(raw []byte, rotate bool) error {
 	return nil
 }
 
-// begin starts a file at the tree as it is.
+// begin starts a new segment at the current tree size.
 func (l *runLog) begin() error {
 	path := segmentPath(l.dir, l.tree.Size())
 	if l.archive.find(path) != nil {
@@ -365,6 +381,7 @@ func (l *runLog) begin() error {
 	if err := l.makeDir(); err != nil {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
 	}
+
 	f, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node, err)
@@ -374,11 +391,12 @@ func (l *runLog) begin() error {
 		return fault.New(fault.Unavailable, "store run %s of %s: %w", l.run, l.node,
 			errors.Join(err, f.Close(), os.Remove(path)))
 	}
+
 	if l.file != nil {
-		_ = l.file.Close() // its content is synced
+		_ = l.file.Close() // the data has already been synced
 	}
 	if n := len(l.segments); n > 0 && l.segments[n-1].path == path {
-		l.segments = l.segments[:n-1] // it held nothing but the same edge
+		l.segments = l.segments[:n-1] // the old file held only the same edge
 	}
 	l.indexers.Delete(path)
 	l.file, l.openSince = f, time.Time{}
@@ -386,7 +404,7 @@ func (l *runLog) begin() error {
 	return nil
 }
 
-// makeDir makes sure of the lane's directory. One that has only packs may lack it.
+// makeDir creates the lane's directory if necessary. A lane that has only packs may not have one.
 func (l *runLog) makeDir() error {
 	if err := os.MkdirAll(l.dir, 0o700); err != nil {
 		return err
@@ -412,8 +430,8 @@ func (l *runLog) close() error {
 	return l.rest()
 }
 
-// rest closes the files until they are needed again. Each start of a node begins a run, and few runs are
-// written to. The caller holds mu.
+// closeFile closes the lane's files until they are needed again. Every node start creates a run, but few runs
+// are still being written. The caller must hold mu.
 func (l *runLog) rest() error {
 	l.forgetPast()
 	if l.file == nil {

@@ -17,80 +17,82 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The pace is counted in ticks, so no step of the clock changes it.
+// The scrub pace is measured in ticks, so clock jumps do not affect it.
 const (
 	scrubTick = 2 * time.Second
-	// scrubRate is in bytes each second; a pack counts as its segment. docs/performance.md derives it from
-	// BenchmarkScrub.
+	// scrubRate is the read rate in bytes per second. A pack counts with the size of its original segment.
+	// docs/performance.md derives the rate from BenchmarkScrub.
 	scrubRate = 128 << 10
-	fileCost  = 64 << 10 // each file counts as so many bytes more
+	fileCost  = 64 << 10 // fixed overhead in bytes charged for each file
 
-	// After a pass the Scrubber rests restFactor times as long, within these bounds: so a small store costs
-	// next to nothing.
+	// After a pass, the Scrubber pauses for restFactor times the pass's duration, clamped to minRest and
+	// maxRest. A small store therefore costs almost nothing.
 	restFactor = 10
 	minRest    = time.Minute
 	maxRest    = 24 * time.Hour
-	// Each request to a bucket costs money, so only one pass in this time reads there.
+	// Bucket requests cost money, so only one pass per bucketPassEvery reads the bucket.
 	bucketPassEvery = 7 * 24 * time.Hour
 
-	retryTicks       = 5    // at least, between two attempts to repair a segment
-	bucketRetryTicks = 1800 // the same for one in the bucket, which is read again for it
-	lookTicks        = 5    // between two looks for gaps in a small store
+	retryTicks       = 5    // minimum ticks between attempts to repair a segment
+	bucketRetryTicks = 1800 // like retryTicks for a segment in the bucket, which each attempt rereads
+	lookTicks        = 5    // ticks between checks for gaps in a small store
 	saveTicks        = 30
 
 	scrubFile = ".scrub"
 )
 
-// ScrubConfig says what a Scrubber needs to know of the mesh. All functions but Unfinished are required.
+// ScrubConfig provides the information about the mesh that a Scrubber needs. All functions except Unfinished
+// are required.
 type ScrubConfig struct {
-	// Whole reports whether this aggregator should have the whole log: it copies, or is the only one.
+	// Whole reports whether this aggregator should have the complete log, because it replicates from the others
+	// or is the only aggregator.
 	Whole func() bool
-	// Acknowledged returns, for the nodes of which the mesh knows this, the first record that no aggregator
-	// has acknowledged.
+	// Acknowledged returns each node's first record that no aggregator has acknowledged, for the nodes where
+	// the mesh knows it.
 	Acknowledged func() []audit.ID
 	// Accepted returns all losses that owners have accepted.
 	Accepted func(context.Context) ([]*iapmeshv1.AcceptedLoss, error)
-	// Unfinished returns the nodes that are out of the mesh for good, and that have not reported a clean
-	// shutdown with all their records stored.
+	// Unfinished returns the nodes that have left the mesh permanently without reporting a clean shutdown with
+	// all their records stored.
 	Unfinished func() []*iapmeshv1.Node
 }
 
-// Scrubber reads the files of an aggregator again and again, at a bounded rate, and repairs those that are
-// damaged. It also notices records that are lost. The package documentation says how.
+// Scrubber continuously rereads an aggregator's files at a limited rate, and repairs the damaged ones. It
+// also detects lost records. See the package documentation for details.
 type Scrubber struct {
 	a       *Aggregator
 	copier  *Copier
 	cfg     ScrubConfig
 	trouble atomic.Pointer[Trouble]
 
-	// Only Run uses these.
+	// The following fields are used only by Run.
 	state    scrubState
-	queue    []scrubItem // what is left of the pass; nil: it is not listed
-	budget   int64       // bytes that the pass may read now
+	queue    []scrubItem // the files remaining in this pass; nil until they are listed
+	budget   int64       // bytes that the pass may currently read
 	ticks    int
-	lookAt   int                // the tick of the next look for gaps
-	attempts map[string]attempt // by the path of a damaged segment
-	retryAt  int                // the tick before which no damaged segment is read again
+	lookAt   int                // tick of the next check for gaps
+	attempts map[string]attempt // by the damaged segment's path
+	retryAt  int                // tick before which no damaged segment is reread
 	gaps     gaps
-	accepted map[string][]audit.Loss // by node, as of this tick; nil: not read yet
-	evidence []string                // names in keptDir
-	unopened error                   // why the store cannot be read at all
+	accepted map[string][]audit.Loss // accepted losses by node, cached for one tick; nil if not loaded
+	evidence []string                // names of the tampered files in keptDir
+	unopened error                   // set if the store cannot be read at all
 	loggedAt int
 
-	unfinished  map[string]unfinishedLog // by node, as of the last look
+	unfinished  map[string]unfinishedLog // by node, as of the last check
 	unknownEnds []string                 // node names
 }
 
 // scrubState is the content of scrubFile.
 type scrubState struct {
-	Rest     time.Duration `json:"rest"`     // before the next pass
+	Rest     time.Duration `json:"rest"`     // time until the next pass
 	Position string        `json:"position"` // the last file that this pass has read
-	Bytes    int64         `json:"bytes"`    // that it has read
-	Skipped  bool          `json:"skipped"`  // it could not tell whether a file is intact
-	Bucket   bool          `json:"bucket"`   // it reads the bucket, too
+	Bytes    int64         `json:"bytes"`    // bytes read in this pass
+	Skipped  bool          `json:"skipped"`  // true if this pass was unable to check a file
+	Bucket   bool          `json:"bucket"`   // true if this pass also reads the bucket
 
-	Ended       time.Time `json:"ended,omitzero"`        // of the last pass that skipped nothing
-	BucketBegan time.Time `json:"bucket_began,omitzero"` // of the last pass that read the bucket
+	Ended       time.Time `json:"ended,omitzero"`        // end of the last pass that skipped nothing
+	BucketBegan time.Time `json:"bucket_began,omitzero"` // start of the last pass that read the bucket
 
 	Lost      []audit.Loss `json:"lost,omitempty"`
 	LostSince time.Time    `json:"lost_since,omitzero"`
@@ -98,19 +100,20 @@ type scrubState struct {
 
 // scrubItem is a segment or an index file.
 type scrubItem struct {
-	name  string // passes go in the order of these
+	name  string // a pass visits items in order of name
 	lane  runKey
-	index *indexFile // nil: it is a segment
+	index *indexFile // nil for a segment
 }
 
-// attempt is the last one to repair a segment.
+// attempt is the result of the last attempt to repair a segment.
 type attempt struct {
-	next     int // the tick at which the segment is read again
+	next     int // tick at which the segment will be reread
 	obstacle error
-	accepted bool // its loss was accepted by then
+	accepted bool // true if the segment's loss had already been accepted
 }
 
-// NewScrubber makes the scrubber of the copier's aggregator, which has one at most; Run scrubs.
+// NewScrubber returns a Scrubber for the copier's aggregator, which must have at most one. Call Run to start
+// scrubbing.
 func (c *Copier) NewScrubber(cfg ScrubConfig) *Scrubber {
 	s := &Scrubber{a: c.a, copier: c, cfg: cfg, attempts: map[string]attempt{},
 		gaps: gaps{previous: map[runKey]audit.ID{}}}
@@ -122,7 +125,7 @@ func (c *Copier) NewScrubber(cfg ScrubConfig) *Scrubber {
 	return s
 }
 
-// Run scrubs until ctx ends. Call it once the mesh is known.
+// Run scrubs until ctx is canceled. Call it only after the mesh's state is known.
 func (s *Scrubber) Run(ctx context.Context) error {
 	ticker := time.NewTicker(scrubTick)
 	defer ticker.Stop()
@@ -139,7 +142,7 @@ func (s *Scrubber) Run(ctx context.Context) error {
 	}
 }
 
-// log logs one failure a minute.
+// log logs at most one failure per minute.
 func (s *Scrubber) log(ctx context.Context, err error) {
 	if err != nil && ctx.Err() == nil && (s.loggedAt == 0 || s.ticks-s.loggedAt >= saveTicks) {
 		s.loggedAt = max(s.ticks, 1)
@@ -151,6 +154,7 @@ func (s *Scrubber) tick(ctx context.Context) error {
 	s.ticks++
 	s.accepted = nil
 	errs := []error{s.goOn(ctx), s.retry(ctx), s.mend(ctx), s.forgetVanished(ctx)}
+
 	looks := s.ticks >= s.lookAt
 	if looks {
 		s.lookAt = s.ticks + lookTicks*int(s.a.pauseBetweenLooks()/archivePause)
@@ -165,9 +169,11 @@ func (s *Scrubber) tick(ctx context.Context) error {
 	} else if open, err := s.unaccepted(ctx, s.state.Lost); err == nil {
 		s.noteLost(open)
 	}
+
 	if looks || len(s.unknownEnds) > 0 {
 		errs = append(errs, s.findUnknownEnds(ctx))
 	}
+
 	if s.ticks%saveTicks == 0 {
 		s.save()
 	}
@@ -184,7 +190,8 @@ func (s *Scrubber) save() {
 	}
 }
 
-// goOn reads what one tick allows. A large file is read at once, and paid for by the ticks after it.
+// continuePass checks as many files as one tick's budget allows. A large file is read in one go and charged
+// to the following ticks.
 func (s *Scrubber) goOn(ctx context.Context) error {
 	const perTick = scrubRate * int64(scrubTick/time.Second)
 	s.budget = min(s.budget+perTick, perTick)
@@ -192,11 +199,13 @@ func (s *Scrubber) goOn(ctx context.Context) error {
 		s.state.Rest -= scrubTick
 		return nil
 	}
+
 	if s.queue == nil {
 		if err := s.list(); err != nil {
 			return err
 		}
 	}
+
 	var errs []error
 	for s.budget > 0 && len(s.queue) > 0 {
 		item := s.queue[0]
@@ -211,23 +220,27 @@ func (s *Scrubber) goOn(ctx context.Context) error {
 		s.state.Bytes += read + fileCost
 		s.state.Position, s.queue = item.name, s.queue[1:]
 	}
+
 	if len(s.queue) == 0 {
 		errs = append(errs, s.endPass())
 	}
 	return errors.Join(errs...)
 }
 
-// list finds the files that the pass has not read yet. Of a bucket, each aggregator reads what it tends.
+// list queues the files that the pass has not read yet. In a bucket, each aggregator reads only the objects
+// that it is responsible for.
 func (s *Scrubber) list() error {
 	a := s.a
 	runs, err := a.storedRuns("")
 	if err != nil {
 		return err
 	}
+
 	if now := a.cfg.Now(); s.state.Position == "" && now.Sub(s.state.BucketBegan).Abs() >= bucketPassEvery {
 		s.state.Bucket, s.state.BucketBegan = true, now.UTC()
 	}
 	wanted := func(object string) bool { return s.state.Bucket && a.bucket.tends(object) || !a.inBucket(object) }
+
 	s.queue = []scrubItem{}
 	for _, l := range slices.Concat(runs...) {
 		segments, _ := l.extent()
@@ -242,6 +255,7 @@ func (s *Scrubber) list() error {
 			s.queue = append(s.queue, scrubItem{name: f.Name, index: f})
 		}
 	}
+
 	s.queue = slices.DeleteFunc(s.queue, func(item scrubItem) bool { return item.name <= s.state.Position })
 	slices.SortFunc(s.queue, func(x, y scrubItem) int { return cmp.Compare(x.name, y.name) })
 	return nil
@@ -254,12 +268,12 @@ func (s *Scrubber) check(ctx context.Context, item scrubItem) (read int64, err e
 	path := filepath.Join(s.a.cfg.Dir, item.name)
 	read, err = s.a.checkSegment(ctx, item.lane, path)
 	if d := s.a.archive.damage.of(path); err == nil && d.State == damageAccepted {
-		err = s.repair(ctx, d) // a copy may have turned up
+		err = s.repair(ctx, d) // a copy may have become available
 	}
 	return read, err
 }
 
-// checkIndex reads an index file, and has it built again if that fails.
+// checkIndex verifies an index file, and discards it for rebuilding if it is corrupt or missing.
 func (s *Scrubber) checkIndex(ctx context.Context, f *indexFile) error {
 	source, err := s.a.uncached().Open(ctx, f.Object)
 	if err == nil {
@@ -278,7 +292,7 @@ func (s *Scrubber) endPass() error {
 	if !s.state.Skipped {
 		s.state.Ended = s.a.cfg.Now().UTC()
 	} else if s.state.Bucket {
-		s.state.BucketBegan = time.Time{} // the next pass reads it again
+		s.state.BucketBegan = time.Time{} // make the next pass read the bucket again
 	}
 	s.state.Rest = min(max(restFactor*took, minRest), maxRest)
 	s.state.Position, s.state.Bytes, s.state.Skipped, s.state.Bucket, s.queue = "", 0, false, false, nil
@@ -286,7 +300,8 @@ func (s *Scrubber) endPass() error {
 	return s.forgetDeleted()
 }
 
-// forgetDeleted takes replaced segments off the list when retention has deleted their records.
+// forgetDeleted removes replaced and accepted segments from the damage list once retention has deleted their
+// records.
 func (s *Scrubber) forgetDeleted() error {
 	a := s.a
 	for _, d := range a.archive.damage.where(func(d damage) bool { return d.State != damageOpen }) {
@@ -301,7 +316,8 @@ func (s *Scrubber) forgetDeleted() error {
 	return nil
 }
 
-// mend reads the segments that readers suspect, and makes the first attempt to repair each damaged one.
+// repairNew checks the segments that readers have flagged as suspect, and makes the first attempt to repair
+// each damaged segment.
 func (s *Scrubber) mend(ctx context.Context) error {
 	var errs []error
 	for _, path := range s.a.archive.damage.takeSuspects() {
@@ -310,18 +326,20 @@ func (s *Scrubber) mend(ctx context.Context) error {
 			s.budget, errs = s.budget-read, append(errs, err)
 		}
 	}
+
 	attempts := map[string]attempt{}
 	for _, d := range s.a.archive.damage.open() {
 		path := d.path(s.a.cfg.Dir)
 		last, tried := s.attempts[path]
 		if !tried {
-			s.publish() // another aggregator may be slow to answer
+			s.publish() // publish first, because a peer may be slow to respond
 			last = s.attempt(ctx, d)
 		}
 		if last.obstacle != nil {
 			attempts[path] = last
 		}
 	}
+
 	s.attempts = attempts
 	s.publish()
 	return errors.Join(errs...)
@@ -335,9 +353,9 @@ func (s *Scrubber) attempt(ctx context.Context, d damage) attempt {
 	return attempt{next: s.ticks + pause, obstacle: s.repair(ctx, d)}
 }
 
-// retry tries again to repair the segment that has waited longest: it may have been put back from a backup,
-// or another aggregator may be back. This has a quarter of the rate of a pass. That a loss was accepted is
-// noticed without reading.
+// retry makes another attempt to repair the segment that has waited longest, since the file may have been
+// restored from a backup or a peer may be reachable again. Retries read at a quarter of the rate of a pass.
+// Newly accepted losses are handled without reading the segment.
 func (s *Scrubber) retry(ctx context.Context) error {
 	var due *damage
 	first := s.ticks + 1
@@ -355,9 +373,11 @@ func (s *Scrubber) retry(ctx context.Context) error {
 			due, first = &d, last.next
 		}
 	}
+
 	if due == nil {
 		return nil
 	}
+
 	path := due.path(s.a.cfg.Dir)
 	s.retryAt = s.ticks + int(4*due.Bytes/scrubRate/int64(scrubTick/time.Second))
 	_, err := s.a.checkSegment(ctx, due.lane(), path)
@@ -369,7 +389,7 @@ func (s *Scrubber) retry(ctx context.Context) error {
 	return err
 }
 
-// laneOf is the reverse of runKey.dir, for the path of a segment.
+// laneOf returns the lane of a segment's path. It is the inverse of runKey.dir.
 func laneOf(store, path string) (lane runKey, ok bool) {
 	names := strings.Split(path[len(store)+1:], string(filepath.Separator))
 	if len(names) < 3 {
@@ -382,9 +402,9 @@ func laneOf(store, path string) (lane runKey, ok bool) {
 	return lane, err == nil
 }
 
-// findEvidence notes the changed files in keptDir.
+// findEvidence lists the tampered files in keptDir.
 func (s *Scrubber) findEvidence() {
-	entries, _ := os.ReadDir(filepath.Join(s.a.cfg.Dir, keptDir)) // mostly there is none
+	entries, _ := os.ReadDir(filepath.Join(s.a.cfg.Dir, keptDir)) // the directory usually does not exist
 	s.evidence = nil
 	for _, e := range entries {
 		if strings.HasSuffix(e.Name(), changedSuffix) {
@@ -393,21 +413,22 @@ func (s *Scrubber) findEvidence() {
 	}
 }
 
-// Trouble is what is wrong with the records of an aggregator.
+// Trouble describes a problem with an aggregator's stored records.
 type Trouble struct {
 	Text  string
-	Since time.Time // zero: not known
+	Since time.Time // zero if unknown
 }
 
-// Trouble returns nil if no file is known to be damaged and no record to be lost, apart from accepted losses.
-// It does not wait.
+// Trouble returns the current problem, or nil if there are no known damaged files or lost records other than
+// accepted losses. It does not block.
 func (s *Scrubber) Trouble() *Trouble { return s.trouble.Load() }
 
-// publish sets what Trouble and the metrics say.
+// publish updates the metrics and the result of Trouble.
 func (s *Scrubber) publish() {
 	if ended := s.state.Ended; !ended.IsZero() {
 		s.a.metrics.scrubbed.Set(float64(ended.Unix()))
 	}
+
 	var t Trouble
 	texts := s.lossTexts()
 	if len(s.state.Lost) > 0 {
@@ -425,6 +446,7 @@ func (s *Scrubber) publish() {
 	if s.unopened != nil {
 		texts = append(texts, "the audit log cannot be read: "+s.unopened.Error())
 	}
+
 	if len(texts) == 0 {
 		s.trouble.Store(nil)
 		return

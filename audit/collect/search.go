@@ -16,38 +16,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// search is one look at what is stored now. It sees each segment as a piece: one that has an index is asked
-// there, and one that has none is read.
+// search is one query over a snapshot of the store. It sees each segment as a piece. It uses a piece's index
+// if there is one, and scans the piece otherwise.
 type search struct {
 	selector
 	a       *Aggregator
 	ctx     context.Context //nolint:containedctx // a search lasts for one call
 	clauses []clause
-	nodes   [][]*piece          // by node, oldest first
-	tails   map[runKey]position // where the first-hand lanes ended
+	nodes   [][]*piece          // pieces grouped by node, oldest first
+	tails   map[runKey]position // the end positions of the first-hand lanes
 	files   map[*indexFile]*openIndex
-	unread  error // it has skipped a pack, or a block of one: the answer ends with this
+	unread  error // set if a pack or block was skipped; returned after the results
 
 	lacks *auditfacts.Lack // nil until findLacks has run
 }
 
-// piece is a segment, as one search sees it.
+// piece is a segment as seen by one search.
 type piece struct {
 	segment
-	reader *recordReader // of its node; to be copied
+	reader *recordReader // shared by the node's pieces; copy it before use
 	lane   *runLog
-	from   uint64 // earlier records are in a piece before it, too
+	from   uint64 // records before this seq are duplicates from an earlier piece
 
-	index index.Index // nil: it has none
-	file  *indexFile  // of the index; nil: that is in memory, and may know of later rows
+	index index.Index // nil if the piece has no index
+	file  *indexFile  // the index's file; nil for an in-memory index, which may include later rows
 	part  int
 	about index.Part
-	found hits // what survey has looked up; nil: selection looks it up again
-	empty bool // it has no selected record
-	idle  bool // it had no record when the search began, so it may be written anew
+	found hits // hits cached by survey; if nil, selection looks them up again
+	empty bool // true if the piece has no selected records
+	idle  bool // true if the piece had no records at the start, so it may be recreated
 }
 
-// openIndex is an index file that is opened when it is first read.
+// openIndex is an index file that is opened lazily on the first read.
 type openIndex struct {
 	*index.Reader
 	open   func() (objects.Reader, error)
@@ -63,11 +63,11 @@ func (o *openIndex) ReadAt(p []byte, offset int64) (n int, err error) {
 	return o.source.ReadAt(p, offset)
 }
 
-// errLostIndex says that an index file is damaged or missing, and is not used any more.
+// errLostIndex indicates that an index file is corrupt or missing, and has been discarded.
 var errLostIndex = errors.New("an index file cannot be used")
 
-// search begins a search, and calls prepare with it. If that finds an index file damaged, it begins again
-// without the file. The caller closes the search.
+// search starts a search and calls prepare with it. If prepare finds a corrupt index file, the search
+// restarts without that file. The caller must close the search.
 func (a *Aggregator) search(
 	ctx context.Context, f Filter, copies bool, prepare func(*search) error,
 ) (*search, error) {
@@ -90,12 +90,13 @@ func (a *Aggregator) search(
 func (s *search) close() {
 	for _, o := range s.files {
 		if o.source != nil {
-			_ = o.source.Close() // it was only read
+			_ = o.source.Close() // read-only, so the error is irrelevant
 		}
 	}
 }
 
-// indexFailed says what an error of an index file means.
+// indexFailed translates an error from reading an index. If the index file is corrupt or missing, it discards
+// the file and returns errLostIndex.
 func (s *search) indexFailed(f *indexFile, err error) error {
 	switch {
 	case err == nil:
@@ -112,6 +113,7 @@ func (s *search) findPieces(copies bool) error {
 	if err != nil {
 		return err
 	}
+
 	var reader *recordReader
 	var knowledge string
 	for _, lanes := range runs {
@@ -122,6 +124,7 @@ func (s *search) findPieces(copies bool) error {
 			reader = new(s.a.recordReader(lanes[0].node))
 			knowledge, s.nodes = reader.knowledge(), append(s.nodes, nil)
 		}
+
 		pieces, err := s.piecesOf(lanes, reader, knowledge)
 		if err != nil {
 			return err
@@ -133,7 +136,8 @@ func (s *search) findPieces(copies bool) error {
 	return nil
 }
 
-// piecesOf returns the segments of a run in the order of their records, so that each record counts once.
+// piecesOf returns the pieces of a run in record order, and marks overlaps so that each record is counted
+// once.
 func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge string) ([]*piece, error) {
 	type placed struct {
 		*piece
@@ -141,7 +145,7 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 	}
 	var all []placed
 	for _, l := range lanes {
-		// To find where a segment ends may mean to read it, and matters only if there is another lane.
+		// Finding a segment's exact end may require reading it, and only matters if there are several lanes.
 		stretches, err := l.stretchesIf(len(lanes) > 1)
 		if err != nil {
 			return nil, err
@@ -155,9 +159,11 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 			}
 		}
 	}
+
 	if len(lanes) > 1 {
 		slices.SortStableFunc(all, func(a, b placed) int { return cmp.Compare(a.first, b.first) })
 	}
+
 	pieces, covered := make([]*piece, len(all)), uint64(0)
 	for i, p := range all {
 		if pieces[i] = p.piece; len(lanes) > 1 && p.first < covered {
@@ -170,8 +176,8 @@ func (s *search) piecesOf(lanes []*runLog, reader *recordReader, knowledge strin
 	return pieces, nil
 }
 
-// findIndex gives a piece its index, if it has one. An index in memory may have come further than the piece:
-// then the piece grows, and next is the record after its last one.
+// findIndex attaches an index to a piece, if one exists. An in-memory index may be ahead of the piece. In
+// that case the piece is extended, and next is the sequence number after its last record.
 func (s *search) findIndex(p *piece, knowledge string) (next uint64) {
 	if packed := p.packed(); packed != nil {
 		if found := s.a.archive.indexOf(packed, knowledge); found.file != nil {
@@ -180,7 +186,7 @@ func (s *search) findIndex(p *piece, knowledge string) (next uint64) {
 		}
 	}
 	if x := p.lane.indexerOf(p.path); x != nil {
-		// Others use it, too: so it is not left half done when this search ends.
+		// The indexer is shared, so canceling this search must not leave it half updated.
 		done, err := x.catchUp(context.WithoutCancel(s.ctx), p.segment, nil)
 		if err == nil && done.Writer == knowledge {
 			p.index, p.about, p.end = x, done.Part, done.end
@@ -198,12 +204,13 @@ func (s *search) open(f *indexFile) *openIndex {
 	return s.files[f]
 }
 
-// clockMargin is by how much the clocks of a node and an aggregator may differ before a search for the newest
-// records overlooks some in a segment that has no index.
+// clockMargin is the maximum clock skew between a node and an aggregator that a search for the newest records
+// tolerates. With more skew, the search can miss records in an unindexed segment.
 const clockMargin = 10 * time.Minute
 
-// outside reports whether the piece has no record of the filter's time. Without an index, that is known of
-// one that was written before Filter.From, so that a search for the last hour does not read a year.
+// outside reports whether the piece has no records in the filter's time range. Without an index, this is only
+// known for a piece last written before Filter.From, which keeps a search for the last hour from reading a
+// year of data.
 func (s *search) outside(p *piece) bool {
 	if p.index != nil {
 		return p.about.Rows == 0 || s.filter.excludes(p.about.Period)
@@ -211,7 +218,7 @@ func (s *search) outside(p *piece) bool {
 	if s.filter.From.IsZero() || s.a.offline {
 		return false
 	}
-	margin := maxAhead // as far as a record can be dated after it was stored: so none is overlooked
+	margin := maxAhead // no record is dated further than this after it was stored
 	if s.filter.Newest {
 		margin = clockMargin
 	}
@@ -219,7 +226,7 @@ func (s *search) outside(p *piece) bool {
 	return err == nil && time.Since(info.written)-margin > max(s.a.cfg.Now().Sub(s.filter.From), 0)
 }
 
-// period is when the records of the piece are, as far as is known.
+// period returns the time range of the piece's records, which is unbounded if the piece has no index.
 func (p *piece) period() index.Period {
 	if p.index == nil {
 		return index.Period{From: math.MinInt64, To: math.MaxInt64}
@@ -227,7 +234,7 @@ func (p *piece) period() index.Period {
 	return p.about.Period
 }
 
-// byIndex groups the pieces that are not empty by their index, and then by their part.
+// byIndex groups the non-empty pieces by index and then by part. It returns the unindexed pieces separately.
 func (s *search) byIndex() (indexed map[index.Index]map[int]*piece, others []*piece) {
 	indexed = map[index.Index]map[int]*piece{}
 	for _, pieces := range s.nodes {
@@ -246,14 +253,15 @@ func (s *search) byIndex() (indexed map[index.Index]map[int]*piece, others []*pi
 	return indexed, others
 }
 
-// survey finds the pieces that have no selected record. With count, it counts those of the others,
-// and how many of these are copies.
+// survey marks the pieces that have no selected records as empty. If count is true, it also returns the
+// number of selected records, and how many of them are copies.
 func (s *search) survey(count bool) (matches, copies uint64, err error) {
 	add := func(p *piece, n uint64) {
 		if matches, p.empty = matches+n, n == 0; p.lane.lane != firstHand {
 			copies += n
 		}
 	}
+
 	indexed, others := s.byIndex()
 	for _, pieces := range indexed {
 		found, err := s.lookUp(pieces)
@@ -275,6 +283,7 @@ func (s *search) survey(count bool) (matches, copies uint64, err error) {
 			add(p, uint64(n))
 		}
 	}
+
 	for _, p := range others {
 		if count {
 			var n uint64
@@ -287,7 +296,7 @@ func (s *search) survey(count bool) (matches, copies uint64, err error) {
 	return matches, copies, nil
 }
 
-// scan reads a whole piece, and visits its selected records.
+// scan reads an entire piece and visits its selected records.
 func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 	w := &walker{recordReader: *p.reader, cursor: cursor{run: p.lane.run}, joins: s.filter.needsRequest()}
 	err := w.walk(s.ctx, p.segment, s.maySelect, func(r row) error {
@@ -300,7 +309,7 @@ func (s *search) scan(p *piece, visit func(row)) (*walker, error) {
 	return w, cmp.Or(err, s.ctx.Err())
 }
 
-// noteUnread takes note of why a piece was not read whole, unless retention has deleted it, or an owner has
+// noteUnread records why a piece could not be fully read, unless retention has deleted it or an owner has
 // accepted the loss.
 func (s *search) noteUnread(p *piece, c *cursor) {
 	if c.unread == nil && (c.skipped == "" || p.idle) || !p.lane.has(p.path) ||
@@ -318,7 +327,7 @@ func (s *search) noteUnread(p *piece, c *cursor) {
 	}
 }
 
-// selection is the selected records of a piece.
+// selection holds the selected records of a piece.
 type selection struct {
 	*piece
 	layout index.Layout
@@ -326,13 +335,13 @@ type selection struct {
 	cursor cursor
 	joiner decisionJoiner
 
-	other index.Set // the rows that have termOther
-	// Its caller counts rows by the index, and selects by time alone. So read need not decode and visit a record
-	// whose time it can see: it adds it to rows.
+	other index.Set // the rows indexed under termOther
+	// countsRows is set if the caller counts rows using the index and filters only by time. search.read then
+	// adds a record with a readable timestamp to rows without decoding or visiting it.
 	countsRows bool
 }
 
-// rowsOf are the rows of a block.
+// rowsOf returns the range of rows in a block.
 func (sel *selection) rowsOf(block int) (from, to uint32) {
 	blocks := sel.layout.Blocks
 	if to = math.MaxUint32; block+1 < len(blocks) {
@@ -341,8 +350,8 @@ func (sel *selection) rowsOf(block int) (from, to uint32) {
 	return blocks[block].Row, to
 }
 
-// read visits those records of a block that are in a set and that the search selects, apart from the first
-// skip of the set. The caller closes the cursor.
+// read visits the records of a block that are in rows and match the search, ignoring the first skip of those
+// rows. The caller must close the selection's cursor.
 func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, visit func(row)) error {
 	b, reader := sel.layout.Blocks[block], *sel.reader
 	reader.clock.on = reader.clock.on && b.Redated
@@ -352,6 +361,7 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 	}
 	sel.cursor.run = sel.lane.run
 	defer func() { s.noteUnread(sel.piece, &sel.cursor) }()
+
 	var record audit.Record
 	number := b.Row
 	for f, err := range sel.cursor.within(sel.segment, b.Offset, end) {
@@ -361,6 +371,7 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 		if f.Kind != audit.RecordFrame {
 			continue
 		}
+
 		r := row{number: number, frame: f}
 		if number++; !rows.Has(r.number) {
 			continue
@@ -391,7 +402,8 @@ func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, vi
 	return nil
 }
 
-// worthDecoding is false for most records of a block that the index cannot rule out, and are not selected.
+// worthDecoding is a cheap prefilter for records that the index cannot rule out. It returns false for most
+// records that would not be selected.
 func (s *search) worthDecoding(b index.Block, body []byte) bool {
 	if !s.filter.includes(b.Period) && (s.filter.tooOld(body) || !b.Redated && s.filter.tooNew(body)) {
 		return false

@@ -17,19 +17,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// segment is a file of a lane, and how much of it is durable. Once it is closed, a pack may take its place
-// at any moment. It keeps its path and its bytes, so readers need not know.
+// segment is one file of a lane, together with its durable length. A closed segment may be replaced by a pack
+// at any time. The path and the bytes stay the same, so this is transparent to readers.
 type segment struct {
 	path    string
 	end     int64
-	archive *archive // nil: it is a file
+	archive *archive // if nil, the segment is always a plain file
 }
 
 func segmentPath(dir string, first uint64) string {
 	return filepath.Join(dir, fmt.Sprintf("%020d.segment", first))
 }
 
-// firstOf is the record that a segment's name says it begins with.
+// firstOf returns the sequence number of a segment's first record, parsed from its file name.
 func firstOf(path string) uint64 {
 	first, _, _ := strings.Cut(filepath.Base(path), ".")
 	n, err := strconv.ParseUint(first, 10, 64)
@@ -39,20 +39,23 @@ func firstOf(path string) uint64 {
 	return n
 }
 
-// listSegments finds the files and packs of a lane, oldest first. The last one may have a torn end.
+// listSegments returns the files and packs of a lane, oldest first. The last segment may end with a torn
+// write.
 func listSegments(dir string, packs *archive) ([]segment, error) {
 	paths, err := filepath.Glob(filepath.Join(dir, "*.segment"))
 	if err != nil {
 		return nil, err
 	}
+
 	paths = append(paths, packs.pathsIn(dir)...)
 	slices.Sort(paths)
+
 	var all []segment
 	for _, path := range slices.Compact(paths) {
 		s := segment{path: path, archive: packs}
 		info, err := s.stat()
 		if errors.Is(err, fs.ErrNotExist) {
-			continue // deleted meanwhile
+			continue // deleted since it was listed
 		}
 		if err != nil {
 			return nil, err
@@ -63,16 +66,16 @@ func listSegments(dir string, packs *archive) ([]segment, error) {
 	return all, nil
 }
 
-// packed returns the pack that has taken its place, or nil.
+// packed returns the pack that has replaced the segment, or nil.
 func (s segment) packed() *packed { return s.archive.find(s.path) }
 
-// writable reports whether records may be appended, if it is the last of its lane.
+// writable reports whether records may be appended to the segment, provided that it is the last in its lane.
 func (s segment) writable() bool { return !standsForDeleted(s.path) && s.packed() == nil }
 
-// segmentInfo is what retention looks at.
+// segmentInfo is the metadata that retention uses.
 type segmentInfo struct {
-	size    int64 // of the frames
-	stored  int64 // what they take, with their index
+	size    int64 // size of the frames
+	stored  int64 // storage used, including the index
 	written time.Time
 }
 
@@ -90,7 +93,7 @@ func (s segment) stat() (segmentInfo, error) {
 	return segmentInfo{p.size, p.Size + s.archive.indexBytes(p), p.written}, nil
 }
 
-// open returns a reader of its bytes, for one goroutine.
+// open returns a reader for the segment's bytes. The reader is not safe for concurrent use.
 func (s segment) open() (objects.Reader, error) {
 	p := s.packed()
 	if p == nil {
@@ -117,7 +120,7 @@ func (s segment) remove() error {
 	return nil
 }
 
-// packReader reads a pack as its segment.
+// packReader reads a pack as the bytes of the original segment.
 type packReader struct {
 	*pack.Reader
 	file io.Closer

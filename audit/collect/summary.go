@@ -16,16 +16,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The bounds of a summary. Without them, a node that writes whatever it likes could fill the aggregator's
-// memory.
+// Limits on the size of a summary, which prevent a malicious node from exhausting the aggregator's memory.
 const (
 	maxSummaryKeys     = 1024
-	maxSummaryRows     = 4096 // counts of decisions, a key
-	maxSummarySubjects = 1000 // a key
+	maxSummaryRows     = 4096 // decision counts per key
+	maxSummarySubjects = 1000 // subjects per key
 )
 
-// Summarize counts what was done under provisioning keys, and shows until when the log of each node is
-// stored.
+// Summarize counts the activity under the given provisioning keys, and returns each node's newest checkpoint
+// to show how recent its stored log is.
 func (a *Aggregator) Summarize(
 	ctx context.Context, req *iapmeshv1.SummarizeRequest,
 ) (*iapmeshv1.SummarizeResponse, error) {
@@ -36,11 +35,13 @@ func (a *Aggregator) Summarize(
 	if t := req.GetTo(); t != nil {
 		f.To = t.AsTime()
 	}
+
 	if req.GetRefusals() {
 		counts, err := a.refusals(ctx, f, req.GetCopies())
 		return &iapmeshv1.SummarizeResponse{Refusals: counts, FilterVersion: auditfacts.FilterVersion},
 			fault.ToStatus(err)
 	}
+
 	wanted := map[string]bool{}
 	for _, key := range req.GetProvisioningKeys() {
 		wanted[key] = true
@@ -49,6 +50,7 @@ func (a *Aggregator) Summarize(
 		return nil, fault.ToStatus(fault.New(fault.Invalid,
 			"summarize: got %d provisioning keys: expected 1 to %d, none of them empty", n, maxSummaryKeys))
 	}
+
 	var counts map[string]*activity
 	s, err := a.search(ctx, f, req.GetCopies(), func(s *search) error {
 		counts = map[string]*activity{}
@@ -60,11 +62,13 @@ func (a *Aggregator) Summarize(
 		return nil, fault.ToStatus(err)
 	}
 	defer s.close()
+
 	out := &iapmeshv1.SummarizeResponse{Checkpoints: map[string][]byte{},
 		FilterVersion: auditfacts.FilterVersion}
 	for _, key := range slices.Sorted(maps.Keys(counts)) {
 		out.Keys = append(out.Keys, counts[key].message(key))
 	}
+
 	for _, pieces := range s.nodes {
 		var newest time.Time
 		for _, copies := range []bool{false, true} {
@@ -72,7 +76,7 @@ func (a *Aggregator) Summarize(
 			if err != nil {
 				return nil, fault.ToStatus(err)
 			}
-			if c, _ := audit.Peek(note); note != nil && !c.Time.Before(newest) { // the caller verifies it
+			if c, _ := audit.Peek(note); note != nil && !c.Time.Before(newest) { // the caller verifies the checkpoint
 				out.Checkpoints[pieces[0].lane.node], newest = note, c.Time
 			}
 		}
@@ -80,15 +84,15 @@ func (a *Aggregator) Summarize(
 	return out, nil
 }
 
-// newestCheckpoint returns the last checkpoint that a node has sent to this aggregator, or the last one
-// among the copies; nil: there is none.
+// newestCheckpoint returns the last checkpoint that a node sent to this aggregator or, if copies is true, the
+// last checkpoint among the copies. It returns nil if there is none.
 func (s *search) newestCheckpoint(pieces []*piece, copies bool) ([]byte, error) {
 	for _, p := range slices.Backward(pieces) {
 		if copied := p.lane.lane != firstHand; copied != copies {
 			continue
 		}
 		p.lane.mu.Lock()
-		note := p.lane.latest // that of an idle node may not be stored
+		note := p.lane.latest // an idle node's latest checkpoint may not be on disk
 		p.lane.mu.Unlock()
 		if note != nil {
 			return note, nil
@@ -100,7 +104,7 @@ func (s *search) newestCheckpoint(pieces []*piece, copies bool) ([]byte, error) 
 	return nil, nil
 }
 
-// lastCheckpoint returns that of a piece, or nil.
+// lastCheckpoint returns the last checkpoint in a piece, or nil.
 func (s *search) lastCheckpoint(p *piece) ([]byte, error) {
 	if p.index != nil {
 		if layout, err := p.index.Layout(p.part); err == nil {
@@ -112,7 +116,7 @@ func (s *search) lastCheckpoint(p *piece) ([]byte, error) {
 	return w.layout.Note, err
 }
 
-// activity is what was done under one provisioning key.
+// activity summarizes what was done under one provisioning key.
 type activity struct {
 	signIns, refused uint64
 	decisions        map[decisionKind]uint64
@@ -124,15 +128,16 @@ type activity struct {
 
 type decisionKind struct{ route, decision, by string }
 
-// count adds n records with a term to the keys that the term names. A term of a route or a subject names the
-// key of the node that served the request, and the key of the node that minted the session.
+// count adds n records with the given term to the activity of the keys in the term. A route or subject term
+// contains two keys: the key of the node that served the request, and the key of the node that minted the
+// session.
 func count(counts map[string]*activity, wanted map[string]bool, term []byte, n uint64) {
 	values := valuesOf(term[1:])
 	var serving, minting []byte
 	var did string
 	switch term[0] {
 	case termKeyUse:
-		times, _ := strconv.ParseUint(string(values[2]), 10, 64) // termList.of wrote it
+		times, _ := strconv.ParseUint(string(values[2]), 10, 64) // cannot fail, since termList.of wrote it
 		serving, minting, did, n = values[0], values[0], string(values[1]), n*times
 	case termSubject:
 		serving, minting, did = values[1], values[2], string(values[3])

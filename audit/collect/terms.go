@@ -16,34 +16,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
-// The terms of the index. Each begins with one of these bytes. Where it has several values, each has its
-// length before it. If a term changes, change termsVersion: the index is then built again.
+// Index terms. Each term starts with one of these bytes. If a term has several values, each is prefixed with
+// its length. After changing a term, change termsVersion so that the index is rebuilt.
 const (
-	termAddress  = 'a' // a source address: its length and bytes
-	termChanged  = 'c' // a route that an apply has changed
+	termAddress  = 'a' // a source address, as its length and bytes
+	termChanged  = 'c' // a route changed by an apply
 	termDecision = 'd'
-	termEmail    = 'e' // the address in one letter case, subject
-	termRefusal  = 'f' // a refused request: its minute in 8 bytes; route, region, who
+	termEmail    = 'e' // the case-folded email address, then the subject
+	termRefusal  = 'f' // a refused request: its minute in 8 bytes, then route, region and caller
 	termRegion   = 'g'
-	termServer   = 'h' // of an SSH fleet: its name, and its host name
-	termKeyUse   = 'j' // the caller's key; joined, refusedAtJoin or refusedCall; how many times
+	termServer   = 'h' // an SSH fleet server's name or host name
+	termKeyUse   = 'j' // the caller's key, the activity (joined, refusedAtJoin or refusedCall) and a count
 	termKind     = 'k'
 	termLack     = 'l' // one bit of auditfacts.Lack
-	termMention  = 'm' // another name by which Filter.User finds the record: one of the mention prefixes, name
-	termNetwork  = 'n' // a source that is a network, as text
-	termOpened   = 'o' // subject, route; in place of rows it has the last second in which that was allowed
-	termKey      = 'p' // each key that the record names
-	termRequest  = 'q' // a hash of the first characters of the request id: other ids may have it, too
+	termMention  = 'm' // another name that Filter.User matches, preceded by a mention prefix
+	termNetwork  = 'n' // a source network, as a string
+	termOpened   = 'o' // subject and route; stores the last second that access was allowed instead of rows
+	termKey      = 'p' // each key that the record refers to
+	termRequest  = 'q' // a hash of the request ID's prefix; different IDs may collide
 	termRoute    = 'r' // route, decision, serving key, minting key, activity
 	termSession  = 's'
 	termResult   = 't' // resultError or resultRateLimited
 	termSubject  = 'u' // subject, serving key, minting key, activity
-	termDevice   = 'v' // in lower case
+	termDevice   = 'v' // the device, in lowercase
 	termRevoked  = 'w' // a session that was revoked
-	termOther    = 'x' // a record that the index does not describe: every search reads it
+	termOther    = 'x' // a record that the index does not describe, so every search reads it
 
 	termsVersion = "4"
-	// A record with a longer term has termOther alone. Else a stolen node could fill the memory.
+	// maxTerm limits the length of a term. A record with a longer term is indexed only under termOther, so that
+	// a compromised node cannot exhaust memory.
 	maxTerm = 1024
 )
 
@@ -53,20 +54,20 @@ const (
 	resultRateLimited = "r"
 )
 
-// The prefixes of the values of termMention.
+// Prefixes of termMention values.
 const (
 	mentionSubject = "s"
-	mentionEmail   = "e" // in one letter case
-	mentionAccount = "a" // the subject of a target whose e-mail address the record lacks
+	mentionEmail   = "e" // followed by a case-folded email address
+	mentionAccount = "a" // followed by the subject of a target whose email address is not in the record
 )
 
-// What a record counts as for its provisioning keys.
+// The activities that a record can count as for its provisioning keys.
 const (
 	noActivity      = ""
 	decided         = "d"
 	signedIn        = "s"
 	refusedAtSignIn = "r"
-	handedOn        = "h" // the sign-in host hands a user on to the route's host
+	handedOn        = "h" // the sign-in host handed a user off to the route's host
 	joined          = "j"
 	refusedAtJoin   = "n"
 	refusedCall     = "c" // the token was signed with the key, but was not accepted
@@ -74,7 +75,7 @@ const (
 
 func activityOf(r *audit.Record) string {
 	switch {
-	case r.Decision == audit.Deny && r.Actor.Subject == "": // the key gave nobody access
+	case r.Decision == audit.Deny && r.Actor.Subject == "": // the key did not grant access to anyone
 		return noActivity
 	case r.Kind == audit.KindDecision:
 		return decided
@@ -88,7 +89,8 @@ func activityOf(r *audit.Record) string {
 	return handedOn
 }
 
-// keyUseOf is what a record counts as for the key that its caller presented, if activityOf does not count it.
+// keyUseOf returns the activity that a record counts as for the key that its caller presented. It covers the
+// cases that activityOf does not count.
 func keyUseOf(r *audit.Record, facts *auditfacts.Facts) string {
 	refused := facts.Result == auditfacts.Refused
 	switch {
@@ -103,11 +105,11 @@ func keyUseOf(r *audit.Record, facts *auditfacts.Facts) string {
 	return noActivity
 }
 
-// termList holds the terms of one record after the other.
+// termList is a reusable buffer for the terms of one record at a time.
 type termList struct {
 	terms [][]byte
 	bytes []byte
-	start int // of the term that is being made
+	start int // offset of the term being built
 }
 
 func (l *termList) begin(field byte) *termList {
@@ -117,14 +119,14 @@ func (l *termList) begin(field byte) *termList {
 
 func (l *termList) end(term []byte) { l.bytes, l.terms = term, append(l.terms, term[l.start:]) }
 
-// add adds a term of one value, unless that is empty.
+// add adds a single-value term, unless the value is empty.
 func (l *termList) add(field byte, value string) {
 	if value != "" {
 		l.end(append(l.begin(field).bytes, value...))
 	}
 }
 
-// of returns the terms of a record. They hold until the next call.
+// of returns the terms of a record. They are valid until the next call.
 func (l *termList) of(r *audit.Record) [][]byte {
 	l.terms, l.bytes = l.terms[:0], l.bytes[:0]
 	facts := auditfacts.Of(r)
@@ -180,7 +182,7 @@ func (l *termList) of(r *audit.Record) [][]byte {
 	return l.terms
 }
 
-// addKinds adds the terms that say what sort of record it is.
+// addKinds adds the terms that classify a record.
 func (l *termList) addKinds(r *audit.Record, facts *auditfacts.Facts) {
 	l.add(termKind, string(kindOf(r)))
 	if r.HasOutcome() {
@@ -204,7 +206,7 @@ func (l *termList) addKinds(r *audit.Record, facts *auditfacts.Facts) {
 	}
 }
 
-// addTargets adds the terms of what an action was done to.
+// addTargets adds the terms for the targets of an action.
 func (l *termList) addTargets(r *audit.Record, facts *auditfacts.Facts) {
 	l.add(termKey, facts.IssuedName)
 	l.add(termRevoked, facts.TargetSession)
@@ -233,7 +235,7 @@ func appendValues(b []byte, values ...string) []byte {
 	return b
 }
 
-// valuesOf reads the values that appendValues wrote. They lie in b.
+// valuesOf decodes the values that appendValues wrote. The results alias b.
 func valuesOf(b []byte) (values [5][]byte) {
 	for i := range values {
 		size, head := binary.Uvarint(b)
@@ -249,7 +251,8 @@ func appendRequest(b []byte, id string) []byte {
 	return binary.BigEndian.AppendUint32(b, crc32.ChecksumIEEE([]byte(id[:min(len(id), audit.ShortID)])))
 }
 
-// appendFolded appends the same for all texts that strings.EqualFold takes for equal.
+// appendFolded appends the case-folded text, which is identical for all strings that strings.EqualFold
+// considers equal.
 func appendFolded(b []byte, text string) []byte {
 	for _, r := range text {
 		least := r
@@ -266,10 +269,11 @@ func appendFolded(b []byte, text string) []byte {
 	return b
 }
 
-// appendEmail appends an address in one letter case, and a byte that cannot occur in it.
+// appendEmail appends a case-folded email address and a terminator byte that cannot occur in it.
 func appendEmail(b []byte, email string) []byte { return append(appendFolded(b, email), 0xff) }
 
-// appendAddress appends the whole bytes that all addresses of a network share.
+// appendAddress appends the address length and the complete leading bytes that all addresses in a network
+// share.
 func appendAddress(b []byte, network netip.Prefix) []byte {
 	address := network.Addr().AsSlice()
 	return append(append(b, byte(len(address))), address[:network.Bits()/8]...)
@@ -279,35 +283,37 @@ func appendMinute(b []byte, t time.Time) []byte {
 	return binary.BigEndian.AppendUint64(b, uint64(max(t.Unix(), 0)/60))
 }
 
-// secondOf is the number that termOpened has for a time.
+// secondOf converts a time to the Unix seconds that termOpened stores.
 func secondOf(t time.Time) uint32 { return uint32(min(max(t.Unix(), 0), math.MaxUint32)) }
 
-// probe finds terms.
+// probe matches a range of index terms.
 type probe struct {
 	index.Range
-	accept func(term []byte) bool // nil: all of the range
+	accept func(term []byte) bool // if nil, every term in the range matches
 }
 
-// clause finds the records that have a term of one of its probes.
+// clause matches the records that have a term matching any of its probes.
 type clause []probe
 
 func exactly(field byte, value string) probe {
 	return probe{Range: index.Exactly(string(field) + value)}
 }
 
-// beginning finds the terms that begin with these values.
+// beginning returns a probe for the terms that start with the given values.
 func beginning(field byte, values ...string) probe {
 	return probe{Range: index.Prefix(string(appendValues([]byte{field}, values...)))}
 }
 
-// clauses are what the index can tell of the filter: a selected record is found by each of them. The reverse
-// holds, too, apart from the time, termRequest and needsRecords.
+// clauses translates the filter into index lookups. Every selected record matches all of the clauses. The
+// converse also holds, except for the time range, termRequest collisions and filters for which needsRecords
+// is true.
 func (f *Filter) clauses() (all []clause) {
 	add := func(wanted bool, probes ...probe) {
 		if wanted {
 			all = append(all, probes)
 		}
 	}
+
 	if f.User != "" {
 		add(true, f.userProbes()...)
 	}
@@ -324,6 +330,7 @@ func (f *Filter) clauses() (all []clause) {
 	add(f.SessionID != "", sessionProbe(termSession, f.SessionID), sessionProbe(termRevoked, f.SessionID))
 	add(len(f.Routes) > 0, append(oneOf(f.Routes, termRoute), oneOf(f.Routes, termChanged)...)...)
 	add(len(f.ProvisioningKeys) > 0 && !f.ProvisioningKeys[""], oneOf(f.ProvisioningKeys, termKey)...)
+
 	if f.Source.IsValid() {
 		add(true, probe{index.Prefix(string(appendAddress([]byte{termAddress}, f.Source))), func(term []byte) bool {
 			address, _ := netip.AddrFromSlice(term[2:])
@@ -332,9 +339,10 @@ func (f *Filter) clauses() (all []clause) {
 			return f.Source.Overlaps(auditfacts.ParseSource(string(term[1:])))
 		}})
 	}
+
 	var text clause
 	for _, reading := range f.readings() {
-		for _, c := range reading.clauses() { // one at most
+		for _, c := range reading.clauses() { // at most one
 			text = append(text, c...)
 		}
 	}
@@ -351,7 +359,7 @@ func (f *Filter) userProbes() clause {
 	return c
 }
 
-// withEmail finds the terms of an actor's address. The rest of each term is a subject.
+// withEmail returns a probe for the terms of an actor's email address. The rest of each term is a subject.
 func withEmail(email string) probe {
 	return probe{Range: index.Prefix(string(appendEmail([]byte{termEmail}, email)))}
 }
@@ -365,7 +373,8 @@ func sessionProbe(field byte, id string) probe {
 	return probe{Range: index.Prefix(string(field) + id)}
 }
 
-// oneOf finds the routes or the keys of a set: a few one by one, and many among all.
+// oneOf returns a clause that matches any of a set of routes or keys. It looks up a small set one by one, and
+// scans all terms of the field for a large set.
 func oneOf(names map[string]bool, field byte) (c clause) {
 	one := func(key string) probe { return exactly(field, key) }
 	nameOf := func(term []byte) string { return string(term[1:]) }
@@ -384,7 +393,7 @@ func oneOf(names map[string]bool, field byte) (c clause) {
 	return c
 }
 
-// needsRecords reports whether the filter asks for what the index does not have.
+// needsRecords reports whether the filter uses data that is not in the index, so that records must be read.
 func (f *Filter) needsRecords() bool {
 	return f.Path != "" || f.Text != "" && f.Text[0] == '/' || f.ProvisioningKeys[""] || f.searchesEvents() ||
 		f.FirstEvents

@@ -15,23 +15,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Opened says when a user or a service was last allowed to open a route.
+// Opened records when a user or a service was last allowed to access a route.
 type Opened struct {
 	Subject, Route string
-	At             time.Time // to the second
+	At             time.Time // truncated to seconds
 }
 
 const (
-	maxOpened    = 1_000_000 // else a stolen node could fill the memory
-	maxUnindexed = 512 << 20 // bytes that LastOpened reads for want of an index
+	maxOpened    = 1_000_000 // keeps a compromised node from exhausting memory
+	maxUnindexed = 512 << 20 // maximum bytes of unindexed data that LastOpened will scan
 )
 
 var errNoIndex = fault.New(fault.Conflict, "the audit log has no index yet")
 
-// LastOpened returns, by subject and route, when requests were last allowed. An empty subject or route stands
-// for all. since is the time of the oldest stored record or, if that is later, of the newest one that is
-// known to be deleted or missing; zero if there is none. Errors: Conflict while the store has no index,
-// Exhausted if the answer is too long.
+// LastOpened returns when requests were last allowed, by subject and route. An empty subject or route matches
+// all. It returns Conflict while the store has no index, and Exhausted if there are too many results.
+//
+// since is the time from which the log is complete: the time of the oldest stored record or, if later, of the
+// newest record known to be deleted or missing. It is zero if there is no such record.
 func (a *Aggregator) LastOpened(
 	ctx context.Context, subject, route string,
 ) (all []Opened, since time.Time, err error) {
@@ -39,6 +40,7 @@ func (a *Aggregator) LastOpened(
 	if subject != "" {
 		terms = beginning(termOpened, subject)
 	}
+
 	var last map[[2]string]uint64
 	s, err := a.search(ctx, Filter{}, true, func(s *search) error {
 		if _, others := s.byIndex(); !a.converts.Load() || bytesOf(others) > maxUnindexed {
@@ -56,16 +58,19 @@ func (a *Aggregator) LastOpened(
 		return nil, since, err
 	}
 	defer s.close()
+
 	if len(last) > maxOpened {
 		return nil, since, fault.New(fault.Exhausted, "more than %d user and route combinations: filter by one "+
 			"user or one route", maxOpened)
 	}
+
 	for k, second := range last {
 		all = append(all, Opened{k[0], k[1], time.Unix(int64(second), 0).UTC()})
 	}
 	slices.SortFunc(all, func(x, y Opened) int {
 		return cmp.Or(cmp.Compare(x.Subject, y.Subject), cmp.Compare(x.Route, y.Route))
 	})
+
 	err = s.ordered(false, 1, func(e Entry) bool {
 		since = e.Record.Time
 		return false
@@ -81,6 +86,7 @@ func (a *Aggregator) LastOpened(
 	if err != nil {
 		return nil, since, err
 	}
+
 	missing, err := a.missingUntil(ctx)
 	if missing.After(since) {
 		since = missing
@@ -88,8 +94,8 @@ func (a *Aggregator) LastOpened(
 	return all, since, err
 }
 
-// missingUntil is when the log goes on after the newest records that a node could not keep, or that a stored
-// run lacks before its end; zero if there are none.
+// missingUntil returns the time at which the log resumes after its most recent gap, or zero if there is none.
+// A gap consists of records that a node dropped, or that are missing before the end of a stored run.
 func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err error) {
 	for e, err := range a.Records(ctx, Filter{Kind: audit.KindGap, Newest: true, Limit: 1}) {
 		if err != nil {
@@ -97,6 +103,7 @@ func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err err
 		}
 		until = e.Record.Time
 	}
+
 	runs, err := a.storedRuns("")
 	if err != nil {
 		return until, err
@@ -106,6 +113,7 @@ func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err err
 		if err != nil {
 			return until, err
 		}
+
 		h := holdingOf(stretches)
 		known := h.accounted()
 		for _, st := range stretches {
@@ -124,7 +132,7 @@ func (a *Aggregator) missingUntil(ctx context.Context) (until time.Time, err err
 	return until, nil
 }
 
-// firstWritten is the time of the first record that can be read; zero if there is none.
+// firstWritten returns the time of the first readable record, or zero if there is none.
 func (st laneStretch) firstWritten(reader recordReader) (time.Time, error) {
 	c := &cursor{run: st.lane.run, segments: []segment{st.segment}}
 	defer c.close()
@@ -151,22 +159,24 @@ func bytesOf(pieces []*piece) (sum int64) {
 	return sum
 }
 
-// refusalBytes is roughly how large the counts of refusals are before they name nobody.
+// refusalBytes is the approximate size of the refusal counts beyond which new counts omit the caller.
 const refusalBytes = 1 << 20
 
-// refusals counts the decisions "deny" of the filter's time.
+// refusals counts the denied requests in the filter's time range.
 func (a *Aggregator) refusals(
 	ctx context.Context, f Filter, copies bool,
 ) (all []*iapmeshv1.RefusalCount, err error) {
 	if !a.converts.Load() {
 		return nil, errNoIndex
 	}
+
 	type kind struct {
 		minute             int64
 		route, region, who string
 	}
 	terms := beginning(termRefusal).Range
 	terms.From, f.Newest = string(appendMinute([]byte{termRefusal}, f.From)), true
+
 	s, err := a.search(ctx, f, copies, func(s *search) error {
 		counts, size := map[kind]*iapmeshv1.RefusalCount{}, 0
 		all = nil
@@ -175,6 +185,7 @@ func (a *Aggregator) refusals(
 			if len(term) < head {
 				return
 			}
+
 			v := valuesOf(term[head:])
 			k := kind{int64(binary.BigEndian.Uint64(term[1:])), string(v[0]), string(v[1]), string(v[2])}
 			if counts[k] == nil && size > refusalBytes {
@@ -186,6 +197,7 @@ func (a *Aggregator) refusals(
 			if counts[k] == nil && size > 3*refusalBytes {
 				k.minute = 0
 			}
+
 			if counts[k] == nil {
 				counts[k] = &iapmeshv1.RefusalCount{Minute: k.minute, Route: k.route, Region: k.region, Who: k.who}
 				all, size = append(all, counts[k]), size+len(k.route)+len(k.region)+len(k.who)+24
@@ -193,6 +205,7 @@ func (a *Aggregator) refusals(
 			counts[k].Records += n
 		})
 	})
+
 	if err != nil {
 		return nil, err
 	}
