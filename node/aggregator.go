@@ -63,7 +63,7 @@ func newAggregatorRole(deps aggregatorDeps) (a *aggregatorRole, err error) {
 	a.scrubber = a.copier.NewScrubber(collect.ScrubConfig{Whole: a.storesWholeLog,
 		Acknowledged: a.acknowledgedRecords, Accepted: a.acceptedLosses, Unfinished: a.unfinishedLogs})
 
-	// Tasks that check records need a view, which says what each node may write.
+	// Tasks that verify records wait for the first view, which specifies what each node may write.
 	a.addTask(stageServing, "audit copies", a.copier.Run)
 	a.addTask(stageServing, "audit scrub", a.views.afterFirstView(a.scrubber.Run))
 	a.addTask(stageBackground, "audit archive", a.views.afterFirstView(a.collector.Run))
@@ -76,8 +76,9 @@ func newAggregatorRole(deps aggregatorDeps) (a *aggregatorRole, err error) {
 	return a, a.addServices()
 }
 
-// addServices serves the audit log to administrators and nodes. Nodes use a separate gRPC server, because it
-// must also accept the logs of removed nodes, and must outlive this node's shipper.
+// addServices registers the gRPC services that serve the audit log to administrators and nodes. Nodes use a
+// separate gRPC server, because that server must also accept logs from removed nodes and must outlive this
+// node's shipper.
 func (a *aggregatorRole) addServices() error {
 	l, err := a.network.port.Listen(peer.ProtoAudit, peer.KnownNode)
 	if err != nil {
@@ -100,8 +101,8 @@ func (a *aggregatorRole) addServices() error {
 	return nil
 }
 
-// auditKeepalive pings only nodes that have missed their idle checkpoint. Pings at the usual pace would cost
-// an aggregator about as much as the checkpoints.
+// auditKeepalive returns keepalive parameters that ping only nodes that have missed their idle checkpoint.
+// Pinging at the usual interval would cost an aggregator about as much as the checkpoints do.
 func auditKeepalive() keepalive.ServerParameters {
 	return keepalive.ServerParameters{Time: 90 * time.Second, Timeout: 5 * time.Second}
 }
@@ -151,7 +152,8 @@ func (a *aggregatorRole) storeTrouble() string {
 	return ""
 }
 
-// bucketTrouble returns the bucket's current failure, or nil. Only a view tells whether the bucket is in use.
+// bucketTrouble returns the bucket's current failure, or nil. It returns nil until the node has a view,
+// because the view determines whether the bucket is in use.
 func (a *aggregatorRole) bucketTrouble() *iapmeshv1.BucketTrouble {
 	if a.views.Load() == nil {
 		return nil
@@ -160,15 +162,15 @@ func (a *aggregatorRole) bucketTrouble() *iapmeshv1.BucketTrouble {
 	if err == nil {
 		return nil
 	}
-	text, _, _ := strings.Cut(err.Error(), "\n") // the first of several
-	const kept = 290                             // the leader keeps 300 bytes, and the cause comes last
+	text, _, _ := strings.Cut(err.Error(), "\n") // keep only the first of several joined errors
+	const kept = 290                             // the leader keeps 300 bytes; the cause is at the end
 	if len(text) > kept {
 		text = "... " + text[len(text)-kept:]
 	}
 	return &iapmeshv1.BucketTrouble{Error: strings.ToValidUTF8(text, ""), Since: state.Stamp(since)}
 }
 
-// damageWarnings warns about damaged files and lost records.
+// damageWarnings returns warnings about corrupt audit files and lost records.
 func (a *aggregatorRole) damageWarnings() []*iapmeshv1.Warning {
 	t := a.scrubber.Trouble()
 	if t == nil {
@@ -178,15 +180,16 @@ func (a *aggregatorRole) damageWarnings() []*iapmeshv1.Warning {
 		Text: t.Text, Since: state.Stamp(t.Since)}}
 }
 
-// maxUsageBytes bounds an answer of UsageService. A stolen proxy can invent any number of users.
+// maxUsageBytes limits the size of a UsageService response, because a compromised proxy can invent any number
+// of users.
 const maxUsageBytes = 2 << 20
 
-// usageServer serves UsageService from the index of this aggregator.
+// usageServer implements UsageService using this aggregator's index.
 type usageServer struct {
 	iapmeshv1.UnimplementedUsageServiceServer
 	lastOpened func(ctx context.Context, subject, route string) ([]collect.Opened, time.Time, error)
-	admit      func(context.Context) error // nil: an interceptor has checked the caller
-	keep       time.Duration               // audit.keep; 0: for ever
+	admit      func(context.Context) error // nil if an interceptor has already checked the caller
+	keep       time.Duration               // audit.keep; 0 means forever
 	now        func() time.Time
 }
 
@@ -207,21 +210,24 @@ func (s usageServer) ListLastOpened(
 	if req.Subject == "" && req.Route == "" {
 		return nil, fault.New(fault.Invalid, "specify a subject or a route")
 	}
+
 	all, oldest, err := s.lastOpened(ctx, req.Subject, req.Route)
 	if err != nil {
 		return nil, err
 	}
-	// Retention deletes whole files, so one node's old records can outlive newer ones of another.
+	// Retention deletes whole files, so one node's old records can outlive another node's newer records. The
+	// result is only complete within the retention period.
 	if kept := s.now().Add(-s.keep); s.keep > 0 && kept.After(oldest) {
 		oldest = kept
 	}
+
 	slices.SortFunc(all, func(a, b collect.Opened) int { return b.At.Compare(a.At) })
 	out, size := &iapmeshv1.ListLastOpenedResponse{Since: state.Stamp(oldest)}, 0
 	for _, o := range all {
 		next := &iapmeshv1.LastOpened{Subject: o.Subject, Route: o.Route, At: state.Stamp(o.At)}
-		if size += proto.Size(next) + 4; size > maxUsageBytes { // with its tag and length
+		if size += proto.Size(next) + 4; size > maxUsageBytes { // 4 bytes for the tag and length
 			if o.At.After(oldest) {
-				out.Since = next.At // so nobody who is left out counts as unused
+				out.Since = next.At // so that omitted users do not appear inactive
 			}
 			break
 		}

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// otherAggregators returns the aggregators with which this node exchanges copies of the audit log. There are
-// none unless the mesh uses the audit-store feature and trusts this node as an aggregator.
+// otherAggregators returns the aggregators with which this node exchanges copies of the audit log. It returns
+// nil unless the mesh uses the audit-store feature and trusts this node as an aggregator.
 func (a *aggregatorRole) otherAggregators() (ids []string) {
 	if !a.views.usesAuditStore() {
 		return nil
@@ -35,8 +35,9 @@ func (a *aggregatorRole) otherAggregators() (ids []string) {
 	return slices.Delete(ids, self, self+1)
 }
 
-// admitCopier checks the caller against the newest view, because the audit protocol also accepts revoked
-// nodes. Control nodes are admitted so that the leader can compare the copies before an aggregator leaves.
+// admitCopier checks that the caller may copy the audit log. It uses the latest view, because the audit
+// protocol also accepts connections from revoked nodes. Control nodes are admitted so that the leader can
+// compare the copies before an aggregator leaves.
 func (a *aggregatorRole) admitCopier(ctx context.Context) error {
 	id, err := callerNode(ctx)
 	if err != nil {
@@ -53,7 +54,8 @@ func (a *aggregatorRole) connectForCopies(id string) (iapmeshv1.AuditCopyService
 	return aggregatorClient(a.views, a.network.dialer, id, iapmeshv1.NewAuditCopyServiceClient)
 }
 
-// aggregatorKeyOf returns the key of an aggregator in any state: its records outlive it.
+// aggregatorKeyOf returns an aggregator's public key regardless of the node's state, because its records
+// outlive it.
 func (a *aggregatorRole) aggregatorKeyOf(id string) (ed25519.PublicKey, error) {
 	switch n := a.views.Load().Keyring.Node(id); {
 	case n == nil:
@@ -65,7 +67,8 @@ func (a *aggregatorRole) aggregatorKeyOf(id string) (ed25519.PublicKey, error) {
 	}
 }
 
-// serveUntilCopied serves for a moment after ctx has ended, so that another aggregator gets the last records.
+// serveUntilCopied wraps serve so that it keeps running briefly after its context is canceled, which lets
+// another aggregator copy the last records.
 func (a *aggregatorRole) serveUntilCopied(serve func(context.Context) error) func(context.Context) error {
 	return func(ended context.Context) error {
 		ctx, stop := context.WithCancel(context.WithoutCancel(ended))
@@ -78,7 +81,7 @@ func (a *aggregatorRole) serveUntilCopied(serve func(context.Context) error) fun
 	}
 }
 
-// uncopied lists the aggregators whose records this node has not copied yet, for the node's report.
+// uncopied lists, for the node's report, the aggregators whose records this node has not copied yet.
 func (a *aggregatorRole) uncopied() (out []*iapmeshv1.UncopiedAggregator) {
 	for _, f := range few(a.copier.Behind()) {
 		u := &iapmeshv1.UncopiedAggregator{NodeId: f.Name, Since: timestamppb.New(f.Since)}
@@ -90,9 +93,9 @@ func (a *aggregatorRole) uncopied() (out []*iapmeshv1.UncopiedAggregator) {
 	return out
 }
 
-// storesWholeLog reports whether a record that this aggregator cannot fetch is lost. It is false while
-// another aggregator may have the record but offers no copies, because that aggregator is quarantined or the
-// mesh does not use audit-store.
+// storesWholeLog reports whether this aggregator can assume that a record it cannot fetch is lost. It returns
+// false if another aggregator may have the record but does not serve copies, because that aggregator is
+// quarantined or the mesh does not use audit-store.
 func (a *aggregatorRole) storesWholeLog() bool {
 	view, copying := a.views.Load().Keyring, a.otherAggregators()
 	for n := range view.AllNodes() {
@@ -105,8 +108,8 @@ func (a *aggregatorRole) storesWholeLog() bool {
 	return self != nil && self.Trusted() && self.HasRole(keyring.RoleAggregator)
 }
 
-// acknowledgedRecords returns the last stored record of each node that is silent or has left. For a running
-// node, the next upload reveals any loss.
+// acknowledgedRecords returns the ID of the last stored record of each node that has stopped reporting or has
+// left. Running nodes need no entry, because their next upload reveals any loss.
 func (a *aggregatorRole) acknowledgedRecords() (ends []audit.ID) {
 	for n := range a.views.Load().Keyring.AllNodes() {
 		if end := n.AuditLogEnd; end.Stored > 0 {
@@ -146,7 +149,7 @@ func (a *aggregatorRole) acceptedLosses(ctx context.Context) (all []*iapmeshv1.A
 // return, so its retention still applies.
 func (a *aggregatorRole) hasLeft(id string) bool {
 	now := a.env.Now()
-	age, known := a.views.freshness.Age() // before the view, which is then at least as new
+	age, known := a.views.freshness.Age() // read before the view, so that the view is at least this fresh
 	v := a.views.Load()
 	if v == nil {
 		return false
@@ -157,15 +160,15 @@ func (a *aggregatorRole) hasLeft(id string) bool {
 	return a.strangers.haveLeft(id, v.Keyring.Node(id), now, age)
 }
 
-// strangers tracks the aggregators that the audit store knows but the view does not.
+// unknownAggregators tracks the aggregators that appear in the audit store but not in the view.
 type strangers struct {
 	mu    sync.Mutex
 	since map[string]time.Time
 }
 
-// haveLeft decides from a node's record, which may be nil, in a view of the given age. An unknown aggregator
-// was either lost in a restore or added very recently. Only a view that is newer than the first call can
-// tell.
+// haveLeft reports whether aggregator id is permanently gone, given its record n (possibly nil) in a view of
+// the given age. An unknown aggregator was either lost in a restore or added very recently. The two cases can
+// only be distinguished by a view that is newer than the first call for that aggregator.
 func (s *strangers) haveLeft(id string, n *keyring.Node, now time.Time, age time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

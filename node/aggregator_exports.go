@@ -15,7 +15,7 @@ import (
 // drainExportsWithin is how long a stopping aggregator may take to export its last records.
 const drainExportsWithin = 3 * time.Second
 
-// auditExport is an entry of audit.export, with the exporter that serves it.
+// auditExport pairs an audit.export entry with its exporter.
 type auditExport struct {
 	name     string
 	exporter *collect.Exporter
@@ -36,7 +36,8 @@ func (a *aggregatorRole) addExports() error {
 	return nil
 }
 
-// exportUntilDrained exports for a moment after its context has ended, because the node may never run again.
+// exportUntilDrained returns a task that runs the export and keeps exporting briefly after its context is
+// canceled, because the node may never run again.
 func (a *aggregatorRole) exportUntilDrained(e auditExport) func(context.Context) error {
 	return func(ended context.Context) error {
 		ctx, stop := context.WithCancel(context.WithoutCancel(ended))

@@ -33,7 +33,7 @@ type roles struct {
 	aggregator *aggregatorRole
 }
 
-// runPlan is what Node.serve needs to run and stop an assembled node.
+// runPlan holds what Node.serve needs to run and stop an assembled node.
 type runPlan struct {
 	tasks        [stageCount][]task
 	drain        func(context.Context) // moves users to other nodes before the tasks stop
@@ -41,7 +41,8 @@ type runPlan struct {
 	raftError    func() error          // call after the tasks have stopped
 }
 
-// assemble creates every component and starts none. The caller must call stop.closeAll, even after an error.
+// assemble creates all components without starting them. The caller must call stop.closeAll, even after an
+// error.
 func (n *Node) assemble(ctx context.Context, stop *shutdown, views *viewSource) (*runPlan, error) {
 	if err := n.prepare(stop); err != nil {
 		return nil, err
@@ -82,7 +83,7 @@ func openCore(ctx context.Context, self *local, views *viewSource, all *parts) (
 		return c, err
 	}
 
-	// The engine can refuse the data of an old release, so it must open before anything else writes.
+	// Open the engine before anything else writes to disk, because it may reject data from an old release.
 	if c.engine, err = openEngine(ctx, self, views, c.network); err != nil {
 		return c, err
 	}

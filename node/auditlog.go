@@ -27,9 +27,9 @@ type auditLog struct {
 	*local
 	parts
 	spool         *spool.Spool
-	refusals      *spool.Refusals // of anonymous requests
+	refusals      *spool.Refusals // refusals of anonymous requests
 	adminRefusals *adminrefusals.Recorder
-	searches      *searchlog.Queue // searches that this node has served and that are not recorded yet
+	searches      *searchlog.Queue // searches served by this node but not yet recorded
 }
 
 func openAuditLog(self *local) (*auditLog, error) {
@@ -74,7 +74,8 @@ func newAuditAccess(
 
 var _ searchlog.Recorder = (*auditLog)(nil)
 
-// RecordSearch records a search at this node's console, as soon as the spool has room.
+// RecordSearch queues an audit record for a search made in this node's console. The record is written as soon
+// as the spool has room.
 func (l *auditLog) RecordSearch(s searchlog.Search) {
 	l.searches.Add(s, func(ctx context.Context) error {
 		return l.Record(context.WithoutCancel(ctx), s.Record(l.env.Now()))
@@ -98,29 +99,32 @@ func (l *auditLog) Record(ctx context.Context, r *audit.Record) error {
 	return nil
 }
 
-// The leader skips its checks for room and for shipping if the log lacks these methods.
+// The leader silently skips its spool capacity and shipping checks unless auditLog implements these
+// interfaces.
 var (
 	_ optional.AuditReserve = (*auditLog)(nil)
 	_ optional.AuditShipper = (*auditLog)(nil)
 	_ optional.AuditCounter = (*auditLog)(nil)
 )
 
-// Admits returns the error with which the spool would refuse the record now, or nil.
+// Admits returns the error that the spool would currently return for r, or nil if it would accept r.
 func (l *auditLog) Admits(r *audit.Record) error { return l.spool.Admits(*r) }
 
 // Gap counts a record that could not be written.
 func (l *auditLog) Gap(reason string) { l.spool.Gap("", reason) }
 
-// CountRefusal counts a refusal of an authenticated caller that gets no record of its own.
+// CountRefusal counts a refused request from an authenticated caller instead of writing a separate record for
+// it.
 func (l *auditLog) CountRefusal(source netip.Addr, r *audit.Record) { l.adminRefusals.Count(source, r) }
 
-// Ship signs the pending records so that they are sent now. stored reports whether an aggregator has them.
+// Ship signs the pending records so that they are sent immediately. The returned function reports whether an
+// aggregator has stored them.
 func (l *auditLog) Ship() (stored func() bool) {
 	then := l.spool.End()
 	l.spool.Hasten()
 	return func() bool {
 		now := l.spool.End()
-		if now.Run != then.Run { // runs are sent in their order
+		if now.Run != then.Run { // runs are uploaded in order
 			return now.Stored > 0
 		}
 		return now.Stored >= then.Size
@@ -141,7 +145,8 @@ func (l *auditLog) end() *iapmeshv1.AuditLogEnd {
 // actions.
 const maxWaitingForGroups = 10_000
 
-// recordGroups appends a record of kind groups. If it is missing, `iapmesh explain` says so.
+// recordGroups appends an audit record of a user's groups. A failure is only logged; `iapmesh explain` points
+// out when the record is missing.
 func (l *auditLog) recordGroups(r *audit.Record) {
 	if l.spool.Depth() >= maxWaitingForGroups {
 		l.quiet.Warn("the groups of a user are not recorded: too many records wait for an aggregator")
@@ -150,7 +155,8 @@ func (l *auditLog) recordGroups(r *audit.Record) {
 	}
 }
 
-// nodeKeyOf returns the key of a node in any state, because its earlier audit records must still verify.
+// nodeKeyOf returns a node's public key regardless of the node's state, because its earlier audit records
+// must remain verifiable.
 func (s *viewSource) nodeKeyOf(id string) (ed25519.PublicKey, error) {
 	v := s.Load()
 	if v == nil {
@@ -163,9 +169,11 @@ func (s *viewSource) nodeKeyOf(id string) (ed25519.PublicKey, error) {
 	return n.PublicKey, nil
 }
 
-// writerOf returns the facts against which a node's audit records are checked, or nil for an unknown node.
+// writerOf returns the node attributes against which the node's audit records are validated, or nil if the
+// node is unknown.
 func (s *viewSource) writerOf(id string) *audit.Writer {
-	// After a restore, Load also has placeholders for the new control nodes, without their other roles and key.
+	// Avoid Load here: after a restore, its view includes placeholders for the new control nodes, which lack
+	// their other roles and their key.
 	v := s.Followed()
 	if v == nil || v.Keyring.Node(id) == nil {
 		return nil

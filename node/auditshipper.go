@@ -65,7 +65,8 @@ func (s *auditShipper) newShipper(log *spool.Spool, dialer *peer.Dialer, logger 
 	})
 }
 
-// flush waits until an aggregator has all records so far. It returns at once if the mesh has no aggregator.
+// flush waits until an aggregator has stored all records written so far. It returns immediately if the mesh
+// has no aggregator.
 func (s *auditShipper) flush(ctx context.Context) error {
 	if v := s.views.Load(); v == nil || len(s.network.nearAggregators(v)) == 0 {
 		return nil
@@ -98,7 +99,7 @@ func (s *auditShipper) shipFormerLog(ctx context.Context, dir string) error {
 	case err != nil:
 		return err
 	}
-	if _, err := s.awaitAggregators(ctx); err != nil { // an open spool would grow while it waits
+	if _, err := s.awaitAggregators(ctx); err != nil { // wait first, since an open spool keeps growing
 		return err
 	}
 
@@ -122,6 +123,7 @@ func (s *auditShipper) shipFormerLog(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	shipper := s.newShipper(log, dialer, s.quiet)
 	running, stop := context.WithCancel(ctx)
 	var g errgroup.Group
@@ -130,6 +132,7 @@ func (s *auditShipper) shipFormerLog(ctx context.Context, dir string) error {
 		return log.Run(running)
 	})
 	g.Go(func() error { return shipper.Run(running) })
+
 	err = shipper.Drain(running)
 	stop()
 	if err := errors.Join(err, g.Wait()); err != nil {

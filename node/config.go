@@ -25,7 +25,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
-// Config is one node's node.yaml. It names secrets, and holds none.
+// Config is the content of a node's node.yaml. It refers to secrets but never contains them.
 type Config struct {
 	Name      string    `yaml:"name"`
 	Region    string    `yaml:"region"`
@@ -35,97 +35,105 @@ type Config struct {
 	Advertise Advertise `yaml:"advertise"`
 	Join      Join      `yaml:"join"`
 	TLS       TLS       `yaml:"tls"`
-	// URLs of the key providers of the data key; default: the file seal.key in data_dir.
+	// Seal lists the URLs of the key providers that protect the data key. The default is the file seal.key in
+	// data_dir.
 	Seal    []string `yaml:"seal"`
 	Audit   Audit    `yaml:"audit"`
 	Log     Log      `yaml:"log"`
 	Control Control  `yaml:"control"`
 	Store   Store    `yaml:"store"`
-	Rotate  []Rotate `yaml:"rotate"` // keys whose successors this node makes
-	// How long a proxy that is told to stop still serves as before, while it is not ready; default 10s.
+	Rotate  []Rotate `yaml:"rotate"` // provisioning keys that this node rotates
+	// StopDelay is how long a proxy keeps serving normally after it is told to stop, while it reports that it
+	// is not ready. The default is 10s.
 	StopDelay Duration       `yaml:"stop_delay"`
 	Tracing   tracing.Config `yaml:"tracing"`
-	// A proxy behind NAT: it listens for nobody, and gets requests over connections that it makes itself.
+	// DialOut marks a proxy behind NAT. Such a proxy accepts no inbound connections and receives requests over
+	// connections that it opens itself.
 	DialOut bool `yaml:"dial_out"`
-	// The one host[:port] to which a proxy with DialOut connects, also to join. Empty: it dials each node.
+	// Entrance is the tunnel endpoint, as host[:port], through which a DialOut proxy makes all its connections,
+	// including the join. If empty, the proxy dials each node directly.
 	Entrance string `yaml:"entrance"`
-	// Tokens of a proxy in a cluster, for routes with kubernetes.proxy_token.
+	// KubernetesTokens are the tokens that a proxy in a Kubernetes cluster uses for routes with
+	// kubernetes.proxy_token.
 	KubernetesTokens []proxy.KubernetesToken `yaml:"kubernetes_tokens"`
 }
 
-// Listen is where a node listens: host:port. An empty address is not listened on, except Mesh, which every
-// node has that does not dial out.
+// Listen holds a node's listen addresses, as host:port. An empty address disables that listener. Mesh is
+// required unless the node dials out.
 type Listen struct {
 	Mesh   string `yaml:"mesh"`
 	Gossip string `yaml:"gossip"` // TCP and UDP, within the region
 	Proxy  string `yaml:"proxy"`
 	Ops    string `yaml:"ops"`
 	HTTP   string `yaml:"http"` // redirects users to HTTPS
-	// HTTPS for administrators; only on control nodes.
+	// Console is the HTTPS listener for administrators. It is only valid on control nodes.
 	Console string `yaml:"console"`
-	// HTTPS for the check of managed devices; Settings.device_url leads here.
+	// Device is the HTTPS listener that verifies managed devices. Settings.device_url points to it.
 	Device string `yaml:"device"`
-	// CIDRs whose connections to Proxy, HTTP, Console and Device begin with a PROXY header.
+	// ProxyProtocol lists the CIDRs whose connections to Proxy, HTTP, Console and Device start with a PROXY
+	// protocol header.
 	ProxyProtocol []string `yaml:"proxy_protocol"`
 }
 
-// Advertise is where others reach the node, where that differs from Listen.
+// Advertise holds the addresses at which others reach the node, if they differ from the Listen addresses.
 type Advertise struct {
 	Mesh   string `yaml:"mesh"`
 	Gossip string `yaml:"gossip"`
 	Proxy  string `yaml:"proxy"`
 }
 
-// Join says how a node that has not enrolled does so.
+// Join configures how a node that is not yet enrolled joins the mesh.
 type Join struct {
-	// Of control nodes; also where to look for those that have moved, once it has joined.
+	// Addresses lists control node addresses. After joining, the node also uses them to find control nodes that
+	// have moved.
 	Addresses []string   `yaml:"addresses"`
 	Key       Credential `yaml:"key"`
-	Token     JoinToken  `yaml:"token"`   // for a key that demands one
-	Timeout   Duration   `yaml:"timeout"` // default: for ever
+	Token     JoinToken  `yaml:"token"`   // only for keys that require a token
+	Timeout   Duration   `yaml:"timeout"` // default: no timeout
 }
 
-// Credential says where a secret is read from.
+// Credential specifies where a secret is read from.
 type Credential = credential.Credential
 
-// TLS holds the certificates that users see.
+// TLS holds the certificates presented to users.
 type TLS struct {
 	Certificates []CertificateFiles `yaml:"certificates"`
 }
 
-// CertificateFiles is a certificate with its chain, and its key, in PEM.
+// CertificateFiles names the PEM files of a certificate chain and its private key.
 type CertificateFiles struct {
 	CertFile string `yaml:"cert_file"`
 	KeyFile  string `yaml:"key_file"`
 }
 
-// Audit sizes the spool, and says what an aggregator keeps, and where it exports to.
+// Audit configures the size of the spool and, on an aggregator, retention and exports.
 type Audit struct {
 	SegmentBytes int64           `yaml:"segment_bytes,size"` // default 64 MiB
 	MaxBytes     int64           `yaml:"max_bytes,size"`     // default 1 GiB
-	Keep         Duration        `yaml:"keep"`               // default: for ever
-	KeepBytes    int64           `yaml:"keep_bytes,size"`    // default: all
+	Keep         Duration        `yaml:"keep"`               // default: forever
+	KeepBytes    int64           `yaml:"keep_bytes,size"`    // default: no limit
 	Export       []export.Config `yaml:"export"`
-	Bucket       collect.Bucket  `yaml:"bucket"` // default: the disk
+	Bucket       collect.Bucket  `yaml:"bucket"` // default: local disk
 }
 
-// Log says how the node logs to standard error.
+// Log configures the node's logging to standard error.
 type Log struct {
 	Level  string `yaml:"level"`  // debug, info (default), warn, error
 	Format string `yaml:"format"` // text (default), json
 }
 
-// Control tunes what control nodes do.
+// Control holds settings that apply to control nodes.
 type Control struct {
-	// How long a candidate must be steady before it votes; default 10s.
+	// PromoteAfter is how long a new control node must be stable before it is promoted to voter. The default is
+	// 10s.
 	PromoteAfter Duration `yaml:"promote_after"`
 	DNSChallenge acme.DNS `yaml:"dns_challenge"`
 }
 
-// Duration is a time span as Go writes it.
+// Duration is a duration written in Go syntax, such as "10s".
 type Duration = resource.Duration
 
-// DefaultConfig is what holds where nothing is said.
+// DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
 	return Config{
 		Roles:   []string{"proxy"},
@@ -136,10 +144,11 @@ func DefaultConfig() Config {
 	}
 }
 
-// MaxConfig bounds a node.yaml.
+// MaxConfig is the maximum size of a node.yaml in bytes.
 const MaxConfig = 1 << 20
 
-// ReadConfig decodes a node.yaml over the defaults, strictly. It does not validate: flags may come on top.
+// ReadConfig strictly decodes a node.yaml on top of the defaults. It does not validate the result, because
+// flags may still override fields.
 func ReadConfig(file string, r io.Reader) (Config, error) {
 	c := DefaultConfig()
 	data, err := io.ReadAll(io.LimitReader(r, MaxConfig+1))
@@ -157,12 +166,13 @@ func ReadConfig(file string, r io.Reader) (Config, error) {
 	return c, compat.Decode(compat.NodeFile, docs[0], &c)
 }
 
-// Validate reports all that is wrong, each with its field.
+// Validate returns all errors in the configuration, each labeled with its field.
 func (c *Config) Validate() error {
 	var errs []error
 	bad := func(field, format string, args ...any) {
 		errs = append(errs, diag.FieldError(field, format, args...))
 	}
+
 	errs = append(errs, fault.About(names.Valid("name", c.Name), diag.Field.Ref("name")))
 	errs = append(errs, fault.About(names.ValidRegion(c.Region), diag.Field.Ref("region")))
 	if len(c.Roles) == 0 {
@@ -176,6 +186,7 @@ func (c *Config) Validate() error {
 			bad(fmt.Sprintf("roles[%d]", i), ": duplicate role %.40q", r)
 		}
 	}
+
 	if c.DataDir == "" {
 		bad("data_dir", ": is required")
 	}
@@ -204,10 +215,12 @@ func (c *Config) Validate() error {
 			bad(fmt.Sprintf("listen.proxy_protocol[%d]", i), " %.60q: expected a CIDR such as 10.0.0.0/8", text)
 		}
 	}
+
 	for i, addr := range c.Join.Addresses {
 		errs = append(errs, validAddress(fmt.Sprintf("join.addresses[%d]", i), addr, true))
 	}
 	errs = append(errs, c.Join.validateKey(), c.Join.Token.validate())
+
 	if c.HasRole(keyring.RoleProxy) && c.Listen.Proxy == "" && !c.DialOut {
 		bad("listen.proxy", ": is required for the proxy role")
 	}
@@ -221,18 +234,21 @@ func (c *Config) Validate() error {
 		bad("listen.console", ": add a certificate for the console to tls.certificates. The console does not use "+
 			"ACME certificates obtained by the mesh, because every proxy has their keys")
 	}
+
 	errs = append(errs, c.validateSeal())
 	for i, f := range c.TLS.Certificates {
 		if f.CertFile == "" || f.KeyFile == "" {
 			bad(fmt.Sprintf("tls.certificates[%d]", i), ": cert_file and key_file are required")
 		}
 	}
+
 	if c.Log.Level != "" && !slices.Contains([]string{"debug", "info", "warn", "error"}, c.Log.Level) {
 		bad("log.level", " %.40q: expected debug, info, warn or error", c.Log.Level)
 	}
 	if c.Log.Format != "" && !slices.Contains([]string{"text", "json"}, c.Log.Format) {
 		bad("log.format", " %.40q: expected text or json", c.Log.Format)
 	}
+
 	if c.Audit.SegmentBytes < 0 || c.Audit.MaxBytes < 0 {
 		bad("audit", ": segment_bytes %d and max_bytes %d: must not be negative", c.Audit.SegmentBytes,
 			c.Audit.MaxBytes)
@@ -243,11 +259,13 @@ func (c *Config) Validate() error {
 				"address, such as 127.0.0.1 or this machine's private IP", c.Listen.Ops)
 		}
 	}
+
 	errs = append(errs, c.Control.DNSChallenge.Validate("control.dns_challenge")...)
 	if c.Tracing.OTLP != "" && !c.HasRole(keyring.RoleProxy) {
 		bad("tracing", ": only a node with the proxy role has requests to trace")
 	}
 	errs = append(errs, c.Tracing.Validate("tracing"))
+
 	errs = append(errs, c.validateDialOut()...)
 	errs = append(errs, c.validateEntrance())
 	errs = append(errs, c.validateKubernetesTokens()...)
@@ -275,7 +293,7 @@ func (c *Config) validateKubernetesTokens() (errs []error) {
 	return errs
 }
 
-// everywhere reports whether a host stands for every address of the machine.
+// isWildcardHost reports whether host is a wildcard that matches all of the machine's addresses.
 func everywhere(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "" || ip != nil && ip.IsUnspecified()
@@ -299,10 +317,10 @@ func validAddress(field, addr string, reachable bool) error {
 	return nil
 }
 
-// HasRole reports whether the node asks for a role.
+// HasRole reports whether the configuration lists role r.
 func (c *Config) HasRole(r keyring.Role) bool { return slices.Contains(c.Roles, string(r)) }
 
-// KeyringRoles are the node's roles, as its record has them.
+// KeyringRoles returns the configured roles as keyring.Role values.
 func (c *Config) KeyringRoles() []keyring.Role {
 	var out []keyring.Role
 	for _, r := range c.Roles {
@@ -311,11 +329,11 @@ func (c *Config) KeyringRoles() []keyring.Role {
 	return out
 }
 
-// joinTimeout is how long a joiner tries; 0: until it is stopped.
+// joinTimeout returns how long the node tries to join. Zero means until the node is stopped.
 func (c *Config) joinTimeout() time.Duration { return time.Duration(c.Join.Timeout) }
 
-// Addresses returns where other nodes reach this node: the advertised addresses, or else the listen
-// addresses.
+// Addresses returns the addresses at which other nodes reach this node. Each is the advertised address if
+// set, and the listen address otherwise.
 func (c *Config) Addresses() (keyring.Addresses, error) {
 	out := keyring.Addresses{DialOut: c.DialOut}
 	var errs []error
@@ -331,6 +349,7 @@ func (c *Config) Addresses() (keyring.Addresses, error) {
 		if a.advertise != "" || a.listen == "" {
 			continue
 		}
+
 		host, _, err := net.SplitHostPort(a.listen)
 		if err != nil {
 			return out, diag.FieldError("listen."+a.field, ": %w", err)
@@ -342,18 +361,21 @@ func (c *Config) Addresses() (keyring.Addresses, error) {
 		}
 		*a.into = a.listen
 	}
+
 	return out, errors.Join(errs...)
 }
 
-// validateDialOut refuses what a proxy behind NAT cannot do.
+// validateDialOut rejects settings that a proxy behind NAT cannot support.
 func (c *Config) validateDialOut() (errs []error) {
 	if !c.DialOut {
 		return nil
 	}
+
 	if !slices.Equal(c.Roles, []string{"proxy"}) {
 		errs = append(errs, diag.FieldError("dial_out",
 			": roles must be [proxy], because other nodes connect to control nodes and aggregators"))
 	}
+
 	for _, a := range [][2]string{
 		{"listen.mesh", c.Listen.Mesh}, {"listen.gossip", c.Listen.Gossip}, {"listen.proxy", c.Listen.Proxy},
 		{"listen.http", c.Listen.HTTP}, {"listen.device", c.Listen.Device}, {"advertise.mesh", c.Advertise.Mesh},
@@ -379,10 +401,12 @@ func (c *Config) validateExport() []error {
 	if keep := c.Audit.KeepBytes; keep != 0 && keep < 1<<30 {
 		errs = append(errs, diag.FieldError("audit.keep_bytes", " %d: must be at least 1073741824 (1 GiB)", keep))
 	}
+
 	if len(c.Audit.Export) > 0 && !c.HasRole(keyring.RoleAggregator) {
 		errs = append(errs, diag.FieldError("audit.export",
 			": only a node with the aggregator role can export records"))
 	}
+
 	seen := map[string]bool{}
 	for i, e := range c.Audit.Export {
 		field := fmt.Sprintf("audit.export[%d]", i)

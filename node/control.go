@@ -169,7 +169,7 @@ func (c *controlRole) addLeaderTasks() error {
 	reachable, lead := c.monitorReachability()
 	certificates := acme.New(acme.Config{Leading: c.controller.Leading, Views: c.views.Source, Opener: c.member,
 		Writer: c.controller.Secrets, DNS: c.config.Control.DNSChallenge, Logger: c.logger,
-		Record: func(context.Context, string) {}}) // the commit that stores a certificate has its own record
+		Record: func(context.Context, string) {}}) // the commit that stores a certificate is already audited
 	c.requests = grants.New(grants.Config{Writer: writer, Caller: callerNode, Latest: c.signIns.Latest,
 		Identify: session.NewVerifier(session.Config{Now: c.env.Now, CacheSize: 64, PartialGroups: true}).Identify})
 	c.webhooks = webhook.New(webhook.Config{Writer: writer, Secrets: c.member, Client: client})
@@ -218,7 +218,8 @@ func (c *controlRole) leads() bool {
 	return term != 0
 }
 
-// recordProviderReport commits the audit record of a provider's report about a user who has no known session.
+// recordProviderReport commits an audit record for an identity provider's report about a user who has no
+// known session.
 func (c *controlRole) recordProviderReport(ctx context.Context, by string) error {
 	_, err := c.controller.Writer.ActConcurrently(ctx, "end late sign-ins", func(t *txn.Tx) error {
 		t.Certain = true
@@ -228,11 +229,12 @@ func (c *controlRole) recordProviderReport(ctx context.Context, by string) error
 	return err
 }
 
-// commitCutoff replicates that a sign-in has ended or changed.
+// commitCutoff commits a cutoff, which tells all nodes that a sign-in has ended or changed.
 func (c *controlRole) commitCutoff(ctx context.Context, cutoff offline.Cutoff) error {
 	_, err := c.controller.ActConcurrently(ctx, "record the end or change of a sign-in", func(t *txn.Tx) error {
 		t.Upkeep(action.OfSignIns)
-		if _, err := t.Get(state.PrefixSignInCutoff + cutoff.Shard()); err != nil { // guards the shard
+		// Makes the commit conditional on the shard.
+		if _, err := t.Get(state.PrefixSignInCutoff + cutoff.Shard()); err != nil {
 			return err
 		}
 
@@ -251,7 +253,7 @@ func (c *controlRole) parseSession(v *state.View, token string) (id, subject str
 	return s.ID, s.Identity.Subject, nil
 }
 
-// checkCopies verifies that an aggregator can leave without a loss of audit records.
+// checkCopies verifies that an aggregator can leave without losing audit records.
 func (c *controlRole) checkCopies(ctx context.Context, d provision.Departure) error {
 	running := map[string]grpc.ClientConnInterface{}
 	for _, id := range d.Running {
@@ -267,8 +269,8 @@ func (c *controlRole) checkCopies(ctx context.Context, d provision.Departure) er
 	return departure.Check(ctx)
 }
 
-// monitorReachability returns the monitor that ends this node's leadership if other nodes cannot connect to
-// it or it lacks group keys, and the function that runs the controller under that monitor.
+// monitorReachability returns a monitor and a function that runs the controller under that monitor. The
+// monitor makes this node give up leadership if other nodes cannot connect to it or if it lacks group keys.
 func (c *controlRole) monitorReachability() (*reachability.Monitor, func(context.Context) error) {
 	cfg := reachability.Config{
 		NodeID: c.id.NodeID, Keyring: c.views.Snapshot, Ask: c.askWitness, Logger: c.logger,
@@ -296,7 +298,7 @@ func (c *controlRole) monitorReachability() (*reachability.Monitor, func(context
 func (c *controlRole) askWitness(
 	ctx context.Context, n *keyring.Node,
 ) (*iapmeshv1.ProbeControlNodesResponse, error) {
-	if n.ID == c.id.NodeID { // the firewall may block a node's connections to itself, too
+	if n.ID == c.id.NodeID { // a firewall may also block the node from dialing itself
 		return c.network.newProber(c.canLead).Probe(ctx), nil
 	}
 
@@ -318,8 +320,8 @@ func (c *controlRole) canLead() bool {
 		c.leader.membership.ClockOffset().Abs() <= keyring.Skew
 }
 
-// stepDownWithin limits one attempt to transfer leadership. Raft needs only a round trip, unless it is
-// blocked on the disk, in which case it stops the node.
+// stepDownWithin is the timeout for one attempt to transfer leadership. A transfer takes only one round trip
+// unless Raft is blocked on the disk, in which case Raft stops the node.
 const stepDownWithin = 2 * time.Second
 
 // stepDown transfers leadership away from a node whose disk hangs.

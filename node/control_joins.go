@@ -18,8 +18,10 @@ import (
 )
 
 const (
-	maxListed       = 200              // entries of each list in the answer to a dry run
-	maxAgeForDryRun = 30 * time.Second // of the view; even idle nodes hear from the leader much more often
+	maxListed = 200 // maximum length of each list in a dry run response
+	// maxAgeForDryRun is the maximum age of a view that is used for a dry run. Even idle nodes hear from the
+	// leader much more often.
+	maxAgeForDryRun = 30 * time.Second
 )
 
 // newJoinServer returns a join server that forwards joins to the leader, answers dry runs, and informs nodes
@@ -49,7 +51,8 @@ func (c *controlRole) outdatedReason(id string, features []string) string {
 	return ""
 }
 
-// succession returns the active CA's proof that it succeeds the earlier CAs, or nil without a view.
+// succession returns the proof that the active CA is the successor of the earlier CAs, or nil if there is no
+// view.
 func (c *controlRole) succession() []byte {
 	if v := c.views.Load(); v != nil && v.Keyring.ActiveAuthority() != nil {
 		return v.Keyring.ActiveAuthority().Succession
@@ -119,7 +122,8 @@ func (c *controlRole) currentPublicKey(ctx context.Context, id string) (ed25519.
 	return nil, nil
 }
 
-// checkJoin decides the dry run of a join, and adds what the new node's node.yaml depends on.
+// checkJoin evaluates a join dry run, and adds the mesh settings that affect the new node's node.yaml to the
+// response.
 func (c *controlRole) checkJoin(
 	ctx context.Context, body *iapmeshv1.CheckJoinBody, source netip.Addr,
 ) (*iapmeshv1.CheckJoinResponse, error) {
@@ -129,7 +133,7 @@ func (c *controlRole) checkJoin(
 	}
 	resp.NodeName = c.config.Name
 	for _, n := range resp.ControlNodes {
-		if n.NodeId == c.id.NodeID { // its record follows a restart only after a moment
+		if n.NodeId == c.id.NodeID { // after a restart, the node record is briefly out of date
 			n.Address = c.addresses.Mesh
 		}
 	}
@@ -162,11 +166,13 @@ func hostsWithoutACME(c *resource.Configuration, wildcards bool) []string {
 			hosts[h] = true
 		}
 	}
+
 	if c.Settings != nil && c.Settings.ACME != nil {
 		for _, h := range c.ACMEHosts(wildcards) {
 			obtained[h] = true
 		}
 	}
+
 	maps.DeleteFunc(hosts, func(h string, _ bool) bool {
 		_, domain, _ := strings.Cut(h, ".")
 		return obtained[h] || obtained["*."+domain]

@@ -33,6 +33,7 @@ func (s *viewSource) followerScope(
 	if err != nil {
 		return "", nil, err
 	}
+
 	names := v.Keyring.GroupsOf(node)
 	control := slices.Contains(names, keyring.GroupControl)
 	version = strings.Join(names, "\n")
@@ -42,18 +43,21 @@ func (s *viewSource) followerScope(
 	}
 
 	return version, func(key string) bool {
-		// Aggregators warn of lost records until they see that an owner has accepted the loss.
+		// Aggregators need these keys because they warn about lost records until they see that an owner has
+		// accepted the loss.
 		if strings.HasPrefix(key, state.PrefixFormer) || strings.HasPrefix(key, state.PrefixAuditLoss) {
 			return former
 		}
-		if strings.HasPrefix(key, state.PrefixAdminSession) { // administrators search the audit log at aggregators
+		if strings.HasPrefix(key, state.PrefixAdminSession) { // aggregators authenticate administrators' searches
 			return former
 		}
+
 		if key == state.PathLostCommits || strings.HasPrefix(key, state.PrefixPastManifest) ||
 			strings.HasPrefix(key, state.PrefixAuditPending) || strings.HasPrefix(key, state.PrefixReceipt) ||
 			strings.HasPrefix(key, state.PrefixOperation) || strings.HasPrefix(key, state.PrefixActivity) {
 			return false
 		}
+
 		if name, ok := strings.CutPrefix(key, state.PrefixRecipientGroup); ok {
 			return slices.Contains(names, name)
 		}
@@ -62,7 +66,7 @@ func (s *viewSource) followerScope(
 			return ok && (control || path.Covers(node)) && slices.Contains(names, path.Group)
 		}
 		if secret, ok := strings.CutPrefix(key, state.PrefixSecret); ok {
-			i := strings.LastIndexByte(secret, '/') // a group's name can contain slashes, a secret's cannot
+			i := strings.LastIndexByte(secret, '/') // group names may contain slashes, but secret names may not
 			return i > 0 && slices.Contains(names, secret[:i])
 		}
 		return true
@@ -83,12 +87,12 @@ func (s *viewSource) mayFollow(node string) error {
 	return provision.CheckNodeFeatures(v, n.Features)
 }
 
-// mayBeFollowed returns an error that sends this node's followers to another control node. While this node's
-// disk hangs or the leader cannot reach it, they would miss revocations. The leader is exempt, because it has
-// every commit and may be the only control node.
+// mayBeFollowed returns an error if this node's followers should switch to another control node. They would
+// miss revocations while this node's disk hangs or the leader cannot reach it. The leader is exempt, because
+// it has every commit and may be the only control node.
 //
-// Followers must also leave once a restore has replaced this node's history, and search for the restored
-// mesh.
+// Followers must also disconnect and search for the restored mesh once a restore has replaced this node's
+// history.
 func (c *controlRole) mayBeFollowed() error {
 	st := c.views.StatusOverride()
 	if st != nil && st.Reason == report.ReasonRestored && st.Epoch >= c.views.Revision().Epoch {
@@ -110,7 +114,7 @@ func (c *controlRole) checkReplication() error {
 	}
 
 	sinceContact := c.engine.raft.State().LastContact
-	if sinceContact < 0 { // never
+	if sinceContact < 0 { // no contact yet
 		sinceContact = c.env.Now().Sub(c.started)
 	}
 	if sinceContact-sinceAnswer > membership.AnswerWithin {
@@ -119,10 +123,9 @@ func (c *controlRole) checkReplication() error {
 	return nil
 }
 
-// catchUpDir holds a temporary copy of the state while Raft's messages do not reach a control node.
+// catchUpDir holds a temporary copy of the state while Raft messages cannot reach a control node.
 //
-// A control node that Raft cannot reach takes only revocations from the copy that it follows, which lacks
-// records that a leader needs.
+// The control node takes only revocations from this copy, because the copy lacks records that a leader needs.
 const catchUpDir = "catch-up"
 
 // catchUpOnRevocations keeps a control node behind a one-way partition from serving revoked users. Raft
@@ -130,7 +133,7 @@ const catchUpDir = "catch-up"
 // (docs/decisions/0100-an-unreachable-leader-hands-over.md).
 func (c *controlRole) catchUpOnRevocations(ctx context.Context) error {
 	dir := filepath.Join(c.config.DataDir, catchUpDir)
-	_ = os.RemoveAll(dir) // left by a crash; if it stays, it is reused
+	_ = os.RemoveAll(dir) // clean up after a crash; if this fails, the copy is reused
 
 	for range wait.Ticks(ctx, time.Second) {
 		if c.checkReplication() == nil {

@@ -79,7 +79,8 @@ func (c *controlRole) registerServices(nodes, admins *grpc.Server) {
 		control.SignInExport{Controller: c.controller, Of: c.signIns})
 }
 
-// relayStatus lets this control node answer status requests as a follower, and serve followers as the leader.
+// relayStatus sets up both sides of the status relay: as a follower, this node can answer status requests,
+// and as the leader, it provides the status to followers.
 func (c *controlRole) relayStatus(nodes grpc.ServiceRegistrar) {
 	config := statusrelay.Config{
 		NodeID: c.id.NodeID, Views: c.views.Source, ViewAge: c.views.freshness.Age, Now: c.env.Now,
@@ -102,8 +103,8 @@ func (c *controlRole) authorizeStatus(ctx context.Context) error {
 	return by.Role.Require(keyring.Viewer, cmp.Or(by.Email, by.Name), "get status")
 }
 
-// adminSessionServer serves AdminSessionService to nodes. Administrators cannot reach it, so no session can
-// begin another one.
+// adminSessionServer serves AdminSessionService to nodes only. Administrators cannot call it, so an admin
+// session cannot be used to start another session.
 type adminSessionServer struct {
 	iapmeshv1.UnimplementedAdminSessionServiceServer
 	provision *provision.Service

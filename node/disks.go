@@ -43,7 +43,7 @@ func newDisks(c *Config, env Env, logger *slog.Logger) *disks {
 	return d
 }
 
-// trouble returns an error if a disk hangs that the node needs to replicate the state or to record decisions.
+// trouble returns an error if one of the disks needed to replicate the state or record decisions is hung.
 func (d *disks) trouble() error {
 	return cmp.Or(d.data.Trouble(), d.state.Trouble(), d.spool.Trouble())
 }
@@ -76,7 +76,8 @@ func (m *monitor) suspendWhileDiskHangs(ctx context.Context) error {
 	return nil
 }
 
-// suspend refuses all users and ends their open requests, because a revocation may be waiting for the disk.
+// suspend refuses all users and terminates their open requests, because a revocation may be blocked on the
+// hung disk.
 func (m *monitor) suspend(why error) {
 	if v := m.views.Suspend(&state.Problem{Cause: state.CauseDisk, Err: why}); v != nil && m.proxy != nil {
 		m.proxy.live.Recheck(v)
@@ -93,7 +94,8 @@ func (m *monitor) hungDiskWarnings() []*iapmeshv1.Warning {
 		Text: err.Error()}}
 }
 
-// newSpaceWatcher measures the free space of each directory that grows, because each may be a mount.
+// newSpaceWatcher returns a watcher for the free space of each directory that grows, because each may be a
+// separate mount.
 func newSpaceWatcher(self *local) *diskspace.Watcher {
 	c := diskspace.Config{File: filepath.Join(self.config.DataDir, spaceFile), Space: self.env.DiskSpace,
 		Now: self.env.Now, Logger: self.quiet}

@@ -44,25 +44,25 @@ type stateEngine struct {
 	raftErr error    // set when the Raft task returns
 }
 
-// stateReader is what every node needs from its engine.
+// stateReader is the part of the engine that every node uses.
 type stateReader interface {
 	store.Reader
 	Leader() (id, address string)
 }
 
-// controlStore is what a control node needs from Raft or etcd.
+// controlStore is the interface that a control node requires of Raft or etcd.
 type controlStore interface {
 	store.Store
 	store.Records
 	optional.BackwardLister
-	directory.Watcher // without it, followers would scan all sign-ins for each listing
+	directory.Watcher // keeps followers from scanning all sign-ins for each listing
 	Leader() (id, address string)
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)
-	// QuorumRound returns once reads on a node that leads include all that was committed before the call.
+	// QuorumRound blocks until reads on the leader include everything that was committed before the call.
 	QuorumRound(ctx context.Context) error
 }
 
-// observedStore calls Env.AfterCommit.
+// observedStore wraps a controlStore and calls Env.AfterCommit after each successful commit.
 type observedStore struct {
 	controlStore
 	afterCommit func(context.Context, store.Txn)
@@ -76,7 +76,8 @@ func (s observedStore) Commit(ctx context.Context, t store.Txn) (store.Revision,
 	return at, err
 }
 
-// openEngine opens Raft or etcd on a control node, and a replica elsewhere. The engine then feeds views.
+// openEngine opens Raft or etcd on a control node, and a replica on any other node. It makes the engine the
+// input of views.
 func openEngine(
 	ctx context.Context, self *local, views *viewSource, network *meshNetwork,
 ) (e *stateEngine, err error) {
@@ -97,7 +98,7 @@ func openEngine(
 	return e, e.checkMigration(ctx)
 }
 
-// openReplica opens what a node that hosts no state follows by.
+// openReplica opens the replica through which a node without the control role follows the state.
 func (e *stateEngine) openReplica() error {
 	r, err := replica.Open(replica.Config{
 		Dir: filepath.Join(e.config.DataDir, replicaDir), Seal: e.id.Sealer, MeshID: e.id.MeshID,
@@ -173,7 +174,7 @@ func (e *stateEngine) openRaft(network *meshNetwork) error {
 		DiskStall: diskwatch.HangsAfter, Writing: e.disks.state.Writing, Ending: e.stop.fail,
 	})
 	if fault.Is(err, fault.Conflict) {
-		return err // another process uses it
+		return err // another process is using the directory
 	}
 	if err != nil {
 		return fmt.Errorf(
@@ -199,7 +200,7 @@ func (e *stateEngine) raftError() error {
 }
 
 // StartsAnew reports whether the caller should create and run the node again after [Node.Run] returned err.
-// That is the case if a control node has set its unusable state aside, or if a proxy has rejoined as a new
+// This is the case if a control node has moved its unusable state aside, or if a proxy has rejoined as a new
 // node.
 func StartsAnew(err error) bool {
 	if errors.Is(err, errAbandoned) {
@@ -218,9 +219,9 @@ func (e *stateEngine) knownServers() []raftstore.Server {
 	return out
 }
 
-// askBeforeVote asks another control node for what this node must know before it votes. Two processes must
-// never vote as the same node, so an answer is rejected until the leader has heard from this process, and
-// while another process leads under this node's ID.
+// askBeforeVote queries another control node for the information that this node needs before it may vote. Two
+// processes must never vote as the same node, so the response is rejected until the leader has heard from
+// this process, and while another process is the leader under this node's ID.
 func (e *stateEngine) askBeforeVote(
 	ctx context.Context, who raftstore.Server, last uint64,
 ) (raftstore.Answer, error) {
@@ -252,13 +253,14 @@ func (e *stateEngine) askBeforeVote(
 	}, nil
 }
 
-// isStored reports whether a revision that this node has applied survives a power cut. Raft and etcd show
-// only durable commits, but a replica continues in memory while its disk refuses writes.
+// isStored reports whether a revision that this node has applied would survive a power loss. Raft and etcd
+// expose only durable commits, but a replica keeps applying changes in memory while writes to its disk fail.
 func (e *stateEngine) isStored(applied store.Revision) bool {
 	return e.replica == nil || !e.replica.Stored().Before(applied)
 }
 
-// inForce is the revision that this node acknowledges: it is enforced now, and will be after a restart.
+// inForce returns the revision that this node acknowledges: the latest revision that is enforced now and
+// would still be enforced after a restart.
 func (e *stateEngine) inForce() store.Revision {
 	enforced := e.views.InForce()
 	if e.replica != nil {
@@ -292,7 +294,7 @@ type raftVoters struct{ *raftstore.Store }
 
 var _ rollout.Demoter = raftVoters{}
 
-// Servers lists the members.
+// Servers returns the members of the Raft cluster.
 func (m raftVoters) Servers(context.Context) ([]rollout.Voter, error) {
 	servers, err := m.Store.Servers()
 	if err != nil {
@@ -305,26 +307,29 @@ func (m raftVoters) Servers(context.Context) ([]rollout.Voter, error) {
 	return out, nil
 }
 
-// checkMigration fails the start if the state is from release 0.1 and cannot be migrated. It must run before
-// anything writes to the data directory.
+// checkMigration returns an error that aborts startup if the state is from release 0.1 and cannot be
+// migrated. It must run before anything writes to the data directory.
 func (e *stateEngine) checkMigration(ctx context.Context) error {
 	if e.etcd != nil { // 0.1 could not use etcd
 		return nil
 	}
+
 	pending, err := migrate.Pending(ctx, e.reader)
-	if err != nil && !fault.Is(err, fault.Unavailable) { // Unavailable: a node that has just joined has no copy
+	if err != nil && !fault.Is(err, fault.Unavailable) { // a newly joined node has no state yet
 		return err
 	}
+
 	if pending {
 		if _, _, err := e.views.input.Read(ctx); err != nil {
 			if engine, ok := e.reader.(io.Closer); ok {
-				_ = engine.Close() // it was only read
+				_ = engine.Close() // nothing was written
 			}
 			return fmt.Errorf("%w\nNothing was changed. Start all nodes with 0.1, correct this, wait until every "+
 				"node has the change, and upgrade again", err)
 		}
 		e.logger.Info("the state is of iapmesh 0.1: the leader will migrate it")
 	}
+
 	if pending && e.raft != nil {
 		e.addTask(stageBackground, "migration", e.snapshotAfterMigration)
 	}

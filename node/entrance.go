@@ -21,13 +21,13 @@ func (c *Config) validateEntrance() error {
 	return err
 }
 
-// entranceAddress is host:port; empty if the node uses no entrance.
+// entranceAddress returns the tunnel endpoint as host:port, or "" if the node does not use one.
 func (c *Config) entranceAddress() string {
 	address, _ := resource.EntranceAddress(c.Entrance) // Validate reports the error
 	return address
 }
 
-// joinAddresses are where a node looks for control nodes that it does not know.
+// joinAddresses returns the addresses at which the node looks for control nodes that it does not know yet.
 func (c *Config) joinAddresses() []string {
 	if c.Entrance != "" {
 		return []string{c.entranceAddress()}
@@ -35,7 +35,8 @@ func (c *Config) joinAddresses() []string {
 	return c.Join.Addresses
 }
 
-// viaEntrance returns how the node connects to all others; nil if it dials them directly.
+// viaEntrance returns the function that connects to other nodes through the tunnel endpoint, or nil if the
+// node dials them directly.
 func (c *Config) viaEntrance(env Env) (peer.Via, error) {
 	if c.Entrance == "" {
 		return nil, nil
@@ -56,8 +57,9 @@ func dialEntrance(name string, env Env) (peer.Via, error) {
 	return client.Dial, nil
 }
 
-// CheckEntrance returns nil if the entrance at host[:port] leads to a control node of the mesh that a
-// provisioning key pins. It takes the way of a node that joins, also through HTTPS_PROXY.
+// CheckEntrance verifies that the tunnel endpoint at name (host[:port]) reaches a control node of the mesh
+// identified by a provisioning key's pin. It uses the same network path as a joining node, including
+// HTTPS_PROXY.
 func CheckEntrance(ctx context.Context, name string, pin [32]byte, env Env) error {
 	via, err := dialEntrance(name, env)
 	if err != nil {

@@ -25,8 +25,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gossiper runs the node's gossip, and holds the signed denials that gossip spreads. A signed denial revokes
-// access while the mesh has no leader. A node without listen.gossip still enforces the denials that it gets.
+// gossiper runs the node's gossip protocol and holds the signed denials that gossip spreads. A signed denial
+// revokes access while the mesh has no leader. A node without listen.gossip still enforces the denials that
+// it receives.
 type gossiper struct {
 	*local
 	parts
@@ -59,12 +60,13 @@ func newGossiper(
 	return g, nil
 }
 
-// run waits for a view with the gossip keys, and then gossips until ctx ends.
+// run waits for a view that contains the gossip keys, and then gossips until ctx is canceled.
 func (g *gossiper) run(ctx context.Context) error {
 	v, err := g.views.Wait(ctx, func(v *state.View) bool { return g.decryptKeys(v) != nil })
 	if err != nil {
 		return nil // the node is stopping
 	}
+
 	listener, packets, err := gossip.Listen(g.config.Listen.Gossip)
 	if err != nil {
 		return err
@@ -86,6 +88,7 @@ func (g *gossiper) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	g.mesh.Store(mesh)
 	g.updateKeys(g.views.Load()) // the keys may have been rotated since v
 	return mesh.Run(ctx)
@@ -156,7 +159,7 @@ func (g *gossiper) seeds(pool string) []string {
 	return seeds
 }
 
-// members returns the nodes that gossip knows, or nil if gossip is not running.
+// members returns the current gossip members, or nil if gossip is not running.
 func (g *gossiper) members() []gossip.Member {
 	if mesh := g.mesh.Load(); mesh != nil {
 		return mesh.Members()
@@ -164,7 +167,7 @@ func (g *gossiper) members() []gossip.Member {
 	return nil
 }
 
-// describeMembers returns the members for the administrators' API.
+// describeMembers returns the gossip members in the form used by the admin API.
 func (g *gossiper) describeMembers() (out []*iapmeshv1.Member) {
 	v := g.views.Load()
 	for _, m := range g.members() {
@@ -181,8 +184,8 @@ func (g *gossiper) describeMembers() (out []*iapmeshv1.Member) {
 
 const lookForGapsEvery = 5 * time.Second
 
-// findGaps tracks the nodes that this node should see in gossip but does not, even if it has no gossip
-// itself. Only the leader knows whether they are down, so it words the warning
+// findGaps tracks the nodes that this node should see in gossip but does not, even if gossip is disabled on
+// this node. Only the leader knows whether those nodes are down, so the leader writes the warning text
 // (node/control/rollout/gossip.go).
 func (g *gossiper) findGaps(ctx context.Context) error {
 	var since map[string]time.Time
@@ -297,8 +300,9 @@ func (g *gossiper) serveDenials(
 	return own, nil
 }
 
-// signerAddress returns the caller's address if the caller has signed the denial. The audit record names the
-// signer, so it must not have the address of somebody who replays the denial.
+// signerAddress returns the caller's address if the caller signed the denial, and the zero address otherwise.
+// The audit record names the signer, so it must not contain the address of a caller that only replays the
+// denial.
 func signerAddress(ctx context.Context, raw []byte) netip.Addr {
 	who, err := peer.FromContext(ctx)
 	if err != nil || who.Admin == nil {

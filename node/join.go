@@ -28,6 +28,7 @@ func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Sn
 		ctx, cancel = context.WithTimeout(ctx, timeout)
 		defer cancel()
 	}
+
 	secret, err := n.config.joinSecret()
 	if err != nil {
 		return diag.InField("join.key", err)
@@ -49,6 +50,7 @@ func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Sn
 				Clock: n.env.Now}
 		},
 	}
+
 	if !n.config.Join.Token.isZero() {
 		req.Token, req.RetryEvery = n.config.Join.Token.read, tokenRetry
 	}
@@ -65,6 +67,7 @@ func (n *Node) join(ctx context.Context, id *identity.Identity, lost *keyring.Sn
 	if err != nil {
 		return err
 	}
+
 	contact := identity.Contact{Certificate: e.Certificate.Leaf.Raw, Bundle: e.Certificate.Certificate[1:]}
 	for _, c := range e.ControlNodes {
 		contact.ControlNodes = append(contact.ControlNodes,
@@ -95,9 +98,9 @@ func (c *Config) DryRunRequest(key keyring.ProvisioningSecret) (*enroll.Request,
 // errRejoined stops a node that must restart with its new identity. See StartsAnew.
 var errRejoined = errors.New("it has joined again and must be restarted")
 
-// rejoin lets a proxy join as a new node if it has left by its key's rule, or if the mesh has lost its
-// record. If the mesh does not take it, the data directory keeps the old identity. last is the node's last
-// view, or nil. See docs/decisions/0021.
+// rejoin joins a proxy to the mesh as a new node if a rule of its provisioning key removed it, or if the mesh
+// has lost its record. If the mesh rejects the join, the data directory keeps the old identity. last is the
+// node's last view, or nil. See docs/decisions/0021.
 func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError, last *keyring.Snapshot) error {
 	var lost *keyring.Snapshot
 	if removed.State == keyring.NodeLeft && removed.Reason == report.ReasonUnknownNode {
@@ -132,7 +135,8 @@ func (n *Node) joinSuccessor(ctx context.Context, lost *keyring.Snapshot) error 
 			"is for mesh %s", next.MeshID,
 			n.id.MeshID)
 	}
-	// Where the answer may have been lost, the next attempt must ask with the same keys.
+	// Drop the successor only after a definite failure. If the response may have been lost, the next attempt
+	// must use the same keys.
 	if err != nil && ctx.Err() == nil && !fault.Is(err, fault.Unavailable) &&
 		!errors.Is(err, context.DeadlineExceeded) {
 		return errors.Join(err, n.id.DropSuccessor())
@@ -140,8 +144,8 @@ func (n *Node) joinSuccessor(ctx context.Context, lost *keyring.Snapshot) error 
 	return err
 }
 
-// prepareLostRejoin adds the node's lost record to its join request. It refuses a key that the node's last
-// view has as revoked or suspended, because the mesh may have lost that, too.
+// prepareLostRejoin adds the node's lost record to its join request. It rejects a key that is revoked or
+// suspended in the node's last view, because the mesh may have lost that change too.
 func (n *Node) prepareLostRejoin(req *enroll.Request, last *keyring.Snapshot) error {
 	key := last.Keys[req.Secret.ID()]
 	if key != nil && (key.State == keyring.KeyRevoked || key.State == keyring.KeySuspended) {
@@ -156,19 +160,20 @@ func (n *Node) prepareLostRejoin(req *enroll.Request, last *keyring.Snapshot) er
 	return nil
 }
 
-// replaceIdentity completes a rejoin, if there was one. Signed denials and the clock stay: they are the
-// mesh's and the machine's.
+// replaceIdentity completes a pending rejoin, if any. Signed denials and the saved clock are kept, because
+// they belong to the mesh and the machine rather than to the identity.
 func replaceIdentity(dataDir string) error {
 	return identity.Replace(dataDir, append(membership.Files(), replicaDir, sessionsDir)...)
 }
 
-// Leave removes the stopped node that a configuration describes from its mesh. See membership.Leave.
+// Leave removes the stopped node described by c from its mesh. See membership.Leave.
 func Leave(ctx context.Context, c Config, env Env) (*membership.Left, error) {
 	fallback.Logger(&env.Logger)
 	via, err := c.viaEntrance(env)
 	if err != nil {
 		return nil, err
 	}
+
 	var left *membership.Left
 	err = withDeadline(ctx, 0, env.Logger, func(*shutdown) (err error) {
 		dial := peer.DialConfig{NetDial: env.NetDial, Via: via, Clock: env.Now, Logger: env.Logger}

@@ -16,20 +16,22 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// JoinToken says where the token of this machine's platform comes from: at most one of these. It is read for
-// each attempt to join, and never stored.
+// JoinToken specifies the source of the token issued by this machine's platform. At most one field may be
+// set. The token is read for each join attempt and is never stored.
 type JoinToken struct {
-	File    string   `yaml:"file"`    // of any mode: Kubernetes chooses it
-	Command []string `yaml:"command"` // a program and its arguments, without a shell; it prints the token
+	File string `yaml:"file"` // any file mode is accepted, since Kubernetes sets it
+	// Command is a program that prints the token, followed by its arguments. It is run without a shell.
+	Command []string `yaml:"command"`
 }
 
 const (
-	tokenRetry   = 3 * time.Second // between rounds of attempts, each of which may start a program
+	tokenRetry   = 3 * time.Second // delay between rounds of attempts, which may run a command
 	tokenTimeout = 30 * time.Second
-	tokenGrace   = time.Second // for children of the command that hold its output open
+	tokenGrace   = time.Second // wait for child processes that hold the output open
 )
 
-// validateKey accepts no key, because only a node that has yet to join needs one. No error quotes the key.
+// validateKey validates join.key. An empty key is valid, because only a node that has not joined yet needs
+// one. Errors never include the key.
 func (j *Join) validateKey() error {
 	switch {
 	case j.Key == Credential{}:
@@ -58,8 +60,8 @@ func (t JoinToken) validate() error {
 	return nil
 }
 
-// read returns the present token. Its errors are Unavailable, because a platform may be late with it, and
-// quote nothing that was read.
+// read returns the current token. All errors are Unavailable, because the platform may provide the token
+// late. They never include the data that was read.
 func (t JoinToken) read(ctx context.Context) (string, error) {
 	read := t.readFile
 	if t.File == "" {
@@ -87,7 +89,8 @@ func (t JoinToken) readFile(context.Context) ([]byte, error) {
 	return usertext.Read(t.File, f, keyring.MaxJoinToken)
 }
 
-// runCommand drops what the command prints on standard error: the token could be in it.
+// runCommand runs the token command and returns its output. Standard error is discarded because it could
+// contain the token.
 func (t JoinToken) runCommand(ctx context.Context) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, tokenTimeout)
 	defer cancel()
@@ -102,7 +105,8 @@ func (t JoinToken) runCommand(ctx context.Context) ([]byte, error) {
 	return usertext.Read("the output of "+t.Command[0], bytes.NewReader(out), keyring.MaxJoinToken)
 }
 
-// tokenOutput keeps one byte more than a token may have.
+// tokenOutput is a writer that keeps at most one byte more than the maximum token size, so that oversized
+// output can be detected.
 type tokenOutput []byte
 
 func (o *tokenOutput) Write(p []byte) (int, error) {

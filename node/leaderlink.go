@@ -68,8 +68,8 @@ func (l *leaderLink) controlNodes() []leaderclient.ControlNode {
 	return nodes
 }
 
-// followerCount estimates how many nodes would search for a new leader at once. It is zero on control nodes,
-// which must find the leader first because the age of every view depends on them.
+// followerCount estimates how many nodes would search for a new leader concurrently. It returns zero on
+// control nodes, which must find the leader first because the freshness of every view depends on them.
 func (l *leaderLink) followerCount() int {
 	v := l.views.Load()
 	if v == nil || l.engine.store != nil {
@@ -153,16 +153,17 @@ func (n leaderCalls) ListConsents(
 	return iapmeshv1.NewConsentServiceClient(rpc.Conn(n.link.CallConn)).ListConsents(ctx, req)
 }
 
-// EndConsent has the leader disconnect an MCP client.
+// EndConsent asks the leader to disconnect an MCP client.
 func (n leaderCalls) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error {
 	_, err := iapmeshv1.NewConsentServiceClient(rpc.Conn(n.link.CallConn)).EndConsent(ctx, req)
 	return err
 }
 
-// UseGrant has the leader rotate the grant of an MCP client.
+// UseGrant asks the leader to rotate an MCP client's grant.
 func (n leaderCalls) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,
 ) (*iapmeshv1.UseGrantResponse, error) {
-	ctx = rpc.WithIdempotent(ctx) // req.Attempt covers a repeated code, and a grace period a refresh token
+	// Retries are safe: req.Attempt identifies a repeated code, and a refresh token has a grace period.
+	ctx = rpc.WithIdempotent(ctx)
 	return iapmeshv1.NewGrantServiceClient(rpc.Conn(n.link.CallConn)).UseGrant(ctx, req)
 }

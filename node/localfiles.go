@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/expiry"
 )
 
-// pemFiles are the files with certificates and keys that a node uses.
+// pemFiles lists the certificate and key files that a node uses.
 type pemFiles struct {
 	certificates []expiry.File
 	keys         []string
@@ -75,12 +75,12 @@ func (c *Config) loadsCertificates() bool {
 	return c.HasRole(keyring.RoleProxy) || c.Listen.Console != ""
 }
 
-// Warnings returns what "iapmesh check" warns about, beyond what Preflight and Check refuse. blockers will
-// probably keep the node from starting, such as files that its user cannot open. expiring are the
-// certificates that expire soon, or have expired. It contacts no server.
+// Warnings returns the warnings that "iapmesh check" prints in addition to the errors from Preflight and
+// Check. blockers are problems that will probably keep the node from starting, such as files that its user
+// cannot open. expiring describes certificates that have expired or expire soon. Warnings contacts no server.
 //
-// Permission problems only warn, because the check ignores ACLs and could stop a node that would have
-// started.
+// Permission problems are only warnings, because the check ignores ACLs and could otherwise block a node that
+// would have started.
 func (c *Config) Warnings(ctx context.Context, now time.Time) (blockers, expiring []string) {
 	files := expiry.Local{Files: c.pemFiles().certificates}
 	for _, w := range files.FileWarnings(now, nil) {
@@ -93,8 +93,8 @@ func (c *Config) Warnings(ctx context.Context, now time.Time) (blockers, expirin
 	return blockers, expiring
 }
 
-// startBlockers finds problems with the node's files that Preflight must not refuse, because it either cannot
-// be sure of them, or the start reports them anyway.
+// startBlockers returns problems with the node's files that Preflight must not treat as errors, either
+// because it cannot be sure of them or because startup reports them anyway.
 func (c *Config) startBlockers(ctx context.Context) []error {
 	errs := c.accessErrors()
 	if len(errs) > 0 {
@@ -128,15 +128,16 @@ func (c *Config) accessErrors() (errs []error) {
 	return errs
 }
 
-// checkIdentity decrypts the node's keys as a start does. It never calls a key management service, because
-// each call is billed and logged there. A running node does that daily: see rehearsals.planSeal.
+// checkIdentity decrypts the node's keys in the same way as startup does. It never calls a key management
+// service, because the service bills and logs each call. A running node tests the service daily; see
+// rehearsals.planSeal.
 func (c *Config) checkIdentity(ctx context.Context) error {
 	_, err := identity.ReadPublic(c.DataDir)
 	if err != nil {
 		return nil //nolint:nilerr // Preflight reports it, or the node has not joined yet
 	}
 
-	local := seal.Directory{Path: c.DataDir, URLs: c.Seal} // without the openers of services
+	local := seal.Directory{Path: c.DataDir, URLs: c.Seal} // no KMS openers
 	wraps, err := local.Wraps(ctx)
 	if err != nil {
 		return diag.InField("data_dir", err)

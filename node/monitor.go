@@ -129,10 +129,10 @@ func (m *monitor) describeFailures(r *iapmeshv1.NodeReport) {
 	}
 }
 
-// clipProblem shortens a text for a report, because the leader refuses reports that are too large.
+// clipProblem truncates a message for a report, because the leader rejects reports that are too large.
 func clipProblem(text string) string { return strings.ToValidUTF8(text[:min(len(text), 1<<10)], "") }
 
-// few shortens a list of failures to the length that the leader keeps.
+// capList truncates a list of failures to the length that the leader keeps.
 func few[T any](failures []T) []T { return failures[:min(len(failures), 16)] }
 
 // reportClosed sends the final size of the audit log to the leader. All tasks must have stopped.
@@ -163,7 +163,8 @@ func (m *monitor) failingAggregators() []ship.FailingAggregator {
 	return stillAggregators(m.views.Load(), failing)
 }
 
-// stillAggregators drops removed aggregators, which are never retried. v may be nil only if failing is empty.
+// stillAggregators filters removed aggregators out of failing, because they are never retried. v may be nil
+// only if failing is empty.
 func stillAggregators(v *state.View, failing []ship.FailingAggregator) []ship.FailingAggregator {
 	return slices.DeleteFunc(failing, func(f ship.FailingAggregator) bool {
 		n := v.Keyring.Nodes[f.Name]
@@ -171,7 +172,7 @@ func stillAggregators(v *state.View, failing []ship.FailingAggregator) []ship.Fa
 	})
 }
 
-// jumpToWarn is the smallest clock jump that gets a warning. A reboot looks like a smaller jump.
+// jumpToWarn is the smallest clock jump that triggers a warning. A reboot looks like a smaller jump.
 const jumpToWarn = 30 * time.Minute
 
 // clockWarnings warns while a clock jump delays deletions or rotations that the mesh depends on.
@@ -195,12 +196,14 @@ func (m *monitor) clockWarnings() []*iapmeshv1.Warning {
 	}
 }
 
-// actsByTime reports whether this node deletes or rotates more than its own session key.
+// hasTimedWork reports whether this node performs time-based deletions or rotations, other than for its own
+// session key.
 func (m *monitor) actsByTime() bool {
 	return m.control != nil && m.control.leads() || m.config.Audit.Keep != 0 || len(m.config.Rotate) > 0
 }
 
-// causeSecrets means that the node cannot decrypt its secrets. Package state has no keys, and cannot tell.
+// causeSecrets means that the node cannot decrypt its secrets. Package state cannot detect this, because it
+// has no keys.
 const causeSecrets state.Cause = "secrets"
 
 // problem returns the reason why this node cannot use its state, or nil.
@@ -224,8 +227,8 @@ func (m *monitor) problem() *state.Problem {
 // secretsCheck decrypts the node's secrets whenever one of them changes.
 type secretsCheck struct {
 	mu   sync.Mutex
-	view *state.View // that was checked last; guarded by mu
-	err  error       // its result; guarded by mu
+	view *state.View // last view checked; guarded by mu
+	err  error       // result of that check; guarded by mu
 }
 
 func (c *secretsCheck) of(v *state.View, member seal.Member) error {

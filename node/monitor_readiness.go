@@ -16,19 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/membership"
 )
 
-// readiness is the source of both /readyz and the gRPC health service. The node is ready if why is empty. ctx
-// ends when the node is told to stop.
+// readiness computes the status for both /readyz and the gRPC health service. The node is ready if why is
+// empty. ctx is canceled when the node is told to stop.
 func (m *monitor) readiness(ctx context.Context) (why, warnings []string) {
-	if ctx.Err() != nil { // it still serves, so that load balancers can notice
+	if ctx.Err() != nil { // the node keeps serving until load balancers notice
 		return []string{"this node is stopping"}, nil
 	}
-	if err := m.disks.trouble(); err != nil { // first: other checks may wait for the disk
+	if err := m.disks.trouble(); err != nil { // check first, since other checks may block on the disk
 		return []string{err.Error()}, nil
 	}
 	return m.unready(), m.readinessWarnings()
 }
 
-// unready returns the reasons why the node should get no traffic.
+// unready returns the reasons why the node should not receive traffic.
 func (m *monitor) unready() []string {
 	var why []string
 	v := m.views.Load()
@@ -57,12 +57,14 @@ func (m *monitor) unready() []string {
 			why = append(why, n.Reason)
 		}
 	}
+
 	if !m.leader.membership.Known() {
 		why = append(why, "this node has not yet confirmed that the mesh still trusts it")
 	}
 	if err := m.leader.membership.OldView(); err != nil {
 		why = append(why, err.Error())
 	}
+
 	if trouble, serves := m.replicationTrouble(); !serves {
 		why = append(why, trouble)
 	}
@@ -72,6 +74,7 @@ func (m *monitor) unready() []string {
 	if trouble := m.dialOutTrouble(n); trouble != "" {
 		why = append(why, trouble)
 	}
+
 	if off := m.leader.membership.ClockOffset(); off.Abs() > keyring.Skew {
 		why = append(why, "the clock on this node is "+txn.ClockText(off)+", so it rejects valid "+
 			"sessions: check NTP")
@@ -85,6 +88,7 @@ func (m *monitor) unready() []string {
 	if p := m.problem(); p != nil {
 		why = append(why, p.Err.Error())
 	}
+
 	if m.config.HasRole(keyring.RoleProxy) && n != nil {
 		if v.Keyring.ActiveSessionKey(n.ID) == nil {
 			why = append(why, "no session key is active yet")
@@ -139,6 +143,7 @@ func (m *monitor) readinessWarnings() []string {
 			out = append(out, "audit: "+trouble.Error)
 		}
 	}
+
 	if lag := m.auditLog.spool.Lag(); lag > auditLagToWarn {
 		out = append(out,
 			fmt.Sprintf(
@@ -185,8 +190,8 @@ func (m *monitor) replicationTrouble() (trouble string, serves bool) {
 }
 
 // certificateTrouble explains why the CLI rejects this control node's certificate, and reports whether the
-// node stays ready. A proxy does if there is no leader: no certificate can be renewed then, and other nodes
-// authenticate it by its key.
+// node stays ready. A node that is also a proxy stays ready if there is no leader, because no certificate can
+// be renewed then and other nodes authenticate it by its key.
 func (m *monitor) certificateTrouble() (trouble string, serves bool) {
 	leaf, now := m.cert.Certificate().Leaf, m.env.Now()
 	if m.control == nil || !now.Before(leaf.NotBefore) && !now.After(leaf.NotAfter) {

@@ -34,7 +34,8 @@ type meshNetwork struct {
 	entrance *entrance.Server
 	hub      *reverse.Hub // holds the connections of dial-out proxies; nil on such a proxy
 
-	// These tell where a node may have moved, and are set by connectCallbacks. Only control nodes get reports.
+	// These functions return addresses to which a node may have moved. They are set by connectCallbacks. Only
+	// control nodes receive reports.
 	reportedAddresses func(id string) keyring.Addresses
 	gossipMembers     func() []gossip.Member
 
@@ -105,7 +106,7 @@ func (m *meshNetwork) openEntrance() (err error) {
 		Dial: func(ctx context.Context, n *keyring.Node) (net.Conn, error) {
 			c, err := m.dialer.Dial(ctx, peer.ProtoEntered, n.ID, n.Addresses.Mesh)
 			if err != nil {
-				return nil, err // not a nil *Conn
+				return nil, err // avoid returning a nil *Conn in a non-nil interface
 			}
 			return c, nil
 		},
@@ -119,6 +120,7 @@ func (m *meshNetwork) openEntrance() (err error) {
 	if err != nil {
 		return err
 	}
+
 	m.addTask(stageFoundation, "entrance", func(ctx context.Context) error {
 		return m.entrance.Receive(ctx, l)
 	})
@@ -171,8 +173,9 @@ func (m *meshNetwork) dialNode(n *keyring.Node) (*grpc.ClientConn, error) {
 	return conn, nil
 }
 
-// proxyLostAfter ends an upload or tunnel whose connection to another proxy is dropped while it is in use.
-// These connections carry no pings, and TCP would keep retransmitting for a quarter of an hour.
+// proxyLostAfter is the timeout that aborts an upload or tunnel when its connection to another proxy is
+// silently dropped while in use. These connections carry no pings, and TCP would keep retransmitting for 15
+// minutes.
 const proxyLostAfter = 50 * time.Second
 
 // dialProxy connects to a proxy in another region.
@@ -208,7 +211,8 @@ func (m *meshNetwork) dialAggregator(n *keyring.Node) (*grpc.ClientConn, error) 
 	return dialAggregator(m.dialer, n)
 }
 
-// handshake returns a check that a node accepts a TLS connection for one of the mesh port's protocols.
+// handshake returns a function that checks whether a node accepts a TLS connection for one of the mesh port's
+// protocols.
 func (m *meshNetwork) handshake(protocol string) func(context.Context, *keyring.Node) error {
 	return func(ctx context.Context, n *keyring.Node) error {
 		conn, err := m.dialer.Dial(ctx, protocol, n.ID, n.Addresses.Mesh)
@@ -253,7 +257,8 @@ func (m *meshNetwork) connectOnce(ctx context.Context, id, address string) (stat
 	return singleConn{conn, transport}, nil
 }
 
-// singleConn also closes its transport, which gRPC takes over only when a call gets under way.
+// singleConn is a gRPC connection whose Close also closes the transport, because gRPC takes ownership of the
+// transport only when the first call starts.
 type singleConn struct {
 	*grpc.ClientConn
 	transport *peer.Conn
@@ -286,7 +291,7 @@ type userListener struct {
 func behindBalancers(l net.Listener, networks []string, header proxyproto.Policy) net.Listener {
 	var balancers []netip.Prefix
 	for _, text := range networks {
-		balancers = append(balancers, netip.MustParsePrefix(text)) // Validate has seen it
+		balancers = append(balancers, netip.MustParsePrefix(text)) // already checked by Validate
 	}
 	policy := func(o proxyproto.ConnPolicyOptions) (proxyproto.Policy, error) {
 		from := o.Upstream.(*net.TCPAddr).AddrPort().Addr().Unmap().WithZone("")

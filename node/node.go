@@ -32,7 +32,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/membership"
 )
 
-// The parts of a data directory.
+// Names of the files and subdirectories in a data directory.
 const (
 	RaftDir     = "raft"
 	replicaDir  = "replica"
@@ -42,30 +42,36 @@ const (
 
 	SeenFile  = "etcd-seen.json"
 	clockFile = "clock.json"
-	spaceFile = "disk-space.json" // the free disk space over the last week
+	spaceFile = "disk-space.json" // history of free disk space over the last week
 )
 
-// Env is what a node takes from outside its configuration. The zero value is the real world.
+// Env holds a node's dependencies that do not come from its configuration. The zero value uses the real
+// clock, network and file system.
 type Env struct {
-	Logger  *slog.Logger                                                      // nil: none
-	Now     func() time.Time                                                  // nil: time.Now
-	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // to other nodes; nil: the network
+	Logger *slog.Logger     // if nil, logs are discarded
+	Now    func() time.Time // defaults to time.Now
+	// NetDial opens connections to other nodes. If nil, the real network is used.
+	NetDial func(ctx context.Context, network, addr string) (net.Conn, error)
 
-	LookupHost func(ctx context.Context, host string) ([]string, error) // of other nodes; nil: the resolver
+	// LookupHost resolves the host names of other nodes. If nil, the default resolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
 
-	Getenv func(name string) string // for HTTPS_PROXY and NO_PROXY on the way to the entrance; nil: os.Getenv
+	// Getenv reads HTTPS_PROXY and NO_PROXY for connections to the tunnel endpoint. If nil, os.Getenv is used.
+	Getenv func(name string) string
 
-	// Reload returns the configuration that the node would get if it were started now. The node calls it
-	// periodically, only to warn if a restart would fail. Nil: the configuration cannot change.
+	// Reload returns the configuration that the node would load if it were started now. The node calls it
+	// periodically, only to warn if a restart would fail. If nil, the configuration is assumed not to change.
 	Reload func() (Config, error)
 
-	DiskSpace func(dir string) (free, total uint64, err error) // in bytes; nil: that of the file system
+	// DiskSpace returns the free and total space of dir in bytes. If nil, the file system is queried.
+	DiskSpace func(dir string) (free, total uint64, err error)
 
 	Sweeps <-chan chan struct{} // see session.LiveConfig; may be nil
 
-	BeforeWrite   func(dir string) // for tests of a disk that hangs: they hold its writes there; may be nil
-	ProbeEvery    time.Duration    // see upstream.Prober.Every
-	PassiveProbes bool             // see upstream.Prober.Passive
+	// BeforeWrite lets tests simulate a hung disk by blocking writes to dir. It may be nil.
+	BeforeWrite   func(dir string)
+	ProbeEvery    time.Duration // see upstream.Prober.Every
+	PassiveProbes bool          // see upstream.Prober.Passive
 
 	// AfterCommit is for tests that interrupt an operation. The leader calls it after each successful commit,
 	// with the committer's context, and continues when it returns. It may be nil.
@@ -76,7 +82,7 @@ type Env struct {
 	Patience time.Duration
 }
 
-// Node is one node, not yet running.
+// Node is a mesh node. It does nothing until Run is called.
 type Node struct{ local }
 
 // local is the node's configuration, identity and environment. Every component has access to it, so it must
@@ -148,7 +154,7 @@ func NewIn(ctx context.Context, c Config, env Env) (*Node, error) {
 	}}, nil
 }
 
-// Run joins the mesh if necessary, and serves until ctx ends or a task fails. It then returns within
+// Run joins the mesh if necessary, and serves until ctx is canceled or a task fails. It then returns within
 // stop_delay plus 19 seconds, even if a disk hangs. After an error the process should exit, unless
 // [StartsAnew] reports true.
 func (n *Node) Run(ctx context.Context) error {
@@ -166,7 +172,7 @@ func (n *Node) Run(ctx context.Context) error {
 		defer stopWatching()
 
 		err := n.serve(ctx, stop, views)
-		stop.fail(err) // start the deadline, because the disk watch can hang too
+		stop.fail(err) // start the shutdown deadline, because the disk watcher can hang too
 		return err
 	})
 
@@ -197,7 +203,7 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 	n.logger.Info("node started", "id", n.id.NodeID, "mesh", n.id.MeshID, "roles", n.config.Roles,
 		"mesh_address", n.addresses.Mesh)
 
-	// When ctx ends, the tasks keep running until the proxy has drained its users.
+	// After ctx is canceled, the tasks keep running until the proxy has drained its users.
 	running, stopTasks := context.WithCancel(context.WithoutCancel(ctx))
 	defer stopTasks()
 	defer context.AfterFunc(ctx, func() {
@@ -205,14 +211,14 @@ func (n *Node) serve(ctx context.Context, stop *shutdown, views *viewSource) err
 		stopTasks()
 	})()
 
-	// Run until then, or until a task fails. The stages stop in reverse order.
+	// Run the tasks until draining completes or a task fails. The stages stop in reverse order.
 	err = stop.runStages(running, plan.tasks[:]...)
 
 	// Nothing writes audit records any more, so tell the leader where the log ends.
 	plan.reportClosed(context.WithoutCancel(ctx))
 	stop.closeAll()
 
-	// Tasks that depend on Raft can fail just before it does, without knowing the cause.
+	// Prefer Raft's error: tasks that depend on Raft can fail just before it does, without knowing the cause.
 	return n.exitError(ctx, cmp.Or(plan.raftError(), err))
 }
 
@@ -259,6 +265,6 @@ func (l *local) saveClock(ctx context.Context) error {
 	return nil
 }
 
-// Version is the version of this program, at most 64 bytes: v0.3.0 for a release, and a Go pseudo-version
-// with the commit for a later build.
+// Version returns the version of this binary, in at most 64 bytes: for example v0.3.0 for a release, or a Go
+// pseudo-version that includes the commit for a later build.
 func Version() string { return version.Current().Version }

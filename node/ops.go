@@ -20,7 +20,7 @@ import (
 // opsServer serves /healthz, /readyz and /metrics on listen.ops.
 type opsServer struct {
 	http.Server
-	listener net.Listener // nil: no address is configured
+	listener net.Listener // nil if listen.ops is not set
 }
 
 // listenOps opens listen.ops. ready returns the reasons why the node is not ready, and any warnings.
@@ -36,12 +36,14 @@ func listenOps(
 	if metrics != nil {
 		mux.Handle("GET /metrics", metrics)
 	}
+
 	s := &opsServer{Server: http.Server{
 		Handler: mux, ReadHeaderTimeout: 5 * time.Second, IdleTimeout: time.Minute, MaxHeaderBytes: 16 << 10,
 	}}
 	if listen.Ops == "" {
 		return s, nil
 	}
+
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", listen.Ops)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "listen.ops: %w", err)
@@ -51,7 +53,7 @@ func listenOps(
 	return s, nil
 }
 
-// Run serves until ctx ends, and then frees the address.
+// Run serves until ctx is canceled, and then closes the listener.
 func (s *opsServer) Run(ctx context.Context) error {
 	if s.listener == nil {
 		<-ctx.Done()
@@ -75,7 +77,7 @@ func answer(w http.ResponseWriter, why, warnings []string) {
 		w.WriteHeader(http.StatusServiceUnavailable)
 		status["status"], status["reasons"] = "unavailable", why
 	}
-	_ = json.NewEncoder(w).Encode(status) // whoever asked has gone
+	_ = json.NewEncoder(w).Encode(status) // fails only if the client has disconnected
 }
 
 // serveOps opens listen.ops for a node that has been assembled. Requests wait until the tasks start.
@@ -163,7 +165,7 @@ func (m *monitor) nextKeyExpiry() float64 {
 	return float64(next.Unix())
 }
 
-// problemMetrics returns one series for each cause of a problem.
+// problemMetrics returns a gauge for each possible cause of a node problem.
 func (m *monitor) problemMetrics() []prometheus.Collector {
 	var out []prometheus.Collector
 	for _, cause := range []state.Cause{state.CauseFeature, state.CauseRevocation, state.CauseConfiguration,

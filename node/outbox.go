@@ -18,7 +18,7 @@ import (
 
 const (
 	outboxDir        = "outbox"         // kept when the node rejoins under a new identity
-	drainBeforeLeave = 30 * time.Second // if the caller sets no deadline
+	drainBeforeLeave = 30 * time.Second // default timeout if the caller sets no deadline
 )
 
 // openOutbox opens the durable queue of sign-ins and sign-outs for the leader. A node has at most one.
@@ -28,15 +28,17 @@ func (l *leaderLink) openOutbox() (*outbox.Outbox, error) {
 		Sealer: l.id.Sealer, Logger: l.quiet, Registerer: l.registry, Now: l.env.Now, Clock: l.clock})
 }
 
-// followedLeader confirms a revocation only when this node's view has it. Otherwise, a session would work
-// again between the removal of its outbox entry and the arrival of the commit.
+// followedLeader wraps leaderCalls to confirm a revocation only after it appears in this node's view.
+// Otherwise, a session would work again between the removal of its outbox entry and the arrival of the
+// commit.
 type followedLeader struct {
 	leaderCalls
 	source   *state.Source
 	isStored func(store.Revision) bool
 }
 
-// await waits for a view that has a revocation. If that view is only in memory, the outbox keeps its entry.
+// await waits for a view for which revoked returns true. If that view is not yet on disk, it returns
+// outbox.ErrNotStored so that the outbox keeps its entry.
 func (l followedLeader) await(ctx context.Context, revoked func(*state.View) bool) error {
 	v, err := l.source.Wait(ctx, revoked)
 	if err == nil && !l.isStored(v.Revision) {

@@ -20,17 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// PendingError is a refusal of [Config.Preflight] that shows no mistake in node.yaml: a later step of the
-// installation may supply what is missing, or only the node's own user can see it.
+// PendingError is a [Config.Preflight] error that does not imply a mistake in node.yaml. A later installation
+// step may supply what is missing, or only the node's own user may be able to see it.
 type PendingError struct {
-	Field string // of node.yaml
+	Field string // field in node.yaml
 	Err   error
 }
 
 func (e *PendingError) Error() string { return e.Field + ": " + e.Err.Error() }
 func (e *PendingError) Unwrap() error { return e.Err }
 
-// refusal is the error of a field; nil if err is.
+// fieldErr attributes err to a field, as a PendingError if pending is true. It returns nil if err is nil.
 func refusal(field string, err error, pending bool) error {
 	switch {
 	case err == nil:
@@ -41,15 +41,17 @@ func refusal(field string, err error, pending bool) error {
 	return diag.InField(field, err)
 }
 
-// Preflight reports all that keeps a node from starting on this machine, as far as that shows without a key
-// provider and without the network. It changes nothing. It is the one validation of [New] and of "iapmesh
-// check": what a part of the node refuses in its configuration belongs here.
+// Preflight returns every problem that would keep a node from starting on this machine and that can be
+// detected without a key provider or the network. It changes nothing. It is the only validation performed by
+// [New] and "iapmesh check", so every configuration check that a component enforces belongs here.
 //
-// elsewhere says that the configuration may be for another machine. Then what this one lacks is pending.
+// elsewhere indicates that the configuration may be meant for another machine. In that case, anything missing
+// on this machine is reported as a [PendingError].
 func (c *Config) Preflight(elsewhere bool) error {
 	if err := c.Validate(); err != nil {
 		return err
 	}
+
 	_, addresses := c.Addresses()
 	sizes := spool.Config{SegmentBytes: c.Audit.SegmentBytes, MaxBytes: c.Audit.MaxBytes}
 	errs := slices.Concat(c.sharedPorts(), c.foreignAddresses())
@@ -57,6 +59,7 @@ func (c *Config) Preflight(elsewhere bool) error {
 	for _, err := range fault.List(sizes.ValidateSizes()) {
 		errs = append(errs, refusal("audit", err, false))
 	}
+
 	isElsewhere := func(err error) bool { return elsewhere && errors.Is(err, fs.ErrNotExist) }
 	if c.loadsCertificates() {
 		for i, f := range c.TLS.Certificates {
@@ -64,6 +67,7 @@ func (c *Config) Preflight(elsewhere bool) error {
 			errs = append(errs, refusal(fmt.Sprintf("tls.certificates[%d]", i), err, isElsewhere(err)))
 		}
 	}
+
 	if c.HasRole(keyring.RoleControl) && c.Store.IsEtcd() {
 		_, err := c.Store.EtcdConfig("", "")
 		if isElsewhere(err) {
@@ -86,8 +90,9 @@ func (c *Config) listenFields() []listenField {
 	return all
 }
 
-// foreignAddresses finds listeners for an address that this machine does not have. It may still get it.
-// A running node checks this periodically, so it opens a socket only for an address that no interface has.
+// nonlocalAddresses returns a PendingError for each listen address that is not assigned to this machine,
+// since it may be assigned later. A running node repeats this check periodically, so it opens a socket only
+// for addresses that are on no interface.
 func (c *Config) foreignAddresses() (errs []error) {
 	for _, l := range c.listenFields() {
 		at, err := netip.ParseAddrPort(l.address)
@@ -95,7 +100,7 @@ func (c *Config) foreignAddresses() (errs []error) {
 			continue
 		}
 
-		// It may work all the same, as 127.0.0.2 does, or a floating address with ip_nonlocal_bind.
+		// Binding may still succeed, for example to 127.0.0.2, or to a floating address with ip_nonlocal_bind.
 		tried, err := net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at.Addr(), 0)))
 		if err == nil {
 			_ = tried.Close() // nothing was sent
@@ -108,14 +113,14 @@ func (c *Config) foreignAddresses() (errs []error) {
 }
 
 func isInterfaceAddress(address netip.Addr) bool {
-	all, _ := net.InterfaceAddrs() // without them, the caller tries the address
+	all, _ := net.InterfaceAddrs() // on error, the caller falls back to binding the address
 	return slices.ContainsFunc(all, func(a net.Addr) bool {
 		network, ok := a.(*net.IPNet)
 		return ok && network.IP.Equal(address.AsSlice())
 	})
 }
 
-// sharedPorts finds listeners that cannot both be opened.
+// sharedPorts returns an error for each pair of listeners whose addresses conflict.
 func (c *Config) sharedPorts() (errs []error) {
 	all := c.listenFields()
 	for i, l := range all {
@@ -135,11 +140,12 @@ func collide(a, b string) bool {
 	if errA != nil || errB != nil || portA != portB || portA == "0" {
 		return false
 	}
-	// Other systems let a listener for one address stand beside one for all.
+	// Only Linux forbids a listener on a specific address alongside a wildcard listener on the same port.
 	return hostA == hostB || runtime.GOOS == "linux" && (everywhere(hostA) || everywhere(hostB))
 }
 
-// preflightMembership wants a data directory of this node, or the means to join.
+// preflightMembership checks that the data directory belongs to this node, or that the node is configured to
+// join.
 func (c *Config) preflightMembership(elsewhere bool) error {
 	have, err := identity.ReadPublic(c.DataDir)
 	switch {
@@ -163,7 +169,7 @@ func (c *Config) preflightMembership(elsewhere bool) error {
 func (c *Config) preflightJoin(elsewhere bool) error {
 	key := c.Join.Key
 	if len(c.joinAddresses()) == 0 || key == (Credential{}) {
-		// A control node may be the first one, before iapmesh init.
+		// A control node may be the mesh's first node, on which iapmesh init has not run yet.
 		return refusal("join", fault.New(fault.Invalid, "%s has not joined a mesh: set join.addresses and "+
 			"join.key, or create a mesh with `iapmesh init`", c.DataDir), elsewhere || c.HasRole(keyring.RoleControl))
 	}
@@ -171,14 +177,15 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 		return nil
 	}
 	_, err := c.joinSecret()
-	// Scripts that install a machine fetch its key last, and only systemd can open a credential.
+	// A missing key may only be pending: installation scripts fetch the key last, and only systemd can open a
+	// systemd credential.
 	pending := errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) ||
 		key.Credential != "" && os.Getenv("CREDENTIALS_DIRECTORY") == "" ||
 		key.Env != "" && elsewhere && os.Getenv(key.Env) == ""
 	return refusal("join.key", err, pending)
 }
 
-// readsOnce reports whether a secret may come from a pipe, which has nothing for a second reader.
+// readsOnce reports whether the secret may come from a pipe, which can be read only once.
 func readsOnce(key Credential) bool {
 	info, err := os.Stat(key.File)
 	return key.FD != 0 || err == nil && !info.IsDir() && (!info.Mode().IsRegular() ||

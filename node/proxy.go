@@ -48,11 +48,11 @@ type proxyRole struct {
 	proxyDeps
 	parts
 	outbox       *outbox.Outbox
-	live         *session.Live // open requests, which a revocation must end
+	live         *session.Live // open requests, which a revocation must terminate
 	verifier     *session.Verifier
 	signIn       *login.Login
 	issued       *acme.Served        // the mesh's ACME certificates
-	certificates *proxy.Certificates // tls.certificates and issued
+	certificates *proxy.Certificates // tls.certificates plus the ACME certificates
 	server       *proxy.Proxy
 	listener     net.Listener
 	site         *reverse.Site // nil without dial_out
@@ -154,7 +154,8 @@ func (p *proxyRole) addServer() (err error) {
 	return nil
 }
 
-// addTracer returns nil if tracing is off. The tracer outlives the proxy, to export the last requests' spans.
+// addTracer creates the tracer and adds its task. It returns nil if tracing is off. The tracer outlives the
+// proxy so that it can export the spans of the last requests.
 func (p *proxyRole) addTracer() *tracing.Tracer {
 	if p.config.Tracing.OTLP == "" {
 		return nil
@@ -165,7 +166,7 @@ func (p *proxyRole) addTracer() *tracing.Tracer {
 	return t
 }
 
-// applyView ends the open requests that a new view denies, and loads the view's ACME certificates.
+// applyView terminates the open requests that a new view denies, and loads the view's ACME certificates.
 func (p *proxyRole) applyView(v *state.View) {
 	p.live.Recheck(v)
 	p.issued.Follow(v)
@@ -220,7 +221,7 @@ func (p *proxyRole) serveAsMember(name string, serve func(context.Context) error
 	})
 }
 
-// choiceWait limits a TLS handshake during which the user may have to choose a certificate.
+// choiceWait is the timeout for a TLS handshake during which the user may have to choose a certificate.
 const choiceWait = 2 * time.Minute
 
 // serveDeviceChecks serves listen.device, where browsers present their device certificates.
@@ -238,7 +239,7 @@ func (p *proxyRole) serveDeviceChecks(ctx context.Context) error {
 		MaxHeaderBytes: 16 << 10,
 		ErrorLog:       slog.NewLogLogger(p.logger.Handler(), slog.LevelDebug), // aborted handshakes
 	}
-	s.SetKeepAlivesEnabled(false) // each check has a handshake of its own
+	s.SetKeepAlivesEnabled(false) // each device check needs its own handshake
 	server := drain.New(s, l)
 	secure := tls.NewListener(l, &tls.Config{
 		MinVersion: tls.VersionTLS12,
@@ -251,7 +252,7 @@ func (p *proxyRole) serveDeviceChecks(ctx context.Context) error {
 	})
 
 	p.serveAsMember("checks of devices", func(ctx context.Context) error {
-		return server.Run(ctx, func() error { return s.Serve(secure) }, func() {}) // no handler waits for anything
+		return server.Run(ctx, func() error { return s.Serve(secure) }, func() {}) // handlers never block
 	})
 	return nil
 }
@@ -272,10 +273,11 @@ func (p *proxyRole) deviceTLS() *tls.Config {
 	c := &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: p.certificates.GetCertificate,
 		NextProtos: []string{"http/1.1"}, SessionTicketsDisabled: true}
 	view := p.views.Load()
-	if view == nil || len(view.Config.DeviceCAs) == 0 { // without names, browsers would offer all certificates
+	if view == nil || len(view.Config.DeviceCAs) == 0 { // without CA names, browsers offer all certificates
 		return c
 	}
-	// The handshake does not verify the certificate: a page can say what is wrong with it, and an alert cannot.
+	// Do not verify the certificate during the handshake. An error page can explain what is wrong with it, but
+	// a TLS alert cannot.
 	c.ClientAuth, c.ClientCAs = tls.RequestClientCert, x509.NewCertPool()
 	for _, ca := range view.Config.DeviceCAs {
 		c.ClientCAs.AddCert(ca.Certificate)
@@ -295,10 +297,10 @@ func (p *proxyRole) serveRedirects(ctx context.Context) error {
 
 	s := &http.Server{Handler: p.issued.Handler(http.HandlerFunc(toHTTPS)), ReadTimeout: 10 * time.Second,
 		WriteTimeout: 10 * time.Second, MaxHeaderBytes: 16 << 10}
-	s.SetKeepAlivesEnabled(false) // the next request goes elsewhere
+	s.SetKeepAlivesEnabled(false) // the next request goes to the HTTPS port
 	server := drain.New(s, l)
 	p.addTask(stageServing, "redirects to HTTPS", func(ctx context.Context) error {
-		return server.Run(ctx, func() error { return s.Serve(l) }, func() {}) // no handler waits for anything
+		return server.Run(ctx, func() error { return s.Serve(l) }, func() {}) // handlers never block
 	})
 	return nil
 }

@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recently is how long a session counts in a node's report after it was last seen.
+// recentWindow is how long after its last use a session is still counted in the node's report.
 const recently = 5 * time.Minute
 
 // describe adds the proxy's sessions, upstreams and identity providers to the node's report.
@@ -45,7 +45,7 @@ func (p *proxyRole) describe(r *iapmeshv1.NodeReport) {
 // new view triggers a report.
 const mintedEvery = 5 * time.Second
 
-// maxMinters is how many minters a report names.
+// maxMinters is the maximum number of session-minting nodes listed in a report.
 const maxMinters = 100
 
 // mintedReport counts recent sessions by the node that minted them. Only the reporting goroutine uses it.
@@ -69,8 +69,8 @@ func (m *mintedReport) get(p *proxyRole, view *state.View) []*iapmeshv1.MintedSe
 	return m.last
 }
 
-// describeUpstreams adds to a report the failing upstreams that fit into it, and a warning about the others.
-// Each application is named once before any is named for a second route.
+// describeUpstreams adds as many failing upstreams to a report as fit, plus a warning about the rest. Every
+// upstream is listed once before any upstream is listed again for a second route.
 func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream) {
 	var first, nodes, again []proxy.FailingUpstream
 	seen := map[string]bool{}
@@ -85,21 +85,25 @@ func describeUpstreams(r *iapmeshv1.NodeReport, failing []proxy.FailingUpstream)
 		}
 		seen[f.Upstream] = true
 	}
+
 	failing = slices.Concat(first, nodes, again)
 	for _, f := range few(failing) {
 		r.FailingUpstreams = append(r.FailingUpstreams, &iapmeshv1.FailingUpstream{Code: health.UpstreamCode(f.Err),
 			Route: f.Route, Upstream: f.Upstream, Error: f.Err.Error(), Since: timestamppb.New(f.Since)})
 	}
+
 	rest := failing[len(r.FailingUpstreams):]
 	if len(rest) == 0 {
 		return
 	}
+
 	var routes []string
 	for _, f := range rest {
 		routes = append(routes, f.Route)
 	}
 	slices.Sort(routes)
 	routes = slices.Compact(routes)
+
 	r.Warnings = health.ForReport(slices.Insert(r.Warnings, 0, &iapmeshv1.Warning{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_UPSTREAM, Subject: routes[0], Objects: diag.Route.Refs(routes...),
 		Text: fmt.Sprintf("upstreams of %s are not responding either, such as %s: %v", health.Routes(routes),
@@ -112,12 +116,14 @@ func (p *proxyRole) describeDialOut() *iapmeshv1.DialOutReport {
 	if p.site == nil {
 		return nil
 	}
+
 	out := &iapmeshv1.DialOutReport{Entrance: p.config.entranceAddress()}
 	for _, s := range p.site.Links() {
 		link := &iapmeshv1.DialOutLink{NodeId: s.Node, Since: timestamppb.New(s.Since), Relayed: s.Relayed}
 		if n := p.views.Load().Keyring.Nodes[s.Node]; n != nil {
 			link.NodeName = n.Name
 		}
+
 		out.Wanted++
 		if s.Err == nil {
 			out.Connected++

@@ -20,8 +20,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rehearsals is the part of the self-check that contacts other machines. It gives package rehearsal the
-// inputs that a restart or a replacement of this node would use.
+// rehearsals is the part of the self-check that contacts other machines. It supplies package rehearsal with
+// the inputs that a restart or a replacement of this node would use.
 type rehearsals struct {
 	parts
 	nodeID  string
@@ -56,7 +56,7 @@ func newRehearsals(self *local, views *viewSource, round time.Duration) *rehears
 func (r *rehearsals) addWarnings(others []*iapmeshv1.Warning) []*iapmeshv1.Warning {
 	out := slices.Clip(others)
 	for _, w := range []*iapmeshv1.Warning{r.seal.Warning(), r.join.Warning()} {
-		// The leader shows one warning for each kind and subject, and a problem with a file comes first.
+		// The leader shows one warning per kind and subject, so a warning about a file takes priority.
 		if w != nil && !slices.ContainsFunc(others, func(o *iapmeshv1.Warning) bool { return o.Kind == w.Kind }) {
 			out = append(out, health.ForReport([]*iapmeshv1.Warning{w})...)
 		}
@@ -85,7 +85,8 @@ func (r *rehearsals) fleetSize() int {
 	return len(v.Keyring.TrustedNodes())
 }
 
-// nextConfig returns what the node would be started with now. If that is not valid, the self-check warns.
+// nextConfig returns the configuration that the node would load if it were started now, and whether it is
+// valid. The self-check already warns about an invalid configuration.
 func (r *rehearsals) nextConfig() (c Config, valid bool) {
 	if r.env.Reload == nil {
 		return r.running, true
@@ -94,14 +95,16 @@ func (r *rehearsals) nextConfig() (c Config, valid bool) {
 	return c, err == nil && c.Validate() == nil
 }
 
-// planSeal plans to open the data directory as a start does, if one of its key providers is a service.
+// planSeal returns a plan that unseals the data directory in the same way as startup does. The plan is empty
+// unless one of the key providers is a remote service.
 func (r *rehearsals) planSeal(ctx context.Context) rehearsal.Plan {
 	config, valid := r.nextConfig()
 	if !valid {
-		config = r.running // the token must stay alive while somebody fixes node.yaml
+		config = r.running // keep renewing the Vault token while node.yaml is invalid
 	}
 
-	// Without openers, this calls no service. The self-check reports a seal.json that cannot be read.
+	// Without openers, Wraps calls no service. The error is ignored because the self-check reports an
+	// unreadable seal.json.
 	wraps, _ := seal.Directory{Path: config.DataDir, URLs: config.Seal}.Wraps(ctx)
 	var services []string
 	hasVault, hasAlternative := false, false
@@ -137,7 +140,8 @@ func (r *rehearsals) planSeal(ctx context.Context) rehearsal.Plan {
 	return plan
 }
 
-// planJoin plans to check the join settings that a replacement with the same node.yaml would use.
+// planJoin returns a plan that checks the join settings that a replacement node with the same node.yaml would
+// use.
 func (r *rehearsals) planJoin(context.Context) rehearsal.Plan {
 	config, valid := r.nextConfig()
 	if !valid {
@@ -150,14 +154,15 @@ func (r *rehearsals) planJoin(context.Context) rehearsal.Plan {
 	join.Key, join.Source = rereadJoinKey(config.Join.Key, r.env.Reload != nil)
 	join.Inline = config.Join.Key.Text != ""
 
-	// While the node is cut off from the leader, every address may fail, and other warnings say why.
+	// Skip the dry run while the node is disconnected from the leader: every address may fail, and other
+	// warnings explain why.
 	if age, known := r.viewAge(); join.Key != "" && known && age <= maxAgeForDryRun {
 		join.Request = r.dryRunRequest(config)
 	}
 	return join.Plan()
 }
 
-// dryRunRequest returns a request without a key, or nil if the entrance is not valid.
+// dryRunRequest returns a join request without a key, or nil if the tunnel endpoint is invalid.
 func (r *rehearsals) dryRunRequest(config Config) *enroll.Request {
 	via, err := config.viaEntrance(r.env)
 	if err != nil {
@@ -173,8 +178,9 @@ func (r *rehearsals) dryRunRequest(config Config) *enroll.Request {
 	return request
 }
 
-// rereadJoinKey returns the key that is at its source now, or "". Environment variables, file descriptors and
-// systemd credentials are copies from the node's start, which say nothing about a replacement's key.
+// rereadJoinKey reads the join key from its source again. It returns "" for environment variables, file
+// descriptors and systemd credentials: they were copied when the node started, and do not show which key a
+// replacement would get.
 func rereadJoinKey(key Credential, configIsReread bool) (text, source string) {
 	if key.Text != "" && configIsReread {
 		return key.Text, "in node.yaml"

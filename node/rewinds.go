@@ -11,17 +11,19 @@ import (
 )
 
 const (
-	// maxPendingRewinds limits the lost states in memory. The audit log has the revocations of any others.
+	// maxPendingRewinds limits how many lost states are kept in memory. Revocations from any further states are
+	// still in the audit log.
 	maxPendingRewinds = 8
-	// maxFollowerHold limits how long followers wait, because they miss new revocations meanwhile.
+	// maxFollowerHold limits how long followers are held back, because they miss new revocations in the
+	// meantime.
 	maxFollowerHold = time.Minute
 )
 
-// rewinds keeps revocations in force between a restore of etcd and the moment when the leader has committed
-// them again. This node enforces them from memory, and its followers keep the state that they have.
+// rewinds keeps revocations in force after etcd is restored from a backup, until the leader has committed
+// them again. This node enforces them from memory, and its followers keep their existing state.
 type rewinds struct {
 	views    *state.Source
-	lost     chan []store.Entry // for package lostcommits, which calls recovered once for each
+	lost     chan []store.Entry // read by package lostcommits, which calls recovered for each
 	releases chan func()
 	latest   atomic.Pointer[time.Time]
 
@@ -33,7 +35,8 @@ func newRewinds(views *state.Source) *rewinds {
 		lost: make(chan []store.Entry, maxPendingRewinds), releases: make(chan func(), maxPendingRewinds)}
 }
 
-// begin takes this node's last state, just before the engine publishes the restored one. It never blocks.
+// begin starts a rewind. It receives this node's last state just before the engine publishes the restored
+// state, and never blocks.
 func (r *rewinds) begin(lost []store.Entry) {
 	if len(r.releases) == maxPendingRewinds {
 		return
@@ -44,8 +47,8 @@ func (r *rewinds) begin(lost []store.Entry) {
 	r.lost <- lost
 }
 
-// noticeAfterRestart takes the last revision that this node read before it restarted. The node no longer has
-// that state, so it can only have the leader warn about the loss.
+// noticeAfterRestart receives the last revision that this node read before it restarted. The node no longer
+// has that state, so it can only ask the leader to warn about the loss.
 func (r *rewinds) noticeAfterRestart(until store.Revision) {
 	select {
 	case r.lostUntil <- until:
@@ -53,7 +56,7 @@ func (r *rewinds) noticeAfterRestart(until store.Revision) {
 	}
 }
 
-// recovered ends the oldest rewind.
+// recovered releases the revocations retained for the oldest rewind.
 func (r *rewinds) recovered() { (<-r.releases)() }
 
 // holdsFollowers returns an error while this node's state may lack revocations that its followers have.

@@ -35,31 +35,32 @@ func newRotator(self *local, views *viewSource, leader *leaderclient.Client) (*r
 	})
 }
 
-// rotationLeader takes rotations to whoever leads.
+// rotationLeader sends key rotation requests to the current leader.
 type rotationLeader struct{ link *leaderclient.Client }
 
-// ProposeSuccessor registers a successor's public half.
+// ProposeSuccessor registers the public key of a key's successor.
 func (l rotationLeader) ProposeSuccessor(ctx context.Context, key string, public ed25519.PublicKey) error {
 	_, err := l.link.Mesh("propose a successor").ProposeSuccessor(ctx,
 		&iapmeshv1.ProposeSuccessorRequest{KeyId: key, SuccessorPublicKey: public})
 	return err
 }
 
-// CompleteRotation makes a successor active.
+// CompleteRotation activates a key's successor.
 func (l rotationLeader) CompleteRotation(ctx context.Context, key, successor string) error {
 	_, err := l.link.Mesh("complete a rotation").CompleteRotation(ctx,
 		&iapmeshv1.CompleteRotationRequest{KeyId: key, SuccessorId: successor})
 	return err
 }
 
-// Rotate says that this node makes the successors of a key whose schedule names it, and where it puts their
-// secrets. The mesh knows the schedule; the secret store is known here alone.
+// Rotate configures this node to generate the successors of a key whose rotation schedule names the node, and
+// specifies where it stores their secrets. The schedule is part of the mesh's state, but the secret store is
+// known only to this node.
 type Rotate struct {
-	Key         string             `yaml:"key"` // name, or id of the key or of one before it
+	Key         string             `yaml:"key"` // name or ID of the key, or a predecessor's ID
 	SecretStore secretstore.Config `yaml:"secret_store"`
 }
 
-// maxRotate bounds how many keys one node rotates.
+// maxRotate is the maximum number of keys that one node rotates.
 const maxRotate = 64
 
 func (c *Config) validateRotate() []error {
@@ -82,7 +83,8 @@ func (c *Config) validateRotate() []error {
 	return errs
 }
 
-// Check says what this machine lacks for a valid configuration to work, as far as that can be seen offline.
+// Check reports what is missing on this machine for a valid configuration to work, as far as can be
+// determined offline.
 func (c *Config) Check() error {
 	var errs []error
 	for i, r := range c.Rotate {

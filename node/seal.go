@@ -19,22 +19,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/quietlog"
 )
 
-// Waiting for key providers: the first pause, and the longest.
+// Initial and maximum backoff while waiting for a key provider.
 const (
 	firstSealWait = time.Second
 	maxSealWait   = 30 * time.Second
 )
 
-// SealedDirectory is a data directory and its key providers: those that its node's configuration names, by
-// every service that this program knows. A call to a service takes no longer than timeout; 0: the default.
+// SealedDirectory returns a data directory with the key providers at urls, and with openers for every key
+// management service that this binary supports. timeout limits each call to a service; zero selects the
+// default.
 func SealedDirectory(dataDir string, urls []string, timeout time.Duration) seal.Directory {
 	return seal.Directory{Path: dataDir, URLs: urls, Openers: kms.Openers(kms.Config{Timeout: timeout})}
 }
 
-// SealedDirectory is the node's data directory, with the key providers that open it.
+// SealedDirectory returns the node's data directory with the key providers that unseal it.
 func (c *Config) SealedDirectory() seal.Directory { return SealedDirectory(c.DataDir, c.Seal, 0) }
 
-// IdentityConfig is what package identity needs to open the node's identity.
+// IdentityConfig returns the configuration with which package identity opens the node's identity.
 func (c *Config) IdentityConfig() identity.Config {
 	return identity.Config{Directory: c.SealedDirectory(), Name: c.Name, Region: c.Region, Roles: c.Roles}
 }
@@ -53,14 +54,15 @@ func (c *Config) validateSeal() error {
 	return errors.Join(errs...)
 }
 
-// awaitIdentity opens the identity of a node that starts. While no key provider of its seal answers, it
-// waits, and says so on listen.ops and in the log. Any other error ends it.
+// awaitIdentity opens the identity of a starting node. While no key provider is reachable, it retries and
+// reports the reason on listen.ops and in the log. It returns any other error immediately.
 func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identity.Identity, error) {
 	quiet, retry := quietlog.New(logger), wait.Backoff{First: firstSealWait, Max: maxSealWait}
 	var why atomic.Pointer[error]
 	serving, stop := context.WithCancel(ctx)
 	var ops errgroup.Group
-	defer func() { stop(); _ = ops.Wait() }() // the node itself needs the address next
+	defer func() { stop(); _ = ops.Wait() }() // free listen.ops for the node's own server
+
 	for {
 		id, err := identity.Open(ctx, c.IdentityConfig())
 		if !fault.Is(err, fault.Unavailable) || ctx.Err() != nil {
@@ -69,6 +71,7 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 			}
 			return id, err
 		}
+
 		quiet.Warn("cannot open the data directory: waiting for a key provider", "error", err)
 		if why.Swap(&err) == nil {
 			server, err := listenOps(ctx, c.Listen, func() (reasons, warnings []string) {
@@ -79,6 +82,7 @@ func awaitIdentity(ctx context.Context, c *Config, logger *slog.Logger) (*identi
 			}
 			ops.Go(func() error { return server.Run(serving) })
 		}
+
 		if err := wait.Sleep(ctx, retry.Next()); err != nil {
 			return nil, fault.New(fault.Unavailable, "wait for a key provider to unseal the data directory: %w", err)
 		}

@@ -29,13 +29,14 @@ import (
 
 const selfCheckEvery = 15 * time.Second
 
-// selfCheck finds what will break later on a node that works now: certificates that expire, and whatever
-// would make a restart or a replacement fail. It runs the checks of "iapmesh check", and the rehearsals in
-// rehearsals.go. See docs/decisions/0116.
+// selfCheck looks for problems that will affect a currently healthy node later: expiring certificates, and
+// anything that would make a restart or a replacement fail. It runs the checks of "iapmesh check" and the
+// rehearsals in rehearsals.go. See docs/decisions/0116.
 type selfCheck struct {
-	nodeID    string
-	running   Config                 // what the node was started with
-	reload    func() (Config, error) // what it would be started with now; nil: the same
+	nodeID  string
+	running Config // configuration that the node was started with
+	// reload returns the configuration for the next start. If nil, running is used.
+	reload    func() (Config, error)
 	view      func() *state.View
 	hostFiles func(*state.View) []string // see expiry.Local.FileWarnings
 	expiry    expiry.Local
@@ -45,7 +46,7 @@ type selfCheck struct {
 
 	rehearsals *rehearsals // may be nil
 
-	blockedSince time.Time // zero: the last round found that the node could restart
+	blockedSince time.Time // zero if the last round found no restart problem
 	logged       string
 
 	warnings atomic.Pointer[[]*iapmeshv1.Warning]
@@ -66,7 +67,7 @@ func newSelfCheck(self *local, views *viewSource, hosts *doctor.Hosts) *selfChec
 	return s
 }
 
-// Warnings returns the result of the last round. It never waits for a disk.
+// Warnings returns the warnings from the last round of checks. It never blocks on a disk.
 func (s *selfCheck) Warnings() []*iapmeshv1.Warning {
 	var warnings []*iapmeshv1.Warning
 	if last := s.warnings.Load(); last != nil {
@@ -78,7 +79,7 @@ func (s *selfCheck) Warnings() []*iapmeshv1.Warning {
 	return s.rehearsals.addWarnings(warnings)
 }
 
-// Run checks until ctx ends.
+// Run runs the checks periodically until ctx is canceled.
 func (s *selfCheck) Run(ctx context.Context) error {
 	for range wait.NowAndTicks(ctx, s.every) {
 		// A read from a hanging mount cannot be interrupted, and must not delay the node's shutdown. A round
@@ -100,7 +101,7 @@ func (s *selfCheck) round(ctx context.Context) {
 	now := s.now()
 	warnings := s.restartWarnings(ctx, now)
 
-	// Without a view, it is not known yet which certificates are reported for hosts.
+	// Until there is a view, it is unknown which certificates are reported per host, so assume that all are.
 	var hostFiles []string
 	for _, f := range s.running.TLS.Certificates {
 		hostFiles = append(hostFiles, f.CertFile)
@@ -119,7 +120,8 @@ func (s *selfCheck) round(ctx context.Context) {
 	s.warnings.Store(&warnings)
 }
 
-// joinByKind merges warnings about this node, because the leader shows one for each kind and subject.
+// joinByKind merges this node's warnings of the same kind, because the leader shows only one warning per kind
+// and subject.
 func joinByKind(warnings []*iapmeshv1.Warning) (out []*iapmeshv1.Warning) {
 	for _, w := range warnings {
 		i := slices.IndexFunc(out, func(o *iapmeshv1.Warning) bool { return o.Kind == w.Kind })
@@ -132,8 +134,8 @@ func joinByKind(warnings []*iapmeshv1.Warning) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// restartWarnings warns if two rounds in a row find a problem. A renewal replaces the certificate and its key
-// one after the other, and a single round may fall between the two.
+// restartWarnings returns a warning if two consecutive rounds find a problem. One round is not enough,
+// because a renewal replaces the certificate and its key separately and a round may run in between.
 func (s *selfCheck) restartWarnings(ctx context.Context, now time.Time) []*iapmeshv1.Warning {
 	problems := s.restartProblems(ctx)
 	if len(problems) == 0 {
@@ -164,14 +166,16 @@ func (s *selfCheck) restartProblems(ctx context.Context) (problems []string) {
 		}
 	}
 
-	// Viewers read warnings, and a mistake in node.yaml may be a misplaced secret. So name only the field.
+	// Name only the field: viewers can read warnings, and an invalid value in node.yaml may be a misplaced
+	// secret.
 	invalid := fault.List(config.Validate())
 	if len(invalid) > 0 {
 		return []string{"node.yaml has an error in " + fieldOf(invalid[0])}
 	}
 
 	_, err := identity.ReadPublic(config.DataDir)
-	if fault.Is(err, fault.NotFound) && config.DataDir == s.running.DataDir { // Preflight expects a first join
+	// Preflight would assume a first join.
+	if fault.Is(err, fault.NotFound) && config.DataDir == s.running.DataDir {
 		return []string{fmt.Sprintf("data_dir: node.json is missing from %s", config.DataDir)}
 	}
 
@@ -211,7 +215,7 @@ func describeProblem(err error) string {
 	return fieldOf(err) + " names a file that cannot be opened: " + failed.Err.Error()
 }
 
-// describeUnreadable says why node.yaml cannot be loaded, without quoting any of it.
+// describeUnreadable explains why node.yaml cannot be loaded, without quoting any of its content.
 func describeUnreadable(err error) string {
 	if failed, ok := errors.AsType[*fs.PathError](err); ok {
 		return "node.yaml cannot be read: " + failed.Error()

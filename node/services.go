@@ -33,12 +33,13 @@ import (
 // Size limits for gRPC calls.
 const (
 	maxNodeMessage  = 4 << 20
-	nodeWindow      = 1 << 20  // bytes that a node may send ahead on one stream
-	maxAdminMessage = 16 << 20 // a whole mesh.yaml
+	nodeWindow      = 1 << 20  // flow control window of one stream from a node, in bytes
+	maxAdminMessage = 16 << 20 // enough for a complete mesh.yaml
 )
 
-// serveMeshPort adds the servers for nodes, administrators and joins to all. Each has its own protocol on the
-// mesh port. The gRPC servers get the services that every node has, and the roles' services from all.
+// serveMeshPort adds the tasks that serve nodes, administrators and joins to the parts in all. Each server
+// has its own protocol on the mesh port. The gRPC servers get the services common to every node, plus the
+// roles' services in all.services.
 func serveMeshPort(ctx context.Context, m *monitor, all *parts) error {
 	nodes, admins := newNodeServer(m.core, m.roles), newAdminServer(m.core, m.control)
 	iapmeshv1.RegisterNodeCheckServiceServer(nodes, m.newDoctor())
@@ -102,15 +103,15 @@ func newNodeServer(c core, r roles) *grpc.Server {
 	return server
 }
 
-// newAdminServer returns the gRPC server for administrators, with the services that every node has. If role
-// is nil, they answer what they can from the view, and otherwise refer the caller to the leader.
+// newAdminServer returns the gRPC server for administrators, with the services common to every node. If role
+// is nil, the services answer from the view where they can, and otherwise refer the caller to the leader.
 func newAdminServer(c core, role *controlRole) *grpc.Server {
 	var (
 		api         *control.Controller
 		memberships grants.Admin
 		webhooks    webhook.Admin
 	)
-	own := control.Local{Members: c.gossip.describeMembers} // the interceptor serveDenials answers Deny
+	own := control.Local{Members: c.gossip.describeMembers} // Deny is handled by serveDenials
 	if role != nil {
 		api, webhooks.Sender = role.controller, role.webhooks
 		own.Sessions, memberships.Users = role.signIns, role.signIns

@@ -17,8 +17,8 @@ import (
 
 // A node stops within stop_delay plus these two timeouts. The systemd unit and the Helm chart allow 20 s.
 const (
-	stopWithin    = 18 * time.Second // orderly stop: 11 s for open requests, then records and leadership
-	abandonWithin = time.Second      // after all remaining stages are canceled at once
+	stopWithin    = 18 * time.Second // graceful stop: 11s for open requests, then audit and leadership
+	abandonWithin = time.Second      // final wait after canceling all remaining stages
 )
 
 // errAbandoned means that some of the node's goroutines are still running, so the process must exit.
@@ -26,7 +26,7 @@ var errAbandoned = fault.New(fault.Internal, "the node did not stop in time")
 
 // shutdown enforces a single deadline on a stopping node, and releases the node's resources.
 type shutdown struct {
-	// failed is canceled when the node cannot continue. The first call of fail sets the cause.
+	// failed is canceled when the node cannot continue. The first call to fail sets the cause.
 	failed context.Context
 	fail   context.CancelCauseFunc
 	// abandoned is canceled at the deadline. Ports must close then, because a thread that is blocked on a disk
@@ -39,8 +39,9 @@ type shutdown struct {
 	running map[string]bool // names of the tasks that have not returned
 }
 
-// withDeadline returns the result of f. Once ctx ends, f has delay plus stopWithin to return. After a call of
-// fail, it has only stopWithin. If f takes longer, withDeadline leaves it running and returns errAbandoned.
+// withDeadline runs f and returns its result. Once ctx is canceled, f has delay plus stopWithin to return.
+// After a call to fail, it has only stopWithin. If f takes longer, withDeadline leaves it running and returns
+// errAbandoned.
 func withDeadline(ctx context.Context, delay time.Duration, log *slog.Logger, f func(*shutdown) error) error {
 	s := &shutdown{running: map[string]bool{}}
 	s.failed, s.fail = context.WithCancelCause(context.WithoutCancel(ctx))
@@ -65,7 +66,7 @@ func withDeadline(ctx context.Context, delay time.Duration, log *slog.Logger, f 
 	}
 
 	abandon()
-	// Not awaited: the log may be on the disk that hangs.
+	// Log in a goroutine, because the log may be on the hung disk.
 	go log.Error("the node takes too long to stop: it closes its ports and ends", "waiting_for", s.waitsFor())
 	select {
 	case err := <-done:
@@ -86,7 +87,7 @@ func (s *shutdown) closeAll() {
 	}
 }
 
-// ownPort closes a port in closeAll, or at the deadline if the node hangs before that.
+// ownPort arranges for port to be closed by closeAll, or at the deadline if the node hangs before then.
 func (s *shutdown) ownPort(port io.Closer) {
 	s.onClose(func() { port.Close() })
 	context.AfterFunc(s.abandoned, func() { port.Close() })

@@ -16,20 +16,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// Store says where control nodes keep the replicated state. All control nodes of a mesh say the same. Other
-// nodes ignore it.
+// Store configures where control nodes keep the replicated state. It must be the same on all control nodes of
+// a mesh. Other nodes ignore it.
 type Store struct {
-	// Raft (default): embedded in the control nodes; etcd: a cluster that you run.
+	// Engine is "raft" (the default) for the store embedded in the control nodes, or "etcd" for an external
+	// etcd cluster.
 	Engine    string   `yaml:"engine"`
-	Endpoints []string `yaml:"endpoints"` // of etcd's members, such as https://etcd-1.example.com:2379
+	Endpoints []string `yaml:"endpoints"` // etcd members, such as https://etcd-1.example.com:2379
 	TLS       StoreTLS `yaml:"tls"`
-	Prefix    string   `yaml:"prefix"` // of all keys in etcd, for this mesh alone; default /iapmesh/
+	Prefix    string   `yaml:"prefix"` // etcd key prefix, exclusive to this mesh; default /iapmesh/
 }
 
-// StoreTLS is how etcd and the control nodes prove to each other who they are. Files are PEM.
+// StoreTLS configures mutual TLS between etcd and the control nodes. All files are in PEM format.
 type StoreTLS struct {
-	CAFile string `yaml:"ca_file"` // that signed etcd's certificates; default: the system's
-	// This control node's client certificate; its common name is the etcd user.
+	CAFile string `yaml:"ca_file"` // CA of etcd's certificates; default: system roots
+	// CertFile is this control node's client certificate. Its common name is the etcd user.
 	CertFile string `yaml:"cert_file"`
 	KeyFile  string `yaml:"key_file"`
 }
@@ -42,6 +43,7 @@ func (s *Store) validate() []error {
 	bad := func(field, format string, args ...any) {
 		errs = append(errs, diag.FieldError(field, format, args...))
 	}
+
 	switch {
 	case s.Engine != "" && s.Engine != "raft" && !s.IsEtcd():
 		bad("store.engine", " %.40q: expected raft or etcd", s.Engine)
@@ -54,6 +56,7 @@ func (s *Store) validate() []error {
 	case len(s.Endpoints) == 0:
 		bad("store.endpoints", ": engine etcd requires at least one endpoint")
 	}
+
 	for i, e := range s.Endpoints {
 		u, err := url.Parse(e)
 		if err != nil || u.Host == "" || u.Path != "" || u.User != nil || u.Scheme != "https" &&
@@ -64,6 +67,7 @@ func (s *Store) validate() []error {
 				" %.80q: expected https://; http:// is only allowed for an etcd without TLS on this machine", e)
 		}
 	}
+
 	if (s.TLS.CertFile == "") != (s.TLS.KeyFile == "") {
 		bad("store.tls", ": cert_file and key_file must be set together")
 	}
@@ -80,7 +84,7 @@ func loopback(host string) bool {
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// EtcdConfig is the configuration of the etcd engine on one control node.
+// EtcdConfig returns the etcd engine's configuration for one control node.
 func (s *Store) EtcdConfig(nodeID, address string) (etcdstore.Config, error) {
 	c := etcdstore.Config{
 		Client: clientv3.Config{Endpoints: s.Endpoints}, Prefix: s.Prefix, NodeID: nodeID, Address: address,
@@ -88,6 +92,7 @@ func (s *Store) EtcdConfig(nodeID, address string) (etcdstore.Config, error) {
 	if strings.HasPrefix(s.Endpoints[0], "http:") {
 		return c, nil
 	}
+
 	c.Client.TLS = &tls.Config{MinVersion: tls.VersionTLS12}
 	if s.TLS.CAFile != "" {
 		pem, err := usertext.ReadFile(s.TLS.CAFile)
@@ -99,8 +104,9 @@ func (s *Store) EtcdConfig(nodeID, address string) (etcdstore.Config, error) {
 			return c, diag.FieldError("store.tls.ca_file", " %s: contains no PEM certificate", s.TLS.CAFile)
 		}
 	}
+
 	if s.TLS.CertFile != "" {
-		// Read for each connection: whoever renews the certificate restarts nothing.
+		// Load the key pair for each connection, so that renewing the certificate requires no restart.
 		load := func() (*tls.Certificate, error) {
 			cert, err := keypair.Load(s.TLS.CertFile, s.TLS.KeyFile)
 			if err != nil {

@@ -18,7 +18,7 @@ import (
 type stage int
 
 const (
-	stageFoundation    stage = iota // the mesh port, etcd and the spool, which a stopping leader needs; exports
+	stageFoundation    stage = iota // mesh port, etcd and spool (needed by a stopping leader), and exports
 	stageAuditIngest                // the aggregator's server, which also receives this node's last records
 	stageAuditShipping              // the shipper, which outlives everything that writes audit records
 	stageBackground                 // replication, leadership and periodic work
@@ -26,17 +26,19 @@ const (
 	stageCount
 )
 
-// task runs until its context ends. If it returns earlier, even without an error, the node stops.
+// task is a function that runs until its context is canceled. If it returns earlier, even without an error,
+// the node stops.
 type task struct {
 	name string // for errors and logs
 	run  func(context.Context) error
 }
 
-// warningSource returns the problems that a component has now. It is called once a second, so it must not
-// wait for a disk or the network.
+// warningSource returns a component's current problems. It is called once a second, so it must not block on a
+// disk or the network.
 type warningSource func() []*iapmeshv1.Warning
 
-// parts is what a role or another component contributes to the node. Its constructor fills it in.
+// parts holds the tasks, services and warning sources that a role or another component contributes to the
+// node. The component's constructor fills it in.
 type parts struct {
 	tasks    [stageCount][]task
 	services []func(nodes, admins *grpc.Server) // each registers gRPC services on the mesh port
@@ -57,7 +59,8 @@ func (p *parts) include(others ...parts) {
 	}
 }
 
-// runStages runs all tasks until ctx ends or the node fails, and then stops the stages in reverse order.
+// runStages runs all tasks until ctx is canceled or the node fails, and then stops the stages in reverse
+// order.
 func (s *shutdown) runStages(ctx context.Context, stages ...[]task) error {
 	type running struct {
 		group *errgroup.Group

@@ -23,8 +23,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// viewSource publishes the node's views of the replicated state, and answers questions from the newest view.
-// It exists before the engine, because the engine's own connections are authenticated against the view. Load
+// viewSource publishes the node's views of the replicated state, and provides lookups in the latest view. It
+// is created before the engine, because the engine's own connections are authenticated against the view. Load
 // returns nil until the first view arrives.
 type viewSource struct {
 	*state.Source
@@ -60,7 +60,8 @@ func (s *viewSource) afterFirstView(run func(context.Context) error) func(contex
 	}
 }
 
-// updateIdentity saves what the node's identity takes from each view.
+// updateIdentity saves the features in use, the CA chain and the control node addresses from a view to the
+// node's identity.
 func (l *local) updateIdentity(v *state.View) {
 	// A release that lacks a feature in use must not start on this data directory.
 	if err := l.id.RaiseFormat(v.FeaturesInUse()); err != nil {
@@ -93,8 +94,8 @@ func (s *viewSource) findNode(id string) *iapmeshv1.Node {
 	return nil
 }
 
-// findLeftByRule is like findNode, but finds only nodes that their key's rule has removed. Any node may tell
-// them so, because the mesh did not wait for them to acknowledge the removal.
+// findLeftByRule is like findNode, but only finds nodes that were removed by a rule of their provisioning
+// key. Any node may inform them of the removal, because the mesh did not wait for them to acknowledge it.
 func (s *viewSource) findLeftByRule(id string) *iapmeshv1.Node {
 	if v := s.Load(); v == nil || v.Keyring.Node(id) == nil || !v.Keyring.Node(id).LeftByRule() {
 		return nil
@@ -186,8 +187,9 @@ func (s *viewSource) callerAdmin(ctx context.Context) (control.Administrator, er
 		SessionID: session.ID}, nil
 }
 
-// sessionAdmin returns the administrator who has a short-lived profile. Until the session itself is revoked,
-// the result identifies it even if there is an error, so that it can still sign out.
+// sessionAdmin returns the administrator behind a short-lived profile's session. Unless the session itself is
+// revoked, the result identifies the session even if there is an error, so that the administrator can still
+// sign out.
 func (s *viewSource) sessionAdmin(id string) (control.Administrator, error) {
 	view := s.Load()
 	session := view.AdminSessions()[id]
@@ -203,8 +205,9 @@ func (s *viewSource) sessionAdmin(id string) (control.Administrator, error) {
 		SessionID: session.Id}, err
 }
 
-// adminSessionKey lets the holder of a short-lived profile connect to the mesh port. That includes a session
-// that has ended, so that its calls fail with the reason instead of a TLS alert.
+// adminSessionKey returns the public key with which the holder of a short-lived profile connects to the mesh
+// port. It also returns the key of a session that has ended, so that calls fail with an explanation instead
+// of a TLS alert.
 func (s *viewSource) adminSessionKey(id string) ed25519.PublicKey {
 	view := s.Load()
 	if view == nil {

@@ -1,13 +1,15 @@
-// Package access says who may open what, and why not. It has policy.Set decide requests, as a proxy does.
+// Package access reports who can access which routes, and why access is denied. It evaluates requests with
+// policy.Set in the same way as a proxy does.
 //
-// [Server] answers on control nodes, for the people whose last sign-ins they keep. [Mesh] is for the command
-// line and the console, which show the same results in the same words: it explains a recorded request, says
-// who gains and loses by a change, lists routes and searches the audit log, all by the administrators' API.
+// [Server] runs on control nodes and answers queries about the users whose last sign-ins those nodes store.
+// [Mesh] serves the CLI and the console, so that both show the same results in the same words. It uses the
+// admin API to explain a recorded request, preview who gains or loses access through a change, list routes
+// and search the audit log.
 //
-// Invariants. It never guesses: what an answer depends on is part of it, and people that it does not know are
-// not counted as people without access. A record is only what its node claims. Results contain texts that
-// users and nodes chose: whoever shows them must escape them. It only reads. Who may ask is for others to
-// check.
+// The package never guesses: each result includes the conditions that it depends on, and unknown users are
+// not counted as users without access. An audit record is treated only as a claim by its node. Results
+// contain strings chosen by users and nodes, so callers must escape them for display. The package is
+// read-only, and leaves authorization to its callers.
 package access
 
 import (
@@ -38,20 +40,20 @@ import (
 const (
 	usersReturned    = 1000
 	maxUsersReturned = 10_000
-	// A stolen proxy can invent users. They must not make an answer too large to be sent.
-	maxAccounts   = 100     // with one e-mail address
-	maxUsersBytes = 8 << 20 // in one answer
+	// A compromised proxy can invent users. These limits keep a response from becoming too large to send.
+	maxAccounts   = 100     // per email address
+	maxUsersBytes = 8 << 20 // per response
 )
 
 // Config configures a Server. All fields are required.
 type Config struct {
 	Views  interface{ Load() *state.View }
 	Users  users
-	Region string // of this node
+	Region string // this node's region
 	Now    func() time.Time
 }
 
-// users knows who has signed in; signins.SignIns does.
+// users lists the last sign-in of each user. It is implemented by signins.SignIns.
 type users interface {
 	LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
 }
@@ -62,7 +64,7 @@ type Server struct {
 	cfg Config
 }
 
-// New makes a Server.
+// New returns a Server.
 func New(cfg Config) *Server { return &Server{cfg: cfg} }
 
 // ListAccess implements AccessService.
@@ -73,10 +75,12 @@ func (s *Server) ListAccess(
 	if view == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	p, err := newPage(req)
 	if err != nil {
 		return nil, err
 	}
+
 	routes := view.Config.Routes
 	if req.Route != "" {
 		route := view.Config.Route(req.Route)
@@ -90,12 +94,14 @@ func (s *Server) ListAccess(
 		}
 		routes = []*resource.Route{route}
 	}
+
 	now := s.cfg.Now()
 	a := askView(view, now)
 	a.region = s.cfg.Region
 	out := &iapmeshv1.ListAccessResponse{At: state.Stamp(now), Since: state.Stamp(now.Add(-signins.KnownFor))}
+
 	known, err := directory.Load(ctx, s.cfg.Users)
-	if len(req.Groups) > 0 { // the answer needs no users: they only help to find slips
+	if len(req.Groups) > 0 { // known users are optional here; they only help to detect typos
 		known = cmp.Or(known, directory.UsersOf(nil))
 		if out.Warnings, err = reviewNames(view.Config, req, known); err != nil {
 			return nil, err
@@ -146,7 +152,7 @@ func (s *Server) ListAccess(
 	return out, nil
 }
 
-// member is somebody who is in these groups, and may never have signed in.
+// member returns a synthetic sign-in for a user in the given groups, who may never have signed in.
 func member(user string, groups []string) (*iapmeshv1.SignIn, error) {
 	who := identity.Identity{Subject: identity.ProviderOf(groups) + "/?", Groups: sorted(groups)}
 	if strings.Contains(user, "@") && !strings.Contains(user, "/") {
@@ -166,26 +172,27 @@ func sorted(in []string) []string {
 	return slices.Compact(out)
 }
 
-// asked is one question, which is answered by one configuration.
+// evaluator evaluates access against one configuration for the duration of one query.
 type asked struct {
 	config  *resource.Configuration
 	blocked func(subject, email string) bool
 	now     time.Time
 	region  string
-	// hasProxy reports whether a region has a proxy, which decides again. Nil: only one proxy is asked.
+	// hasProxy reports whether a region has a proxy, which would evaluate the request again. If nil, only one
+	// proxy's decision is considered.
 	hasProxy func(region string) bool
-	view     *state.View // for memberships; nil: the identities have them
-	// The question is about somebody invented, whose e-mail address is not known.
+	view     *state.View // source of memberships; nil if the identities include them
+	// invented is true if the query is about a synthetic user, whose email address is unknown.
 	invented bool
 	accounts map[*resource.Route][]string // see accountsOf
 	answers  map[[2]string]policy.Access  // see answer
-	// ended reports whether nobody waits for the answer any more. Nil: somebody does.
+	// canceled reports whether the caller has stopped waiting for the result. It may be nil.
 	ended func() bool
-	// keyless has the names of the Services that are known to call without a service key.
+	// keyless holds the names of the Services that are known to call without a service key.
 	keyless map[string]bool
 }
 
-// askView returns a question that the view of a control node answers.
+// evaluatorOf returns an evaluator for a control node's view.
 func askView(view *state.View, now time.Time) *asked {
 	return &asked{config: view.Config, now: now, hasProxy: view.HasProxy, view: view,
 		blocked: func(subject, email string) bool {
@@ -193,19 +200,19 @@ func askView(view *state.View, now time.Time) *asked {
 		}}
 }
 
-// madeUp completes somebody invented. Most users have an e-mail address, and without one, each deny that
-// lists addresses or domains would apply to them.
+// withDefaults completes the identity of a synthetic user with a placeholder email address. Most real users
+// have an address, and without one, every deny rule that lists addresses or domains would apply.
 func madeUp(who identity.Identity) identity.Identity {
 	who.Email = cmp.Or(who.Email, "anybody@example.invalid")
 	return who.AsMember()
 }
 
-// acrossRegions decides a request to a route.
+// acrossRegions evaluates a request to a route, including the second evaluation by a proxy in another region.
 func (a *asked) acrossRegions(route *resource.Route, r policy.Request) policy.Decision {
 	return target.Decide(a.config, route, r, a.hasProxy)
 }
 
-// onlyUsers lists users without deciding anything.
+// onlyUsers adds one page of users to out without evaluating their access.
 func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*directory.Entry], p *page) {
 	for e := range users {
 		if last := p.accept(&p.cursors.Users, len(out.Users), e); last != nil {
@@ -217,7 +224,8 @@ func (a *asked) onlyUsers(out *iapmeshv1.ListAccessResponse, users iter.Seq[*dir
 	}
 }
 
-// ofAccounts is ofUsers for the accounts that share a name. It warns if it leaves some out.
+// ofAccounts is like ofUsers for the accounts that match one name. It adds a warning if it omits some
+// accounts.
 func (a *asked) ofAccounts(
 	out *iapmeshv1.ListAccessResponse, accounts []*directory.Entry, routes []*resource.Route,
 ) *iapmeshv1.ListAccessResponse {
@@ -234,7 +242,7 @@ func (a *asked) ofAccounts(
 	return a.ofUsers(out, who, routes)
 }
 
-// ofUsers answers what each user may open: first what they may.
+// ofUsers adds each user's access to each route to out. The routes that a user can access come first.
 func (a *asked) ofUsers(
 	out *iapmeshv1.ListAccessResponse, who []*iapmeshv1.SignIn, routes []*resource.Route,
 ) *iapmeshv1.ListAccessResponse {
@@ -249,7 +257,7 @@ func (a *asked) ofUsers(
 	return out
 }
 
-// answer is when, decided once for all users who have the same access to a route.
+// answer returns the result of accessFor, cached for all users who have the same access to the route.
 func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
 	key := [2]string{route.Name}
 	if !r.Anonymous {
@@ -266,20 +274,21 @@ func (a *asked) answer(route *resource.Route, r *policy.Request) policy.Access {
 	return answer
 }
 
-// sameAccess is equal for users who have the same access to a route. What it reads, refine must read too.
+// sameAccess returns a key that is equal for users who have the same access to a route. refine must consider
+// every attribute that sameAccess reads.
 func (a *asked) sameAccess(route string, who *identity.Identity) string {
 	own := ""
 	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {
 		if own, _ = r.OwnAccount(who); own != "" && !a.config.Policy.ReadsRealNames(route) {
 			own = policy.OwnAccount
-		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // it may stand for those who have one
+		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // may represent users who have one
 			own = who.Email
 		}
 	}
 	return own + "\n" + strconv.FormatBool(who.Email == "") + a.config.Policy.SameAccess(route, who)
 }
 
-// access answers whether a user may open a route.
+// access returns the response row that describes a user's access to a route.
 func (a *asked) access(route *resource.Route, last *iapmeshv1.SignIn) *iapmeshv1.Access {
 	return a.row(route, last, a.answer(route, a.request(route, last)))
 }
@@ -311,7 +320,8 @@ func (a *asked) row(route *resource.Route, last *iapmeshv1.SignIn, answer policy
 	return out
 }
 
-// opensNow is opens, but without a session if the provider has ended it.
+// opensNow is like opensSomewhere, but treats the user as anonymous if the identity provider has ended their
+// sign-in.
 func (a *asked) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
 	if last.ProviderEndedAt != nil {
 		r.Principal, r.Anonymous = identity.Identity{}, true
@@ -319,10 +329,10 @@ func (a *asked) opensNow(r policy.Request, last *iapmeshv1.SignIn) bool {
 	return a.opensSomewhere(r)
 }
 
-// afterSignIn is the condition of a user whose provider has ended their sign-in.
+// afterSignIn is the access condition shown for a user whose identity provider has ended their sign-in.
 const afterSignIn = "after a new sign-in"
 
-// withSignIn adds that condition to each rule that is not for anyone.
+// withSignIn adds the afterSignIn condition to each term that does not apply to anonymous users.
 func withSignIn(allow []policy.Term) []policy.Term {
 	allow = slices.Clone(allow)
 	for i, t := range allow {
@@ -333,7 +343,8 @@ func withSignIn(allow []policy.Term) []policy.Term {
 	return allow
 }
 
-// stranger says why a route treats a user like somebody who is not signed in; empty: it does not.
+// whyAnon explains why a route treats a signed-in user as anonymous. It returns "" if the route accepts the
+// user's sign-in.
 func (a *asked) stranger(route *resource.Route, subject, email string) string {
 	provider, _, _ := strings.Cut(subject, "/")
 	switch {
@@ -347,23 +358,27 @@ func (a *asked) stranger(route *resource.Route, subject, email string) string {
 	return "this route requires a sign-in with " + strings.Join(route.IdentityProviders, " or ")
 }
 
-// request is a GET of the first page of a route, now and from where the user signed in.
+// request returns a GET request for a route's first page, sent now from the address and region where the user
+// last signed in.
 func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.Request {
 	r := &policy.Request{Route: route.Name, Method: http.MethodGet, Now: a.now, Region: a.region,
 		Host: route.Example(route.Hosts[0]), Path: "/" + strings.Trim(route.Path, "/")}
 	if port := route.TCPPort(); port != "" {
 		r.Method, r.Path = http.MethodConnect, resource.TunnelPrefix+port
 	}
+
 	for _, u := range route.Upstreams {
 		r.Region = cmp.Or(u.Region, r.Region)
 	}
-	if a.view != nil && a.view.Keyring.Node(last.NodeId) != nil { // which may have left weeks ago
+	if a.view != nil && a.view.Keyring.Node(last.NodeId) != nil { // the node may have left weeks ago
 		r.Region = a.view.Keyring.Node(last.NodeId).Region
 	}
+
 	var err error
 	if r.SourceIP, err = netip.ParseAddr(last.SourceAddress); err != nil {
-		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // nobody has it (RFC 5737)
+		r.SourceIP = netip.AddrFrom4([4]byte{192, 0, 2, 1}) // reserved for documentation (RFC 5737)
 	}
+
 	r.Anonymous = a.stranger(route, last.Identity.Subject, last.Identity.Email) != ""
 	if !r.Anonymous {
 		r.Principal = a.identity(last)
@@ -371,25 +386,27 @@ func (a *asked) request(route *resource.Route, last *iapmeshv1.SignIn) *policy.R
 	return r
 }
 
-// verdict is what a configuration says to a request.
+// verdict is the result of evaluating a request against a configuration.
 type verdict struct {
 	policy.Decision
-	route   *resource.Route // nil: none has the address
-	request policy.Request  // as the policies got it
+	route   *resource.Route // nil if no route matches
+	request policy.Request  // as passed to the policies
 }
 
-// decide decides a request as a proxy does, from its address on. It leaves out the age of the view, and what
-// depends on headers.
+// decide evaluates a request as a proxy does, starting with route matching. It skips the view age check and
+// all checks that depend on headers.
 func (a *asked) decide(r policy.Request) verdict {
 	v := verdict{route: a.config.Match(r.Host, r.Path)}
 	if v.route == nil {
 		v.Reason = noRoute
 		return v
 	}
+
 	r.Route, r.Operation = v.route.Name, v.route.Operations().Of(r.Operation)
 	if v.route.Kubernetes != nil {
 		r.Method = resource.KubernetesMethod(r.Method, r.Path)
 	}
+
 	why := notSignedIn
 	if !r.Anonymous {
 		why = a.stranger(v.route, r.Principal.Subject, r.Principal.Email)
@@ -397,6 +414,7 @@ func (a *asked) decide(r policy.Request) verdict {
 	if why != "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 	}
+
 	r.Operation = v.route.OperationOf(&r)
 	v.request, v.Decision = r, a.acrossRegions(v.route, r)
 	if !v.Allow && !v.OtherRoute {
@@ -410,11 +428,11 @@ const (
 	notSignedIn = "not signed in"
 )
 
-// when says when a request of this kind is allowed.
+// accessFor returns the conditions under which requests like r are allowed on a route.
 func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
 	reaches := func(c *policy.Request) bool {
 		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route &&
-			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // each case gets all accounts below
+			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // accounts are tried below
 	}
 	accounts := a.distinctAccounts(route, r)
 	return a.config.Policy.AccessBy(r, reaches, func(c *policy.Request) policy.Decision {

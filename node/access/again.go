@@ -28,36 +28,36 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// requestOf is the request that a record of a decision describes, without its principal.
+// requestOf reconstructs the request in a decision record, without its principal.
 func requestOf(r *audit.Record) policy.Request {
 	out := policy.Request{Anonymous: r.Actor.Subject == "", Method: r.Method, Host: r.Host, Path: r.Path,
 		Region: r.Region, Now: r.Time, KeyringAge: viewAge(r), Operation: operationOf(r)}
-	out.SourceIP, _ = netip.ParseAddr(r.SourceIP) // the policies refuse a request without one
+	out.SourceIP, _ = netip.ParseAddr(r.SourceIP) // policies refuse a request with no IP
 	if host, port, ok := strings.Cut(r.Host, ":"); ok && r.Method == http.MethodConnect {
 		out.Host, out.Path = host, resource.TunnelPrefix+port
 	}
 	return out
 }
 
-// asRecorded gives a user the class and the device that the record of a decision names. Those of their
-// sign-in may differ: a token of an MCP client can lack the device.
+// asRecorded returns who with the ACR and the device from a decision record. These can differ from the user's
+// sign-in; for example, an MCP client's token may lack the device.
 func asRecorded(who identity.Identity, r *audit.Record) identity.Identity {
 	who.ACR, who.Device = nil, nil
 	who.ReadSignInDetail(r.Detail)
 	return who
 }
 
-// viewAge is negative if it was not known.
+// viewAge returns the view age in a record. It is negative if the node did not know the age.
 func viewAge(r *audit.Record) time.Duration {
 	return time.Duration(max(-1, min(r.ViewAgeMS, math.MaxInt64/int64(time.Millisecond)))) * time.Millisecond
 }
 
-// user is who sent a request, as far as it is known.
+// user holds what is known about the sender of a request.
 type user struct {
 	identity.Identity
-	noGroups, noSignIn bool // no record says in which groups they were, or how they signed in
+	noGroups, noSignIn bool // true if the groups or the sign-in details were not recorded
 	signedIn, checked  time.Time
-	others             string // …+N, if Groups has only those that policies named
+	others             string // "…+N" if Groups has only the groups named by policies
 }
 
 func (u *user) groupsText() string {
@@ -86,7 +86,8 @@ func (u *user) signInText() string {
 	return text
 }
 
-// methodsText names the common methods of authentication (RFC 8176). It keeps their codes, which rules use.
+// methodsText describes authentication methods (RFC 8176) in words. It includes their codes, because rules
+// use the codes.
 func methodsText(amr []string) string {
 	words := map[string]string{"pwd": "password", "otp": "one-time password", "mfa": "multiple factors",
 		"hwk": "hardware key", "swk": "software key", "sms": "text message", "sc": "smart card", "pin": "PIN",
@@ -100,7 +101,8 @@ func methodsText(amr []string) string {
 	return strings.Join(all, " and ")
 }
 
-// lacks says what the policies ask about and no record says; empty if there is nothing.
+// lacks describes information that the policies need but that was not recorded. It returns "" if nothing is
+// missing.
 func (u *user) lacks(checks []policy.Check) string {
 	for _, check := range checks {
 		for _, c := range check.Conditions {
@@ -115,28 +117,32 @@ func (u *user) lacks(checks []policy.Check) string {
 	return ""
 }
 
-// maxGroupsOfRefusal is how many groups the record of a refusal lists (node/proxy).
+// maxGroupsOfRefusal is the maximum number of groups in the record of a refused request (see node/proxy).
 const maxGroupsOfRefusal = 32
 
-// groupsOfSession returns the records in which the leader says in which groups the user of the session was.
+// groupsOfSession returns the leader's audit records of the user's groups during the session.
 func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 	who := x.Record.Actor
 	if who.SessionID == "" {
 		return nil
 	}
+
 	found, err := x.mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindGroups), User: who.Subject,
 		SessionId: who.SessionID, Limit: maxOfRequest})
 	if err != nil {
 		x.note("The user's groups at that time could not be read: %v.", err)
 		return nil
 	}
+
 	records := slices.DeleteFunc(found.Records, func(g Record) bool {
 		return g.Actor.SessionID != who.SessionID || g.Actor.Subject != who.Subject
 	})
 	if len(records) == 0 || found.Matches > maxOfRequest {
 		return nil
 	}
-	// When a session has ended, a stolen proxy can invent a sign-in with its id.
+
+	// After a session has ended, a compromised proxy can forge a sign-in with the same ID. Trust only the
+	// records for the node of the first sign-in.
 	signedInAt := records[0].Actor.MintingNode
 	if x.present.doubted(signedInAt) {
 		x.note("The user signed in at %s, which is now revoked or quarantined. If that node was compromised, "+
@@ -145,8 +151,9 @@ func (x *explaining) groupsOfSession(ctx context.Context) []Record {
 	return slices.DeleteFunc(records, func(g Record) bool { return g.Actor.MintingNode != signedInAt })
 }
 
-// whoWas returns who the user of the request may have been, the most likely first. It is more than one if
-// their groups had just changed: each host has a token of its own, which lasts until it is renewed.
+// whoWas returns the possible identities of the request's user, most likely first. There can be several if
+// the user's groups had just changed, because each host has its own token, which keeps the old groups until
+// it is renewed.
 func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 	r := &x.Record.Record
 	who := r.Actor
@@ -154,10 +161,11 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 	if who.Subject == "" || own.Provider() == identity.ServiceProvider {
 		return []*user{own}
 	}
+
 	records := x.groupsOfSession(ctx)
 	slices.SortStableFunc(records, func(a, b Record) int { return b.Actor.CheckedAt.Compare(a.Actor.CheckedAt) })
 	for _, g := range records {
-		at := g.Actor.CheckedAt.Truncate(time.Second) // as in a token
+		at := g.Actor.CheckedAt.Truncate(time.Second) // tokens have one-second precision
 		if at.After(cmp.Or(who.CheckedAt, r.Time)) && at.After(g.Actor.SignedInAt) {
 			continue
 		}
@@ -170,6 +178,7 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 	if len(out) > 0 {
 		return out
 	}
+
 	own.Groups, own.signedIn, own.checked = who.Groups, who.SignedInAt, who.CheckedAt
 	if last := len(own.Groups) - 1; last >= 0 && strings.HasPrefix(own.Groups[last], "…+") {
 		own.Groups, own.others = own.Groups[:last], own.Groups[last]
@@ -180,7 +189,8 @@ func (x *explaining) whoWas(ctx context.Context) (out []*user) {
 	return []*user{own}
 }
 
-// decideAs decides a request of a user, or of a service in the groups that the configuration gives it.
+// decideAs evaluates a request on behalf of a user or a service. A service gets its groups from the
+// configuration.
 func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
 	if r.Principal = who; a.invented {
 		r.Principal = madeUp(who)
@@ -201,7 +211,7 @@ func (a *asked) decideAs(r policy.Request, who identity.Identity) verdict {
 
 func nobodyBlocked(_, _ string) bool { return false }
 
-// decideAgain fills in Again, Today and Rules.
+// decideAgain re-evaluates the recorded request, and fills in Again, Today and Rules.
 func (x *explaining) decideAgain(ctx context.Context) error {
 	switch x.Cause {
 	case ByPolicy, BySpelling, ByStaleView, ByOtherProvider:
@@ -218,12 +228,14 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 		}
 		return nil
 	}
+
 	candidates := x.whoWas(ctx)
 	for _, u := range candidates {
 		u.Identity = asRecorded(u.Identity, &x.Record.Record)
 		u.Temporary = temporaryIn(&x.Record.Record)
 	}
 	x.user = candidates[0]
+
 	config, err := x.configurationThen(ctx)
 	switch {
 	case fault.Is(err, fault.NotFound), fault.Is(err, fault.Invalid):
@@ -236,24 +248,28 @@ func (x *explaining) decideAgain(ctx context.Context) error {
 	return x.today(ctx)
 }
 
-// configurationThen returns the configuration that the record names.
+// configurationThen loads the configuration that the record refers to.
 func (x *explaining) configurationThen(ctx context.Context) (*resource.Configuration, error) {
 	r := &x.Record.Record
 	digest, err := hex.DecodeString(r.Manifest)
 	if err != nil || len(digest) != len(x.present.config.Digest) {
 		return nil, fault.New(fault.Invalid, "the record does not refer to a configuration")
 	}
+
 	req := &iapmeshv1.GetResourcesRequest{ManifestDigest: digest, At: state.Stamp(r.Time)}
 	resp, err := iapmeshv1.NewConfigServiceClient(x.mesh.API).GetResources(ctx, req)
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
+
 	from, until := state.Time(resp.Manifest.GetAt()), state.Time(resp.ReplacedAt)
 	x.since = ", in force since " + phrase.Time(from)
 	if !until.IsZero() {
 		x.since = ", in force from " + phrase.Time(from) + " to " + phrase.Time(until)
 	}
-	// A node that is behind says how old its view is. One that lies could pick any configuration.
+
+	// A node that is behind reports the age of its view, but a malicious node could name any configuration.
+	// Flag a configuration that was not in force at the time.
 	if age := viewAge(r); from.After(r.Time.Add(keyring.Skew)) ||
 		!until.IsZero() && age >= 0 && until.Before(r.Time.Add(-age).Add(-keyring.Skew)) {
 		x.note("The record refers to a configuration that was not in force at that time. Either the clock on %s "+
@@ -268,12 +284,12 @@ func (x *explaining) configurationThen(ctx context.Context) (*resource.Configura
 	return config, err
 }
 
-// then decides with the policies and the groups of that moment.
+// decideThen evaluates the request with the policies and groups from the time of the record.
 func (x *explaining) then(a *asked, candidates []*user) {
 	r := &x.Record.Record
 	decide := func(u *user) verdict {
 		v := a.decideRecorded(r, requestOf(r), u.Identity)
-		// The record has the age in whole milliseconds.
+		// The record stores the view age in whole milliseconds.
 		age := viewAge(r)
 		if v.Allow && (v.route.RefusesAge(age) || x.Cause == ByStaleView && v.route.RefusesAge(age+1)) {
 			v.Allow = false
@@ -282,6 +298,7 @@ func (x *explaining) then(a *asked, candidates []*user) {
 		}
 		return v
 	}
+
 	v := decide(x.user)
 	for _, u := range candidates {
 		if other := decide(u); other.Allow == x.Allowed && slices.Equal(other.Policies, r.Policies) {
@@ -292,12 +309,14 @@ func (x *explaining) then(a *asked, candidates []*user) {
 	if x.user.Provider() == identity.ServiceProvider {
 		x.user.Groups = v.request.Principal.Groups
 	}
+
 	rules, checks, why := a.rules(&v, x.user)
 	if lacks := x.user.lacks(checks); lacks != "" {
 		x.Again = Answer{Unknown, "The request cannot be re-evaluated: the audit log does not say " + lacks + "."}
 		return
 	}
 	x.Rules = rules
+
 	const again = "Re-evaluated with the policies and groups from that time"
 	if v.Allow != x.Allowed {
 		x.Again = Answer{Different, fmt.Sprintf("%s, the request is %s: %s. The record says that it was %s.", again,
@@ -310,6 +329,7 @@ func (x *explaining) then(a *asked, candidates []*user) {
 		}
 		return
 	}
+
 	x.Again = Answer{Same, again + ", the request gets the same decision."}
 	if x.Cause != ByPolicy {
 		return
@@ -329,7 +349,7 @@ func answerText(allowed bool) string {
 	return "refused"
 }
 
-// entryRegion is the region that the user of a recorded request has reached.
+// entryRegion returns the region in which a recorded request entered the mesh.
 func (p *present) entryRegion(r *audit.Record) string {
 	if from := r.Detail["from_node"]; from != "" {
 		for _, n := range p.nodes {
@@ -341,7 +361,7 @@ func (p *present) entryRegion(r *audit.Record) string {
 	return r.Region
 }
 
-// today decides as if the request came now, in each region on its way.
+// decideToday evaluates the request as if it arrived now, in each region that it would pass through.
 func (x *explaining) today(ctx context.Context) error {
 	r := requestOf(&x.Record.Record)
 	if gaps := x.present.decoded.Gaps.Affecting(r.Host); len(gaps) > 0 {
@@ -358,7 +378,8 @@ func (x *explaining) today(ctx context.Context) error {
 		}
 	} else if !r.Anonymous {
 		known, err := x.mesh.users(ctx, subject)
-		if err != nil && !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) { // or it looks misspelt
+		// Invalid: looks misspelled.
+		if err != nil && !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
 			return err
 		}
 		i := slices.IndexFunc(known.GetUsers(), func(u *iapmeshv1.AccessUser) bool { return u.Subject == subject })
@@ -373,6 +394,7 @@ func (x *explaining) today(ctx context.Context) error {
 			without.Temporary, u = nil, &without
 		}
 	}
+
 	a := &asked{config: x.present.config, blocked: func(_, _ string) bool { return blocked },
 		hasProxy: x.present.hasProxy}
 	if name, ok := strings.CutPrefix(subject, identity.ServiceProvider+"/"); ok {
@@ -383,6 +405,7 @@ func (x *explaining) today(ctx context.Context) error {
 	if u.others != "" && x.Record.Manifest != hex.EncodeToString(x.present.resources.ManifestDigest) {
 		u = &user{noGroups: true} // the policies may name other groups now
 	}
+
 	switch lacks := u.lacks(checks); {
 	case lacks != "" && !v.request.Anonymous:
 		x.Today = Answer{Unknown, "The current decision is unknown: the mesh has no sign-in on record " +
@@ -394,8 +417,9 @@ func (x *explaining) today(ctx context.Context) error {
 	default:
 		x.Today = Answer{Different, "Now it would be " + answerText(v.Allow) + ": " + why + "." + source}
 	}
+
 	if x.Today.Result == Different && x.Cause == ByPolicy && x.Again.Result == Same {
-		x.Advice = nil // somebody has seen to it
+		x.Advice = nil // the problem has already been fixed
 	}
 	return nil
 }

@@ -19,36 +19,36 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// comparison has two configurations decide the same requests.
+// comparison evaluates the same requests against two configurations.
 type comparison struct {
 	present         *present
 	before, after   *asked
-	users           knownUsers         // empty if the change concerns no user
+	users           knownUsers         // empty if the change affects no user
 	services        []*person          // in a fixed order
 	bySubject       map[string]*person // see known
-	changedServices []string           // subjects
+	changedServices []string           // subjects of the changed services
 	concernsUsers   bool               // false if only the access of services can change
 	effects         map[effectKey]*effect
 	affected        map[affectedKey]*Affected // see indexSenders
-	unproven        map[string]string         // by route: why its comparison is not complete
-	differing       []string                  // routes at whose addresses the access of users may change
-	unseenUsers     uint64                    // known users whom an older control node has not listed
+	unproven        map[string]string         // route name to the reason why its comparison is incomplete
+	differing       []string                  // routes at whose addresses user access may change
+	unseenUsers     uint64                    // number of known users that an older control node omitted
 	sideEffects     []string                  // parts of the headline, from the leader's findings
-	gaps            skew.Gaps                 // those that can affect the result
+	gaps            skew.Gaps                 // gaps that can affect the result
 	out             *Preview
 }
 
-// person is somebody for whom requests are decided.
+// person is a user or service whose access is evaluated.
 type person struct {
 	identity.Identity
 	name     string
-	trait    string    // what a policy names about an invented person, such as "in okta/eng"
-	invented bool      // they stand for anybody who is like this
-	example  bool      // they are invented, and listed only if nobody else who is invented has their change
-	combines []*person // the two invented people whose attributes they have, unless both are groups
+	trait    string    // attribute of a synthetic user that a policy names, such as "in okta/eng"
+	invented bool      // synthetic user who represents everyone with these attributes
+	example  bool      // synthetic, and listed only if no other synthetic user has the same change
+	combines []*person // the two synthetic users combined into this one, unless both are groups
 }
 
-// anyone is the name of who is not signed in.
+// anyone is the display name of the anonymous user.
 const anyone = "anyone, without a sign-in"
 
 type direction int
@@ -59,7 +59,7 @@ const (
 	unclear
 )
 
-// change is how the access of somebody to a route changes.
+// change describes how a person's access to a route changes.
 type change struct {
 	direction     direction
 	before, after accessText
@@ -77,7 +77,7 @@ type effect struct {
 	Effect
 	direction direction
 	users     []*Affected
-	anybody   map[string]bool // who was put into Anybody
+	anybody   map[string]bool // names already added to Anybody
 }
 
 type affectedKey struct {
@@ -85,7 +85,7 @@ type affectedKey struct {
 	direction      direction
 }
 
-// finding is a change, and a request that shows it.
+// finding is a change together with an example request that demonstrates it.
 type finding struct {
 	change
 	example string
@@ -98,7 +98,7 @@ func newComparison(p *present, after *resource.Configuration, now time.Time) *co
 
 	services := slices.AppendSeq(slices.Collect(maps.Keys(after.Services)), maps.Keys(p.config.Services))
 	for _, name := range sorted(services) {
-		who := &person{Identity: identity.Service(name, nil)} // each configuration gives it its groups
+		who := &person{Identity: identity.Service(name, nil)} // groups come from each configuration
 		who.name = who.Subject
 		c.services, c.bySubject[who.Subject] = append(c.services, who), who
 	}
@@ -115,7 +115,7 @@ func newComparison(p *present, after *resource.Configuration, now time.Time) *co
 	return c
 }
 
-// known returns the user or service with a subject, or nil. The subject "" is whoever is not signed in.
+// known returns the user or service with the given subject, or nil. The empty subject is the anonymous user.
 func (c *comparison) known(subject string) *person {
 	who, cached := c.bySubject[subject]
 	if !cached {
@@ -127,7 +127,7 @@ func (c *comparison) known(subject string) *person {
 
 func (c *comparison) both() [2]*asked { return [2]*asked{c.before, c.after} }
 
-// addresses returns a request for the first page of a route at each of its hosts, before and after.
+// addresses returns a request for a route's first page on each of its hosts, before and after the change.
 func (c *comparison) addresses(name string) (out []policy.Request) {
 	for _, a := range c.both() {
 		route := a.config.Route(name)
@@ -145,7 +145,8 @@ func (c *comparison) addresses(name string) (out []policy.Request) {
 	return out
 }
 
-// compareRoute finds whose access to a route changes: of everybody, or only of services that change.
+// compareRoute finds whose access to a route changes. If everybody is false, it only checks the services that
+// were changed.
 func (c *comparison) compareRoute(ctx context.Context, name string, everybody bool) error {
 	addresses, routes := c.addresses(name), []string{name}
 	for _, r := range addresses {
@@ -200,12 +201,12 @@ func (c *comparison) compareRoute(ctx context.Context, name string, everybody bo
 	return nil
 }
 
-// listInvented lists the invented people whose access to a route changes, unless others already stand for
-// them. compare fills classes, which has the findings by classOf.
+// listInvented lists the synthetic users whose access to a route changes, omitting those that are covered by
+// more general ones. compare must fill in classes, which maps each classOf key to its findings.
 func (c *comparison) listInvented(
 	name string, routes []string, classes map[string][]finding, compare func(*person) []finding,
 ) {
-	told := map[*person][]finding{} // of invented people who are listed, and may include others
+	told := map[*person][]finding{} // listed synthetic users, who may cover others
 	for _, who := range c.invented(name, routes) {
 		classCount := len(classes)
 		found := compare(who)
@@ -232,7 +233,8 @@ func (c *comparison) listInvented(
 	}
 }
 
-// classOf is equal for people who have the same access to some routes, before and after.
+// classOf returns a key that is equal for people who have the same access to routes, both before and after
+// the change.
 func (c *comparison) classOf(routes []string, who *person) string {
 	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
 		return who.Subject
@@ -251,8 +253,8 @@ func (c *comparison) classOf(routes []string, who *person) string {
 	return class
 }
 
-// identity is who a person is under one of the configurations. A user loses the temporary groups among whose
-// requesters they no longer are.
+// identity returns a person's identity under one of the two configurations. Under the new configuration, a
+// user loses the temporary groups that they may no longer request.
 func (c *comparison) identity(a *asked, who *person) identity.Identity {
 	if a == c.before {
 		return who.Identity
@@ -260,8 +262,9 @@ func (c *comparison) identity(a *asked, who *person) identity.Identity {
 	return a.asMember(who.Identity)
 }
 
-// compare decides the cases of both configurations by both, for somebody at the addresses of a route. routes
-// are those that have these addresses, before or after. If ctx ends, the result is incomplete.
+// compare evaluates the test cases of both configurations against both configurations, for one person at a
+// route's addresses. routes are the routes that match these addresses before or after the change. If ctx is
+// canceled, the result is incomplete.
 func (c *comparison) compare(
 	ctx context.Context, name string, routes []string, addresses []policy.Request, who *person,
 ) []finding {
@@ -269,7 +272,7 @@ func (c *comparison) compare(
 		a.invented, a.ended = who.invented, func() bool { return ctx.Err() != nil }
 		defer func() { a.invented, a.ended = false, nil }()
 	}
-	// decide takes the sign-in from the request: the cases have their own.
+	// decide takes the sign-in attributes from the request, because each test case sets its own.
 	decide := func(r policy.Request) (before, after verdict) {
 		as := func(a *asked) verdict {
 			user := c.identity(a, who)
@@ -327,7 +330,8 @@ func (c *comparison) compare(
 	return out
 }
 
-// slice returns the rules for the sender of a request, or nil if no policy has decided about it.
+// slice returns the rules that apply to the sender of a request, or nil if the request did not reach policy
+// evaluation.
 func (a *asked) slice(v *verdict) *policy.Slice {
 	if v.request.Route == "" {
 		return nil
@@ -335,7 +339,7 @@ func (a *asked) slice(v *verdict) *policy.Slice {
 	return a.config.Policy.Slice(&v.request)
 }
 
-// notProven notes that more access to a route may change than was found.
+// notProven records that access to a route may change in more ways than were found.
 func (c *comparison) notProven(route, why string) {
 	if c.unproven == nil {
 		c.unproven = map[string]string{}
@@ -350,7 +354,7 @@ func routeName(v *verdict) string {
 	return v.route.Name
 }
 
-// directionOf is that of a request whose answer changes to this one.
+// directionOf returns the direction of a change, given the verdict after the change.
 func directionOf(after *verdict) direction {
 	if after.Allow {
 		return gains
@@ -358,15 +362,16 @@ func directionOf(after *verdict) direction {
 	return loses
 }
 
-// no is the access of somebody who may not open a route.
+// no is the access text for a person who cannot access a route.
 const no = "no"
 
-// firstPage is a request of nobody for the first page of a route.
+// firstPage returns an anonymous request for a route's first page.
 func (a *asked) firstPage(route *resource.Route) policy.Request {
 	return *a.request(route, &iapmeshv1.SignIn{Identity: new(iapmeshv1.UserIdentity)})
 }
 
-// whenFor says when the sender of a request may open its route, whatever else the request had.
+// whenFor returns the conditions under which the sender of a request can access its route, regardless of the
+// request's other attributes.
 func (a *asked) whenFor(v *verdict) policy.Access {
 	if v.request.Route == "" {
 		return policy.Access{}
@@ -378,7 +383,7 @@ func (a *asked) whenFor(v *verdict) policy.Access {
 	return a.when(v.route, &r)
 }
 
-// text is whenFor in words.
+// text returns the result of whenFor as human-readable text.
 func (a *asked) text(v *verdict) accessText {
 	access := a.whenFor(v)
 	if len(access.Allow) == 0 {
@@ -388,8 +393,8 @@ func (a *asked) text(v *verdict) accessText {
 	return accessText{Why(row), WhyLines(row)}
 }
 
-// conditions lists on what the access of the sender of a request depends. To be allowed the same by another
-// policy is no change.
+// conditions lists the conditions on which the sender's access depends. It omits policy IDs, because the same
+// access granted by a different policy is not a change.
 func (a *asked) conditions(v *verdict) (out []string) {
 	access := a.whenFor(v)
 	for _, t := range access.Allow {
@@ -404,13 +409,14 @@ func (a *asked) conditions(v *verdict) (out []string) {
 	return sorted(out)
 }
 
-// caseText describes a test request by its address, and by what else differs from the first one.
+// caseText describes a test request by its address and by the attributes in which it differs from first.
 func caseText(first, r *policy.Request) string {
 	text := r.Method + " " + r.Host + r.Path
 	if port, tcp := strings.CutPrefix(r.Path, resource.TunnelPrefix); tcp {
 		text = r.Method + " " + r.Host + ":" + port
 	}
 	text += operationText(r.Operation)
+
 	if r.SourceIP != first.SourceIP {
 		text += " from " + r.SourceIP.String()
 	}
@@ -420,6 +426,7 @@ func caseText(first, r *policy.Request) string {
 	if r.Region != first.Region {
 		text += " in " + r.Region
 	}
+
 	if len(r.Principal.AMR) > 0 {
 		text += ", signed in by " + strings.Join(r.Principal.AMR, " and ")
 	}
@@ -432,13 +439,15 @@ func caseText(first, r *policy.Request) string {
 	if d := r.Principal.Device; d != nil {
 		text += ", on a device managed by " + d.Authority
 	}
+
 	if r.KeyringAge != first.KeyringAge {
 		text += ", with a view that is " + r.KeyringAge.String() + " old"
 	}
 	return text
 }
 
-// add lists somebody under an effect. It returns their row, if they are a known user or a service.
+// add adds a person to the effect that matches f, creating the effect if necessary, and returns the person's
+// row.
 func (c *comparison) add(route string, f finding, who *person) *Affected {
 	key := effectKey{route, f.change}
 	e := c.effects[key]
@@ -451,7 +460,7 @@ func (c *comparison) add(route string, f finding, who *person) *Affected {
 	row := &Affected{Name: who.name, Subject: who.Subject}
 	if !who.invented {
 		e.users = append(e.users, row)
-		if email := strings.ToLower(who.Email); e.anybody[email] { // a rule names this user: list them only once
+		if email := strings.ToLower(who.Email); e.anybody[email] { // a rule names this user; list them only once
 			e.Anybody = slices.DeleteFunc(e.Anybody, func(name string) bool { return name == email })
 		}
 		return row
@@ -464,8 +473,8 @@ func (c *comparison) add(route string, f finding, who *person) *Affected {
 	return row
 }
 
-// indexSenders adds the rows of the users and services who sent some recorded requests to c.affected. No
-// other row is looked up, and there can be one for every user.
+// indexSenders adds to c.affected the rows of the users and services that sent the recorded requests. Other
+// rows are not indexed, because they are never looked up and there can be one for every user.
 func (c *comparison) indexSenders(records []Record) {
 	senders := map[string]bool{}
 	for i := range records {
@@ -481,13 +490,14 @@ func (c *comparison) indexSenders(records []Record) {
 	}
 }
 
-// countRequest counts a recorded request that gets another answer. It may show what no case has shown.
+// countRequest counts a recorded request whose decision changes. It adds an effect if no test case has
+// revealed this change.
 func (c *comparison) countRequest(who *person, r *audit.Record, before, after *verdict) {
 	d, route := directionOf(after), cmp.Or(routeName(after), routeName(before))
 	row := cmp.Or(c.affected[affectedKey{route, who.Subject, d}],
 		c.affected[affectedKey{routeName(before), who.Subject, d}])
 	if row == nil {
-		// To begin a connection is of no use without an account.
+		// Ignore the start of a gateway connection, which grants nothing without an account.
 		if cmp.Or(after.route, before.route).Gateway() != "" && r.Detail["account"] == "" {
 			return
 		}
@@ -501,7 +511,7 @@ func (c *comparison) countRequest(who *person, r *audit.Record, before, after *v
 	row.Requests, row.Last = row.Requests+1, r.Time
 }
 
-// clear takes somebody from the effects of a route that were unclear.
+// clear removes a person from a route's unclear effects.
 func (c *comparison) clear(route string, row *Affected, who *person) {
 	for key, e := range c.effects {
 		if key.route != route || key.direction != unclear {

@@ -14,92 +14,97 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Explanation says why a request got its answer.
+// Explanation describes why a request was allowed or refused.
 type Explanation struct {
-	// Such as "ana@example.com may not open billing: not in the group finance".
+	// Headline is a one-line summary, such as "ana@example.com was denied access to billing: not in the group
+	// finance".
 	Headline string `json:"headline"`
 	Request  string `json:"request"` // such as "GET billing.example.com/invoices"
-	Allowed  bool   `json:"allowed"` // by the record
+	Allowed  bool   `json:"allowed"` // according to the record
 	Cause    Cause  `json:"cause"`
-	Again    Answer `json:"again"` // with the policies and the groups of that moment
-	Today    Answer `json:"today"` // now, with the policies in force and the groups of the last sign-in
-	// The policies that the route had. The first one decided, or came closest to allowing the request. None if
-	// they or the user's groups are no longer known.
+	Again    Answer `json:"again"` // result with the policies and groups of that time
+	Today    Answer `json:"today"` // result with the current policies and last known groups
+	// Rules are the route's policies at the time. The first rule decided the request or came closest to
+	// allowing it. Rules is empty if the policies or the user's groups are no longer known.
 	Rules  []Rule   `json:"rules,omitempty"`
-	Advice []string `json:"advice,omitempty"` // what to do
-	Facts  []Fact   `json:"facts"`            // what was known of the user and the node
-	Notes  []string `json:"notes,omitempty"`  // what is missing, or a reason for doubt
-	Record Record   `json:"record"`           // of the decision
-	Others []Record `json:"others,omitempty"` // with the same request id
-	// The request has events, which "iapmesh export recording" shows to owners.
+	Advice []string `json:"advice,omitempty"` // suggested next steps
+	Facts  []Fact   `json:"facts"`            // what was known about the user and the node
+	Notes  []string `json:"notes,omitempty"`  // missing information or reasons for doubt
+	Record Record   `json:"record"`           // the decision record
+	Others []Record `json:"others,omitempty"` // other records with the same request ID
+	// Recorded is true if the request has a session recording, which owners can read with "iapmesh export
+	// recording".
 	Recorded bool `json:"recorded,omitempty"`
 }
 
-// Cause says what made the answer.
+// Cause identifies what determined the response to a request.
 type Cause string
 
-// The causes.
+// Possible values of Cause.
 const (
 	ByPolicy        Cause = "policy"         // a policy allowed or denied it, or none allowed it
-	BySpelling      Cause = "spelling"       // the application may read the path as one that is denied
-	ByStaleView     Cause = "stale"          // the view of the node was too old
-	ByOtherProvider Cause = "other_provider" // the user signed in with a provider that the route does not name
-	ByOtherOrigin   Cause = "cross_origin"   // a page of another website sent it
-	ByNoSession     Cause = "no_session"     // there was no session or token, or it was not valid
+	BySpelling      Cause = "spelling"       // the application may interpret the path as a denied path
+	ByStaleView     Cause = "stale"          // the node's view was too old
+	ByOtherProvider Cause = "other_provider" // the route does not accept the user's identity provider
+	ByOtherOrigin   Cause = "cross_origin"   // the request came from another website
+	ByNoSession     Cause = "no_session"     // the session or token was missing or invalid
 	ByRevocation    Cause = "revoked"        // the session was revoked
 	ByBlock         Cause = "blocked"        // an administrator has blocked the user
-	BySignIn        Cause = "sign_in"        // it was a step of a sign-in or a sign-out
-	ByNoRoute       Cause = "no_route"       // no route has the address
-	ByForgery       Cause = "forged"         // the node may not write such a record
-	ByOther         Cause = "other"          // the reason in the record tells
+	BySignIn        Cause = "sign_in"        // the request was part of a sign-in or sign-out
+	ByNoRoute       Cause = "no_route"       // no route matches the address
+	ByForgery       Cause = "forged"         // the node is not allowed to write such a record
+	ByOther         Cause = "other"          // see the reason in the record
 )
 
-// Answer is the result of deciding a request again.
+// Answer is the result of re-evaluating a request.
 type Answer struct {
 	Result Result `json:"result"`
 	Text   string `json:"text"` // one or two sentences
 }
 
-// Result compares an answer with the recorded one.
+// Result describes how a re-evaluated decision compares with the recorded decision.
 type Result string
 
-// The results.
+// Possible values of Result.
 const (
 	Same      Result = "same"
 	Different Result = "different"
-	Unknown   Result = "unknown"   // something that is needed is no longer known
-	NoPolicy  Result = "no_policy" // no policy made the answer, so there is nothing to decide again
+	Unknown   Result = "unknown"   // required information is no longer available
+	NoPolicy  Result = "no_policy" // no policy was involved, so there is nothing to re-evaluate
 )
 
-// Rule is one policy, held against a request.
+// Rule is the result of evaluating one policy against a request.
 type Rule struct {
-	Policy     string      `json:"policy"` // id
+	Policy     string      `json:"policy"` // policy ID
 	Deny       bool        `json:"deny"`
 	Applies    bool        `json:"applies"`
 	Why        string      `json:"why"` // such as "not in the group finance"
 	Conditions []Condition `json:"conditions,omitempty"`
 }
 
-// Condition is one thing that a policy asks for.
+// Condition is one requirement of a policy.
 type Condition struct {
 	Asks string `json:"asks"` // such as "in group okta/finance"
 	Had  string `json:"had"`  // such as "groups okta/eng, okta/oncall"
 	Met  bool   `json:"met"`
 }
 
-// Fact is one row of what was known.
+// Fact is a name-value pair that describes the request, its user or its node.
 type Fact struct {
 	Name  string `json:"name"`
 	Value string `json:"value"`
 }
 
-// maxOfRequest bounds the records of one request. It has four at most, unless a node invents some.
+// maxOfRequest limits how many records are read for one request. A request has at most four unless a node
+// forges more.
 const maxOfRequest = 100
 
-// maxReadings is how many readings of its recording an explanation looks past.
+// maxReadings is how many records of access to a request's recording are skipped at most when explaining the
+// request.
 const maxReadings = 5000
 
-// searchRequest leaves out who has read the recording. Those records have the id, and can be many.
+// searchRequest returns the records of a request. It omits the records of who has read the request's
+// recording, which share its ID and can be numerous.
 func (m *Mesh) searchRequest(ctx context.Context, id string) (*Found, error) {
 	isReading := func(r Record) bool { return r.IsReading() }
 	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{RequestId: id, Limit: maxOfRequest})
@@ -116,18 +121,21 @@ func (m *Mesh) searchRequest(ctx context.Context, id string) (*Found, error) {
 	return found, nil
 }
 
-// Explain finds a request in the audit log by its id, or by the first audit.ShortID or more characters of it,
-// and decides it again. The error is NotFound if there is no record, and Conflict if several ids begin so.
+// Explain finds a request in the audit log and re-evaluates it. id is the request ID or a prefix of at least
+// audit.ShortID characters. It returns NotFound if there is no record, and Conflict if the prefix matches
+// several IDs.
 func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	id = strings.ToLower(strings.TrimSpace(id))
 	if len(id) < audit.ShortID {
 		return nil, fault.New(fault.Invalid, "request ID %q: specify at least the first %d characters", id,
 			audit.ShortID)
 	}
+
 	p, err := m.present(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	found, err := m.searchRequest(ctx, id)
 	if err != nil {
 		return nil, err
@@ -142,16 +150,19 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 		return nil, fault.New(fault.NotFound, "%.64s is a request for a temporary group: run \"iapmesh query "+
 			"audit --membership %[1]s\" to see its history", records[0].RequestID)
 	}
+
 	x := &explaining{mesh: m, present: p, Explanation: &Explanation{Notes: found.Missing}}
 	if found.Matches > maxOfRequest {
 		x.note("%d records have this request ID, and only the newest %d were read. A node has fabricated records.",
 			found.Matches, maxOfRequest)
 	}
+
 	x.choose(records)
 	if x.Record.Kind == audit.KindAdmin && x.Record.Detail["action"] == "connection.end" {
 		return nil, fault.New(fault.NotFound, "an administrator asked to end connection %.64s, but the record "+
 			"of its start was not found. %s", id, cmp.Or(strings.Join(found.Missing, " "), "It may arrive later."))
 	}
+
 	x.describe()
 	if err := x.decideAgain(ctx); err != nil {
 		return nil, err
@@ -162,7 +173,8 @@ func (m *Mesh) Explain(ctx context.Context, id string) (*Explanation, error) {
 	return x.Explanation, nil
 }
 
-// findRecording needs a search of its own, because others leave out events.
+// findRecording checks whether the request has a session recording. It needs a separate search, because other
+// searches omit events.
 func (x *explaining) findRecording(ctx context.Context) {
 	if !x.Allowed || x.Record.Kind != audit.KindDecision {
 		return
@@ -174,14 +186,14 @@ func (x *explaining) findRecording(ctx context.Context) {
 	}
 }
 
-// ofOneRequest returns the records of the request that an id names.
+// ofOneRequest returns the records of the single request that id identifies.
 func ofOneRequest(id string, found *Found) ([]Record, error) {
 	var ids []string
 	for _, r := range found.Records {
 		ids = append(ids, r.RequestID)
 	}
 	switch ids = sorted(ids); {
-	case slices.Contains(ids, id): // a node may have invented a longer one
+	case slices.Contains(ids, id): // prefer an exact match: a node may have forged a longer ID
 		return slices.DeleteFunc(found.Records, func(r Record) bool { return r.RequestID != id }), nil
 	case len(ids) == 1:
 		return found.Records, nil
@@ -195,22 +207,23 @@ func ofOneRequest(id string, found *Found) ([]Record, error) {
 	return nil, fault.New(fault.NotFound, "no record has the request ID %.64q", id)
 }
 
-// explaining is an explanation while it is written.
+// explainer builds an Explanation.
 type explaining struct {
 	*Explanation
 	mesh    *Mesh
 	present *present
-	user    *user  // who they were; nil: not looked for
-	since   string // when the configuration came into force; empty: not known
+	user    *user  // the request's user; nil if not looked up
+	since   string // when the configuration was in force; empty if unknown
 }
 
 func (x *explaining) note(format string, args ...any) {
 	x.Notes = append(x.Notes, fmt.Sprintf(format, args...))
 }
 
-// choose finds the record that made the answer. If a request goes over a proxy of another region, both
-// decide, and a refusal ends it. Any stolen proxy can add a record with the same id, so others are never
-// hidden. A connection to a gateway is decided once more when its account is known.
+// choose selects the record that determined the response. A request that is forwarded to another region is
+// evaluated by both proxies, and either can refuse it. A gateway connection is evaluated again once its
+// account is known. The other records are never hidden, because any compromised proxy can add a record with
+// the same ID.
 func (x *explaining) choose(records []Record) {
 	rank := func(r Record) (n int) {
 		for _, worse := range []bool{r.Kind == audit.KindForged, r.Decision == "", x.present.doubted(r.Node),
@@ -223,6 +236,7 @@ func (x *explaining) choose(records []Record) {
 	}
 	x.Record = slices.MinFunc(records, func(a, b Record) int { return cmp.Compare(rank(a), rank(b)) })
 	x.Others = slices.DeleteFunc(records, func(r Record) bool { return r.ID == x.Record.ID })
+
 	noted := map[string]bool{x.Record.Node: true}
 	for _, r := range x.Others {
 		same := r.Kind == x.Record.Kind && r.Decision == x.Record.Decision &&
@@ -235,7 +249,8 @@ func (x *explaining) choose(records []Record) {
 				x.nodeName(r.Node), short(r.Decision), whoIs(&r.Record), requestText(&r.Record))
 		}
 	}
-	for _, r := range x.Others { // the outcome of a connection belongs to its first decision
+
+	for _, r := range x.Others { // a connection's outcome refers to its first decision
 		if r.Kind == audit.KindOutcome && r.Node == x.Record.Node && r.Reason != "" &&
 			x.Record.Decision == audit.Allow && x.Record.Detail["account"] != "" && x.outcome() == nil {
 			if cause := r.Cause(); cause == diag.CauseEndedByAdmin || cause == diag.CauseIdleTimeout {
@@ -245,6 +260,7 @@ func (x *explaining) choose(records []Record) {
 			}
 		}
 	}
+
 	x.noteIdleTimeoutElsewhere()
 	if x.present.doubted(x.Record.Node) {
 		x.note("%s wrote this record and is now revoked or quarantined. If that node was compromised, the "+
@@ -252,7 +268,8 @@ func (x *explaining) choose(records []Record) {
 	}
 }
 
-// noteIdleTimeoutElsewhere covers a relayed connection: only the node at the server records the idle timeout.
+// noteIdleTimeoutElsewhere adds a note if a relayed connection timed out. Only the node next to the server
+// records the idle timeout.
 func (x *explaining) noteIdleTimeoutElsewhere() {
 	for _, r := range x.Others {
 		if r.Kind == audit.KindOutcome && r.Node != x.Record.Node && r.Cause() == diag.CauseIdleTimeout {
@@ -294,12 +311,14 @@ func causeOf(r *audit.Record) Cause {
 	return ByOther
 }
 
-// describe says what the record says. If the policies give the same answer again, they have better words.
+// describe fills in the explanation from the record alone. If re-evaluation reaches the same decision, it
+// later replaces the headline with a more detailed one.
 func (x *explaining) describe() {
 	r := &x.Record.Record
 	x.Request, x.Allowed, x.Cause = requestText(r), r.Decision == audit.Allow, causeOf(r)
 	who, what, reason := whoIs(r), short(cmp.Or(r.Route, r.Host)), short(r.Reason)
 	advise := func(texts ...string) { x.Advice = texts }
+
 	switch x.Cause {
 	case ByForgery:
 		x.Allowed = false
@@ -358,10 +377,11 @@ func signInHeadline(r *audit.Record) string {
 	return fmt.Sprintf("%s could not %s: %s", who, do, short(r.Reason))
 }
 
-// headline says who was allowed or refused, and why.
+// headline sets the headline, which states who was allowed or refused and why.
 func (x *explaining) headline(why string) {
 	r := &x.Record.Record
 	who, what := whoIs(r), short(cmp.Or(r.Route, r.Host)+OperationText(r))
+
 	switch {
 	case r.Decision == "":
 		x.Headline = "The decision record for this request is missing"
@@ -390,7 +410,7 @@ func (x *explaining) headline(why string) {
 	}
 }
 
-// outcome returns the record that says how the request ended, if it has one of its own.
+// outcome returns the separate record of how the request ended, or nil if there is none.
 func (x *explaining) outcome() *Record {
 	for i, r := range x.Others {
 		if r.Kind == audit.KindOutcome && r.DecisionID.String() == x.Record.ID {
@@ -407,12 +427,14 @@ func (x *explaining) addFacts() {
 			x.Facts = append(x.Facts, Fact{name, short(value)})
 		}
 	}
+
 	add("E-mail", r.Actor.Email)
 	add("Account", r.Actor.Subject)
 	if x.user != nil && r.Actor.Subject != "" {
 		add("Groups", x.user.groupsText())
 		add("Signed in", x.user.signInText())
 	}
+
 	recorded := asRecorded(identity.Identity{}, r)
 	add("ACR", strings.Join(recorded.ACR, " "))
 	if d := recorded.Device; d != nil {
@@ -420,6 +442,7 @@ func (x *explaining) addFacts() {
 	}
 	add("Address", r.SourceIP)
 	add("Session", r.Actor.SessionID)
+
 	by := x.nodeName(r.Node) + " in " + r.Region
 	switch {
 	case r.ViewAgeMS < 0:
@@ -428,6 +451,7 @@ func (x *explaining) addFacts() {
 		by += fmt.Sprintf(", which had synced with the leader %s earlier", viewAge(r))
 	}
 	add("Decided by", by)
+
 	add("Recorded reason", r.Reason)
 	if end := cmp.Or(x.outcome(), &x.Record); end.Status != 0 {
 		add("Status", fmt.Sprint(end.Status))

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// rules holds the policies of the route against a request, and says in a few words why it got its answer.
+// rules evaluates each of the route's policies against a request, and briefly explains the decision.
 func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check, why string) {
 	if v.route == nil {
 		return nil, nil, v.Reason
@@ -19,6 +19,7 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 	if err != nil {
 		return nil, nil, v.Reason
 	}
+
 	first := ""
 	if decided := explained.Decision.Policies; len(decided) > 0 {
 		first = decided[0]
@@ -29,6 +30,7 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 	if i := slices.IndexFunc(checks, func(c policy.Check) bool { return c.Policy.ID == first }); i > 0 {
 		checks = slices.Concat(checks[i:i+1], checks[:i], checks[i+1:])
 	}
+
 	for _, check := range checks {
 		rule := Rule{Policy: check.Policy.ID, Deny: check.Policy.Forbid, Applies: check.Applies,
 			Why: whyText(&check, v.request.Principal.Provider())}
@@ -38,6 +40,7 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 		}
 		rules = append(rules, rule)
 	}
+
 	switch {
 	case v.Reason != explained.Decision.Reason, v.Spelling, len(v.Errors) > 0, v.Refused:
 		why = v.Reason
@@ -51,7 +54,7 @@ func (a *asked) rules(v *verdict, u *user) (rules []Rule, checks []policy.Check,
 	return rules, checks, short(why)
 }
 
-// whyText says why a policy applies, or why not.
+// whyText explains why a policy does or does not apply.
 func whyText(check *policy.Check, provider string) string {
 	var groups, texts []string
 	for _, c := range check.Conditions {
@@ -72,7 +75,7 @@ func whyText(check *policy.Check, provider string) string {
 	return cmp.Or(strings.Join(append(groups, texts...), ", and "), "it applies to anyone")
 }
 
-// had says what a request had of the things that a condition reads.
+// actual describes the request's values for the attributes that a condition reads.
 func had(topics []policy.Topic, r *policy.Request, u *user) string {
 	var out []string
 	for _, t := range topics {
@@ -96,21 +99,24 @@ func had(topics []policy.Topic, r *policy.Request, u *user) string {
 	return strings.Join(out, "; ")
 }
 
-// advice says what to do if a user whom the policies refused should have access.
+// advice suggests how to grant access to a user whom the policies refused.
 func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 	who := &v.request.Principal
 	if v.route != nil && v.route.RefusesLogin(&v.request) != "" {
 		return []string{"No rule or group can allow this login: " + v.route.RefusesLogin(&v.request) + "."}
 	}
+
 	if who.UnverifiedEmail != "" {
 		out = append(out, "Their email address "+who.UnverifiedEmail+" is not verified by the identity "+
 			"provider, so email and domain rules do not grant them access.")
 	}
+
 	allowed := func(r policy.Request) bool { return a.decide(r).Allow }
 	stepUp := StepUpText(StepUps(a.config, v.request, allowed))
 	if stepUp != "" {
 		out = append(out, stepUp)
 	}
+
 	if groups := a.toAsk(v.request); len(groups) > 0 {
 		out = append(out, "They can request "+strings.Join(groups, " or ")+" in the portal, which would "+
 			"grant access.")
@@ -129,6 +135,7 @@ func (a *asked) advice(v *verdict, checks []policy.Check) (out []string) {
 			}
 		}
 	}
+
 	out = append(out, "Before you change the policies, run \"iapmesh diff\" to see who else would gain access.")
 	if route := v.route; route.Contact != "" {
 		out = append(out, "The contact for "+route.Called()+" is "+route.Contact+".")

@@ -9,12 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxCombined bounds the people with two attributes who are invented for one route.
+// maxCombined limits the number of synthetic users with two attributes that are generated for one route.
 const maxCombined = 500
 
-// invented returns somebody for all that the policies of some routes tell apart: first who is not signed in,
-// then for each identity provider a user of whom nothing else is known, then those that policies name, and
-// then pairs of them. A deny shows only with somebody whom another policy allows.
+// invented returns a synthetic user for each kind of user that the policies of routes distinguish. The
+// anonymous user comes first. Then, for each identity provider, come a user with no other attributes, the
+// users that policies name, and pairs of those. Pairs are needed because a deny rule only affects a user whom
+// another policy allows.
 func (c *comparison) invented(route string, routes []string) []*person {
 	var providers []string
 	var named []identity.Identity
@@ -63,7 +64,7 @@ func (c *comparison) invented(route string, routes []string) []*person {
 	return append(out, c.cedarPeople(route, routes)...)
 }
 
-// cedarPeople returns users who show the effect of Cedar conditions on the caller, the simplest first.
+// cedarPeople returns synthetic users that exercise the Cedar conditions on the caller, simplest first.
 func (c *comparison) cedarPeople(route string, routes []string) (out []*person) {
 	users, why := policy.Callers(routes, c.before.config.Policy, c.after.config.Policy)
 	if why != "" {
@@ -81,7 +82,7 @@ func (c *comparison) cedarPeople(route string, routes []string) (out []*person) 
 	return out
 }
 
-// namedPeople returns a user of a provider for each identity that policies name.
+// namedPeople returns a synthetic user of the provider for each identity that the policies name.
 func (c *comparison) namedPeople(provider string, named []identity.Identity) (out []*person) {
 	seen := map[string]bool{}
 	for _, who := range named {
@@ -103,8 +104,8 @@ func (c *comparison) namedPeople(provider string, named []identity.Identity) (ou
 	return out
 }
 
-// kindsOf returns the people who are worth combining: all members of groups and, if there are denies, one of
-// each class of the others.
+// kindsOf returns the people who are worth combining: all group members and, if there are deny rules, one
+// representative of each other class.
 func (c *comparison) kindsOf(routes []string, people []*person, denies bool) []*person {
 	seen := map[string]bool{}
 	return slices.DeleteFunc(slices.Clone(people), func(who *person) bool {
@@ -119,8 +120,8 @@ func (c *comparison) kindsOf(routes []string, people []*person, denies bool) []*
 	})
 }
 
-// combine returns somebody with the attributes of two people. It returns nil if nobody can have both, or if
-// two groups cannot influence each other.
+// combine returns a synthetic user with the attributes of both a and b. It returns nil if no user can have
+// both, or if a and b represent groups that cannot affect each other.
 func combine(a, b *person, interacting map[string]bool) *person {
 	if len(a.Groups) == 0 {
 		a, b = b, a
@@ -142,13 +143,13 @@ func combine(a, b *person, interacting map[string]bool) *person {
 	return both
 }
 
-// isGeneral reports whether an invented person has neither an account nor an address of their own.
+// isGeneral reports whether a synthetic user has neither a specific account nor an email address.
 func (p *person) isGeneral() bool {
 	return p.Subject == "" || p.Subject == p.Provider()+"/?" && p.Email == ""
 }
 
-// isTold reports whether a finding about an invented person adds nothing to what is told about others, whose
-// names include them.
+// isCovered reports whether a finding for a synthetic user is already reported for a more general user that
+// includes them.
 func (p *person) isTold(f finding, told map[*person][]finding) bool {
 	for other, findings := range told {
 		includes := other.Subject == "" || other.Subject == p.Provider()+"/?" &&
@@ -162,8 +163,8 @@ func (p *person) isTold(f finding, told map[*person][]finding) bool {
 	return false
 }
 
-// distinguishAddresses renames an invented person who has the address of a known user in another effect on
-// the same route. Otherwise one person would seem to get two different results.
+// distinguishAddresses renames a synthetic user whose email address belongs to a known user in another effect
+// on the same route. Otherwise one person would appear to get two different results.
 func distinguishAddresses(effects []Effect) {
 	type key struct{ route, name string }
 	invented := map[key][]*string{}

@@ -13,19 +13,20 @@ import (
 
 // knownUsers are the users whose access a preview compares, as of their last sign-ins.
 type knownUsers interface {
-	// find returns the user with a subject, or nil.
+	// find returns the user with the given subject, or nil.
 	find(subject string) *person
 	isBlocked(subject string) bool
-	// withCutGroups yields the users who have a GroupsAmong, with the groups that their sign-ins recorded.
+	// withCutGroups yields the users whose group list was truncated (GroupsAmong is set), with the groups
+	// recorded at sign-in.
 	withCutGroups() iter.Seq[identity.Identity]
-	// findings yields each user whose access to some routes changes, in order. It calls compare for at least
-	// one user of each class. A yielded person may have only a name, a subject and an address, and is valid
-	// only until the next person is yielded.
+	// findings yields, in order, each user whose access to routes changes. It calls compare for at least one
+	// user of each class. A yielded person may have only a name, a subject and an email address, and is valid
+	// only until the next iteration.
 	findings(both [2]*asked, routes []string, compare func(*person) []finding) iter.Seq2[*person, []finding]
 }
 
-// loadUsers gives a comparison the known users. It prefers the directory of this process to a download. If
-// the change concerns no user, it only counts them.
+// loadUsers loads the known users into a comparison. It uses this process's user directory if possible, and
+// downloads the users otherwise. If the change affects no user, it only counts them.
 func (m *Mesh) loadUsers(ctx context.Context, c *comparison) error {
 	if local := m.localUsers(ctx); local != nil {
 		c.out.Users = len(local.users.All())
@@ -50,10 +51,10 @@ func (m *Mesh) loadUsers(ctx context.Context, c *comparison) error {
 	return nil
 }
 
-// downloadedUsers are the users that a control node has listed. The zero value has no users.
+// downloadedUsers implements knownUsers with a list fetched from a control node. The zero value has no users.
 type downloadedUsers struct {
 	listed  []*iapmeshv1.AccessUser
-	people  []*person      // in the same order
+	people  []*person      // parallel to listed
 	indexOf map[string]int // by subject
 }
 
@@ -108,11 +109,12 @@ func (d *downloadedUsers) findings(
 // without reading each user's identity.
 type indexedUsers struct {
 	users   *directory.Users
-	node    *asked // has the node's view, for blocks and memberships
+	node    *asked // evaluates blocks and memberships in the node's view
 	blocked map[string]bool
 }
 
-// localUsers returns nil unless the caller runs on a control node whose directory is usable.
+// localUsers returns the users in this process's directory. It returns nil unless the caller runs on a
+// control node whose directory is usable.
 func (m *Mesh) localUsers(ctx context.Context) *indexedUsers {
 	conn, ok := m.API.(localusers.Conn)
 	if !ok {

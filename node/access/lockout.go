@@ -14,18 +14,19 @@ type Lockout struct {
 	Revocation *keyring.Revocation        // may be nil
 	Provider   *resource.IdentityProvider // may be nil
 
-	SignInKnown    bool // the mesh has the user's last sign-in
-	AuthTimeSigned bool // that sign-in had auth_time
+	SignInKnown    bool // true if the mesh has the user's last sign-in
+	AuthTimeSigned bool // true if that sign-in included auth_time
 }
 
-// Remedy is what an administrator is told about a Lockout.
+// Remedy tells an administrator how to resolve a Lockout.
 type Remedy struct {
 	Certain  bool     // false if the provider may still send auth_time when it is asked to
-	Text     string   // introduces the commands
-	Commands []string // in the order in which to run them
+	Text     string   // message that introduces the commands
+	Commands []string // to be run in order
 }
 
-// Remedy returns how to let the user in, or nil if the user needs no help. quote quotes a word for a shell.
+// Remedy returns the steps that let the user sign in again, or nil if none are needed. quote shell-quotes an
+// argument.
 func (l Lockout) Remedy(now time.Time, quote func(string) string) *Remedy {
 	if !l.Revocation.NeedsReauthentication(now) || !l.mayLackAuthTime() {
 		return nil
@@ -40,7 +41,8 @@ func (l Lockout) Remedy(now time.Time, quote func(string) string) *Remedy {
 		"also admits any browser that is still signed in at the provider. To do so, run:",
 		l.Provider.Name, l.Revocation.ExpiresAt.UTC().Format(time.DateOnly))
 
-	// The revocation that an unblock leaves cannot be lifted, so that a retried unblock waives nothing.
+	// The revocation left behind by an unblock cannot be lifted, so that retrying an unblock waives nothing.
+	// Replace it with a new revocation first.
 	account := quote(l.Revocation.Value)
 	if _, err := keyring.LiftRevocation(*l.Revocation, "", now); err != nil {
 		r.Commands = append(r.Commands, "iapmesh revoke user "+account)
@@ -58,7 +60,7 @@ func (l Lockout) mayLackAuthTime() bool {
 	switch p.Product() {
 	case "", resource.Dex:
 		return true
-	case "auth0": // sends the claim only on request, so an ordinary sign-in shows nothing
+	case "auth0": // sends auth_time only on request, so an ordinary sign-in proves nothing
 		return false
 	}
 	return l.SignInKnown // the other products send the claim unless they are configured not to

@@ -25,12 +25,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Mesh is a mesh as an administrator reaches it. A viewer may make all calls of its methods. Their errors
-// have a kind of internal/fault.
+// Mesh is an administrator's client for a mesh. Its methods require only the viewer role. Their errors have a
+// kind from internal/fault.
 type Mesh struct {
-	API         grpc.ClientConnInterface // the administrators' API of the leader
-	Aggregators []Aggregator             // those that are trusted
-	Patience    time.Duration            // how long an aggregator may take for one search; default 30 s
+	API         grpc.ClientConnInterface // connection to the leader's admin API
+	Aggregators []Aggregator             // the trusted aggregators
+	Patience    time.Duration            // timeout for one aggregator search; default 30s
 	Now         func() time.Time         // default time.Now
 }
 
@@ -47,7 +47,7 @@ func (m *Mesh) now() time.Time {
 	return m.Now()
 }
 
-// Record is a record of the audit log, and its place there.
+// Record is an audit record together with its position in the audit log.
 type Record struct {
 	ID           string `json:"id"` // node/run/number
 	audit.Record `json:"record"`
@@ -55,33 +55,36 @@ type Record struct {
 
 // Found is the result of a search.
 type Found struct {
-	Records []Record // the newest last
-	// How many records match, also those beyond the limit. One that its node sent to two aggregators may count
-	// twice.
+	Records []Record // oldest first
+	// Matches is the number of matching records, including those beyond the limit. A record that its node sent
+	// to two aggregators may be counted twice.
 	Matches uint64
-	// A sentence for each aggregator that did not answer: its records may be missing. With
-	// QueryRequest.ReportCoverage, also a sentence for each gap that the aggregators report.
+	// Missing has a sentence for each aggregator that did not respond, and whose records may therefore be
+	// missing. With QueryRequest.ReportCoverage, it also has a sentence for each gap that the aggregators
+	// report.
 	Missing []string
 }
 
-// Limits of a search.
+// Search limits.
 const (
 	recordsFound = 50
-	maxFoundSize = 64 << 20 // bytes that are kept of one aggregator's answer: the newest
+	maxFoundSize = 64 << 20 // bytes kept per aggregator; the oldest records are dropped
 )
 
-// Search returns the newest records that match, from all aggregators: req.Limit of them, by default 50. It
-// does not follow. It is an error only if no aggregator answers.
+// Search returns the newest req.Limit matching records (50 by default) from all aggregators. It ignores
+// req.Follow. It returns an error only if no aggregator responds.
 func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found, error) {
 	if len(m.Aggregators) == 0 {
 		return nil, fault.New(fault.Unavailable, "the mesh has no aggregator")
 	}
+
 	req = proto.CloneOf(req)
 	req.Limit, req.Newest, req.Follow = cmp.Or(req.Limit, recordsFound), true, false
 	ctx, cancel := context.WithTimeout(ctx, cmp.Or(m.Patience, 30*time.Second))
 	defer cancel()
 	parts, errs := auditread.AskAll(m.Aggregators,
 		func(a Aggregator) (answer, error) { return a.search(ctx, req) })
+
 	out, missing := new(Found), "Records from aggregator %s are missing: %v."
 	if slices.ContainsFunc(parts, func(a answer) bool { return a.copies > 0 }) {
 		missing = "Aggregator %s did not respond, so records that were not replicated to another aggregator are " +
@@ -101,6 +104,7 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	if len(out.Missing) == len(errs) {
 		return nil, errors.Join(errs...)
 	}
+
 	for _, part := range parts {
 		for _, gap := range part.Missing {
 			if !slices.Contains(out.Missing, gap) {
@@ -116,15 +120,15 @@ func (m *Mesh) Search(ctx context.Context, req *iapmeshv1.QueryRequest) (*Found,
 	return out, nil
 }
 
-// answer is what one aggregator has found.
+// answer is one aggregator's search result.
 type answer struct {
 	Found
-	copies uint64 // of the matches: those that it has copied from other aggregators
+	copies uint64 // number of matches that were copied from other aggregators
 }
 
-// matchesOf counts what all aggregators have found together, of which they sent so many distinct records.
-// The sum without copies misses what a lost aggregator had, and a single answer misses what is not copied
-// yet. Neither counts a copy twice, so the larger one is taken.
+// matchesOf estimates the total number of matches on all aggregators, given the number of distinct records
+// that they returned. The sum without copies misses the records of a lost aggregator, and any single answer
+// misses records that are not copied yet. Neither counts a copy twice, so the larger value is used.
 func matchesOf(answers []answer, distinct uint64) uint64 {
 	var firstHand, largest, unsent uint64
 	for _, a := range answers {
@@ -138,7 +142,7 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	var newest []*iapmeshv1.QueryResponse
 	size, count := 0, uint32(0)
 	err = auditread.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
-		if resp.Coverage != nil && out.Missing == nil { // a search that does not follow gets one such message
+		if resp.Coverage != nil && out.Missing == nil { // sent only once unless following
 			out.Missing = []string{}
 			for _, gap := range resp.Coverage.Gaps {
 				out.Missing = append(out.Missing, gap.Message)
@@ -151,7 +155,9 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 		}
 		newest, out.Matches = append(newest, resp), max(resp.Matches, uint64(count))
 		out.copies = resp.CopiedMatches
-		// Users choose their paths, and so how large records are. They must not be able to make a search fail.
+
+		// Users control the size of records through their request paths. Drop the oldest records so that users
+		// cannot make a search fail.
 		for size += proto.Size(resp); size > maxFoundSize; newest[0], newest = nil, newest[1:] {
 			size -= proto.Size(newest[0])
 		}
@@ -160,8 +166,10 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	if err != nil {
 		return out, err
 	}
+
 	for _, resp := range newest {
-		// Only a stolen node writes what grows beyond the limit when it is read.
+		// Skip records that cannot be decoded. Only a compromised node writes a record that exceeds the size
+		// limit when decoded.
 		if r, err := audit.Decode(resp.Record); err == nil {
 			out.Records = append(out.Records, Record{resp.Id, r})
 		}
@@ -169,11 +177,11 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	return out, nil
 }
 
-// present is the mesh as it is now.
+// meshInfo holds the mesh's current configuration and nodes.
 type present struct {
 	resources *iapmeshv1.GetResourcesResponse
 	decoded   skew.Resources
-	config    *resource.Configuration // without decoded.Gaps
+	config    *resource.Configuration // excludes the resources in decoded.Gaps
 	nodes     []*iapmeshv1.NodeStatus
 	regions   []string
 }
@@ -186,7 +194,7 @@ func (m *Mesh) present(ctx context.Context) (*present, error) {
 	return m.presentWith(ctx, nodes.Nodes)
 }
 
-// presentWith reads the configuration. nodes is nil if the caller cannot list them.
+// loadWith fetches the current configuration. nodes is nil if the caller may not list the nodes.
 func (m *Mesh) presentWith(ctx context.Context, nodes []*iapmeshv1.NodeStatus) (p *present, err error) {
 	p = &present{nodes: nodes}
 	p.resources, err = iapmeshv1.NewConfigServiceClient(m.API).GetResources(ctx,
@@ -220,7 +228,7 @@ func decode(stored *iapmeshv1.GetResourcesResponse) (out skew.Resources) {
 	return out
 }
 
-// decodeNext decodes the resources that would replace the present configuration, and returns their digest.
+// decodeNext decodes the resources that would replace the current configuration, and returns their digest.
 func (p *present) decodeNext(
 	resources map[resource.Ref]*iapmeshv1.Resource, storedHashes map[string][]byte,
 ) (out skew.Resources, digest [32]byte) {
@@ -239,7 +247,8 @@ func (p *present) decodeNext(
 	return out, resource.Digest(hashes)
 }
 
-// hashOf prefers the stored hash, by kind/name, because the leader may hide a part of a resource.
+// hashOf returns a resource's hash. It prefers the hash in stored, which is keyed by kind/name, because the
+// leader may redact part of a resource.
 func hashOf(r *iapmeshv1.Resource, stored map[string][]byte) [32]byte {
 	ref := resource.Ref{Kind: r.Kind, Name: r.Name}
 	if hash := stored[ref.String()]; len(hash) == sha256.Size {
@@ -248,7 +257,7 @@ func hashOf(r *iapmeshv1.Resource, stored map[string][]byte) [32]byte {
 	return resource.HashOf(ref, r.Spec)
 }
 
-// node returns a node by its id; nil if the mesh has none.
+// node returns the node with the given ID, or nil if there is none.
 func (p *present) node(id string) *iapmeshv1.Node {
 	for _, n := range p.nodes {
 		if n.Node.Id == id {
@@ -258,7 +267,7 @@ func (p *present) node(id string) *iapmeshv1.Node {
 	return nil
 }
 
-// hasProxy is state.View.HasProxy.
+// hasProxy reports whether a region has a proxy, like state.View.HasProxy.
 func (p *present) hasProxy(region string) bool {
 	return slices.ContainsFunc(p.nodes, func(n *iapmeshv1.NodeStatus) bool {
 		return n.Node.Region == region && slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY) &&
@@ -266,7 +275,7 @@ func (p *present) hasProxy(region string) bool {
 	})
 }
 
-// doubted reports whether a node may have been stolen.
+// suspect reports whether a node is revoked or quarantined, and so may be compromised.
 func (p *present) doubted(id string) bool {
 	s := p.node(id).GetState()
 	return s == iapmeshv1.NodeState_NODE_STATE_REVOKED || s == iapmeshv1.NodeState_NODE_STATE_QUARANTINED

@@ -20,10 +20,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxReviewed bounds the groups of a request that are compared with known ones.
+// maxReviewed limits how many of a request's groups are checked against the known groups.
 const maxReviewed = 1000
 
-// namesLike returns the known accounts and addresses that a user's name may be a misspelling of.
+// namesLike returns the known accounts and email addresses of which user may be a misspelling.
 func namesLike(config *resource.Configuration, users *directory.Users, user string) *spelling.Known {
 	if !strings.ContainsAny(user, "/@") {
 		return spelling.NewKnown(config.AnyCase()...)
@@ -45,8 +45,8 @@ func namesLike(config *resource.Configuration, users *directory.Users, user stri
 	return known
 }
 
-// reviewNames checks the groups and the user that a request makes up. It refuses what cannot be a name
-// (Invalid), and warns of what is unlikely.
+// reviewNames checks the hypothetical user and groups in a request. It returns Invalid for a malformed name,
+// and a warning for each name that is probably a mistake.
 func reviewNames(
 	config *resource.Configuration, req *iapmeshv1.ListAccessRequest, users *directory.Users,
 ) (warnings []string, err error) {
@@ -57,10 +57,12 @@ func reviewNames(
 	for _, g := range req.Groups[:min(len(req.Groups), maxReviewed)] {
 		all = append(all, spelling.Name{Kind: spelling.Group, Text: g})
 	}
+
 	known := namesLike(config, users, req.User)
 	for _, group := range slices.Sorted(maps.Keys(users.Groups())) {
 		known.Add(spelling.Group, group)
 	}
+
 	for _, n := range all {
 		if err := n.Check(); err != nil && !known.Has(n) {
 			return nil, err
@@ -72,7 +74,8 @@ func reviewNames(
 	return warnings, nil
 }
 
-// missingProvider says that the configuration lacks the provider of a user or group; empty if it has it.
+// missingProvider returns a message if the identity provider of a user or group is not configured, and ""
+// otherwise.
 func missingProvider(config *resource.Configuration, n spelling.Name) string {
 	provider, _, _ := strings.Cut(n.Text, "/")
 	if n.Kind == spelling.Group && config.IsTemporary(n.Text) {
@@ -88,8 +91,9 @@ func missingProvider(config *resource.Configuration, n spelling.Name) string {
 		names.Suggest(provider, slices.Sorted(maps.Keys(config.Providers))))
 }
 
-// otherAccount is the error for an unknown account if the mesh knows which one is meant: one that is spelt
-// nearly so, or whose address stands in place of the id. It is Invalid, so that "revoke user" refuses it.
+// otherAccount returns an error for an unknown account if the mesh can tell which account was meant: one with
+// a similar spelling, or one whose email address was given instead of its ID. The error is Invalid so that
+// "revoke user" rejects the name.
 func otherAccount(req *iapmeshv1.ListAccessRequest, known *spelling.Known) error {
 	n := spelling.OfUser(req.User)
 	if !req.OnlyUsers || n.Kind != spelling.User {
@@ -101,7 +105,8 @@ func otherAccount(req *iapmeshv1.ListAccessRequest, known *spelling.Known) error
 	return nil
 }
 
-// onlyClaimed is the error for an address that no user has verified, if some users claim it.
+// onlyClaimed returns the error for an email address that some users claim but none has verified. It returns
+// nil if no user claims the address.
 func onlyClaimed(users *directory.Users, address string) error {
 	var accounts []string
 	for _, e := range users.Claiming(address) {
@@ -114,17 +119,19 @@ func onlyClaimed(users *directory.Users, address string) error {
 		"verification by %s", address, phrase.Some(accounts, 3))
 }
 
-// unknownUser is the error for an account or address that none of the users has. It is Invalid if the name is
-// surely misspelt, so that "revoke user" refuses it. Otherwise it is NotFound.
+// unknownUser returns the error for an account or email address that matches no user. The error is Invalid if
+// the name is certainly misspelled, so that "revoke user" rejects it, and NotFound otherwise.
 func unknownUser(config *resource.Configuration, user string, known *spelling.Known) error {
 	text := fmt.Sprintf("%.80q has not signed in within %d days", user, signins.KnownFor/(24*time.Hour))
 	if !strings.ContainsAny(user, "/@") {
 		return fault.New(fault.NotFound, "%s", text)
 	}
+
 	n := spelling.OfUser(user)
 	if err := n.Check(); err != nil {
 		return err
 	}
+
 	missing := missingProvider(config, n)
 	provider, subject, _ := strings.Cut(user, "/")
 	for _, other := range slices.Sorted(maps.Keys(config.Providers)) {
@@ -133,6 +140,7 @@ func unknownUser(config *resource.Configuration, user string, known *spelling.Kn
 				provider, other+"/"+subject)
 		}
 	}
+
 	if doubt := cmp.Or(missing, n.Doubt(known), n.Typo(known)); doubt != "" {
 		text += "; " + doubt
 	}

@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// neutralFields are the fields of a route that no decision reads. A new field counts as read until it is
-// listed here.
+// neutralFields lists the route fields that cannot affect an access decision. A new field is assumed to
+// affect decisions until it is listed here.
 const neutralFields = "title description for contact icon response_headers timeout body_timeout " +
 	"connect_timeout idle_timeout rate affinity health"
 
@@ -38,7 +38,7 @@ func (c *comparison) isNeutral(ch *iapmeshv1.ResourceChange) bool {
 		return false
 	}
 	fields, err := changedFields(ch.Before, ch.After)
-	if err != nil || len(fields) == 0 { // without fields, the change is in a part that the leader hides
+	if err != nil || len(fields) == 0 { // if no field differs, the change is in a redacted part
 		return false
 	}
 

@@ -15,15 +15,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// An access review must also count those who have no access now, and can get it without an administrator.
+// An access review must also count the users who have no access now but can obtain it without an
+// administrator.
 
-// offers are the temporary groups by which a user can get access, each as temporary/NAME.
+// offers lists the temporary groups through which a user can get access, each as temporary/NAME.
 type offers struct {
 	atOnce, onApproval []string
-	together           bool // none of them is enough by itself
+	together           bool // true if no single group is sufficient
 }
 
-// text follows the reason why a user has no access.
+// text returns a suffix for the reason why a user has no access, which lists the groups that they can
+// activate or request.
 func (o offers) text() (text string) {
 	or := " or "
 	if o.together {
@@ -38,22 +40,24 @@ func (o offers) text() (text string) {
 	return text
 }
 
-// offers finds the groups that add to what the sender of a request may do without any, at any time and with
-// any method, path or account.
+// offers returns the temporary groups that would give the sender of a request more access than they have
+// without any, at any time and for any method, path or account.
 func (a *asked) offers(route *resource.Route, r policy.Request) (out offers) {
 	askable := a.config.Askable(&r.Principal, route.Name)
 	if r.Anonymous || len(askable) == 0 {
 		return out
 	}
+
 	with := func(groups ...string) policy.Access {
 		r.Principal.Temporary = groups
 		return a.answer(route, &r)
 	}
 	without := with()
 	useful := slices.DeleteFunc(slices.Clone(askable), func(g string) bool { return !addsTo(with(g), without) })
-	if len(useful) == 0 && addsTo(with(askable...), without) { // a policy needs several
+	if len(useful) == 0 && addsTo(with(askable...), without) { // a policy requires several groups
 		useful, out.together = askable, true
 	}
+
 	for _, group := range useful {
 		if temporaryGroup(a.config, group).SelfApproval {
 			out.atOnce = append(out.atOnce, group)
@@ -67,7 +71,8 @@ func (a *asked) offers(route *resource.Route, r policy.Request) (out offers) {
 	return out
 }
 
-// addsTo reports whether an answer has a permit that another one lacks, or lacks one of its forbids.
+// addsTo reports whether with grants more than without: it has an additional permit or lacks one of the
+// forbids.
 func addsTo(with, without policy.Access) bool {
 	hasMore := func(terms, others []policy.Term) bool {
 		return slices.ContainsFunc(terms, func(t policy.Term) bool {
@@ -89,7 +94,7 @@ func (a *asked) temporaryGroups(route *resource.Route) (groups []*iapmeshv1.Acce
 	return groups
 }
 
-// onRequest answers who can get access to a route: first the users who need no approval.
+// onRequest lists the users who can request access to a route, starting with those who need no approval.
 func onRequest(users []*directory.Entry, outcomeOf func(int) *outcome, p *page) *iapmeshv1.AccessOnRequest {
 	out := &iapmeshv1.AccessOnRequest{}
 	list := func(cursor *directory.Position, e *directory.Entry, o *outcome) {

@@ -8,14 +8,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// operationOf is the tool and the account by which a recorded request was decided.
+// operationOf returns the tool and the account for which a recorded request was evaluated.
 func operationOf(r *audit.Record) policy.Operation {
 	return policy.Operation{Tool: r.Detail["tool"], Account: r.Detail["account"],
 		NotMCP: r.Detail["not_mcp"] != ""}
 }
 
-// OperationText follows the address of a recorded request, as " with tool search". It is empty for plain
-// HTTP.
+// OperationText returns a suffix for the address of a recorded request, such as " with tool search". It is
+// empty for plain HTTP.
 func OperationText(r *audit.Record) string { return operationText(operationOf(r)) }
 
 func operationText(op policy.Operation) (text string) {
@@ -41,8 +41,8 @@ func (a *asked) accountsOf(route *resource.Route) []string {
 	return list
 }
 
-// distinctAccounts returns one account of a route for each kind that the policies for the sender of a request
-// tell apart.
+// distinctAccounts returns one representative of each class of a route's accounts that the sender's policies
+// distinguish.
 func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []string {
 	if route.Gateway() == "" {
 		return nil
@@ -50,8 +50,9 @@ func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []str
 	return policy.DistinctAccounts(a.accountsOf(route), a.config.Policy.Slice(r))
 }
 
-// withAnyAccount decides a request. If there are accounts, it is allowed only if one of them is, and then by
-// all policies that allow one: a connection is of no use without an account.
+// withAnyAccount evaluates a request for each of the accounts. A connection is useless without an account, so
+// if accounts is not empty, the request is allowed only if at least one account is. The decision then lists
+// all policies that allow an account.
 func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts []string) policy.Decision {
 	d := a.acrossRegions(route, r)
 	if !d.Allow || len(accounts) == 0 {
@@ -72,7 +73,7 @@ func (a *asked) withAnyAccount(route *resource.Route, r policy.Request, accounts
 	return d
 }
 
-// opensSomewhere is opens, but on any server if the route is a fleet.
+// opensSomewhere is like opens, but if the route is a fleet, access to any of its servers is sufficient.
 func (a *asked) opensSomewhere(r policy.Request) bool {
 	route := a.config.Route(r.Route)
 	if route == nil || !route.IsFleet() {
@@ -85,7 +86,8 @@ func (a *asked) opensSomewhere(r policy.Request) bool {
 	})
 }
 
-// opens reports whether a request is allowed. One without an account must be allowed with some account.
+// opens reports whether a request is allowed. A request that names no account must be allowed for at least
+// one account.
 func (a *asked) opens(r policy.Request) bool {
 	v := a.decide(r)
 	if !v.Allow || v.request.Operation.Account != "" {

@@ -20,18 +20,18 @@ const maxPageToken = 32 << 10 // bytes
 var errPageToken = fault.New(fault.Invalid,
 	"page_token is not valid: use next_page_token from the previous page")
 
-// cursors are the last user returned in each list of an answer. A page token is their JSON in base64, so any
-// control node can continue a list.
+// cursors holds the position of the last user returned in each list of a response. A page token is the
+// base64-encoded JSON of this struct, so any control node can continue a listing.
 type cursors struct {
 	Users, AtOnce, OnApproval directory.Position
-	Counted                   int `json:",omitempty"` // of a list of all users, as of its first page
+	Counted                   int `json:",omitempty"` // total number of users, as of the first page
 }
 
-// page selects the users of one answer.
+// page selects the users for one page of a response.
 type page struct {
 	cursors cursors
-	limit   int  // of each list
-	size    int  // of the users so far, in bytes
+	limit   int  // maximum length of each list
+	size    int  // size of the users added so far, in bytes
 	more    bool // a user was left for a later page
 }
 
@@ -54,7 +54,7 @@ func newPage(req *iapmeshv1.ListAccessRequest) (*page, error) {
 	return p, nil
 }
 
-// start returns the index of the first user whom earlier pages have not covered in the list Users.
+// start returns the index of the first user that earlier pages of the Users list have not covered.
 func (p *page) start(users []*directory.Entry) int {
 	return sort.Search(len(users), func(i int) bool { return users[i].Position().Compare(p.cursors.Users) > 0 })
 }
@@ -98,8 +98,8 @@ func (c cursors) token() string {
 	return base64.RawURLEncoding.EncodeToString(text)
 }
 
-// countUsers returns the number of known users without downloading any: it asks for the page after the last
-// possible address. A control node before release 0.5 ignores the token, and sends one user.
+// countUsers returns the number of known users without downloading any, by requesting the page after the last
+// possible email address. Control nodes older than release 0.5 ignore the token and return one user.
 func (m *Mesh) countUsers(ctx context.Context) (uint64, error) {
 	end := cursors{Users: directory.Position{Email: string(unicode.MaxRune)}}
 	resp, err := iapmeshv1.NewAccessServiceClient(m.API).ListAccess(ctx,
@@ -107,8 +107,9 @@ func (m *Mesh) countUsers(ctx context.Context) (uint64, error) {
 	return resp.GetCounted(), fault.FromStatus(err)
 }
 
-// users returns the users that a subject or an e-mail address names, or all, as of their last sign-ins.
-// Counted exceeds their number only if a control node before release 0.5 has cut the list.
+// users returns the users that match a subject or email address, or all users if user is empty, as of their
+// last sign-ins. Counted exceeds the number returned only if a control node older than release 0.5 truncated
+// the list.
 func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessResponse, error) {
 	req := &iapmeshv1.ListAccessRequest{OnlyUsers: true, User: user, Limit: maxUsersReturned}
 	out, seen := new(iapmeshv1.ListAccessResponse), map[string]bool{}
@@ -119,7 +120,7 @@ func (m *Mesh) users(ctx context.Context, user string) (*iapmeshv1.ListAccessRes
 		}
 
 		for _, u := range resp.Users {
-			if !seen[u.Subject] { // a user whose address changes meanwhile can come twice
+			if !seen[u.Subject] { // a user can appear twice if their email changes between pages
 				seen[u.Subject] = true
 				out.Users = append(out.Users, u)
 			}

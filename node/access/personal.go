@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// withoutOwnAccount corrects an answer for a user who has no personal account at a route. The terms describe
-// whole rules, so one for "accounts: [(own), root]" would promise both.
+// withoutOwnAccount adjusts an answer for a user who has no personal account on a route. Terms describe whole
+// rules, so a term for "accounts: [(own), root]" would otherwise promise both accounts.
 func withoutOwnAccount(route *resource.Route, r policy.Request, answer policy.Access) policy.Access {
 	if !route.HasPersonalAccounts() || r.Anonymous {
 		return answer
@@ -26,7 +26,7 @@ func withoutOwnAccount(route *resource.Route, r policy.Request, answer policy.Ac
 		return answer
 	}
 
-	// Other users share the answer's slices.
+	// Copy before modifying, because other users share the answer's slices.
 	remove := strings.NewReplacer(policy.OwnAccount+" or ", "", " or "+policy.OwnAccount, "")
 	answer.Allow = slices.Clone(answer.Allow)
 	for i, term := range answer.Allow {

@@ -22,40 +22,43 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Preview says who gains and who loses access by a change of the configuration.
+// Preview describes who gains and who loses access through a configuration change.
 type Preview struct {
-	// Such as "This change gives billing to 41 users and takes payroll from 3 users".
+	// Headline is a one-line summary, such as "This change grants access to billing for 41 users".
 	Headline string   `json:"headline"`
 	Gains    []Effect `json:"gains"`
 	Losses   []Effect `json:"losses"`
-	// Other policies apply to them. No request was found that gets another answer, but that is not proven.
-	// Also the effects that depend on a resource which is too new for this version.
+	// Unclear lists effects where different policies apply and no request with a different decision was found,
+	// but none was ruled out either. It also lists effects that depend on a resource that is too new for this
+	// version.
 	Unclear []Effect `json:"unclear,omitempty"`
-	How     string   `json:"how,omitempty"`   // how this was found, with the three numbers below
-	Notes   []string `json:"notes,omitempty"` // what could not be looked at
-	// Changed fields whose effect on access was not looked at, such as "console.mfa of Settings/mesh".
+	How     string   `json:"how,omitempty"`   // describes the method, using the three counts below
+	Notes   []string `json:"notes,omitempty"` // what could not be examined
+	// Unjudged lists changed fields whose effect on access was not evaluated, such as "console.mfa of
+	// Settings/mesh".
 	Unjudged []string `json:"unjudged,omitempty"`
-	// NotProven names the routes to which more access may change than is listed, each with the reason. It
-	// also names the resources that may affect the result, but are too new for this version.
+	// NotProven lists the routes whose access may change in more ways than are listed, each with the reason. It
+	// also lists the resources that may affect the result but are too new for this version.
 	NotProven []string `json:"not_proven,omitempty"`
 
-	Requests int `json:"requests"` // recorded ones that were decided again
-	Cases    int `json:"cases"`    // test requests at the limits of the policies
-	Users    int `json:"users"`    // known from their last sign-in
+	Requests int `json:"requests"` // number of recorded requests re-evaluated
+	Cases    int `json:"cases"`    // number of test requests for the policies' boundary cases
+	Users    int `json:"users"`    // number of users known from their last sign-in
 }
 
-// Effect is one change of access to one route, and all whom it concerns.
+// Effect is one change in access to one route, with everyone it affects.
 type Effect struct {
 	Route   string `json:"route"`
 	Before  string `json:"before"`            // such as "no", or "in group okta/eng, but only with method GET"
-	After   string `json:"after"`             // the same
-	Partly  bool   `json:"partly"`            // they may open some of the route, before and after
-	Example string `json:"example,omitempty"` // a request that gets another answer
-	// Known users and services; those who used it last come first.
+	After   string `json:"after"`             // same format as Before
+	Partly  bool   `json:"partly"`            // true if there is some access both before and after
+	Example string `json:"example,omitempty"` // a request whose decision changes
+	// Users are the affected known users and services, with the most recently active first.
 	Users []Affected `json:"users,omitempty"`
-	// Whoever is like this, known or not. Such as "anybody in okta/oncall".
+	// Anybody describes the affected categories of users, whether known or not, such as "anybody in
+	// okta/oncall".
 	Anybody []string `json:"anybody,omitempty"`
-	// Before and After with one rule on each line.
+	// BeforeLines and AfterLines are Before and After with one rule per line.
 	BeforeLines, AfterLines string `json:"-"`
 }
 
@@ -63,11 +66,11 @@ type Effect struct {
 type Affected struct {
 	Name     string    `json:"name"`
 	Subject  string    `json:"subject"`
-	Requests int       `json:"requests"`              // their recorded requests that would get another answer
-	Last     time.Time `json:"last_request,omitzero"` // of these
+	Requests int       `json:"requests"`              // number of recorded requests whose decision would change
+	Last     time.Time `json:"last_request,omitzero"` // time of the latest such request
 }
 
-// Who names those whom an effect concerns: "41 users: ana@example.com, chen@example.com, 39 others; anybody
+// Who describes who is affected, for example "41 users: ana@example.com, chen@example.com, 39 others; anybody
 // in okta/oncall".
 func (e *Effect) Who() string {
 	names, subjects := make([]string, len(e.Users)), make([]string, len(e.Users))
@@ -85,7 +88,7 @@ func (e *Effect) Who() string {
 	return strings.Join(parts, "; ")
 }
 
-// count says how many users and services there are among some subjects.
+// count returns a phrase that counts the users and services among subjects.
 func count(subjects []string) string {
 	services := 0
 	for _, s := range subjects {
@@ -110,18 +113,19 @@ func some(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// RequestsDecided is how many recorded requests a preview should decide again, and MaxRequestsDecided how
-// many it can.
+// RequestsDecided is the recommended number of recorded requests for a preview to re-evaluate, and
+// MaxRequestsDecided is the maximum.
 const (
 	RequestsDecided    = 20_000
 	MaxRequestsDecided = 100_000
 )
 
-// Preview says who gains and who loses access by what a dry run of Apply has answered. It decides again the
-// newest requests of the last 30 days to the routes that the change can concern, at most so many. Without an
-// aggregator, a note says that these are missing. The error is Conflict if somebody has changed the
-// configuration since the dry run (with delegated zones: one of the dry run's resources), and Unavailable if
-// ctx ends before all routes are compared.
+// Preview reports who gains and who loses access through the change described by a dry run of Apply. It also
+// re-evaluates the newest recorded requests of the last 30 days to the routes that may be affected, up to the
+// limit given by requests. If there is no aggregator, a note says that the recorded requests are missing.
+//
+// It returns Conflict if the configuration has changed since the dry run (with delegated zones, only if one
+// of the dry run's resources has changed), and Unavailable if ctx is canceled before all routes are compared.
 func (m *Mesh) Preview(
 	ctx context.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*Preview, error) {
@@ -129,6 +133,7 @@ func (m *Mesh) Preview(
 		return nil, fault.New(fault.Invalid, "too many requests (%d): the "+
 			"maximum is %d", requests, MaxRequestsDecided)
 	}
+
 	p, err := m.present(ctx)
 	if err != nil {
 		return nil, err
@@ -141,6 +146,7 @@ func (m *Mesh) Preview(
 	if err != nil {
 		return nil, err
 	}
+
 	keyless, err := m.keylessServices(ctx, p.config, after)
 	if err != nil {
 		return nil, err
@@ -175,7 +181,7 @@ func (m *Mesh) Preview(
 	return c.finish(), nil
 }
 
-// explainMethod says how the result was found.
+// explainMethod sets the How field, which describes how the result was computed.
 func (c *comparison) explainMethod(replayed bool) {
 	who, users := "the services that change", ""
 	if c.concernsUsers {
@@ -200,6 +206,7 @@ func (p *present) changedBy(
 	for _, r := range p.resources.Resources {
 		all[resource.Ref{Kind: r.Kind, Name: r.Name}] = r
 	}
+
 	var changed []resource.Ref
 	moved, hashes := false, maps.Clone(p.resources.Hashes)
 	for _, ch := range dryRun.Changes {
@@ -224,10 +231,10 @@ func (p *present) changedBy(
 	return &next, changed, nil
 }
 
-// concerned returns the routes to which access can change. everybody has those for which this is not only
-// because a service is in other groups.
+// concerned returns the routes whose access may change. everybody marks the routes that may be affected for
+// reasons other than a change to a service's groups.
 func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybody map[string]bool) {
-	var quoted []string // as a policy would name it
+	var quoted []string // changed names, quoted as in a policy
 	kinds, everybody := map[string]bool{}, map[string]bool{}
 	for _, ref := range changed {
 		kinds[ref.Kind] = true
@@ -243,6 +250,7 @@ func (c *comparison) concerned(changed []resource.Ref) (routes []string, everybo
 			c.changedServices = append(c.changedServices, identity.ServiceProvider+"/"+ref.Name)
 		}
 	}
+
 	for _, r := range c.after.config.Routes {
 		now := policyText(c.after, r.Name)
 		if everybody[r.Name] || kinds["Zone"] && (r.Zone != "" || strings.Contains(now, "Zone::")) ||
@@ -266,8 +274,8 @@ func policyText(a *asked, route string) string {
 	return out.String()
 }
 
-// noteUsers counts the users whom an older control node has not listed, and the users for whom a route whose
-// access changes names a group that is unknown.
+// noteUsers adds notes about the users that an older control node omitted, and about the users whose
+// membership is unknown for a group named by an affected route.
 func (c *comparison) noteUsers() {
 	if c.unseenUsers > 0 {
 		c.note("Only %d of %d known users were compared. Upgrade the control nodes to compare all users.",
@@ -288,17 +296,18 @@ func (c *comparison) noteUsers() {
 	}
 }
 
-// replay decides recorded requests by both configurations, and reports whether there was an audit log. The
-// records only say what somebody asked for, when, and with which class and device: who they are is what the
-// control nodes know.
+// replay evaluates recorded requests against both configurations, and reports whether the audit log could be
+// read. It takes only the request, its time, the ACR and the device from each record. The user's other
+// attributes come from the control nodes.
 func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit uint32) bool {
-	for _, name := range slices.Clone(routes) { // a route can take an address from another
+	for _, name := range slices.Clone(routes) { // a route can take over another route's address
 		for _, r := range c.addresses(name) {
 			if other := c.before.config.Match(r.Host, r.Path); other != nil {
 				routes = append(routes, other.Name)
 			}
 		}
 	}
+
 	found, err := m.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Routes: sorted(routes),
 		From: state.Stamp(c.before.now.Add(-signins.KnownFor)), Limit: limit})
 	if err != nil {
@@ -319,7 +328,9 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 				len(found.Records))
 			break
 		}
-		// The first proxy has a record, too, but it does not learn the account.
+
+		// Skip forwarded requests, since the first proxy also records them, unless they include an account, which
+		// the first proxy never learns.
 		cause, repeated := causeOf(&r.Record), r.Detail["from_node"] != "" && r.Detail["account"] == ""
 		if cause != ByPolicy && cause != BySpelling && cause != ByStaleView && cause != ByOtherProvider ||
 			repeated || c.present.doubted(r.Node) {
@@ -328,11 +339,13 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 		if !c.concernsUsers && !slices.Contains(c.changedServices, r.Actor.Subject) {
 			continue
 		}
+
 		who := c.known(r.Actor.Subject)
 		if who == nil {
 			unknown++
 			continue
 		}
+
 		c.out.Requests++
 		request := requestOf(&r.Record)
 		request.Region = c.present.entryRegion(&r.Record)
@@ -343,6 +356,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 			c.countRequest(who, &r.Record, &before, &after)
 		}
 	}
+
 	if unknown > 0 {
 		c.note("Not re-evaluated: %s from users with no known sign-in.",
 			phrase.Count(unknown, "request"))
@@ -354,7 +368,7 @@ func (c *comparison) note(format string, args ...any) {
 	c.out.Notes = append(c.out.Notes, fmt.Sprintf(format, args...))
 }
 
-// maxNotProven is how many routes get a note of their own.
+// maxNotProven is the maximum number of unproven routes that get an individual note.
 const maxNotProven = 5
 
 // finish sorts the effects, and writes the headline.
@@ -372,6 +386,7 @@ func (c *comparison) finish() *Preview {
 		})
 		*lists[e.direction] = append(*lists[e.direction], e.Effect)
 	}
+
 	for _, list := range lists {
 		distinguishAddresses(*list)
 		slices.SortFunc(*list, func(a, b Effect) int {
@@ -379,6 +394,7 @@ func (c *comparison) finish() *Preview {
 				cmp.Compare(a.Before, b.Before), cmp.Compare(a.After, b.After))
 		})
 	}
+
 	for _, name := range c.gaps.Names() {
 		out.NotProven = append(out.NotProven, name+": it may affect this change")
 	}
@@ -417,7 +433,8 @@ func (c *comparison) finish() *Preview {
 	return out
 }
 
-// summaries counts the routes whose effects concern callers without a sign-in apart from the others.
+// summaries returns one summary for the routes whose effects involve anonymous callers and another for the
+// remaining routes.
 func summaries(effects []Effect, whole, partly string) (parts []string) {
 	public := map[string]bool{}
 	for _, e := range effects {
@@ -432,7 +449,8 @@ func summaries(effects []Effect, whole, partly string) (parts []string) {
 	return parts
 }
 
-// summary says which routes and how many users the effects concern, by one of two formats.
+// summary describes which routes and how many users the effects involve. It uses the format partly if all
+// effects are partial, and whole otherwise.
 func summary(effects []Effect, whole, partly string) string {
 	var routes, anybody []string
 	format := partly
@@ -456,7 +474,7 @@ func summary(effects []Effect, whole, partly string) string {
 	return fmt.Sprintf(format, what, who)
 }
 
-// subjectsIn returns the subjects of the users and services in some effects, each once.
+// subjectsIn returns the distinct subjects of the users and services in effects.
 func subjectsIn(effects []Effect) []string {
 	most := 0
 	for _, e := range effects {

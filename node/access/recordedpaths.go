@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// decideRecorded is decideAs for all paths that the record of the request has.
+// decideRecorded is like decideAs, but evaluates every path in the request's audit record.
 func (a *asked) decideRecorded(record *audit.Record, r policy.Request, who identity.Identity) verdict {
 	first := a.decideAs(r, who)
 	if !first.Allow {
@@ -36,7 +36,8 @@ func (a *asked) decideRecorded(record *audit.Record, r policy.Request, who ident
 	return first
 }
 
-// otherRecordedPaths returns the paths that had to be allowed besides the record's own. Some may be empty.
+// otherRecordedPaths returns the paths that also had to be allowed in addition to the record's main path.
+// Some may be empty.
 func otherRecordedPaths(record *audit.Record, route *resource.Route) ([]string, error) {
 	var paths []string
 	for _, name := range target.RecordedPaths {

@@ -12,8 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// An access review counts all known users of a route. It first divides them into classes that the route
-// cannot tell apart, and then decides for one user of each class.
+// An access review covers all known users of a route. It first partitions them into classes that the route
+// cannot distinguish, and then evaluates one user of each class.
 
 // outcome is the result of a review for one class of users.
 type outcome struct {
@@ -23,7 +23,7 @@ type outcome struct {
 
 func (o *outcome) allowed() bool { return len(o.access.Allow) > 0 }
 
-// ofRoute answers who may open a route, and who can get access to it.
+// ofRoute lists the users who can access a route, and those who can request access to it.
 func (a *asked) ofRoute(
 	out *iapmeshv1.ListAccessResponse, users *directory.Users, route *resource.Route, p *page,
 ) {
@@ -59,8 +59,8 @@ func (a *asked) ofRoute(
 	}
 }
 
-// refine separates any two users for whom request, sameAccess or offers can differ at a route, unless the
-// difference is one that refineByView finds.
+// refine splits the partition between any two users for whom request, sameAccess or offers can differ on a
+// route, except for the differences that refineByView handles.
 func (a *asked) refine(p *directory.Partition, users *directory.Users, route *resource.Route) {
 	audience, temporary := a.config.Policy.Audience(route.Name), a.temporaryGroups(route)
 	if audience.Opaque || route.HasPersonalAccounts() && a.config.Policy.ReadsRealNames(route.Name) {
@@ -83,7 +83,7 @@ func (a *asked) refine(p *directory.Partition, users *directory.Users, route *re
 	}
 
 	if route.HasPersonalAccounts() {
-		// A preview asks about two routes with one name, so the key has the route's address in memory.
+		// Key by pointer, because a preview compares two routes with the same name.
 		p.Split(users.Select(fmt.Sprintf("own account at %p", route), func(e *directory.Entry) bool {
 			own, _ := route.OwnAccount(&identity.Identity{Subject: e.Subject, Email: e.Email, Claims: e.Claims()})
 			return own != ""
@@ -91,7 +91,8 @@ func (a *asked) refine(p *directory.Partition, users *directory.Users, route *re
 	}
 }
 
-// refineByView separates the blocked users and, if temporary groups matter, each user who may be in one.
+// refineByView splits off the blocked users and, if temporary is true, isolates each user who may be in a
+// temporary group.
 func (a *asked) refineByView(p *directory.Partition, users *directory.Users, temporary bool) {
 	p.Split(users.Cached("blocked", func() directory.Set { return a.blockedUsers(users) }))
 	if temporary {
@@ -99,8 +100,8 @@ func (a *asked) refineByView(p *directory.Partition, users *directory.Users, tem
 	}
 }
 
-// groupMatters reports whether a route's policies name a user's group or a part of it, or whether its members
-// may ask for one of the route's temporary groups.
+// groupMatters reports whether a route's policies name a group or a part of it, or whether the group's
+// members may request one of the route's temporary groups.
 func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.AccessGroup, group string) bool {
 	set, only := a.config.Policy, []string{group}
 	if len(set.Matched(route.Name, only)) > 0 || len(set.Matched(route.Name, set.Parts(group))) > 0 {
@@ -112,7 +113,8 @@ func (a *asked) groupMatters(route *resource.Route, temporary []*iapmeshv1.Acces
 	})
 }
 
-// blockedUsers looks up the accounts and addresses that blocks name, instead of testing every user.
+// blockedUsers returns the set of blocked users. It looks up the accounts and addresses named by blocks
+// instead of testing every user.
 func (a *asked) blockedUsers(users *directory.Users) directory.Set {
 	var names []string
 	for subject, r := range a.view.Keyring.Revocations[keyring.RevokeSubject] {

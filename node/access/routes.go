@@ -16,22 +16,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Route is a route at a glance.
+// Route is a summary of a route.
 type Route struct {
 	Name      string
-	Title     string   // what people call it; the name if it has none
+	Title     string   // display title; defaults to Name
 	Addresses []string // host and path, or host and port
 	Upstreams []Upstream
-	Who       string // who may open it, by its policies
+	Who       string // who can access the route, according to its policies
 
 	// NotEvaluated describes the resources that may affect Who, but are too new for this version.
 	NotEvaluated []string
 }
 
-// Upstream is what the proxies say of an upstream.
+// Upstream is the state of an upstream as reported by the proxies.
 type Upstream struct {
 	URL       string    `json:"url"`
-	Server    string    `json:"server,omitempty"` // in a fleet
+	Server    string    `json:"server,omitempty"` // server name, if the route is a fleet
 	State     string    `json:"state"`            // Healthy, Failing or Unreported
 	FailingOn []Failure `json:"failing_on,omitempty"`
 }
@@ -40,10 +40,10 @@ type Upstream struct {
 const (
 	Healthy    = "healthy"
 	Failing    = "failing"
-	Unreported = "unknown" // no proxy reports that it answers, or that it fails
+	Unreported = "unknown" // no proxy has reported success or failure
 )
 
-// Failure is why a proxy cannot use an upstream.
+// Failure describes why a proxy cannot use an upstream.
 type Failure struct {
 	Node  string    `json:"node"`
 	Error string    `json:"error"`
@@ -94,7 +94,7 @@ func (p *present) routes(status *iapmeshv1.Status) []Route {
 	return out
 }
 
-// Addresses are where a route is: host and path, or host and port.
+// Addresses returns a route's addresses, each as host and path or as host and port.
 func Addresses(r *resource.Route) (out []string) {
 	below := strings.TrimSuffix("/"+strings.Trim(r.Path, "/"), "/")
 	if port := r.TCPPort(); port != "" {
@@ -106,7 +106,7 @@ func Addresses(r *resource.Route) (out []string) {
 	return out
 }
 
-// whoMay says in a few words whom the policies of a route allow. `iapmesh access --route` tells the rest.
+// whoMay briefly describes whom a route's policies allow. `iapmesh access --route` shows the details.
 func whoMay(terms []policy.Term) string {
 	var who []string
 	denials := 0
@@ -123,6 +123,7 @@ func whoMay(terms []policy.Term) string {
 			who = append(who, text)
 		}
 	}
+
 	switch {
 	case len(who) == 0:
 		return "nobody"
@@ -142,7 +143,7 @@ func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 	return func(route *resource.Route) []Upstream {
 		out := Upstreams(route, s.GetNodes())
 		for i, u := range out {
-			if u.State == Unreported && serves { // a summary lists no proxy that works
+			if u.State == Unreported && serves { // a summary status omits healthy proxies
 				out[i].State = Healthy
 			}
 			if out[i].State == Healthy && !answering.Has(route.Name, u.URL) {
@@ -153,8 +154,8 @@ func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 	}
 }
 
-// Upstreams finds the upstreams of a route in the reports of the nodes. Here Healthy only says that no proxy
-// reports a failure. UpstreamsIn also knows whether an upstream was tried.
+// Upstreams returns the state of a route's upstreams from the nodes' reports. Here, Healthy only means that
+// no proxy reports a failure. UpstreamsIn also considers whether an upstream has been tried.
 func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream {
 	out := make([]Upstream, len(route.Upstreams))
 	for i, u := range route.Upstreams {
@@ -163,17 +164,19 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 			if !n.Live || !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY) {
 				continue
 			}
+
 			for _, f := range n.Report.GetFailingUpstreams() {
-				// The servers of a fleet fail together, if they refuse the mesh's logins.
+				// If a fleet's servers reject the mesh's logins, they all count as failing.
 				code, _ := legacy.FailingUpstream(f)
 				ofFleet := u.Server != "" && code == diag.WarnUpstreamLogin
 				if f.Route == route.Name && (f.Upstream == out[i].URL || ofFleet) {
 					out[i].FailingOn = append(out[i].FailingOn, Failure{n.Node.Name, f.Error, f.Since.AsTime()})
 				}
 			}
+
 			if len(out[i].FailingOn) > 0 {
 				out[i].State = Failing
-			} else if u.Server == "" { // no proxy checks each server of a fleet
+			} else if u.Server == "" { // proxies do not check individual fleet servers
 				out[i].State = Healthy
 			}
 		}
@@ -181,8 +184,8 @@ func Upstreams(route *resource.Route, nodes []*iapmeshv1.NodeStatus) []Upstream 
 	return out
 }
 
-// Health says how many upstreams are healthy, and names the others. state is that of the worst; both are
-// empty if there are none.
+// Health returns the worst state among the upstreams, and a summary that counts the healthy ones and names
+// the failing ones. Both results are empty if there are no upstreams.
 func Health(all []Upstream) (state, text string) {
 	var failing []string
 	count := map[string]int{}
@@ -199,12 +202,14 @@ func Health(all []Upstream) (state, text string) {
 			failing = append(failing, fmt.Sprintf("%s (on %s)", u.URL, strings.Join(nodes, ", ")))
 		}
 	}
+
 	switch {
 	case len(all) == 0:
 		return "", ""
 	case count[Unreported] == len(all):
 		return Unreported, Unreported
 	}
+
 	state, text = Healthy, fmt.Sprintf("%d healthy", count[Healthy])
 	if n := count[Unreported]; n > 0 {
 		state, text = Unreported, fmt.Sprintf("%s, %d %s", text, n, Unreported)

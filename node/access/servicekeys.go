@@ -10,8 +10,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keylessServices returns the names of the Services that have no valid service key, and only admin_only token
-// rules in one of the configurations. It calls the leader only if there are such rules.
+// keylessServices returns the names of the Services that have no valid service key and have only admin_only
+// token rules in one of the configurations. It calls the leader only if such rules exist.
 func (m *Mesh) keylessServices(
 	ctx context.Context, configs ...*resource.Configuration,
 ) (map[string]bool, error) {
@@ -32,7 +32,7 @@ func (m *Mesh) keylessServices(
 		return nil, fmt.Errorf("list service keys: %w", fault.FromStatus(err))
 	}
 	for _, listed := range resp.Keys {
-		// A key that this program cannot read may still be valid.
+		// A key that this binary cannot parse may still be valid.
 		if key, err := state.KeyOf(listed); err != nil || key.CheckService(m.now()) == nil {
 			delete(keyless, listed.Service)
 		}

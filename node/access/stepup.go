@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// StepUps returns the new sign-ins with which a refused request would be allowed.
+// StepUps returns the step-up authentications that would allow a refused request.
 func StepUps(
 	config *resource.Configuration, r policy.Request, allowed func(policy.Request) bool,
 ) []identity.StepUp {
@@ -22,11 +22,12 @@ func StepUps(
 	})
 }
 
-// StepUpText says how the user can get in by themselves. It is empty without ways.
+// StepUpText describes how the user can gain access by signing in again. It returns "" if ways is empty.
 func StepUpText(ways []identity.StepUp) string {
 	if len(ways) == 0 {
 		return ""
 	}
+
 	texts := make([]string, len(ways))
 	for i, way := range ways {
 		var parts []string
@@ -44,6 +45,7 @@ func StepUpText(ways []identity.StepUp) string {
 		}
 		texts[i] = strings.Join(parts, " and ")
 	}
+
 	return "Step-up authentication would allow it. They must sign in again " + strings.Join(texts, "; or ") +
 		"."
 }

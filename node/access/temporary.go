@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// memberships are those that a user has now.
+// memberships returns a user's current temporary group memberships.
 func (a *asked) memberships(who *identity.Identity) state.Memberships {
 	if a.view == nil || a.invented {
 		return nil
@@ -26,7 +26,7 @@ func (a *asked) memberships(who *identity.Identity) state.Memberships {
 	return a.view.Memberships(who, a.now)
 }
 
-// identity is who a user is now, with their temporary groups.
+// identity returns a user's current identity, including their temporary groups.
 func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
 	who := policy.AssumeCurrentGroups(signins.IdentityOf(last.Identity))
 	if a.invented {
@@ -36,20 +36,20 @@ func (a *asked) identity(last *iapmeshv1.SignIn) identity.Identity {
 	return who
 }
 
-// asMember takes from a user the temporary groups among whose requesters they are not.
+// asMember returns who without the temporary groups that they are not eligible to request.
 func (a *asked) asMember(who identity.Identity) identity.Identity {
 	who.Temporary, _ = target.Memberships(a.config, &who)
 	return who
 }
 
-// voidMemberships warns of each temporary group of a made-up user that does not count.
+// voidMemberships returns a warning for each of a synthetic user's temporary groups that is inactive.
 func (a *asked) voidMemberships(last *iapmeshv1.SignIn) []string {
 	who := signins.IdentityOf(last.Identity).AsMember()
 	return VoidMemberships(a.config, &who)
 }
 
-// VoidMemberships has a sentence for each temporary group that does not count for a user, because they are
-// not among its requesters. It says nothing of a group that the configuration lacks.
+// VoidMemberships returns a sentence for each of a user's temporary groups that is inactive because the user
+// is not among its requesters. It ignores groups that are not in the configuration.
 func VoidMemberships(config *resource.Configuration, who *identity.Identity) (out []string) {
 	_, void := target.Memberships(config, who)
 	for _, group := range void {
@@ -61,7 +61,7 @@ func VoidMemberships(config *resource.Configuration, who *identity.Identity) (ou
 	return out
 }
 
-// temporaryGroup returns the resource of temporary/NAME; nil if there is none.
+// temporaryGroup returns the resource for the group temporary/NAME, or nil if there is none.
 func temporaryGroup(config *resource.Configuration, group string) *resource.TemporaryGroup {
 	if !config.IsTemporary(group) {
 		return nil
@@ -80,7 +80,7 @@ func (c *comparison) canBeIn(provider, group string) bool {
 	return false
 }
 
-// requesterAt returns the first of the requesters that is a group of this provider; empty if there is none.
+// requesterAt returns the first requester group of g that belongs to provider, or "" if there is none.
 func requesterAt(g *resource.TemporaryGroup, provider string) string {
 	for _, group := range g.Requesters {
 		if strings.HasPrefix(group, provider+"/") {
@@ -90,8 +90,8 @@ func requesterAt(g *resource.TemporaryGroup, provider string) string {
 	return ""
 }
 
-// withRequesters adds to a list of only temporary groups, for each of them, one whose users may ask for it.
-// All are of one identity provider.
+// withRequesters adds a requester group for each temporary group if groups consists only of temporary groups.
+// All added groups belong to the same identity provider.
 func withRequesters(config *resource.Configuration, groups []string) []string {
 	first := temporaryGroup(config, groups[0])
 	if first == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
@@ -106,7 +106,7 @@ func withRequesters(config *resource.Configuration, groups []string) []string {
 	return out
 }
 
-// withEnds says of each rule that allows by a membership when that ends.
+// withEnds adds the membership's expiry time to each term that grants access through a temporary group.
 func withEnds(allow []policy.Term, held state.Memberships) []policy.Term {
 	allow = slices.Clone(allow)
 	for i, group := range held.Groups() {
@@ -119,7 +119,7 @@ func withEnds(allow []policy.Term, held state.Memberships) []policy.Term {
 	return allow
 }
 
-// toAsk lists the temporary groups for which the sender of a request may ask, and with which it is allowed.
+// requestable returns the temporary groups that the sender may request and that would allow request r.
 func (a *asked) toAsk(r policy.Request) []string {
 	held := r.Principal.Temporary
 	return slices.DeleteFunc(a.config.Askable(&r.Principal, r.Route), func(group string) bool {
@@ -128,14 +128,14 @@ func (a *asked) toAsk(r policy.Request) []string {
 	})
 }
 
-// temporaryIn lists the temporary groups in which the user was by the record of a decision.
+// temporaryIn returns the user's temporary groups according to a decision record.
 func temporaryIn(r *audit.Record) []string { return strings.Fields(r.Detail["temporary_groups"]) }
 
-// maxLinked bounds the requests for access that are looked up for one decision.
+// maxLinked limits how many access requests are looked up for one decision.
 const maxLinked = 5
 
-// addMemberships says who has approved the memberships that the user had. Only control nodes can write these
-// records.
+// addMemberships adds facts about who approved the user's temporary group memberships. Only control nodes can
+// write the underlying records.
 func (x *explaining) addMemberships(ctx context.Context) {
 	ids := strings.Fields(x.Record.Detail["access_requests"])
 	for _, id := range ids[:min(len(ids), maxLinked)] {
@@ -144,13 +144,14 @@ func (x *explaining) addMemberships(ctx context.Context) {
 		if err != nil {
 			found = new(Found)
 		}
+
 		var reason, approval string
 		for _, r := range found.Records {
 			switch {
 			case r.RequestID != id || r.Detail["user"] != x.Record.Actor.Subject:
 			case r.Detail["action"] == "access.request":
 				reason = fmt.Sprintf("; reason %q", short(r.Detail["reason"]))
-			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "": // the first of two has no end
+			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "": // only the final one has "until"
 				by := whoIs(&r.Record)
 				if first := r.Detail["first_approver"]; first != "" {
 					by = first + " and " + by
@@ -158,6 +159,7 @@ func (x *explaining) addMemberships(ctx context.Context) {
 				approval = fmt.Sprintf(" for %s, approved by %s until %s", r.Detail["group"], by, r.Detail["until"])
 			}
 		}
+
 		text += cmp.Or(approval, "; its approval was not found") + reason
 		x.Facts = append(x.Facts, Fact{"Membership", text})
 	}

@@ -14,22 +14,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Trail is a request for a temporary group as the audit log has it, also long after the mesh has deleted it.
+// Trail is the history of a temporary group request in the audit log. It remains available long after the
+// mesh has deleted the request.
 type Trail struct {
 	ID      string
 	User    string   // the requester's subject
-	Steps   []Record // the request, its answers and its end, the newest last
+	Steps   []Record // the request, its responses and its end, oldest first
 	Missing []string // as in Found
 
-	// The membership began at from, and ended at end, or would have at until. Zero: it was not approved.
+	// The membership started at from, was due to expire at until, and actually ended at end. All are zero if
+	// the request was not approved.
 	from, end, until time.Time
 }
 
-// clockSlack is how much earlier than the approval a search begins: the clock of a proxy may be behind.
+// clockSlack is how long before the approval a search starts, because a proxy's clock may be behind.
 const clockSlack = 10 * time.Minute
 
-// Trail finds a request for access by its id, or the first audit.ShortID or more characters of that. Only
-// control nodes can write its steps.
+// Trail returns the history of an access request. id is the request ID or a prefix of at least audit.ShortID
+// characters. Only control nodes can write the records in the history.
 func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 	const notAnID = "%.40q is not an access request ID: specify at least the first %d characters of an ID. " +
 		"To find the requests for a group or user, run \"iapmesh get memberships NAME\""
@@ -45,6 +47,7 @@ func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t := &Trail{Missing: found.Missing}
 	for _, r := range found.Records {
 		if !strings.HasPrefix(r.Detail["action"], "access.") || r.Detail["user"] == "" {
@@ -56,6 +59,7 @@ func (m *Mesh) Trail(ctx context.Context, id string) (*Trail, error) {
 		}
 		t.add(r)
 	}
+
 	switch {
 	case t.ID != "":
 		return t, nil
@@ -76,7 +80,7 @@ func (t *Trail) add(step Record) {
 			t.end = step.Time
 		}
 	case err == nil && t.from.IsZero():
-		t.from, t.until = step.Time, until.Add(time.Second) // the detail leaves out fractions
+		t.from, t.until = step.Time, until.Add(time.Second) // the record omits fractional seconds
 		t.end = t.until
 	}
 }
@@ -84,21 +88,21 @@ func (t *Trail) add(step Record) {
 // Approved reports whether the request became a membership.
 func (t *Trail) Approved() bool { return !t.from.IsZero() }
 
-// Queries find all that Select needs. They have no limit.
+// Queries returns the audit queries that find all the records that Select needs. The queries have no limit.
 func (t *Trail) Queries() (all []*iapmeshv1.QueryRequest) {
 	if !t.Approved() {
 		return nil
 	}
-	for _, kind := range []string{"", "event"} { // only this kind selects commands and statements
+	for _, kind := range []string{"", "event"} { // commands and statements are only found by kind "event"
 		all = append(all, &iapmeshv1.QueryRequest{User: t.User, Kind: kind,
 			From: timestamppb.New(t.from.Add(-clockSlack)), To: timestamppb.New(t.until)})
 	}
 	return all
 }
 
-// Select returns the steps, and all that the user did as a member, the newest last. That includes what they
-// did in connections that were open before, and what a region allowed that had not learnt of an early end.
-// The pieces of a terminal's recording are left out.
+// Select returns the trail's steps and everything that the user did during the membership, oldest first. This
+// includes activity on connections that were already open, and requests allowed by a region that had not yet
+// learned that the membership ended early. Terminal recording events are omitted.
 func (t *Trail) Select(found []Record) []Record {
 	named := map[string]bool{}
 	for _, r := range found {
@@ -117,7 +121,7 @@ func (t *Trail) Select(found []Record) []Record {
 		func(r Record) string { return auditread.IdentityOf(r.ID, r.Record) })
 }
 
-// OfTerminal reports whether a record is an event that means something only in a recording.
+// OfTerminal reports whether a record is a terminal event that is only meaningful within a session recording.
 func OfTerminal(r *audit.Record) bool {
 	return r.IsEvent() && slices.Contains([]string{audit.EventOutput, audit.EventInput, audit.EventResize,
 		audit.EventCut, audit.EventEnd}, r.Detail[audit.DetailEvent])

@@ -12,9 +12,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// judged lists for each kind the fields that a comparison decides by, or that have no effect on access. "*"
-// is all. A change of any other field is reported as not judged, so a new field is, too.
-var judged = map[string]string{ // never written
+// judged lists, for each resource kind, the fields that a comparison evaluates or that have no effect on
+// access. "*" means all fields. A change to any other field, including a newly added field, is reported as
+// not evaluated.
+var judged = map[string]string{ // read-only
 	"Policy": "*", "Zone": "*", "Schedule": "*",
 	"Service": "groups", "TemporaryGroup": "description webhook",
 	"Route": "hosts path identity_providers allow deny zone sensitivity tags upstreams title description for " +
@@ -25,10 +26,10 @@ var judged = map[string]string{ // never written
 		"console.hosts console.port console.viewers console.operators console.owners console.command_line",
 }
 
-// refusing are the fields by which a route refuses requests, and that a comparison does not try.
+// refusalFields lists the route fields that can refuse requests but that a comparison does not test.
 const refusing = "exact_paths allow_paths cross_origin trusted_origins cors max_staleness on_stale"
 
-// noteUnjudged lists the changes of which the comparison cannot say whether they change access.
+// noteUnjudged records the changes whose effect on access the comparison cannot determine.
 func (c *comparison) noteUnjudged(changes []*iapmeshv1.ResourceChange) error {
 	for _, ch := range changes {
 		if ch.Action == "unchanged" {
@@ -51,12 +52,12 @@ func (c *comparison) noteUnjudged(changes []*iapmeshv1.ResourceChange) error {
 
 func (c *comparison) unjudgedFields(ch *iapmeshv1.ResourceChange) ([]string, error) {
 	known := strings.Fields(judged[ch.Kind] + " kind name")
-	whole := len(ch.Before) == 0 || len(ch.After) == 0 // it is created or deleted
+	whole := len(ch.Before) == 0 || len(ch.After) == 0 // the resource is created or deleted
 	switch {
 	case slices.Contains(known, "*"):
 		return nil, nil
 	case whole && (ch.Kind == "Service" || ch.Kind == "IdentityProvider"):
-		return nil, nil // the routes say what they may open
+		return nil, nil // the routes determine their access
 	case whole && ch.Kind == "Route":
 		return c.takenOver(ch.Name)
 	}
@@ -66,7 +67,8 @@ func (c *comparison) unjudgedFields(ch *iapmeshv1.ResourceChange) ([]string, err
 	}), err
 }
 
-// takenOver compares a route that is created or deleted with those that have its addresses otherwise.
+// takenOver compares a created or deleted route with the routes that would otherwise serve its addresses, and
+// returns the refusalFields in which they differ.
 func (c *comparison) takenOver(name string) (out []string, err error) {
 	for _, r := range c.addresses(name) {
 		var specs [2][]byte
@@ -74,6 +76,7 @@ func (c *comparison) takenOver(name string) (out []string, err error) {
 		if routes[0] == nil || routes[1] == nil {
 			continue
 		}
+
 		for i, route := range routes {
 			if specs[i], err = json.Marshal(route); err != nil {
 				return nil, err
@@ -83,6 +86,7 @@ func (c *comparison) takenOver(name string) (out []string, err error) {
 		if err != nil {
 			return nil, err
 		}
+
 		out = append(out, slices.DeleteFunc(fields, func(f string) bool {
 			return !slices.Contains(strings.Fields(refusing), topField(f))
 		})...)
@@ -95,8 +99,8 @@ func topField(path string) string {
 	return top
 }
 
-// changedFields returns the paths of the fields in which two JSON objects differ, such as console.owners. An
-// empty text is an empty object.
+// changedFields returns the paths of the fields in which two JSON objects differ, such as console.owners.
+// Empty input is treated as an empty object.
 func changedFields(before, after []byte) (out []string, err error) {
 	var objects [2]map[string]json.RawMessage
 	for i, text := range [][]byte{before, after} {
@@ -106,13 +110,14 @@ func changedFields(before, after []byte) (out []string, err error) {
 			}
 		}
 	}
+
 	for _, name := range sorted(slices.AppendSeq(slices.Collect(maps.Keys(objects[0])), maps.Keys(objects[1]))) {
 		old, next := objects[0][name], objects[1][name]
 		if bytes.Equal(old, next) {
 			continue
 		}
 		inner, err := changedFields(old, next)
-		if err != nil || len(inner) == 0 { // it has no fields
+		if err != nil || len(inner) == 0 { // the value has no nested fields
 			out = append(out, name)
 		}
 		for _, field := range inner {

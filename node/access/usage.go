@@ -18,11 +18,11 @@ import (
 )
 
 const (
-	// usedWithin is the span of Access.Used.
+	// usedWithin is the period that Access.Used covers.
 	usedWithin = 30 * 24 * time.Hour
-	// maxAuditLag is how long the records of a proxy may wait for an aggregator before they count as missing.
+	// maxAuditLag is how long a proxy's records may wait for an aggregator before they are considered missing.
 	maxAuditLag = time.Minute
-	// maxProxiesNamed bounds the proxies that a note names.
+	// maxProxiesNamed is the maximum number of proxies named in a note.
 	maxProxiesNamed = 5
 )
 
@@ -31,11 +31,13 @@ type AskUsage func(
 	context.Context, *iapmeshv1.Node, *iapmeshv1.ListLastOpenedRequest,
 ) (*iapmeshv1.ListLastOpenedResponse, error)
 
-// AddUsage adds to an answer of ListAccess when its users last opened its routes, and whether they did so in
-// 30 days. route is that of the request. nodes are those of the mesh's status; nil if it is not known.
+// AddUsage annotates a ListAccess response with when each user last accessed each route, and whether that was
+// within the last 30 days. route is the route in the request. nodes are the nodes in the mesh's status, or
+// nil if the status is unknown.
 //
-// It says "not used" only if no record of these 30 days can be missing: every aggregator has answered and has
-// a log that long, and every proxy has sent its records. Otherwise resp.UsageNotes says why not.
+// Access is reported as unused only if no record from those 30 days can be missing: every aggregator has
+// responded and has a long enough log, and every proxy has sent its records. Otherwise resp.UsageNotes
+// explains why usage is unknown.
 func AddUsage(
 	ctx context.Context, resp *iapmeshv1.ListAccessResponse, route string, nodes []*iapmeshv1.NodeStatus,
 	ask AskUsage,
@@ -45,8 +47,10 @@ func AddUsage(
 	if len(requests) == 0 {
 		return
 	}
+
 	u.ask(ctx, nodes, requests, ask)
 	u.checkProxies(nodes)
+
 	from := resp.At.AsTime().Add(-usedWithin)
 	if len(u.missing) == 0 {
 		resp.LogSince = state.Stamp(u.since)
@@ -55,6 +59,7 @@ func AddUsage(
 				", which is less than 30 days ago."}
 		}
 	}
+
 	for _, a := range resp.Access {
 		at, asked := u.last[opening{a.Subject, a.Route}]
 		if !asked {
@@ -72,6 +77,7 @@ func AddUsage(
 			a.Used = iapmeshv1.AccessUsed_ACCESS_USED_NO
 		}
 	}
+
 	resp.UsageNotes = append(resp.UsageNotes, sorted(u.missing)...)
 }
 
@@ -79,14 +85,15 @@ func allowsAnyone(t *iapmeshv1.AccessTerm) bool { return !t.Deny && t.Anyone }
 
 type opening struct{ subject, route string }
 
-// usage merges the answers of the aggregators.
+// usage merges the aggregators' responses.
 type usage struct {
-	last    map[opening]time.Time // has a key for each row that is asked about
-	since   time.Time             // all aggregators have their records from then on
-	missing []string              // sentences
+	last    map[opening]time.Time // last access time, with a key for each queried row
+	since   time.Time             // all aggregators have complete records since this time
+	missing []string              // sentences that explain why records may be missing
 }
 
-// prepare returns what to ask each aggregator. Somebody who has never signed in has no records.
+// prepare returns the requests to send to each aggregator. It skips users who have never signed in, because
+// they have no records.
 func (u *usage) prepare(resp *iapmeshv1.ListAccessResponse, route string) []*iapmeshv1.ListLastOpenedRequest {
 	var requests []*iapmeshv1.ListLastOpenedRequest
 	signedIn := map[string]bool{}
@@ -117,22 +124,24 @@ func (u *usage) ask(
 		case !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR):
 		case n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE:
 			active = append(active, n)
-		default: // it may have had the only copy of what it got until then
+		default: // it may have held the only copy of earlier records
 			u.notBefore(state.Time(n.StateSince))
 		}
 	}
+
 	switch {
 	case nodes == nil:
 		u.missing = append(u.missing, "The audit log was not read because no leader is responding.")
 	case len(active) == 0:
 		u.missing = append(u.missing, "The mesh has no aggregator.")
 	}
+
 	var mu sync.Mutex
 	auditread.AskAll(active, func(n *iapmeshv1.Node) (resp *iapmeshv1.ListLastOpenedResponse, err error) {
 		for i := 0; i < len(requests) && err == nil; i++ {
 			resp, err = ask(ctx, n, requests[i])
 			mu.Lock()
-			u.add(n.Name, resp, err) // it also notes an error
+			u.add(n.Name, resp, err) // also records any error
 			mu.Unlock()
 		}
 		return resp, err
@@ -148,7 +157,7 @@ func (u *usage) notBefore(t time.Time) {
 func (u *usage) add(aggregator string, resp *iapmeshv1.ListLastOpenedResponse, err error) {
 	note := func(format string, args ...any) { u.missing = append(u.missing, fmt.Sprintf(format, args...)) }
 	switch err = legacy.Error(fault.FromStatus(err)); {
-	case fault.Is(err, fault.Conflict), fault.CodeOf(err) == diag.ErrorUnimplemented: // 0.2
+	case fault.Is(err, fault.Conflict), fault.CodeOf(err) == diag.ErrorUnimplemented: // release 0.2
 		note("Aggregator %s has no index yet. It builds one once the mesh uses the audit store "+
 			"(iapmesh enable feature audit-store).", aggregator)
 	case err != nil:
@@ -158,6 +167,7 @@ func (u *usage) add(aggregator string, resp *iapmeshv1.ListLastOpenedResponse, e
 	default:
 		u.notBefore(resp.Since.AsTime())
 	}
+
 	for _, o := range resp.GetOpened() {
 		key := opening{o.Subject, o.Route}
 		if last, asked := u.last[key]; asked && state.Time(o.At).After(last) {
@@ -166,7 +176,7 @@ func (u *usage) add(aggregator string, resp *iapmeshv1.ListLastOpenedResponse, e
 	}
 }
 
-// checkProxies notes those that may have records which no aggregator has.
+// checkProxies adds a note about proxies that may have records that no aggregator has received.
 func (u *usage) checkProxies(nodes []*iapmeshv1.NodeStatus) {
 	var names []string
 	for _, s := range nodes {
@@ -185,7 +195,7 @@ func (u *usage) checkProxies(nodes []*iapmeshv1.NodeStatus) {
 	}
 }
 
-// Unused counts the rows of access that a user has, and surely has not used in 30 days.
+// Unused counts the rows for which a user has access but has definitely not used it in the last 30 days.
 func Unused(rows []*iapmeshv1.Access) (n int) {
 	for _, a := range rows {
 		if a.Answer != iapmeshv1.AccessAnswer_ACCESS_ANSWER_NO && a.Used == iapmeshv1.AccessUsed_ACCESS_USED_NO {

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// UserName is what people call a user.
+// UserName returns a user's display name.
 func UserName(u *iapmeshv1.AccessUser) string {
 	if strings.HasSuffix(u.Subject, "/?") && u.Email == "" {
 		return "A user in " + strings.Join(u.Groups, " and ")
@@ -22,15 +22,16 @@ func UserName(u *iapmeshv1.AccessUser) string {
 	return cmp.Or(u.Email, u.Subject)
 }
 
-// DeviceName is what administrators call a device, such as laptops/C02XK1. It is empty for nil.
+// DeviceName returns a device's display name, such as laptops/C02XK1. It returns "" if d is nil.
 func DeviceName(d *iapmeshv1.Device) string { return signins.DeviceOf(d).Name() }
 
-// SignInText says how the mesh knows the groups of a user.
+// SignInText describes a user's groups and the sign-in from which the mesh knows them.
 func SignInText(u *iapmeshv1.AccessUser) string {
 	groups := GroupsText(u.Groups)
 	if u.SignedInAt == nil {
 		return "Assuming they are in only these groups: " + groups + "."
 	}
+
 	switch {
 	case u.GroupsUnknown && u.GroupsCause != "":
 		reason, _ := identity.DescribeGroupsCause(u.GroupsCause)
@@ -41,6 +42,7 @@ func SignInText(u *iapmeshv1.AccessUser) string {
 		groups += ". They are in additional groups, and the policies have since changed: their next sign-in " +
 			"will update this list"
 	}
+
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	text := fmt.Sprintf("They signed in with %s at %s. Their groups, as reported by %s at %s: %s.", provider,
 		u.SignedInAt.AsTime().Format(time.RFC3339), provider, u.CheckedAt.AsTime().Format(time.RFC3339), groups)
@@ -51,9 +53,9 @@ func SignInText(u *iapmeshv1.AccessUser) string {
 	return text
 }
 
-// StandingText follows the groups that an identity provider has named: it says in which temporary groups a
-// user is, which class and device their sign-in has, and whether the provider has ended it. Each sentence
-// begins with a space.
+// StandingText returns sentences to append to the list of a user's groups. They describe the user's temporary
+// groups, the ACR and device of their sign-in, and whether the identity provider has ended the sign-in. Each
+// sentence starts with a space.
 func StandingText(u *iapmeshv1.AccessUser) (text string) {
 	if len(u.Acr) > 0 {
 		text += " Their last sign-in has the acr " + strings.Join(u.Acr, " and ") + "."
@@ -77,7 +79,7 @@ func endedText(u *iapmeshv1.AccessUser) string {
 		"account may be disabled.", u.ProviderEndedAt.AsTime().Format(time.RFC3339), provider)
 }
 
-// MayOpenText counts a user's rows of an answer, as "can access 3 of 4 routes".
+// MayOpenText summarizes a user's rows in a response, for example "can access 3 of 4 routes".
 func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	var routes, now, later int
 	withoutSignIn := func(t *iapmeshv1.AccessTerm) bool { return !t.Deny && !t.NeedsSignIn }
@@ -94,6 +96,7 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 			later++
 		}
 	}
+
 	text := fmt.Sprintf("can access %d of %s", now, phrase.Count(routes, "route"))
 	if later > 0 {
 		provider, _, _ := strings.Cut(u.Subject, "/")
@@ -102,8 +105,8 @@ func MayOpenText(u *iapmeshv1.AccessUser, all []*iapmeshv1.Access) string {
 	return text
 }
 
-// RouteHeadline counts who may open a route, as "1 of 23 known users can access admin. 19 can activate
-// temporary access immediately, without approval".
+// RouteHeadline summarizes who can access a route, for example "1 of 23 known users can access admin. 19 can
+// activate temporary access immediately, without approval".
 func RouteHeadline(route string, resp *iapmeshv1.ListAccessResponse) string {
 	text := fmt.Sprintf("%d of %s can access %s", resp.Allowed, phrase.Count(resp.Counted, "known user"), route)
 	if n := resp.OnRequest.GetWithoutApproval(); n > 0 {
@@ -115,7 +118,7 @@ func RouteHeadline(route string, resp *iapmeshv1.ListAccessResponse) string {
 	return text
 }
 
-// ApprovalText says who must agree to a request for a group.
+// ApprovalText describes who must approve a request for a temporary group.
 func ApprovalText(g *iapmeshv1.AccessGroup) string {
 	if g.Approvals == 0 {
 		return "nobody: the user takes it"
@@ -123,7 +126,8 @@ func ApprovalText(g *iapmeshv1.AccessGroup) string {
 	return fmt.Sprintf("%d of %s", g.Approvals, strings.Join(g.Approvers, ", "))
 }
 
-// GroupsText writes out the number of groups that a record only counts: "okta/eng, and 3 others".
+// GroupsText formats a list of groups. It expands a record's trailing count of omitted groups, as in
+// "okta/eng, and 3 others".
 func GroupsText(groups []string) string {
 	i := len(groups) - 1
 	if i < 0 {
@@ -139,16 +143,17 @@ func GroupsText(groups []string) string {
 	return strings.Join(groups[:i], ", ") + ", and " + others + " others"
 }
 
-// Why says by which policies a user may open a route, and on what that depends.
+// Why describes the policies that let a user access a route, and their conditions.
 func Why(a *iapmeshv1.Access) string { return joinTerms(a, "; ", ", ") }
 
-// WhyLines is [Why] with one rule on each line.
+// WhyLines is like [Why], but puts each rule on its own line.
 func WhyLines(a *iapmeshv1.Access) string { return joinTerms(a, "\n", "\n") }
 
 func joinTerms(a *iapmeshv1.Access, separator, denySeparator string) string {
 	if a.Reason != "" {
 		return a.Reason
 	}
+
 	var allowed, denied, required []string
 	for _, term := range a.Terms {
 		when := strings.Join(term.When, " and ")
@@ -163,6 +168,7 @@ func joinTerms(a *iapmeshv1.Access, separator, denySeparator string) string {
 			allowed = append(allowed, term.Who)
 		}
 	}
+
 	text := strings.Join(allowed, separator+"or ")
 	if len(denied) > 0 {
 		text += separator + "never " + strings.Join(denied, denySeparator+"nor ")
@@ -176,5 +182,5 @@ func joinTerms(a *iapmeshv1.Access, separator, denySeparator string) string {
 	return text
 }
 
-// short cuts a text that a user or a node chose.
+// short truncates a string supplied by a user or a node.
 func short(text string) string { return phrase.Clip(text, 400) }
