@@ -1,14 +1,16 @@
-// Package acme has the leader obtain and renew the certificates that users see, and every proxy serve them
-// and answer the CA's challenges. Manager is the leader's part, Served that of proxies.
+// Package acme obtains, renews and serves the TLS certificates that users see. Manager runs on the leader and
+// talks to the CA. Served runs on every proxy, where it serves the certificates and answers the CA's
+// challenges.
 //
-// Invariants. Only the leader talks to the CA and writes. Everything lies encrypted in the replicated state,
-// as secrets whose names begin with "acme:". The account's key reaches control nodes only. Proxies answer
-// from their own view, and the CA is told to ask when all live nodes have the answer.
+// Only the leader contacts the CA and writes ACME data. All data is stored encrypted in the replicated state,
+// as secrets whose names start with "acme:". Only control nodes can decrypt the account key. Proxies answer
+// challenges from their own view, so the CA is asked to validate a challenge only after all live nodes have
+// received it.
 //
-// It leaves to others how secrets are written (node/control/secrets) and which files a node has by itself
-// (node/proxy). Why it is so: docs/decisions/0045.
+// Secrets are written by node/control/secrets, and certificates from local files are handled by node/proxy.
+// See docs/decisions/0045 for the rationale.
 //
-// Restoring into a running mesh brings back no certificates, so the leader obtains missing ones again.
+// Restoring into a running mesh does not restore certificates, so the leader obtains missing ones again.
 package acme
 
 import (
@@ -38,94 +40,100 @@ import (
 )
 
 const (
-	lookEach = time.Second // whether this node leads
+	lookEach = time.Second // how often to check whether this node is the leader
 
-	// The bounds of the pause after a failure. CAs limit how often the verification of a host may fail.
+	// shortestPause and longestPause limit the backoff after a failure. CAs rate-limit failed validations of a
+	// host.
 	shortestPause, longestPause = time.Minute, 6 * time.Hour
 )
 
-// renewEach is how often certmagic looks which certificates are due. Tests shorten it.
+// renewEach is how often certmagic checks for certificates that are due for renewal. Tests shorten it.
 var renewEach = time.Minute
 
-// views is what both parts follow; state.Source is one.
+// views provides the node's view and signals changes to it. It is implemented by state.Source.
 type views interface {
 	Load() *state.View
 	Changed() <-chan struct{}
 }
 
-// opener opens what a recipient group's members share; seal.Member is one.
+// opener decrypts a recipient group's secrets. It is implemented by seal.Member.
 type opener interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// writer changes secrets of the replicated state. secrets.Service is one.
+// writer modifies secrets in the replicated state. It is implemented by secrets.Service.
 type writer interface {
-	// CatchUp requires that this node leads, and makes its view as new as all that was committed.
+	// CatchUp waits until this node's view includes everything that has been committed. It fails unless this
+	// node is the leader.
 	CatchUp(ctx context.Context) error
-	// PutACME returns when this node's view has the value; with everywhere, when all live nodes have it.
+	// PutACME stores a secret, and returns once this node's view has it. If everywhere is true, it waits until
+	// all live nodes have it.
 	PutACME(ctx context.Context, group, name string, value []byte, everywhere bool) error
 	DeleteACME(ctx context.Context, group string, names []string) error
 }
 
 // Config configures a Manager. Fields are required unless their comment says otherwise.
 type Config struct {
-	Leading func() (store.Term, time.Time) // in which this node leads; 0: it does not lead
+	Leading func() (store.Term, time.Time) // returns this node's term as leader, or 0
 	Views   views
 	Opener  opener
 	Writer  writer
-	DNS     DNS // the zero value: hosts are verified at the proxies
-	// Record writes to the audit log that there is a new certificate for a host.
+	DNS     DNS // if zero, the CA validates hosts at the proxies instead
+	// Record writes an audit record for a host's new certificate.
 	Record func(ctx context.Context, host string)
 	Logger *slog.Logger
 }
 
-// Manager obtains and renews certificates while its node leads.
+// Manager obtains and renews certificates while its node is the leader.
 type Manager struct {
 	cfg     Config
-	pause   time.Duration // the shortest one after a failure
+	pause   time.Duration // minimum backoff after a failure
 	mu      sync.Mutex
 	failing map[string]*iapmeshv1.Warning // by host; guarded by mu
 }
 
-// New makes a Manager.
+// New returns a Manager.
 func New(cfg Config) *Manager {
 	return &Manager{cfg: cfg, pause: shortestPause, failing: map[string]*iapmeshv1.Warning{}}
 }
 
-// Warnings says for which hosts there is no new certificate, for the status of the mesh.
+// Warnings returns a mesh status warning for each host whose certificate cannot be obtained or renewed.
 func (m *Manager) Warnings() []*iapmeshv1.Warning {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return slices.Collect(maps.Values(m.failing))
 }
 
-// work is for what certificates are obtained, and how. The zero value: for nothing.
+// work specifies which certificates to manage, and with which settings. The zero value means that there is
+// nothing to manage.
 type work struct {
 	term     store.Term
-	group    uint32 // version of the proxies' key: when it changes, new certificates may be due
+	group    uint32 // version of the proxies' key; a change may require new certificates
 	settings resource.ACME
 	hosts    []string
-	hmacKey  []byte // of the external account, encrypted: one that was corrected is tried at once
+	hmacKey  []byte // encrypted external account key; a change triggers an immediate retry
 }
 
-// due is what this node has to do now.
+// due returns the work that this node should be doing now.
 func (m *Manager) due() work {
 	term, _ := m.cfg.Leading()
 	v := m.cfg.Views.Load()
 	if term == 0 || v == nil || v.Config == nil || v.Config.Settings == nil || v.Config.Settings.ACME == nil {
 		return work{}
 	}
+
 	group := v.Keyring.Groups[keyring.GroupProxies]
 	if group == nil || reencrypting(v, group) {
 		return work{}
 	}
+
 	w := work{term: term, group: group.Version, settings: *v.Config.Settings.ACME,
 		hosts: v.Config.ACMEHosts(m.cfg.DNS.On())}
 	name := keyring.UserSecret(w.settings.ExternalAccount.HMACKey.Secret)
 	if secret := v.Keyring.Secrets[keyring.GroupProxies+"/"+name]; secret != nil {
 		w.hmacKey = secret.Ciphertext
 	}
-	if w.settings.DirectoryURL == "" { // a public CA issues none for names such as app.localhost
+	if w.settings.DirectoryURL == "" { // public CAs do not issue for names such as app.localhost
 		w.hosts = slices.DeleteFunc(w.hosts, func(h string) bool {
 			return !certmagic.SubjectQualifiesForPublicCert(h)
 		})
@@ -133,8 +141,9 @@ func (m *Manager) due() work {
 	return w
 }
 
-// reencrypting reports whether the leader still has to encrypt certificates with the proxies' new key. Only
-// then does it delete the notes on those that must be replaced, and certmagic looks for notes when it begins.
+// reencrypting reports whether the leader still has to re-encrypt certificates with the proxies' new key. The
+// leader deletes the metadata of certificates that must be replaced only at that point, and certmagic reads
+// the metadata when it starts.
 func reencrypting(v *state.View, proxies *keyring.RecipientGroup) bool {
 	if len(proxies.EarlierKeys) == 0 {
 		return false
@@ -148,7 +157,8 @@ func reencrypting(v *state.View, proxies *keyring.RecipientGroup) bool {
 	return false
 }
 
-// Run obtains and renews until ctx ends. What changes the hosts or the settings begins anew.
+// Run obtains and renews certificates until ctx is canceled. It restarts certmagic whenever the hosts or the
+// settings change.
 func (m *Manager) Run(ctx context.Context) error {
 	var now work
 	stop := func() {}
@@ -165,7 +175,7 @@ func (m *Manager) Run(ctx context.Context) error {
 	return nil
 }
 
-// begin has certmagic manage the hosts until stop is called.
+// start runs certmagic for the hosts in w until stop is called.
 func (m *Manager) begin(ctx context.Context, w work) (stop func()) {
 	if w.term == 0 {
 		return func() {}
@@ -182,8 +192,8 @@ func (m *Manager) begin(ctx context.Context, w work) (stop func()) {
 	}
 }
 
-// retry calls try until it succeeds or ctx ends, and reports each failure for the hosts. The pause is half as
-// long as the failures have lasted.
+// retry calls try until it succeeds or ctx is canceled, and reports each failure for all of the hosts. The
+// delay between attempts is half the time since the first attempt.
 func (m *Manager) retry(ctx context.Context, hosts []string, try func() error) {
 	for began := time.Now(); ctx.Err() == nil; {
 		err := try()
@@ -201,20 +211,23 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 	if err := m.cfg.Writer.CatchUp(ctx); err != nil {
 		return err
 	}
+
 	l, err := unused(ctx)
 	if err != nil {
 		return err
 	}
 	defer l.Close()
 	port := l.Addr().(*net.TCPAddr).Port
+
 	files := &storage{Config: m.cfg, group: w.group, locks: map[string]chan struct{}{}}
 	var config *certmagic.Config
 	cache := certmagic.NewCache(certmagic.CacheOptions{
 		GetConfigForCert:   func(certmagic.Certificate) (*certmagic.Config, error) { return config, nil },
 		RenewCheckInterval: renewEach, Logger: zap.NewNop(),
 	})
-	// Stop waits for the CA's answers about all certificates, and nothing ends that: this node must not wait.
+	// Call Stop in a goroutine: it waits for the CA's responses for all certificates and cannot be canceled.
 	defer func() { go cache.Stop() }()
+
 	template := certmagic.Config{Storage: files, DisableStorageCheck: true,
 		OCSP: certmagic.OCSPConfig{DisableStapling: true}, OnEvent: m.log, Logger: zap.NewNop()}
 	config = certmagic.New(cache, template)
@@ -222,12 +235,15 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 	config.Issuers = []certmagic.Issuer{issuer}
 	template.Issuers = []certmagic.Issuer{oneAttempt{issuer}}
 	first := certmagic.New(cache, template)
+
 	outgoing, err := files.tidy(ctx, issuer.IssuerKey(), w.hosts)
 	if err != nil {
 		return err
 	}
+
 	for _, host := range w.hosts {
-		// Nobody waits for these either: they clean up at the CA and in DNS, also after ctx has ended.
+		// These goroutines are not awaited either, because they clean up at the CA and in DNS even after ctx is
+		// canceled.
 		go m.retry(ctx, []string{host}, func() error {
 			if err := m.obtain(ctx, first, config, host); err != nil {
 				return err
@@ -239,25 +255,26 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 	return nil
 }
 
-// obtain has first obtain a certificate for a host if there is none, and renewing renew it from then on.
+// obtain obtains a certificate for host using the config first, unless one already exists. It then hands the
+// certificate to the config renewing for future renewals.
 func (m *Manager) obtain(ctx context.Context, first, renewing *certmagic.Config, host string) error {
 	stored := first.Storage.Exists(ctx, certmagic.StorageKeys.SiteMeta(first.Issuers[0].IssuerKey(), host))
-	if err := first.ObtainCertAsync(ctx, host); err != nil { // it returns when it is done
+	if err := first.ObtainCertAsync(ctx, host); err != nil { // blocks despite its name
 		return err
 	}
 	m.succeeded(host)
-	if stored { // it may be due already
+	if stored { // it may already be due for renewal
 		if err := renewing.ManageAsync(ctx, []string{host}); err != nil {
 			return err
 		}
 	}
-	// certmagic renews what is in its cache. ManageAsync leaves out a host that a wildcard covers.
+	// certmagic only renews cached certificates, and ManageAsync skips a host that is covered by a wildcard.
 	_, err := renewing.CacheManagedCertificate(ctx, host)
 	return err
 }
 
-// unused listens on a port for certmagic, which would otherwise answer challenges there itself: it leaves a
-// port alone on which somebody listens. Proxies answer them.
+// occupyPort listens on a port to be passed to certmagic, so that certmagic does not answer challenges
+// itself: it leaves a port alone if it is already in use. The proxies answer the challenges instead.
 func unused(ctx context.Context) (net.Listener, error) {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -277,7 +294,7 @@ func unused(ctx context.Context) (net.Listener, error) {
 	return l, nil
 }
 
-// log says what certmagic has done.
+// log handles certmagic's events, and records successes and failures.
 func (m *Manager) log(ctx context.Context, event string, data map[string]any) error {
 	host := fmt.Sprint(data["identifier"])
 	switch event {
@@ -286,7 +303,7 @@ func (m *Manager) log(ctx context.Context, event string, data map[string]any) er
 		m.cfg.Record(ctx, host)
 		m.cfg.Logger.Info("certificate obtained", "host", data["identifier"], "issuer", data["issuer"])
 	case "cert_failed":
-		if err, _ := data["error"].(error); !errors.As(err, new(certmagic.ErrNoRetry)) { // retry reports those
+		if err, _ := data["error"].(error); !errors.As(err, new(certmagic.ErrNoRetry)) { // reported by retry
 			m.failed(ctx, host, err)
 		}
 	}
@@ -299,34 +316,35 @@ func (m *Manager) succeeded(host string) {
 	delete(m.failing, host)
 }
 
-// failed says in the status and in the log why there is no new certificate for a host.
+// failed reports in the mesh status and the log why a certificate for host could not be obtained.
 func (m *Manager) failed(ctx context.Context, host string, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if ctx.Err() != nil { // another leader continues, or this one with other settings
+	if ctx.Err() != nil { // leadership or the settings have changed
 		return
 	}
 	since := timestamppb.Now()
 	if before := m.failing[host]; before != nil {
 		since = before.Since
 	}
-	// A new one, because a status may still hold the last.
+	// Allocate a new warning, because a status may still refer to the previous warning.
 	m.failing[host] = &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE, Subject: host,
 		Since: since, Text: fmt.Sprintf("cannot obtain a certificate for %s; the leader will retry: %.300s", host,
 			fmt.Sprint(err))}
 	m.cfg.Logger.Warn("no certificate obtained; the leader tries again", "host", host, "error", err)
 }
 
-// secretOf names the secret that holds a file of certmagic's.
+// secretOf returns the name of the secret that stores a certmagic file.
 func secretOf(key string) string { return keyring.SecretACME + strings.ReplaceAll(key, "/", ":") }
 
-// keyOf is the file that a secret holds; ours is false if it holds none. certmagic's names have no colons.
+// keyOf returns the certmagic key of the file stored in a secret. ours is false if the secret is not a
+// certmagic file. The mapping is reversible because certmagic keys contain no colons.
 func keyOf(secret string) (key string, ours bool) {
 	key, ours = strings.CutPrefix(secret, keyring.SecretACME)
 	return strings.ReplaceAll(key, ":", "/"), ours
 }
 
-// groupOf is who may read a file of certmagic's.
+// groupOf returns the recipient group that may read a certmagic file.
 func groupOf(key string) string {
 	if isChallenge(key) || strings.HasPrefix(key, "certificates/") &&
 		(strings.HasSuffix(key, ".crt") || strings.HasSuffix(key, ".key")) {
@@ -335,5 +353,5 @@ func groupOf(key string) string {
 	return keyring.GroupControl
 }
 
-// isChallenge reports whether a file of certmagic's says how a challenge is answered.
+// isChallenge reports whether a certmagic file holds the response to a challenge.
 func isChallenge(key string) bool { return strings.Contains(key, "/challenge_tokens/") }

@@ -19,22 +19,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// DNS says how the leader writes the records by which a CA verifies hosts (DNS-01): by RFC 2136 at Server, or
-// by Command. The zero value: not at all.
+// DNS configures how the leader writes the DNS records for DNS-01 challenges: either with RFC 2136 updates to
+// Server, or by running Command. The zero value disables DNS-01.
 type DNS struct {
-	Server string `yaml:"server"` // host:port of the zone's primary
-	// The TSIG key (hmac-sha256): its name, and its value in base64.
+	Server string `yaml:"server"` // host:port of the zone's primary name server
+	// KeyName and Key are the name and the base64-encoded value of the TSIG key (hmac-sha256).
 	KeyName string                `yaml:"key_name"`
 	Key     credential.Credential `yaml:"key"`
-	// A program and its arguments. It is called with three more: present or cleanup, the name of the TXT record,
-	// and its value. It returns when all name servers of the zone answer so.
+	// Command is a program and its arguments. Three more arguments are appended: "present" or "cleanup", the
+	// name of the TXT record, and its value. The program must exit only after all of the zone's name servers
+	// reflect the change.
 	Command []string `yaml:"command"`
 }
 
-// On reports whether records can be written.
+// On reports whether DNS-01 is configured.
 func (d DNS) On() bool { return d.Server != "" || len(d.Command) > 0 }
 
-// Validate reports all that is wrong, as of the field.
+// Validate returns all errors in the configuration, with field as the prefix of their field paths.
 func (d DNS) Validate(field string) []error {
 	var errs []error
 	switch {
@@ -57,16 +58,16 @@ func (d DNS) Validate(field string) []error {
 	return errs
 }
 
-// How long things may take.
+// Timeouts and intervals for DNS challenges.
 const (
 	commandWithin = 10 * time.Minute
 	queryWithin   = 10 * time.Second
-	copiedWithin  = 2 * time.Minute // to all name servers of the zone
+	copiedWithin  = 2 * time.Minute // propagation to all of the zone's name servers
 	askEach       = 2 * time.Second
 	killGrace     = 5 * time.Second
 )
 
-// records is acmez's solver for DNS-01.
+// records is the acmez solver for DNS-01 challenges.
 type records struct{ DNS }
 
 var _ interface {
@@ -89,6 +90,7 @@ func (d records) change(ctx context.Context, action string, c acme.Challenge) er
 	if len(d.Command) > 0 {
 		return d.run(ctx, action, name, value)
 	}
+
 	zone, err := d.zone(ctx, name)
 	if err != nil {
 		return err
@@ -97,12 +99,14 @@ func (d records) change(ctx context.Context, action string, c acme.Challenge) er
 	if err != nil {
 		return err
 	}
+
 	m, rr := new(dns.Msg).SetUpdate(zone), []dns.RR{txt(name, value)}
 	if action == "present" {
 		m.Insert(rr)
 	} else {
 		m.Remove(rr)
 	}
+
 	signer := strings.ToLower(dns.Fqdn(d.KeyName))
 	m.SetTsig(signer, dns.HmacSHA256, 300, time.Now().Unix())
 	client := &dns.Client{Net: "tcp", Timeout: queryWithin, TsigSecret: map[string]string{signer: key}}
@@ -131,7 +135,7 @@ func ask(ctx context.Context, server, name string, kind uint16) (*dns.Msg, error
 	return answer, nil
 }
 
-// zone asks the server in which of its zones a name is.
+// zone queries the server for the zone that contains name.
 func (d records) zone(ctx context.Context, name string) (string, error) {
 	answer, err := ask(ctx, d.Server, name, dns.TypeSOA)
 	if err != nil {
@@ -146,12 +150,13 @@ func (d records) zone(ctx context.Context, name string) (string, error) {
 		"primary name server", d.Server, name)
 }
 
-// Wait implements acmez.Waiter. It returns when all name servers of the zone have the record: the CA can ask
-// any. After two minutes, the CA may try.
+// Wait implements acmez.Waiter. It waits until all of the zone's name servers have the record, because the CA
+// may query any of them. After two minutes, it lets the CA try anyway.
 func (d records) Wait(ctx context.Context, c acme.Challenge) error {
 	if d.Server == "" {
 		return nil
 	}
+
 	name, value := c.DNS01TXTRecordName(), c.DNS01KeyAuthorization()
 	zone, err := d.zone(ctx, name)
 	if err != nil {
@@ -161,6 +166,7 @@ func (d records) Wait(ctx context.Context, c acme.Challenge) error {
 	if err != nil {
 		return err
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, copiedWithin)
 	defer cancel()
 	tick := time.NewTicker(askEach)
@@ -184,7 +190,7 @@ func has(ctx context.Context, server, name, value string) bool {
 	})
 }
 
-// run has the program change a record.
+// run runs the configured command to create or delete a record.
 func (d records) run(ctx context.Context, action, name, value string) error {
 	ctx, cancel := context.WithTimeout(ctx, commandWithin)
 	defer cancel()

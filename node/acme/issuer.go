@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// issuer makes the client of the CA. port is the one that unused has taken.
+// issuer returns the ACME client for the CA. port is the port that occupyPort listens on.
 func (m *Manager) issuer(config *certmagic.Config, settings resource.ACME, port int) *certmagic.ACMEIssuer {
 	template := certmagic.ACMEIssuer{CA: settings.Directory(), Email: settings.Email, Agreed: true,
 		ListenHost: "127.0.0.1", AltHTTPPort: port, AltTLSALPNPort: port, Logger: zap.NewNop()}
@@ -28,8 +28,9 @@ func (m *Manager) issuer(config *certmagic.Config, settings resource.ACME, port 
 	}
 	if settings.CA != "" {
 		template.TrustedRoots = x509.NewCertPool()
-		template.TrustedRoots.AppendCertsFromPEM([]byte(settings.CA)) // Validate has seen it
+		template.TrustedRoots.AppendCertsFromPEM([]byte(settings.CA)) // already checked by Validate
 	}
+
 	if external := settings.ExternalAccount; external.KeyID != "" {
 		// Only a new account needs the key, so renewals do not depend on it.
 		template.NewAccountFunc = func(
@@ -39,15 +40,17 @@ func (m *Manager) issuer(config *certmagic.Config, settings resource.ACME, port 
 			return account, err
 		}
 	}
+
 	issuer := certmagic.NewACMEIssuer(config, template)
-	// Otherwise certmagic tries again at Let's Encrypt's staging CA, and gives up for good if only that one
-	// works. With CA as the value, it would not say which certificate a renewal replaces, which exempts the
-	// renewal from rate limits.
+	// Clear TestCA. Otherwise certmagic retries against Let's Encrypt's staging CA, and gives up permanently if
+	// only the staging CA works. Setting TestCA to CA would stop certmagic from declaring which certificate a
+	// renewal replaces, and so lose the renewal's exemption from rate limits.
 	issuer.TestCA = ""
 	return issuer
 }
 
-// binding opens the HMAC key of an external account. It takes both alphabets of base64, also with padding.
+// binding decrypts the HMAC key of an external account and returns the account binding. It accepts standard
+// and URL-safe base64, with or without padding.
 func (m *Manager) binding(external resource.ExternalAccount) (*acme.EAB, error) {
 	name := external.HMACKey.Secret
 	secret, err := m.cfg.Opener.Open(m.cfg.Views.Load().Keyring, keyring.GroupProxies, keyring.UserSecret(name))
@@ -68,8 +71,9 @@ func (m *Manager) binding(external resource.ExternalAccount) (*acme.EAB, error) 
 	return &acme.EAB{KeyID: external.KeyID, MACKey: key}, nil
 }
 
-// oneAttempt leaves further attempts to Manager.retry: certmagic gives up on a missing certificate after 30
-// days. It is not for renewals, where certmagic never gives up and needs its own type of issuer.
+// oneAttempt is an issuer that disables certmagic's retries and leaves them to Manager.retry, because
+// certmagic gives up on a missing certificate after 30 days. It is not used for renewals, where certmagic
+// never gives up and requires its own issuer type.
 type oneAttempt struct{ *certmagic.ACMEIssuer }
 
 // Issue implements certmagic.Issuer.

@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Served is what a proxy serves of the certificates and challenges in the replicated state.
+// Served provides a proxy with the certificates and ACME challenge responses in the replicated state.
 type Served struct {
 	opener opener
 	logger *slog.Logger
@@ -24,20 +24,21 @@ type Served struct {
 }
 
 type table struct {
-	secrets    map[string]*keyring.Secret  // from which this was read, by certmagic's key
-	byKey      map[string]*tls.Certificate // by the key of the certificate's file
-	byName     map[string]*tls.Certificate // names and "*.example.com"
+	secrets    map[string]*keyring.Secret  // source of this table, by certmagic key
+	byKey      map[string]*tls.Certificate // by certmagic key of the certificate file
+	byName     map[string]*tls.Certificate // by DNS name, including wildcards
 	challenges []acme.Challenge
 }
 
-// NewServed makes a Served that has nothing before Follow.
+// NewServed returns a Served that is empty until Follow is called.
 func NewServed(o opener, logger *slog.Logger) *Served {
 	s := &Served{opener: o, logger: logger}
 	s.table.Store(&table{})
 	return s
 }
 
-// Follow serves what the view holds, when it returns. Calls must not overlap.
+// Follow loads the certificates and challenges in a view. They are being served by the time it returns.
+// Follow must not be called concurrently.
 func (s *Served) Follow(v *state.View) {
 	old := s.table.Load()
 	t := &table{secrets: map[string]*keyring.Secret{}, byKey: map[string]*tls.Certificate{},
@@ -53,6 +54,7 @@ func (s *Served) Follow(v *state.View) {
 	if same && len(old.secrets) == len(t.secrets) {
 		return
 	}
+
 	for key, secret := range t.secrets {
 		if isChallenge(key) {
 			var c acme.Challenge
@@ -63,6 +65,7 @@ func (s *Served) Follow(v *state.View) {
 			}
 			t.challenges = append(t.challenges, c)
 		}
+
 		site, certificate := strings.CutSuffix(key, ".crt")
 		if !certificate || t.secrets[site+".key"] == nil {
 			continue
@@ -71,11 +74,12 @@ func (s *Served) Follow(v *state.View) {
 		if old.secrets[key] != secret || old.secrets[site+".key"] != t.secrets[site+".key"] {
 			if next, err := s.read(v, secret.Name, t.secrets[site+".key"].Name); err == nil {
 				pair = next
-			} else if pair == nil { // in a renewal, the next key comes before its certificate
+			} else if pair == nil { // during a renewal, the new key arrives before its certificate
 				s.logger.Warn("cannot read a certificate", "key", key, "error", err)
 				continue
 			}
 		}
+
 		t.byKey[key] = pair
 		for _, name := range pair.Leaf.DNSNames {
 			if have := t.byName[name]; have == nil || have.Leaf.NotAfter.Before(pair.Leaf.NotAfter) {
@@ -99,12 +103,12 @@ func (s *Served) read(v *state.View, certificate, key string) (*tls.Certificate,
 	return &pair, err
 }
 
-// Certificate returns the certificate with a name, such as app.example.com or *.example.com; nil if there is
+// Certificate returns the certificate for a name such as app.example.com or *.example.com, or nil if there is
 // none.
 func (s *Served) Certificate(name string) *tls.Certificate { return s.table.Load().byName[name] }
 
-// Challenge returns how a handshake of TLS-ALPN-01 (RFC 8737) is answered; nil if it is none, or nobody
-// expects it.
+// Challenge returns the TLS configuration that answers a TLS-ALPN-01 challenge (RFC 8737). It returns nil if
+// the handshake is not such a challenge, or if no matching challenge is pending.
 func (s *Served) Challenge(hello *tls.ClientHelloInfo) *tls.Config {
 	if !slices.Equal(hello.SupportedProtos, []string{acmez.ACMETLS1Protocol}) {
 		return nil
@@ -121,7 +125,7 @@ func (s *Served) Challenge(hello *tls.ClientHelloInfo) *tls.Config {
 	return nil
 }
 
-// Handler answers HTTP-01 (RFC 8555, 8.3), and leaves all other requests to next.
+// Handler answers HTTP-01 challenges (RFC 8555, section 8.3), and passes all other requests to next.
 func (s *Served) Handler(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, c := range s.table.Load().challenges {

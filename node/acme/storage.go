@@ -18,23 +18,23 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// storage is certmagic's, in the replicated state. Its locks are those of this process: only the leader has
-// certmagic run.
+// storage implements certmagic.Storage on the replicated state. Its locks are local to the process, because
+// only the leader runs certmagic.
 type storage struct {
 	Config
-	group uint32 // version of the proxies' key when certmagic began
+	group uint32 // version of the proxies' key when certmagic started
 	mu    sync.Mutex
-	locks map[string]chan struct{} // closed when the lock is free again; guarded by mu
+	locks map[string]chan struct{} // each channel is closed on unlock; guarded by mu
 }
 
 var _ certmagic.Storage = (*storage)(nil)
 
-// find returns the secret of a file; nil if there is none.
+// find returns the secret that stores a file, or nil if there is none.
 func (s *storage) find(key string) *keyring.Secret {
 	return s.Views.Load().Keyring.Secrets[groupOf(key)+"/"+secretOf(key)]
 }
 
-// keys lists all files at and below a key.
+// keys returns the keys of all files at or below the given key.
 func (s *storage) keys(below string) []string {
 	below = strings.TrimSuffix(below, "/")
 	var keys []string
@@ -48,20 +48,23 @@ func (s *storage) keys(below string) []string {
 	return keys
 }
 
-// finishWithin is how long a write may go on after certmagic was stopped.
+// finishWithin is how long a write may continue after certmagic is stopped.
 const finishWithin = 10 * time.Second
 
-// finishing outlives ctx: certmagic writes a private key, then its certificate. If it is stopped between
-// them, it deletes the key, and no proxy can serve the host.
+// finishing returns a context that outlives ctx. certmagic writes a private key and then its certificate. If
+// it were interrupted in between, it would delete the key, and no proxy could serve the host.
 func finishing(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.WithoutCancel(ctx), finishWithin)
 }
 
-// Store implements certmagic.Storage. The CA asks for a challenge next, any node: all must have it.
+// Store implements certmagic.Storage. For a challenge, it waits until all nodes have the value, because the
+// CA may contact any of them.
 func (s *storage) Store(ctx context.Context, key string, value []byte) error {
 	if strings.HasPrefix(key, "certificates/") && strings.HasSuffix(key, ".json") &&
 		s.Views.Load().Keyring.Groups[keyring.GroupProxies].Version != s.group {
-		return nil // a proxy that was revoked meanwhile may have the private key: without notes, there is another
+		// A proxy that was revoked in the meantime may have the private key. Without the metadata, certmagic
+		// obtains a new certificate.
+		return nil
 	}
 	if !isChallenge(key) {
 		var cancel context.CancelFunc
@@ -161,15 +164,17 @@ func (s *storage) Unlock(_ context.Context, name string) error {
 	return nil
 }
 
-// tidy deletes challenges that a former leader has left, and the certificates of hosts that are no longer
-// wanted. Those of an earlier issuer stay until there is one of the present issuer. If a former leader has
-// written a new private key but not its certificate, the notes go, so that certmagic obtains both anew.
-// Unwanted certificates that may still serve a wanted host stay until they are replaced: see handover.
+// tidy deletes challenges left by a former leader, and the certificates of hosts that are no longer wanted.
+// Certificates from an earlier issuer are kept until the current issuer has issued a replacement. If a former
+// leader wrote a new private key but not its certificate, the metadata is deleted so that certmagic obtains
+// both again. Unwanted certificates that may still serve a wanted host are kept until they are replaced; see
+// handover.
 func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) (handover, error) {
 	wanted := map[string]bool{}
 	for _, host := range hosts {
 		wanted[certmagic.StorageKeys.Safe(host)] = true
 	}
+
 	var old []string
 	outgoing := handover{}
 	for _, key := range s.keys("") {
@@ -181,6 +186,7 @@ func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) (hand
 		if len(part) != 4 || part[0] != "certificates" {
 			continue
 		}
+
 		mine := certmagic.StorageKeys.CertsPrefix(issuer)
 		if !wanted[part[2]] {
 			outgoing[key] = replacements(issuer, part[2], wanted)
@@ -194,7 +200,7 @@ func (s *storage) tidy(ctx context.Context, issuer string, hosts []string) (hand
 	return outgoing, s.delete(ctx, append(outgoing.replaced(s), old...))
 }
 
-// torn reports whether a certificate and its private key do not belong together.
+// torn reports whether a certificate does not match its private key.
 func (s *storage) torn(ctx context.Context, site string) bool {
 	chain, err := s.Load(ctx, site+".crt")
 	if err != nil {

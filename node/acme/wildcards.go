@@ -8,9 +8,10 @@ import (
 	"github.com/caddyserver/certmagic"
 )
 
-// handover keeps other routes' hosts served when a wildcard route is added or removed. A wildcard certificate
-// replaces the certificates of the hosts that it covers, and the reverse, but issuance takes time and can
-// fail. The map has the files of the outgoing certificates, each with the certificates that replace it.
+// handover keeps the hosts of other routes served while a wildcard route is added or removed. A wildcard
+// certificate replaces the certificates of the hosts that it covers, and vice versa, but issuance takes time
+// and can fail. The map is keyed by the files of the outgoing certificates, and its values are the
+// replacement certificates.
 type handover map[string][]string
 
 // replacements returns the storage keys of the wanted certificates that overlap with an unwanted certificate.

@@ -1,12 +1,12 @@
-// Package assertion tells applications who the user is. It signs the token (ES256) that each request
-// carries to its application, and publishes the keys with which applications verify it.
+// Package assertion tells applications who the user is. It signs the ES256 JWT that is forwarded to the
+// application with each request, and publishes the keys with which applications verify it.
 //
-// Invariants. Each region and route selector has its own key, which only the nodes of its recipient group
-// can decrypt. An application sees only the keys of nodes that serve its own host, so a node that joined
-// for one application cannot sign for another. A token is used again for 60 % of its lifetime, but never
-// after its key has changed state.
+// Each combination of region and route selector has its own key, which only the nodes in its recipient group
+// can decrypt. An application sees only the keys of nodes that serve its own host, so a node that joined for
+// one application cannot sign for another. A token is reused for 60% of its lifetime, but never after its key
+// has changed state.
 //
-// It leaves to others who may call (policy) and what else a request carries (node/proxy).
+// Authorization is handled by package policy, and the other request headers by node/proxy.
 package assertion
 
 import (
@@ -29,41 +29,43 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Header carries the assertion to every application; a route may name further ones.
+// Header is the request header that carries the assertion to every application. A route may configure
+// additional headers.
 const Header = "X-Iapmesh-Jwt-Assertion"
 
-// reuseFor is how long a token is used again: an application that clocks differ from still has 40 % of its
-// life.
+// reuseFor is how long a token is reused. The remaining 40% of its lifetime allows for clock skew at the
+// application.
 const reuseFor = keyring.AssertionTokenLife * 6 / 10
 
-// maxLine is how long a header may be for many applications: the default of nginx, Apache and gunicorn.
+// maxLine is the longest header line that many applications accept. It is the default limit in nginx, Apache
+// and gunicorn.
 const maxLine = 8 << 10
 
-// Subject is who is asserted. Identity is read and kept, never changed.
+// Subject is the user that an assertion describes. The Issuer retains Identity and never modifies it.
 type Subject struct {
 	Identity *identity.Identity
-	Session  string // sid; empty for a caller without one
-	// Until is when the first temporary group that the application is told ends. No token is valid for longer.
-	// Zero: there is none.
+	Session  string // the sid claim; empty if the caller has no session
+	// Until is the earliest expiry of the temporary groups that are reported to the application, or zero if
+	// there are none. No token is valid beyond it.
 	Until time.Time
 }
 
-// Config is an Issuer's. Node and Secrets are required.
+// Config configures an Issuer. Node and Secrets are required.
 type Config struct {
-	Node       string // id of this node
+	Node       string // this node's ID
 	Secrets    Secrets
 	Now        func() time.Time      // default time.Now
-	Logger     *slog.Logger          // nil: no log
-	Registerer prometheus.Registerer // nil: no metrics
-	CacheSize  int                   // tokens; default 16,384
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, metrics are not registered
+	CacheSize  int                   // number of tokens; default 16,384
 }
 
-// Secrets opens what is encrypted to this node; seal.Member is one.
+// Secrets decrypts the secrets that are encrypted for this node. It is implemented by seal.Member.
 type Secrets interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// Issuer issues assertions. It is safe for concurrent use, and takes no lock.
+// Issuer issues assertions. It is lock-free and safe for concurrent use.
 type Issuer struct {
 	cfg     Config
 	key     signer
@@ -71,7 +73,7 @@ type Issuer struct {
 	metrics *metrics
 }
 
-// NewIssuer makes an Issuer.
+// NewIssuer returns an Issuer.
 func NewIssuer(cfg Config) *Issuer {
 	fallback.Clock(&cfg.Now)
 	fallback.Logger(&cfg.Logger)
@@ -81,10 +83,10 @@ func NewIssuer(cfg Config) *Issuer {
 	}
 }
 
-// Assertion is what an application learns about a user.
+// Assertion is a signed token that identifies a user to an application.
 type Assertion struct {
 	Token  string
-	Groups []string // that the token names; not to be changed
+	Groups []string // groups listed in the token; must not be modified
 }
 
 type claims struct {
@@ -93,25 +95,25 @@ type claims struct {
 	Subject  string   `json:"sub"`
 	Email    string   `json:"email,omitempty"`
 	Name     string   `json:"name,omitempty"`
-	Groups   []string `json:"groups"` // [] never null
+	Groups   []string `json:"groups"` // encoded as [] if empty, never as null
 	Partial  bool     `json:"groups_incomplete,omitempty"`
 	Session  string   `json:"sid,omitempty"`
 	ID       string   `json:"jti"`
 	IssuedAt int64    `json:"iat"`
 	Expires  int64    `json:"exp"`
 
-	ACR    string  `json:"acr,omitempty"` // a string, as in OpenID Connect; several have spaces between them
+	ACR    string  `json:"acr,omitempty"` // a string, as in OpenID Connect; space-separated if several
 	Device *Device `json:"device,omitempty"`
 }
 
-// Device is what applications learn about a managed device.
+// Device describes a managed device to applications.
 type Device struct {
 	Authority string `json:"authority"`
 	ID        string `json:"id"`
 	Serial    string `json:"serial"`
 }
 
-// DeviceOf is nil for a user who has shown no device.
+// DeviceOf returns the user's managed device, or nil if the user has not presented one.
 func DeviceOf(who *identity.Identity) *Device {
 	if who.Device == nil {
 		return nil
@@ -119,8 +121,8 @@ func DeviceOf(who *identity.Identity) *Device {
 	return &Device{Authority: who.Device.Authority, ID: who.Device.ID, Serial: who.Device.Serial}
 }
 
-// For returns the assertion for the application behind a route, for a request to host (lower case, without
-// port). Unavailable: this node has no key to sign with, or cannot open it, in this view.
+// For returns the assertion for a request to host (lowercase, without a port) on a route. It returns
+// Unavailable if the view has no signing key for this node, or if the node cannot decrypt the key.
 func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host string) (Assertion, error) {
 	settings := view.Config.Settings
 	if settings == nil || settings.Issuer == "" {
@@ -131,8 +133,9 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 	if key.err != nil {
 		return Assertion{}, key.err
 	}
+
 	group := cmp.Or(route.Assertion.RecipientGroup, host)
-	now := i.cfg.Now().Round(0) // the wall clock's, as applications have: it may be set while this node runs
+	now := i.cfg.Now().Round(0) // use wall time, as applications do; the clock may be stepped
 	want := issued{subject: s, group: group, issuer: settings.Issuer, kid: key.kid,
 		names: naming{groups: route.Assertion.Groups}}
 	if want.names.groups != "all" && want.names.groups != "none" {
@@ -143,8 +146,9 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 		i.metrics.hits.Inc()
 		return have.told, nil
 	}
+
 	i.metrics.misses.Inc()
-	fresh := want // a copy, so that want stays on the stack where there is nothing to sign
+	fresh := want // copy so that want does not escape to the heap on a cache hit
 	fresh.told.Groups = view.Config.Asserted(route, slices.Concat(s.Identity.Groups, s.Identity.Temporary))
 	var err error
 	if fresh.told.Token, err = key.sign(&fresh, now); err != nil {
@@ -155,6 +159,7 @@ func (i *Issuer) For(view *state.View, s Subject, route *resource.Route, host st
 			"assertion.groups of the route to matched or none", "route", route.Name, "subject", s.Identity.Subject,
 			"groups", len(fresh.told.Groups))
 	}
+
 	fresh.until = now.Add(reuseFor)
 	i.cache.put(&fresh, now)
 	return fresh.told, nil
@@ -178,6 +183,7 @@ func (k *current) sign(want *issued, now time.Time) (string, error) {
 	if c.Groups == nil {
 		c.Groups = []string{}
 	}
+
 	payload, err := json.Marshal(c)
 	if err != nil {
 		return "", fault.New(fault.Internal, "encode an assertion: %w", err)
@@ -193,7 +199,7 @@ func (k *current) sign(want *issued, now time.Time) (string, error) {
 	return token, nil
 }
 
-// same reports whether two identities make the same claims.
+// same reports whether two identities produce the same claims.
 func same(a, b *identity.Identity) bool {
 	return a == b || a.Subject == b.Subject && a.Email == b.Email && a.Name == b.Name &&
 		slices.Equal(a.Groups, b.Groups) && slices.Equal(a.Temporary, b.Temporary) &&
@@ -210,7 +216,7 @@ func newSigner(private any, kid string) (jose.Signer, error) {
 		(&jose.SignerOptions{}).WithType("JWT"))
 }
 
-// hostOf is a Host header without port, in lower case.
+// hostOf splits a Host header into the lowercase host and the port.
 func hostOf(header string) (host, port string) {
 	host, port, _ = strings.Cut(strings.ToLower(header), ":")
 	return host, port

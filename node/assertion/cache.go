@@ -10,30 +10,32 @@ import (
 
 const defaultCacheSize = 1 << 14
 
-// issued is a token and what it says. It never changes.
+// issued is a cached token with the inputs from which it was created. It is immutable.
 type issued struct {
 	hash               uint64
 	subject            Subject
 	group, issuer, kid string
 	names              naming
 	told               Assertion
-	until              time.Time // used again before
+	until              time.Time // end of the reuse period
 }
 
-// naming says which groups of the user a token names: "all", "none", or those that policies name for a route.
+// naming specifies which of the user's groups a token lists: "all", "none", or the groups that a route's
+// policies refer to.
 type naming struct {
 	groups   string
 	route    string
-	policies [32]byte // their digest
+	policies [32]byte // digest of the policies
 }
 
-// counts reports whether the token may be used again. A clock that was set back makes it one of the future.
+// valid reports whether the token may be reused. It returns false for a token that appears to come from the
+// future because the clock was set back.
 func (i *issued) counts(now time.Time) bool {
 	left := i.until.Sub(now)
 	return 0 < left && left <= reuseFor
 }
 
-// cache holds the tokens that may be used again. A lost race costs one more signature.
+// cache holds reusable tokens. Losing a race only costs an extra signature.
 type cache struct{ tokencache.Table[issued] }
 
 func newCache(size int) *cache {
@@ -54,7 +56,7 @@ func (c *cache) hash(i *issued) uint64 {
 	return h.Sum64()
 }
 
-// get returns a token that says exactly what want does, by the same key, and may still be used.
+// get returns a reusable token with the same claims and signing key as want, or nil.
 func (c *cache) get(want *issued, now time.Time) *issued {
 	bucket := c.Bucket(want.hash)
 	for n := range bucket {
@@ -69,7 +71,8 @@ func (c *cache) get(want *issued, now time.Time) *issued {
 	return nil
 }
 
-// put replaces what said it before, an empty slot, a spent token, or the one that is spent first.
+// put stores a token. It replaces an older token with the same hash, an empty slot, an expired token, or else
+// the token that expires first.
 func (c *cache) put(i *issued, now time.Time) {
 	c.Put(i.hash, i, func(have *issued) (bool, int64) {
 		return have.hash == i.hash || !have.counts(now), have.until.UnixNano()

@@ -19,16 +19,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Where the two documents lie, on every host of the mesh.
+// Paths of the discovery document and the key set, which are served on every host of the mesh.
 const (
 	PathDocument = "/.well-known/iapmesh"
 	PathJWKS     = "/.well-known/iapmesh/jwks.json"
 )
 
-// JWKS is the key set for a host (lower case, without port), and its ETag: the announced, active and
-// verify-only assertion keys whose selector covers one of the host's routes, by kid. A host without routes,
-// such as the sign-in host, gets the keys that cover every route. The same keys make the same bytes. For the
-// keys of a private region, fewer routes count: see ownRoutes.
+// JWKS returns the JSON key set for a host (lowercase, without a port) and its ETag. The set contains the
+// announced, active and verify-only assertion keys whose selector covers one of the host's routes, sorted by
+// kid. A host without routes, such as the sign-in host, gets the keys that cover every route. The same keys
+// always produce the same bytes. Fewer routes are considered for the keys of a private region; see ownRoutes.
 func JWKS(view *state.View, host string) (body []byte, etag string) {
 	routes := routesOf(view.Config, host)
 	private, own := slices.Collect(view.Keyring.PrivateRegions), ownRoutes(view.Config, host, routes)
@@ -38,13 +38,15 @@ func JWKS(view *state.View, host string) (body []byte, etag string) {
 			slices.Contains(private, k.Region) && !covers(k.RouteSelector, own) {
 			continue
 		}
+
 		public, err := publicKey(k)
 		if err != nil {
-			continue // not one that anything could have been signed with
+			continue // an invalid key cannot have signed anything
 		}
 		set.Keys = append(set.Keys, jose.JSONWebKey{Key: public, KeyID: k.KID, Algorithm: string(jose.ES256),
 			Use: "sig"})
 	}
+
 	body, err := json.Marshal(set)
 	if err != nil {
 		panic(fmt.Sprintf("encode a key set: %v", err)) // P-256 keys always encode
@@ -72,8 +74,9 @@ func routesOf(c *resource.Configuration, host string) []*resource.Route {
 	return routes
 }
 
-// ownRoutes leaves out the routes that match only by a wildcard, if the host has another purpose. Otherwise a
-// private node with such a route could sign for the applications of all hosts below the wildcard.
+// ownRoutes drops the routes that match host only through a wildcard, if host is a sign-in host or another
+// route names it exactly. Otherwise a private node with a wildcard route could sign for the applications of
+// all hosts under the wildcard.
 func ownRoutes(c *resource.Configuration, host string, routes []*resource.Route) []*resource.Route {
 	if c.Settings.ForSignIn(host) {
 		return nil
@@ -86,7 +89,7 @@ func ownRoutes(c *resource.Configuration, host string, routes []*resource.Route)
 	return routes
 }
 
-// matches is the rule of resource.Configuration.Match.
+// matches reports whether host matches pattern, using the same rule as resource.Configuration.Match.
 func matches(pattern, host string) bool {
 	suffix, wildcard := strings.CutPrefix(pattern, "*")
 	if !wildcard {
@@ -105,7 +108,7 @@ func JWKSHandler(view func() *state.View) http.Handler {
 	})
 }
 
-// Document is what PathDocument serves.
+// Document is the discovery document served at PathDocument.
 type Document struct {
 	Issuer           string   `json:"issuer"`
 	JWKSURI          string   `json:"jwks_uri"`
@@ -116,15 +119,16 @@ type Document struct {
 	AssertionMaxLife int      `json:"assertion_lifetime_seconds"`
 }
 
-// DocumentHandler serves the document of the request's host at PathDocument. A host that is neither a route's
-// nor the sign-in host is NotFound, so that nobody's cache learns URLs of a forged one. URLs keep the port
-// that the request came to.
+// DocumentHandler serves the discovery document for the request's host at PathDocument. It responds with
+// NotFound unless the host belongs to a route or is the sign-in host, so that a forged Host header cannot
+// poison a cache with its URLs. The URLs use the port from the request.
 func DocumentHandler(view func() *state.View) http.Handler {
 	return handler(view, func(v *state.View, r *http.Request) ([]byte, string, error) {
 		settings := v.Config.Settings
 		if settings == nil {
 			return nil, "", fault.New(fault.NotFound, "no Settings have been applied yet")
 		}
+
 		host, port := hostOf(r.Host)
 		if host != settings.SignInHost && len(routesOf(v.Config, host)) == 0 {
 			return nil, "", fault.New(fault.NotFound, "this host is not served here")
@@ -132,6 +136,7 @@ func DocumentHandler(view func() *state.View) http.Handler {
 		if port = strings.TrimSuffix(":"+port, ":"); strings.Trim(port, ":0123456789") != "" || len(port) > 6 {
 			return nil, "", fault.New(fault.Invalid, "Host: invalid port")
 		}
+
 		body, err := json.Marshal(Document{
 			Issuer: settings.Issuer, JWKSURI: "https://" + host + port + PathJWKS,
 			SignInEndpoint:  "https://" + settings.SignInHost + port + "/.iapmesh/sign_in",
@@ -143,7 +148,7 @@ func DocumentHandler(view func() *state.View) http.Handler {
 	})
 }
 
-// handler serves a public JSON document: max-age, ETag and 304, any origin.
+// handler serves a public JSON document with max-age, ETag validation and CORS for any origin.
 func handler(
 	view func() *state.View, make func(*state.View, *http.Request) ([]byte, string, error),
 ) http.Handler {
@@ -163,6 +168,7 @@ func handler(
 			http.Error(w, "method not allowed", http.StatusMethodNotAllowed)
 			return
 		}
+
 		v := view()
 		if v == nil {
 			http.Error(w, "this node has no view of the mesh yet: try again", http.StatusServiceUnavailable)
@@ -173,6 +179,7 @@ func handler(
 			http.Error(w, err.Error(), fault.KindOf(err).HTTPStatus())
 			return
 		}
+
 		maxAge := resource.DefaultJWKSMaxAge
 		if s := v.Config.Settings; s != nil && s.JWKSMaxAge > 0 {
 			maxAge = time.Duration(s.JWKSMaxAge)

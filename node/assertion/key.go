@@ -13,20 +13,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// signer finds the key that this node signs with, and opens its private half once for each key, not for each
-// view.
+// signer finds this node's signing key. It decrypts the private key once per key rather than once per view.
 type signer struct {
 	node    string
 	secrets Secrets
 	memo    atomic.Pointer[current]
 }
 
-// current is the answer in one view.
+// activeKey is the result of looking up the signing key in one view.
 type current struct {
 	view   *state.View
 	kid    string
 	signer jose.Signer
-	err    error // Unavailable
+	err    error // always Unavailable if not nil
 }
 
 func (s *signer) load(view *state.View) *current {
@@ -46,6 +45,7 @@ func (s *signer) find(view *state.View, before *current) *current {
 		c.err = fault.New(fault.Unavailable, "assertion: this node may not sign assertions")
 		return c
 	}
+
 	record := view.Keyring.ActiveAssertionKey(node.Region, node.RouteSelector)
 	if record == nil {
 		c.err = fault.New(fault.Unavailable, "assertion: there is no active key for region %s and selector %q",
@@ -53,6 +53,7 @@ func (s *signer) find(view *state.View, before *current) *current {
 			node.RouteSelector)
 		return c
 	}
+
 	c.kid = record.KID
 	if before != nil && before.err == nil && before.kid == record.KID {
 		c.signer = before.signer
@@ -64,8 +65,8 @@ func (s *signer) find(view *state.View, before *current) *current {
 	return c
 }
 
-// open opens secret/<audience>/<kid>, which holds PKCS #8 DER, and refuses a private half that is not the
-// record's.
+// open decrypts the PKCS #8 DER private key in secret/<audience>/<kid>. It fails if the private key does not
+// match the record's public key.
 func (s *signer) open(snapshot *keyring.Snapshot, record *keyring.SigningKey) (jose.Signer, error) {
 	public, err := publicKey(record)
 	if err != nil {

@@ -19,20 +19,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// fillWithin limits how long it takes to write a whole state.
+// fillWithin is the timeout for writing a complete state.
 const fillWithin = 10 * time.Minute
 
-// engine is where a mesh's first state is written: the engine that a configuration names. No node uses it
-// yet.
+// engine is the configured storage engine into which a mesh's initial state is written. No node uses it yet.
 type engine struct {
 	config        *node.Config
-	dir           string // of an embedded engine, in the data directory; default: where the node expects it
+	dir           string // Raft directory within the data directory; default node.RaftDir
 	id            *identity.Identity
-	node, address string // the only member of an embedded engine
+	node, address string // the only member of an embedded Raft cluster
 	logger        *slog.Logger
 }
 
-// newStore is an engine of either kind.
+// newStore is a new Raft or etcd store.
 type newStore interface {
 	store.Store
 	store.Records
@@ -40,7 +39,7 @@ type newStore interface {
 	AdvanceEpoch(ctx context.Context, epoch uint64) (store.Revision, error)
 }
 
-// run runs the engine for as long as f takes.
+// run starts the engine, calls f, and stops the engine when f returns.
 func (e engine) run(ctx context.Context, f func(context.Context, newStore) error) error {
 	ctx, cancel := context.WithTimeout(ctx, fillWithin)
 	defer cancel()
@@ -59,24 +58,24 @@ func (e engine) run(ctx context.Context, f func(context.Context, newStore) error
 		func(ctx context.Context, s *raftstore.Store) error { return f(ctx, s) })
 }
 
-// fill writes a whole state into the engine, in an epoch.
+// fill writes a complete state into the engine at the given epoch.
 func (e engine) fill(ctx context.Context, epoch uint64, entries []store.Entry) error {
 	return e.anew(ctx, func(ctx context.Context, s newStore) error {
 		return control.Fill(ctx, s, epoch, entries)
 	})
 }
 
-// anew is run without what an earlier attempt left of an embedded engine.
+// runClean is like run, but first removes any embedded engine data left by an earlier attempt.
 func (e engine) anew(ctx context.Context, f func(context.Context, newStore) error) error {
 	if e.dir != "" {
-		if err := os.RemoveAll(filepath.Join(e.config.DataDir, e.dir)); err != nil { // of an earlier attempt
+		if err := os.RemoveAll(filepath.Join(e.config.DataDir, e.dir)); err != nil {
 			return fault.New(fault.Internal, "create a new engine: %w", err)
 		}
 	}
 	return e.run(ctx, f)
 }
 
-// putInPlace moves a complete embedded engine to where the node expects it.
+// putInPlace moves a complete embedded engine's directory to the location where the node expects it.
 func putInPlace(dataDir, dir string) error {
 	from, to := filepath.Join(dataDir, dir), filepath.Join(dataDir, node.RaftDir)
 	if err := errors.Join(os.Rename(from, to), atomicfile.SyncDir(dataDir)); err != nil {

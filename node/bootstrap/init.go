@@ -1,7 +1,7 @@
-// Package bootstrap makes the first state of a mesh and the data directory of its first control node, which
-// package node then runs: for a new mesh (Init), from a snapshot (Restore), or from the one control node that
-// is left (Recover). Migrate moves a mesh to another engine. All of them write into an engine that no node
-// uses yet, so that each can be repeated if it ends early.
+// Package bootstrap creates the initial state of a mesh and the data directory of its first control node,
+// which package node then runs. Init creates a new mesh, Restore starts from a snapshot, and Recover starts
+// from the last surviving control node. Migrate moves a mesh to another storage engine. All of them write to
+// an engine that no node uses yet, so each can be repeated if it is interrupted.
 package bootstrap
 
 import (
@@ -30,27 +30,30 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// InitConfig says how a mesh is created. Config is the first node's, with role control.
+// InitConfig configures a new mesh. Config is the first node's configuration, which must have the control
+// role.
 type InitConfig struct {
 	node.Config
-	TrustDomain string // of the SPIFFE IDs, such as mesh.example.com
+	TrustDomain string // SPIFFE trust domain, such as mesh.example.com
 	Admin       string // name of the first administrator
 	Grants      []keyring.Role
 	Logger      *slog.Logger
-	// Keys are issued instead of the bootstrap key, and Grants is then ignored. Init sets their PublicKey, By
-	// and Now. The first node counts under the first key.
+	// Keys, if set, are issued instead of the bootstrap key, and Grants is ignored. Init sets their PublicKey,
+	// By and Now fields. The first node is attributed to the first key.
 	Keys []keyring.KeyRequest
-	// Token is the rule of the bootstrap key, if there are no Keys; nil: it demands no token. Init sets the
-	// audience of this rule, and of those in Keys.
+	// Token is the bootstrap key's token rule, and applies only if Keys is empty. If nil, the key requires no
+	// token. Init sets the audience of this rule and of the rules in Keys.
 	Token *keyring.TokenRule
-	// FirstNodeUsesKey has the first node take a use of the first key, as if it had joined with it.
+	// FirstNodeUsesKey makes the first node consume one use of the first key, as if it had joined with that
+	// key.
 	FirstNodeUsesKey bool
-	// WithoutFeatures are features that a new mesh uses, and this one must not, so that nodes of the release
-	// before can join. An owner can enable them later.
+	// WithoutFeatures lists features to disable that a new mesh would normally use, so that nodes of the
+	// previous release can join. An owner can enable them later.
 	WithoutFeatures []string
 }
 
-// Created is what init hands over, once: neither secret is stored anywhere else.
+// Created is the result of Init. The provisioning secrets and the administrator's key are not stored anywhere
+// else.
 type Created struct {
 	MeshID    string
 	NodeID    string
@@ -69,6 +72,7 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}
+
 	features, err := c.features()
 	if err != nil {
 		return nil, err
@@ -80,6 +84,7 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	if c.DataDir, err = filepath.Abs(c.DataDir); err != nil {
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
 	}
+
 	id, err := identity.Open(ctx, c.IdentityConfig())
 	if err != nil {
 		return nil, err
@@ -88,23 +93,27 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 		return nil, fault.New(fault.Conflict, "%s already belongs to node %s of mesh %s", c.DataDir,
 			id.NodeID, id.MeshID)
 	}
+
 	f, err := newBootstrap(&c, id, advertised)
 	if err != nil {
 		return nil, err
 	}
 	b := &f.bootstrap
-	for i := range b.Keys { // the first commit passes no gate, and an older leader would ignore a key's rule
+	// The first commit bypasses the feature gate, and an older leader would ignore a key's rule.
+	for i := range b.Keys {
 		if used := state.FeaturesOf(state.PutKey(&b.Keys[i]), feature.All()); len(used) > 0 {
 			features = feature.Union(features, used, []string{feature.Gate})
 		}
 	}
 	b.Features = features
+
 	target := engine{config: &c.Config, id: id, node: b.Node.ID, address: advertised.Mesh, logger: c.Logger}
 	if err := target.run(ctx, func(ctx context.Context, s newStore) error {
 		return control.Found(ctx, s, *b)
 	}); err != nil {
 		return nil, err
 	}
+
 	if err := id.RaiseFormat(features); err != nil {
 		return nil, err
 	}
@@ -115,11 +124,12 @@ func Init(ctx context.Context, c InitConfig) (*Created, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	return &Created{MeshID: b.Mesh.ID, NodeID: b.Node.ID, Bootstrap: f.secrets[0], Key: f.bootstrap.Keys[0],
 		Profile: f.profile, Secrets: f.secrets}, nil
 }
 
-// features lists those that the mesh uses from its start.
+// features returns the features that the mesh uses from the start.
 func (c *InitConfig) features() ([]string, error) {
 	for _, name := range c.WithoutFeatures {
 		if err := feature.All().CheckExplicit(name); err != nil {
@@ -133,7 +143,7 @@ func (c *InitConfig) features() ([]string, error) {
 	return feature.Union(used, []string{feature.Gate}), nil
 }
 
-// bootstrap is all that is made before anything is committed.
+// bootstrap holds everything that Init generates before it commits anything.
 type bootstrap struct {
 	bootstrap   control.Bootstrap
 	secrets     []keyring.ProvisioningSecret
@@ -151,6 +161,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 	if err != nil {
 		return nil, err
 	}
+
 	member, err := id.Member()
 	if err != nil {
 		return nil, err
@@ -160,6 +171,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 		return nil, err
 	}
 	node.ProvisioningKey, node.BoundKey = keys[0].ID, keys[0].ID
+
 	if c.FirstNodeUsesKey {
 		keys[0], err = keyring.AdmitJoin(keys[0],
 			keyring.JoinFacts{Now: now, Node: node.ID, Name: node.Name, Roles: node.Roles, Region: node.Region})
@@ -167,6 +179,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 			return nil, err
 		}
 	}
+
 	f := &bootstrap{secrets: secrets}
 	if f.certificate, err = issueNodeCertificate(authority, caKey, id.NodeKey(), node, c.TrustDomain,
 		now); err != nil {
@@ -176,6 +189,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 	if err != nil {
 		return nil, err
 	}
+
 	mesh := keyring.Mesh{ID: "m-" + hex.EncodeToString(derive.Random(8)), TrustDomain: c.TrustDomain,
 		CreatedWith: version.Current().Version, CreatedAt: now}
 	f.profile.Mesh, f.profile.ControlNodes = mesh.ID, []string{advertised.Mesh}
@@ -186,7 +200,7 @@ func newBootstrap(c *InitConfig, id *identity.Identity, advertised keyring.Addre
 	return f, nil
 }
 
-// firstKeys issues the provisioning keys that a new mesh has.
+// firstKeys issues the initial provisioning keys of a new mesh.
 func firstKeys(
 	c *InitConfig, a keyring.Authority, now time.Time,
 ) (keys []keyring.Key, secrets []keyring.ProvisioningSecret, _ error) {
@@ -198,6 +212,7 @@ func firstKeys(
 			requests[0].Grants = c.Grants
 		}
 	}
+
 	for _, request := range requests {
 		secret, err := keyring.GenerateKey(keyring.Pin(a.Certificate), rand.Reader)
 		if err != nil {
@@ -210,6 +225,7 @@ func firstKeys(
 			}
 			request.Token, secret = request.Token.For(request.Name, c.TrustDomain), secret.AsPublic()
 		}
+
 		key, err := keyring.IssueKey(request)
 		if err != nil {
 			return nil, nil, err
@@ -219,7 +235,7 @@ func firstKeys(
 	return keys, secrets, nil
 }
 
-// newControlNode is the record of a mesh's first node, but for the key that it counts under.
+// newControlNode returns the record of a mesh's first node, without its provisioning key.
 func newControlNode(
 	c *node.Config, id *identity.Identity, advertised keyring.Addresses, now time.Time,
 ) (*keyring.Node, error) {
@@ -268,6 +284,7 @@ func (f *bootstrap) issueAdmin(
 	if err != nil {
 		return nil, err
 	}
+
 	csr, err := requestOf(private)
 	if err != nil {
 		return nil, err
@@ -277,6 +294,7 @@ func (f *bootstrap) issueAdmin(
 	if err != nil {
 		return nil, err
 	}
+
 	pkcs8, err := x509.MarshalPKCS8PrivateKey(private)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "encode the administrator's key: %w", err)

@@ -22,29 +22,29 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MigrateConfig says to which engine a running mesh moves: to the one that Config names, which is that of a
-// control node on this machine as it will be.
+// MigrateConfig configures the migration of a running mesh to another storage engine. Config is the future
+// configuration of a control node on this machine, and specifies the target engine.
 type MigrateConfig struct {
 	node.Config
-	Client *profile.Client // of an administrator
-	Cancel bool            // let the mesh stay with its engine
+	Client *profile.Client // an administrator's client
+	Cancel bool            // cancel the migration and keep the current engine
 	Logger *slog.Logger
 }
 
-// Migrated says what was copied.
+// Migrated describes what Migrate copied.
 type Migrated struct {
 	Records int
-	Epoch   uint64 // in which the new engine continues
-	// SignInsLeft says that the leader was too old to hand over who is signed in.
+	Epoch   uint64 // epoch in which the new engine continues
+	// SignInsLeft is true if sign-ins were not copied because the leader is too old to export them.
 	SignInsLeft bool
 }
 
-// migratingDir is where an embedded engine is made before it is whole.
+// migratingDir holds a new embedded engine until it is complete.
 const migratingDir = node.RaftDir + ".migrating"
 
-// Migrate ends all changes to a mesh's engine and copies its last state to another one. The control nodes go
-// on from there when they are restarted with the new configuration. Until then, users are served by the state
-// that cannot change any more. It can be repeated.
+// Migrate stops all writes to a mesh's engine and copies its final state to another engine. The control nodes
+// continue from that state when they are restarted with the new configuration. Until then, users are served
+// from the frozen state. Migrate can safely be repeated.
 func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	if err := c.Validate(); err != nil {
 		return nil, err
@@ -53,6 +53,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 		return nil, fault.New(fault.Invalid,
 			"roles %v: expected a control node's node.yaml: only control nodes use the storage engine", c.Roles)
 	}
+
 	id, err := identity.Read(ctx, c.SealedDirectory())
 	if err != nil {
 		return nil, err
@@ -60,6 +61,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	if err := c.vacant(ctx, id); err != nil {
 		return nil, err
 	}
+
 	epoch, err := c.endWrites(ctx)
 	if err != nil || c.Cancel {
 		return nil, err
@@ -68,6 +70,7 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	v, err := state.Build(last.Entries, last.Revision)
 	if err != nil {
 		return nil, err
@@ -78,11 +81,12 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 				"administrator is canceling the migration, or the profile is for a different mesh", last.Mesh,
 			v.Keyring.Mesh.EngineEpoch, id.MeshID, epoch)
 	}
-	// All but how far the logs of the old engine had come.
+
+	// Copy everything except the record of how far the old engine's logs had reached.
 	entries := slices.DeleteFunc(last.Entries, func(e store.Entry) bool { return e.Key == state.PathLogReach })
 	out := &Migrated{Records: len(entries), Epoch: epoch}
 	err = c.fill(ctx, id, func(ctx context.Context, s newStore) error {
-		signIns, err := copySignIns(ctx, c.Client, s) // first: the end of Fill lets nodes use the engine
+		signIns, err := copySignIns(ctx, c.Client, s) // before Fill, which lets nodes use the engine
 		if out.SignInsLeft = errors.Is(err, errNoExport); err != nil && !out.SignInsLeft {
 			return fmt.Errorf("copy sign-ins: %w", err)
 		}
@@ -95,7 +99,9 @@ func Migrate(ctx context.Context, c MigrateConfig) (*Migrated, error) {
 	return out, nil
 }
 
-// vacant refuses a target that holds a mesh, before anything is done.
+// checkTarget returns an error if the target engine already holds a mesh. It runs before the migration
+// changes anything. When canceling, it instead deletes the mesh record of a copy in etcd that no node has
+// used yet.
 func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error {
 	if !c.Store.IsEtcd() {
 		dir := filepath.Join(c.DataDir, node.RaftDir)
@@ -107,6 +113,7 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 		}
 		return nil
 	}
+
 	return c.engine(id, "").run(ctx, func(ctx context.Context, s newStore) error {
 		mesh, err := s.Get(ctx, state.PathMesh)
 		switch {
@@ -119,11 +126,12 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 				"etcd already holds a mesh under store.prefix: if it is this mesh, the state was already copied, so "+
 					"restart the control nodes; otherwise choose another prefix")
 		}
+
 		_, last, err := s.List(ctx, state.PathMesh)
 		if err != nil {
 			return err
 		}
-		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) { // Fill writes it last
+		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) { // Fill writes this key last
 			return fault.New(fault.Conflict,
 				"control nodes already use this etcd: the migration can no longer be canceled, but you can migrate back")
 		}
@@ -139,7 +147,7 @@ func (c *MigrateConfig) endWrites(ctx context.Context) (epoch uint64, err error)
 	return resp.GetEpoch(), err
 }
 
-// engine is the one to which the mesh moves.
+// engine returns the target engine of the migration.
 func (c *MigrateConfig) engine(id *identity.Identity, address string) engine {
 	return engine{dir: migratingDir, config: &c.Config, id: id, node: id.NodeID, address: address,
 		logger: c.Logger}

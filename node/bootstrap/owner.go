@@ -17,9 +17,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RecoverOwner asks the leader for a new owner, with the key of the control node whose data directory c
-// names. It only reads the directory, so the node may run. The profile lacks the private key of the request.
-// Unavailable: no leader answered until ctx ended.
+// RecoverOwner asks the leader to create a new owner. It authenticates with the key of the control node whose
+// data directory is in c. It only reads the directory, so the node may be running. The returned profile does
+// not include the private key for req. RecoverOwner returns Unavailable if no leader responds before ctx is
+// done.
 func RecoverOwner(
 	ctx context.Context, c node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) (*profile.Profile, *iapmeshv1.Admin, error) {
@@ -31,12 +32,14 @@ func RecoverOwner(
 		return nil, nil, fault.New(fault.Denied, "%s is not a control node's data directory: run this command "+
 			"on a control node", c.DataDir)
 	}
+
 	dialer, err := id.Dialer(peer.DialConfig{})
 	if err != nil {
 		return nil, nil, err
 	}
 	leader := &leaderclient.Client{Dialer: dialer, ControlNodes: id.ControlNodes}
 	defer leader.Close()
+
 	var resp *iapmeshv1.RecoverOwnerResponse
 	tooOld := false
 	err = leader.CallConn(ctx, func(ctx context.Context, to grpc.ClientConnInterface,
@@ -45,7 +48,7 @@ func RecoverOwner(
 		resp, err = iapmeshv1.NewOwnerRecoveryServiceClient(to).RecoverOwner(ctx, req, o...)
 		if status.Code(err) == codes.Unimplemented {
 			tooOld = true
-			return status.Error(codes.Unavailable, "too old") // another control node may lead
+			return status.Error(codes.Unavailable, "too old") // another control node may be the leader
 		}
 		return err
 	})
@@ -56,6 +59,7 @@ func RecoverOwner(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	p := &profile.Profile{Mesh: id.MeshID, TrustDomain: id.TrustDomain, Name: req.Name,
 		Roots: profile.CertificatePEM(resp.Bundle...), Certificate: profile.CertificatePEM(resp.Certificate)}
 	for _, n := range id.ControlNodes() {

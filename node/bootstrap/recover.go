@@ -26,33 +26,34 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Sign signs a statement in an administrator's name.
+// Sign signs a restoration statement on behalf of an administrator.
 type Sign func(*keyring.RestorationStatement) (signature []byte, err error)
 
-// Question says what to ask of others.
+// Question describes which denials to request from other nodes.
 type Question = restore.Question
 
-// RecoverConfig says from which control node a mesh is recovered. Of Config, DataDir and Seal are used.
+// RecoverConfig configures the recovery of a mesh from one control node. Only DataDir and Seal are used from
+// Config.
 type RecoverConfig struct {
 	node.Config
 	Sign  Sign
-	Epoch uint64 // to begin; 0: the next
-	// NewOwner has the name and public key of the signer, if the signer is to become an owner.
+	Epoch uint64 // new epoch; 0 selects the next one
+	// NewOwner holds the signer's name and public key if the signer should become an owner.
 	NewOwner *keyring.Admin
-	// Ask asks others for newer denials; nil: nobody is asked.
+	// Ask queries other nodes for newer denials. If nil, no nodes are queried.
 	Ask    func(context.Context, restore.Question) []keyring.Denial
 	Logger *slog.Logger
-	Now    func() time.Time // nil: time.Now
+	Now    func() time.Time // defaults to time.Now
 }
 
 // Recovered describes a mesh that was recovered or restored.
 type Recovered struct {
 	MeshID, NodeID string
-	Address        string // of the only control node's mesh port
-	Before         string // where the old engine is now; empty after a restore
+	Address        string // mesh address of the only control node
+	Before         string // new location of the old engine's directory; empty after a restore
 	Status         *iapmeshv1.RestorationStatus
 
-	// For the signer's profile: see profile.UseRecovered.
+	// TrustDomain and Owner are used to update the signer's profile. See profile.UseRecovered.
 	TrustDomain string
 	Owner       *OwnerCertificate // a pointer, so that Recovered stays comparable
 
@@ -65,16 +66,17 @@ type OwnerCertificate struct {
 	Roots       [][]byte // DER
 }
 
-// Beside the engine's directory: the new one until it is complete, and the old one.
+// Directories next to the engine's directory: recoveringDir holds the new engine until it is complete, and
+// beforeDir is the prefix under which the old engine is kept.
 const (
 	recoveringDir = node.RaftDir + ".recovering"
 	beforeDir     = node.RaftDir + ".before-recovery-"
 )
 
-// Recover makes a mesh work again that has lost most of its control nodes, from one that is left and stopped.
-// That one becomes the only voter, with all that it knew as committed, in a later epoch. The other control
-// nodes are removed. Nobody signs in or joins before an administrator has confirmed the result. The old
-// engine is kept beside the new one. Conflict: the node is running.
+// Recover restores a mesh that has lost its quorum, using one surviving control node, which must be stopped.
+// That node becomes the only voter in a later epoch, with all the state that it knew to be committed. The
+// other control nodes are removed. Sign-ins and joins are blocked until an administrator confirms the result.
+// The old engine's data is kept next to the new engine. Recover returns Conflict if the node is running.
 func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
@@ -82,6 +84,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, fault.New(fault.Invalid, "this mesh keeps its state in etcd: recover etcd with its own tools, "+
 			"or restore a snapshot of the mesh into an empty etcd (iapmesh restore snapshot --help)")
 	}
+
 	id, err := identity.Read(ctx, c.SealedDirectory())
 	if err != nil {
 		return nil, err
@@ -90,6 +93,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		return nil, fault.New(fault.Invalid, "%s is not a control node's data directory: only control nodes "+
 			"have the full state", c.DataDir)
 	}
+
 	unlock, err := identity.LockStopped(c.DataDir)
 	if err != nil {
 		return nil, err
@@ -98,6 +102,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err := finishSwap(c.DataDir); err != nil {
 		return nil, err
 	}
+
 	entries, at, err := readEngine(ctx, &c, id)
 	if err != nil {
 		return nil, err
@@ -106,6 +111,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r := &restore.Rebootstrap{Entries: entries, Revision: at, Member: member, NewOwner: c.NewOwner,
 		Now: c.Now().UTC().Truncate(time.Millisecond), Survivor: id.NodeID}
 	if c.Ask != nil {
@@ -118,6 +124,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		}
 		r.Reported = c.Ask(ctx, question)
 	}
+
 	if r.Statement, r.Signature, err = signRecovery(&c, id, entries, at); err != nil {
 		return nil, err
 	}
@@ -129,6 +136,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	address := plan.Address(id.NodeID)
 	if address == "" {
 		return nil, fault.New(fault.Internal, "the state has no address for node %s", id.NodeID)
@@ -138,6 +146,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 	if err := target.fill(ctx, plan.Epoch(), plan.Entries); err != nil {
 		return nil, err
 	}
+
 	before := filepath.Join(c.DataDir, beforeDir+strconv.FormatUint(r.Statement.NewEpoch, 10))
 	if err := swap(c.DataDir, before); err != nil {
 		return nil, err
@@ -146,6 +155,7 @@ func Recover(ctx context.Context, c RecoverConfig) (*Recovered, error) {
 		Address: address}}); err != nil {
 		return nil, err
 	}
+
 	return &Recovered{MeshID: id.MeshID, NodeID: id.NodeID, Address: address, Before: before,
 		Status: plan.Status, TrustDomain: id.TrustDomain, Owner: &OwnerCertificate{certificate, roots},
 		ReplacedCA: plan.ReplacedCA}, nil
@@ -156,7 +166,7 @@ func isDir(path string) bool {
 	return err == nil && info.IsDir()
 }
 
-// readEngine reads what the control node knows as committed.
+// readEngine reads the state that the control node knows to be committed.
 func readEngine(
 	ctx context.Context, c *RecoverConfig, id *identity.Identity,
 ) ([]store.Entry, revision.Revision, error) {
@@ -169,6 +179,7 @@ func readEngine(
 	if err != nil {
 		return nil, revision.Revision{}, err
 	}
+
 	if len(entries) == 0 {
 		return nil, revision.Revision{}, fault.New(fault.Invalid,
 			"recover: this node's state is empty: it has never synced with its mesh")
@@ -178,6 +189,7 @@ func readEngine(
 			"received the full state, so its state (revision %s) may be very old. Recover another control node, or "+
 			"restore a snapshot. To use this state anyway, delete %s", at, mark)
 	}
+
 	member, err := id.Member()
 	if err != nil {
 		return nil, revision.Revision{}, err
@@ -202,8 +214,8 @@ func signRecovery(
 	return s, signature, err
 }
 
-// swap puts the new engine in the old one's place. Between the two renames there is none: finishSwap
-// completes what was begun.
+// swap replaces the old engine's directory with the new one. Neither is in place between the two renames; if
+// swap is interrupted there, finishSwap completes it.
 func swap(dataDir, before string) error {
 	if _, err := os.Lstat(before); !errors.Is(err, fs.ErrNotExist) {
 		return fault.New(fault.Conflict, "recover: %s already exists", before)
@@ -214,8 +226,8 @@ func swap(dataDir, before string) error {
 	return putInPlace(dataDir, recoveringDir)
 }
 
-// finishSwap completes a recovery that ended between the renames. Then the new engine is complete, because
-// the old one is not in its place any more.
+// finishSwap completes a recovery that was interrupted between swap's two renames. The new engine is known to
+// be complete in that case, because the old engine has already been moved away.
 func finishSwap(dataDir string) error {
 	if _, err := os.Lstat(filepath.Join(dataDir, node.RaftDir)); !errors.Is(err, fs.ErrNotExist) {
 		return nil

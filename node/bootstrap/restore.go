@@ -26,22 +26,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RestoreConfig says how a mesh is made again from a snapshot. Config is the new control node's, as for Init.
+// RestoreConfig configures the restore of a mesh from a snapshot. As in InitConfig, Config is the new control
+// node's configuration.
 type RestoreConfig struct {
 	node.Config
 	Snapshot *snapshotfile.Snapshot
 	Sign     Sign
-	// To begin; 0: the one after the snapshot's. Give a later one if the mesh was restored since the snapshot.
+	// Epoch is the new epoch. If zero, the epoch after the snapshot's is used. Set a later epoch if the mesh
+	// has been restored since the snapshot was taken.
 	Epoch    uint64
 	Reported []keyring.Denial
 	Logger   *slog.Logger
-	Now      func() time.Time // nil: time.Now
-	// NewOwner has the name and public key of the signer, if the signer is to become an owner.
+	Now      func() time.Time // defaults to time.Now
+	// NewOwner holds the signer's name and public key if the signer should become an owner.
 	NewOwner *keyring.Admin
 }
 
-// Restore makes a mesh again from a snapshot, in an empty data directory, if no control node is left. The
-// directory gets its name once it is complete. Conflict: it is not empty.
+// Restore recreates a mesh from a snapshot when no control node is left. It builds the data directory under a
+// temporary name and renames it once it is complete. It returns Conflict if the data directory is not empty.
 func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
@@ -55,6 +57,7 @@ func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	target, err := emptyDir(c.DataDir)
 	if err != nil {
 		return nil, err
@@ -63,10 +66,11 @@ func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 		"."+filepath.Base(target)+".restoring-*"); err != nil {
 		return nil, fault.New(fault.Invalid, "data_dir: %w", err)
 	}
-	defer os.RemoveAll(c.DataDir) // gone once it was renamed
+	defer os.RemoveAll(c.DataDir) // no-op after the rename
 	if len(c.Seal) == 0 {
-		c.Seal = []string{"file://seal.key"} // relative: the directory moves
+		c.Seal = []string{"file://seal.key"} // relative, because the directory is renamed
 	}
+
 	id, err := identity.Open(ctx, c.IdentityConfig())
 	if err != nil {
 		return nil, err
@@ -75,6 +79,7 @@ func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if err := atomicfile.SyncDir(c.DataDir); err != nil {
 		return nil, fault.New(fault.Internal, "restore: %w", err)
 	}
@@ -84,7 +89,7 @@ func Restore(ctx context.Context, c RestoreConfig) (*Recovered, error) {
 	return out, nil
 }
 
-// emptyDir is the absolute path of a directory that is empty or not there.
+// emptyDir returns the absolute path of dir, after checking that dir is empty or does not exist.
 func emptyDir(dir string) (string, error) {
 	target, err := filepath.Abs(dir)
 	if err != nil {
@@ -124,6 +129,7 @@ func restoreIn(
 	if err := target.fill(ctx, plan.Epoch(), plan.Entries); err != nil {
 		return nil, err
 	}
+
 	if err := id.RaiseFormat(plan.FeaturesInUse()); err != nil {
 		return nil, err
 	}
@@ -140,7 +146,7 @@ func restoreIn(
 		ReplacedCA: plan.ReplacedCA}, nil
 }
 
-// plannedRestore is everything that a restore computes before it writes.
+// plannedRestore holds everything that a restore computes before it writes.
 type plannedRestore struct {
 	*restore.Rebootstrapped
 	nodeCertificate  *x509.Certificate
@@ -148,7 +154,8 @@ type plannedRestore struct {
 	roots            [][]byte
 }
 
-// planRestore has every check of the snapshot and the signer, so that CheckRestore cannot miss one.
+// planRestore computes a restore without writing anything. It contains every check of the snapshot and the
+// signer, so that CheckRestore cannot miss one.
 func planRestore(
 	c *RestoreConfig, node *keyring.Node, nodeKey ed25519.PrivateKey, now time.Time,
 ) (_ *plannedRestore, err error) {

@@ -20,13 +20,14 @@ import (
 
 var errNoExport = errors.New("the leader is too old to export sign-ins")
 
-// copySignIns copies the records beside the state from the leader to an engine that no node uses yet, and
-// returns their number.
+// copySignIns copies the sign-in records, which are stored separately from the replicated state, from the
+// leader to an engine that no node uses yet. It returns the number of records copied.
 func copySignIns(ctx context.Context, from *profile.Client, to newStore) (copied int, err error) {
 	leading, stop := context.WithCancel(ctx)
 	defer stop()
 	err = fault.New(fault.Unavailable, "this command could not become the leader of the new engine")
-	// Only a leader writes records. It ends with leading, whose end says nothing more.
+	// Only a leader can write records. RunAsLeader's error is ignored, because it only reports that leading was
+	// canceled.
 	_ = to.RunAsLeader(leading, func(ctx context.Context, term store.Term) error {
 		defer stop()
 		c := &signInCopy{to: to, term: term}
@@ -46,18 +47,20 @@ type signInCopy struct {
 	noExport bool
 }
 
-// attempt copies all records, and checks that the engine holds these and no others.
+// attempt copies all records, and verifies that the engine holds exactly those records.
 func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
-	ctx, cancel := context.WithCancel(ctx) // ends the stream
+	ctx, cancel := context.WithCancel(ctx) // closes the stream on return
 	defer cancel()
 	if err := c.clear(ctx); err != nil {
 		return err
 	}
+
 	stream, err := iapmeshv1.NewMigrationServiceClient(conn).ExportSignIns(ctx,
 		&iapmeshv1.ExportSignInsRequest{}, o...)
 	if err != nil {
 		return err
 	}
+
 	sent := snapshotfile.NewSum()
 	for {
 		part, err := stream.Recv()
@@ -67,6 +70,7 @@ func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface,
 		if err != nil {
 			return err
 		}
+
 		var todo []store.Entry
 		for _, e := range part.GetEntries().GetEntries() {
 			todo = append(todo, store.Entry{Key: e.GetKey(), Value: e.GetValue()})
@@ -80,6 +84,7 @@ func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface,
 			todo = todo[len(batch):]
 		}
 	}
+
 	stored := snapshotfile.NewSum()
 	c.count = 0
 	for e, err := range c.to.Records(ctx) {
@@ -96,7 +101,8 @@ func (c *signInCopy) attempt(ctx context.Context, conn grpc.ClientConnInterface,
 	return nil
 }
 
-// clear deletes what an earlier attempt has copied: some of these sign-ins may have ended since.
+// clear deletes the records copied by an earlier attempt, because some of those sign-ins may have ended
+// since.
 func (c *signInCopy) clear(ctx context.Context) error {
 	var keys []string
 	for e, err := range c.to.Records(ctx) {

@@ -53,7 +53,7 @@ type Config struct {
 	NodeKey ed25519.PrivateKey // signs the sessions that this node issues
 	Views   views
 	Age     func() (time.Duration, bool) // the view's age; false if it is unknown
-	SignIns signIns                      // this node's copy
+	SignIns signIns                      // this node's copy of the sign-ins
 	Login   *login.Direct
 	Leader  leader
 	// Aggregator connects to a node's AuditService. The connection authenticates as this node and never carries
@@ -62,7 +62,7 @@ type Config struct {
 
 	// AdminSessions calls the leader as this node. If it is nil, the CLI cannot sign in.
 	AdminSessions iapmeshv1.AdminSessionServiceClient
-	// ReportSignIn delivers a sign-in to the leader, or queues it if ctx ends first. It may be nil.
+	// ReportSignIn delivers a sign-in to the leader, or queues it if ctx is done first. It may be nil.
 	ReportSignIn func(context.Context, *iapmeshv1.SignIn) error
 
 	// Connections lists open connections by querying the proxies. If it is nil, the console asks the leader.
@@ -118,7 +118,7 @@ type Console struct {
 const (
 	maxConnections = 256
 	maxStreams     = 32               // per connection
-	readWithin     = 30 * time.Second // for the body of a request
+	readWithin     = 30 * time.Second // timeout for reading a request body
 )
 
 func sections(cfg Config) []web.Section {
@@ -147,20 +147,20 @@ func New(cfg Config) *Console {
 
 // protect adds CSRF protection, and a deadline for reading request bodies.
 func protect(mux http.Handler) http.Handler {
-	// Applications are often on the same site as the console, so SameSite cookies do not keep them out.
+	// Applications are often on the same site as the console, so SameSite cookies do not protect against them.
 	own := http.NewCrossOriginProtection()
-	own.AddInsecureBypassPattern("POST " + login.PathCallback) // SAML providers answer with a form
+	own.AddInsecureBypassPattern("POST " + login.PathCallback) // SAML providers post a form
 	protected := own.Handler(mux)
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ContentLength != 0 { // the server's ReadTimeout would also end event streams
-			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // net/http supports it
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // always supported
 		}
 		protected.ServeHTTP(w, r)
 	})
 }
 
-// Run serves HTTPS on the listener until ctx ends.
+// Run serves HTTPS on the listener until ctx is canceled.
 func (c *Console) Run(ctx context.Context, l net.Listener) error {
 	group, ctx := errgroup.WithContext(ctx)
 	server := &http.Server{
@@ -171,6 +171,7 @@ func (c *Console) Run(ctx context.Context, l net.Listener) error {
 			WriteByteTimeout: web.WriteTimeout},
 		ErrorLog: slog.NewLogLogger(c.cfg.Logger.Handler(), slog.LevelDebug),
 	}
+
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	group.Go(func() error { return c.cache.Run(ctx) })
 	group.Go(func() error {
@@ -198,7 +199,7 @@ func (c *Console) tlsConfig() *tls.Config {
 		}
 
 		asking := base.Clone()
-		asking.SessionTicketsDisabled = true // resumption would skip the proof of the key
+		asking.SessionTicketsDisabled = true // resumption would skip the proof of possession
 		asking.ClientAuth, asking.ClientCAs = tls.RequestClientCert, x509.NewCertPool()
 		for _, ca := range view.Config.DeviceCAs {
 			if slices.Contains(view.Config.Settings.Console.Devices, ca.Authority.Name) {

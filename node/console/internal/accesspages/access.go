@@ -173,6 +173,7 @@ func showUser(r *web.Request) (*web.Page, error) {
 	if r.View.Config.Route(text) != nil {
 		return nil, web.RedirectError(ui.RouteURL(text))
 	}
+
 	data := userPage{Query: text}
 	s := &web.Page{Section: "Users", Title: "What " + ui.Printable(text) + " can access", Data: &data,
 		Command: "iapmesh access " + ui.ShellArg(text)}
@@ -182,6 +183,7 @@ func showUser(r *web.Request) (*web.Page, error) {
 		resp, err = listAccess(r, &iapmeshv1.ListAccessRequest{Groups: []string{group}})
 		s.Command = "iapmesh access --group " + ui.ShellQuote(group)
 	}
+
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Invalid) {
 		s.Heading, data.Similar = "No user, group or route is named “"+ui.Printable(text)+"”", similar(r, text)
 		s.Lead = "The mesh knows only users who signed in within the last 30 days. For anyone else, search for " +
@@ -197,10 +199,12 @@ func showUser(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	data.UsageNotes = addUsage(r, resp, "")
 	for _, u := range resp.Users {
 		data.Accounts = append(data.Accounts, accountOf(r, u, resp))
 	}
+
 	s.Heading = fmt.Sprintf("%s has %d accounts", ui.Printable(text), len(data.Accounts))
 	if len(data.Accounts) > 1 && len(resp.Warnings) > 0 {
 		s.Heading, s.Lead = ui.Printable(text)+" has multiple accounts", ui.Sentence(resp.Warnings[0])
@@ -219,6 +223,7 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 	if u.SignedInAt != nil { // otherwise u represents a group, which has no usage data
 		a.Routes.Columns = append(a.Routes.Columns, "Last accessed", "Used in 30 days")
 	}
+
 	for _, row := range resp.Access {
 		if row.Subject != u.Subject {
 			continue
@@ -228,11 +233,13 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 		cells := []ui.Cell{{Text: row.Route, Link: ui.RouteURL(row.Route)}, answerCell(row), why, last, used}
 		a.Routes.Add(cells[:len(a.Routes.Columns)]...)
 	}
+
 	a.Heading = ui.Printable(access.UserName(u) + " " + access.MayOpenText(u, resp.Access))
 	a.Routes.Rows, a.Routes.Pages = web.Paginate(r, "skip", a.Routes.Rows)
 	if u.SignedInAt == nil {
 		return a
 	}
+
 	provider, _, _ := strings.Cut(u.Subject, "/")
 	a.Lead = fmt.Sprintf("%s signed in with %s %s. Groups: %s.", ui.Printable(cmp.Or(u.Name, "They")), provider,
 		ui.OnTime(u.SignedInAt.AsTime(), r.Now()), ui.Printable(groupsOf(u))) + ui.Printable(access.StandingText(u))
@@ -345,9 +352,11 @@ func onRequest(r *web.Request, on *iapmeshv1.AccessOnRequest) *onRequestTables {
 		Users: &ui.Table{Columns: []string{"User", "Can self-approve", "Can request", "Has access now",
 			"Signed in"},
 			Empty: "No user who signed in within the last 30 days would gain access through these groups."}}
+
 	for _, g := range on.Groups {
 		out.Groups.Add(policyview.GroupCells(g)...)
 	}
+
 	shown, pages := web.Paginate(r, "skip-requesters", on.Requesters)
 	out.Users.Pages = pages
 	for _, requester := range shown {
@@ -360,6 +369,7 @@ func onRequest(r *web.Request, on *iapmeshv1.AccessOnRequest) *onRequestTables {
 			ui.Cell{Text: strings.Join(requester.OnApproval, ", ")},
 			ui.YesOrNo(requester.HasAccess, ui.Off), ui.Cell{Text: ui.Time(requester.SignedInAt.AsTime(), r.Now())})
 	}
+
 	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
 		out.Users.Empty = "The response is too large to list these users."
 		out.More = ui.Count(more, "more user") + " can get access. Use the CLI to list more."
@@ -394,7 +404,8 @@ func addUsage(r *web.Request, resp *iapmeshv1.ListAccessResponse, route string) 
 	return r.Humanize(strings.Join(resp.UsageNotes, " "))
 }
 
-// usageCells returns the "Last accessed" and "Used in 30 days" cells, which are empty without access or use.
+// usageCells returns the "Last accessed" and "Used in 30 days" cells. Both are empty if the user has no
+// access and has not used the route.
 func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used ui.Cell) {
 	now := resp.At.AsTime()
 	switch auditread.LastUseOf(resp, a) {
@@ -407,6 +418,7 @@ func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, 
 	default:
 		last.Text = "Unknown"
 	}
+
 	switch a.Used {
 	case iapmeshv1.AccessUsed_ACCESS_USED_YES:
 		return last, ui.Cell{Text: "Yes"}

@@ -28,9 +28,11 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	data := providersPage{Providers: &ui.Table{ID: "providers",
 		Columns: []string{"Provider", "Health", "Last sign-in", "#Users", "#Routes"}, Caption: whoIsCounted,
 		Empty: "No identity providers yet. Add one to mesh.yaml and apply it."}}
+
 	warnings := map[string][]ui.Problem{}
 	for _, w := range r.Status().Warnings {
 		if slices.Contains(statusview.ProviderWarnings, w.Kind) {
@@ -39,6 +41,7 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 			data.Problems, warnings[w.Subject] = append(data.Problems, p), append(warnings[w.Subject], p)
 		}
 	}
+
 	all, answers, failing := r.View.Config.Providers, c.askProviders(r), 0
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		users, last := signInsWith(name, known.All())
@@ -55,6 +58,7 @@ func (c *providerChecker) showProviders(r *web.Request) (*web.Page, error) {
 		data.Providers.Add(ui.Cell{Text: name, Small: describeProvider(all[name])}, health, signedIn,
 			ui.Cell{Text: ui.Number(users)}, ui.Cell{Text: ui.Number(len(routes))})
 	}
+
 	heading := ui.Count(len(all), "identity provider")
 	if failing > 0 {
 		heading = ui.Number(failing) + " of " + heading + ui.Plural(failing, " has a problem", " have problems")
@@ -90,8 +94,8 @@ func describeProvider(p *resource.IdentityProvider) string {
 	return "OpenID Connect, " + ui.Clip(p.OIDC.Issuer)
 }
 
-// providerHealth is green only if the provider has just responded and the leader has no warning about it.
-// answer is nil if the provider has no endpoint to probe.
+// providerHealth returns a provider's health cell, which is green only if the provider has just responded and
+// the leader has no warning about it. answer is nil if the provider has no endpoint to probe.
 func providerHealth(r *web.Request, answer *providerAnswer, problems []ui.Problem) ui.Cell {
 	switch {
 	case answer != nil && answer.err != nil:
@@ -109,7 +113,7 @@ func providerHealth(r *web.Request, answer *providerAnswer, problems []ui.Proble
 }
 
 const (
-	askProvidersEvery = 20 * time.Second // however many pages are open
+	askProvidersEvery = 20 * time.Second // regardless of how many pages are open
 	providerWait      = 5 * time.Second
 )
 
@@ -131,6 +135,7 @@ func (c *providerChecker) askProviders(r *web.Request) map[string]*providerAnswe
 	if c.config == r.View.Config && r.Now().Sub(c.at).Abs() < askProvidersEvery {
 		return c.byName
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), providerWait) // results are shared
 	defer cancel()
 	answers := map[string]*providerAnswer{}
@@ -143,6 +148,7 @@ func (c *providerChecker) askProviders(r *web.Request) map[string]*providerAnswe
 		}
 	}
 	asking.Wait()
+
 	c.config, c.at, c.byName = r.View.Config, r.Now(), answers
 	return answers
 }

@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// maxUpstreams is how many upstreams an application's page lists. A fleet can have thousands.
+// maxUpstreams is the maximum number of upstreams listed on an application's page. A fleet can have
+// thousands.
 const maxUpstreams = 6
 
-// summary is the top of an application's page.
+// summary holds the facts shown at the top of an application's page.
 type summary struct {
 	Facts, Upstreams, Connect []ui.Cell
 }

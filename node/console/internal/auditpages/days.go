@@ -11,7 +11,7 @@ import (
 // betweenDates is the value of the period selector for a custom date range.
 const betweenDates = "dates"
 
-// days is a range of whole days in one zone.
+// days is a range of whole days in one time zone.
 type days struct {
 	from, to time.Time // to is the end of the last day; a zero time means no bound
 	words    string    // the range as a phrase for headings; empty if no date was given
@@ -24,6 +24,7 @@ func daysOf(first, last, zone string) (d days, err error) {
 	if first+last == "" {
 		return d, nil
 	}
+
 	zone = cmp.Or(zone, "UTC")
 	var in *time.Location
 	if zoneName.MatchString(zone) && zone != "Local" {
@@ -33,6 +34,7 @@ func daysOf(first, last, zone string) (d days, err error) {
 		return d, fault.New(fault.Invalid, "unknown time zone %.64q: switch to UTC at the bottom of this page "+
 			"and search again", zone)
 	}
+
 	var dates [2]time.Time
 	for i, text := range []string{first, last} {
 		dates[i], err = time.Parse(time.DateOnly, cmp.Or(text, first, last))
@@ -44,6 +46,7 @@ func daysOf(first, last, zone string) (d days, err error) {
 	if dates[1].Before(dates[0]) {
 		return d, fault.New(fault.Invalid, "the last day is before the first day")
 	}
+
 	const layout = "2 January 2006"
 	d = days{from: startOf(dates[0], in), to: startOf(dates[1].AddDate(0, 0, 1), in)}
 	switch {

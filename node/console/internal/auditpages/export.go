@@ -31,6 +31,7 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 		r.Fail(err)
 		return
 	}
+
 	select {
 	case h.exports <- struct{}{}:
 		defer func() { <-h.exports }()
@@ -38,6 +39,7 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 		r.Fail(fault.New(fault.Exhausted, "another export is running on this node: try again in a minute"))
 		return
 	}
+
 	mesh, done := auditview.Searcher(r.Env, r.View, auditview.SearchTimeout)
 	defer done()
 	req.Limit = maxExport
@@ -52,6 +54,7 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 		r.Fail(err)
 		return
 	}
+
 	lacks := slices.Concat(sentences(plan.Unknown), auditview.MissingNotes(r, mesh, found), sentences(plan.Gaps),
 		filterWarnings(r, req))
 	if r.NoLeader {
@@ -68,10 +71,12 @@ func writeExport(r *web.Request, found *access.Found, lacks []string, command st
 		lacks = append(lacks, "This file covers only the newest "+ui.Number(has)+" of "+
 			ui.Count(found.Matches, "record")+". Choose a shorter date range, or run: "+command)
 	}
+
 	name := "audit-" + r.Now().UTC().Format("20060102T150405Z")
 	if len(lacks) > 0 {
 		name += "-INCOMPLETE"
 	}
+
 	// Errors are ignored here: byteCounter has none, and bufio.Writer keeps its first error for Flush.
 	write := func(out io.Writer) {
 		_, _ = io.WriteString(out, "\uFEFF") // Excel needs a byte order mark to detect UTF-8
@@ -86,6 +91,7 @@ func writeExport(r *web.Request, found *access.Found, lacks []string, command st
 			}
 		}
 	}
+
 	var size byteCounter
 	write(&size)
 	h := r.Writer.Header()
@@ -95,6 +101,7 @@ func writeExport(r *web.Request, found *access.Found, lacks []string, command st
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")
 	h.Set("Cache-Control", "no-store")
+
 	_ = http.NewResponseController(r.Writer).SetWriteDeadline(time.Now().Add(exportWithin)) // always supported
 	buffered := bufio.NewWriterSize(r.Writer, 32<<10)
 	write(buffered)

@@ -31,7 +31,8 @@ type auditPage struct {
 	Proof, Export            string
 }
 
-// showChanges is the value of "Changes" in links and bookmarks. It selects more than the kind admin.
+// showChanges is the URL value of the "Changes" filter in links and bookmarks. Despite its value, it selects
+// more than records of kind admin.
 const showChanges = "admin"
 
 // parseSearch returns the URL's query as a request, as a phrase for the heading, and as CLI flags.
@@ -51,6 +52,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 			req.Text = text
 		}
 	}
+
 	if key != "" {
 		name := ui.Printable(key)
 		if k := keyNamed(r, key); k != nil {
@@ -59,6 +61,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		req.ProvisioningKey, words = key, words+" under the key "+name
 		flag("key", key)
 	}
+
 	req.User, req.RequestId = query.Get("user"), query.Get("request")
 	if req.User != "" {
 		words += " for “" + ui.Printable(req.User) + "”"
@@ -68,6 +71,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		words += " for “" + ui.Printable(req.RequestId) + "”"
 		flag("request", req.RequestId)
 	}
+
 	req.Device, req.Region = strings.TrimSpace(query.Get("device")), query.Get("region")
 	if req.Device != "" {
 		words += " for the device “" + ui.Printable(req.Device) + "”"
@@ -81,6 +85,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		words += " in " + ui.Printable(req.Region)
 		flag("region", req.Region)
 	}
+
 	switch answer := query.Get("answer"); answer {
 	case auditview.ShowErrors, auditview.ShowRateLimited:
 		req.Errors, req.RateLimited = answer == auditview.ShowErrors, answer == auditview.ShowRateLimited
@@ -96,6 +101,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		req.Kind = answer
 		flag("kind", answer)
 	}
+
 	at := slices.IndexFunc(auditview.Periods,
 		func(p auditview.Period) bool { return p.Value == query.Get("from") })
 	chosen := auditview.Periods[max(at, 0)]
@@ -106,6 +112,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 	if err != nil {
 		return req, words, flags, err
 	}
+
 	if !dates.from.IsZero() {
 		req.From = timestamppb.New(dates.from)
 		flag("since", dates.from.Format(time.RFC3339))
@@ -115,6 +122,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		flag("since", chosen.Value)
 	}
 	words += " " + cmp.Or(dates.words, chosen.Phrase)
+
 	until := dates.to
 	before, err := units.Time(query.Get("before"), nil)
 	if err == nil && (until.IsZero() || before.Before(until)) {
@@ -124,6 +132,7 @@ func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags stri
 		req.To = timestamppb.New(until)
 		flag("until", until.Format(time.RFC3339Nano))
 	}
+
 	if req.Text != "" {
 		flags += " " + ui.ShellArg(req.Text)
 	}
@@ -143,9 +152,11 @@ func showLog(r *web.Request) (*web.Page, error) {
 			"Revocations", string(audit.KindJoin), "Joins", string(collect.Events), "Commands and statements",
 			string(collect.Searches), "Searches and exports"),
 		Records: &ui.Table{Columns: auditview.Columns}}
+
 	for _, route := range r.View.Config.Routes {
 		data.Routes = append(data.Routes, ui.Options(req.Route, route.Name, route.Name)...)
 	}
+
 	data.First, data.Last = query.Get("first"), query.Get("last")
 	chosen := query.Get("from")
 	if data.First+data.Last != "" {
@@ -155,6 +166,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 		data.Periods = append(data.Periods, ui.Options(chosen, p.Value, p.Label)...)
 	}
 	data.Periods = append(data.Periods, ui.Options(chosen, betweenDates, "Custom dates")...)
+
 	s := &web.Page{Section: "Audit", Title: "Audit log", Live: req.To == nil, StaticHeading: true, Data: data,
 		Command: "iapmesh query audit" + flags}
 	if invalid != nil {
@@ -173,6 +185,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 		return s, nil
 	}
 	req = plan.Request
+
 	if loaded := r.LoadedAt(); !loaded.IsZero() { // a live update only counts new entries
 		req.Limit = web.PageSize
 		if loaded.After(req.From.AsTime()) {
@@ -188,6 +201,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 		}
 		return s, nil
 	}
+
 	found, err := searchRows(r, mesh, req)
 	if err != nil {
 		s.Heading, s.Lead, s.Live = "The audit log cannot be read", ui.Sentence(err.Error()), false
@@ -196,12 +210,14 @@ func showLog(r *web.Request) (*web.Page, error) {
 		}
 		return s, nil
 	}
+
 	rows, next := auditview.FirstPage(found)
 	auditview.AddOutcomes(r, mesh, rows)
 	for _, e := range rows {
 		auditview.AddRow(r, data.Records, e)
 	}
 	data.Records.Pages = timePager(r, entries(len(rows), ""), "Show older entries", next)
+
 	s.Heading, data.Missing = countOfEntries(found)+words, auditview.MissingNotes(r, mesh, found)
 	data.Missing = slices.Concat(sentences(plan.Unknown), data.Missing, sentences(plan.Gaps),
 		filterWarnings(r, req))
@@ -209,6 +225,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 		data.SameName = ui.Cell{Text: "Search for the key " + k.Name + " instead of the node",
 			Link: r.URLWith("q", "", "key", k.Name)}
 	}
+
 	s.Lead = "Each entry is one request or connection. New entries appear within a few seconds."
 	if req.Kind == string(collect.Events) {
 		s.Lead = "Each entry is one command or statement. Terminal output is in the session recording."
@@ -222,6 +239,7 @@ func showLog(r *web.Request) (*web.Page, error) {
 	if found.Matches > maxExport {
 		data.Export = "Export the newest " + ui.Count(maxExport, "record") + " as CSV"
 	}
+
 	if len(found.Records) == 0 {
 		if req.Text != "" && req.Kind == "" {
 			s.Lead = "To find a statement or a command by its text, choose “Commands and statements” under “Show”."
@@ -239,7 +257,8 @@ func entries(n int, adjective string) string {
 	return ui.Number(n) + " " + adjective + ui.Plural(n, "entry", "entries")
 }
 
-// countOfEntries counts the entries on all pages. Aggregators count only records, so it may be a lower bound.
+// countOfEntries returns a phrase with the number of entries on all pages. It may be a lower bound, because
+// aggregators count only records.
 func countOfEntries(found *access.Found) string {
 	n := len(auditview.Entries(found.Records))
 	switch whole := auditview.IsComplete(found); {
@@ -253,7 +272,8 @@ func countOfEntries(found *access.Found) string {
 	return "At least " + entries(n, "")
 }
 
-// timePager pages by time, because new records would shift offsets. It returns nil if there is only one page.
+// timePager returns a pager that pages by time, because new records would shift offsets. It returns nil if
+// there is only one page.
 func timePager(r *web.Request, count, nextLabel string, next time.Time) *ui.Pager {
 	p := &ui.Pager{Text: count + " on this page"}
 	if r.URL.Query().Get("before") != "" {
@@ -297,7 +317,7 @@ func searchRows(r *web.Request, mesh *access.Mesh, req *iapmeshv1.QueryRequest) 
 	return found, nil
 }
 
-// filterWarnings says which records a search cannot find.
+// filterWarnings returns warnings about records that a search cannot find.
 func filterWarnings(r *web.Request, req *iapmeshv1.QueryRequest) []string {
 	features := map[string][]string{}
 	for _, n := range r.View.Keyring.Aggregators() {

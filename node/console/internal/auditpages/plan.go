@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// planSearch resolves the key names in a search, and finds out what the answer may lack.
+// planSearch resolves the key names in a search, and determines what may be missing from the results.
 func planSearch(
 	r *web.Request, mesh *access.Mesh, req *iapmeshv1.QueryRequest,
 ) (*auditread.Plan, error) {

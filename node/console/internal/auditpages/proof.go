@@ -22,7 +22,7 @@ const proofWithin = time.Hour
 
 const proofCacheKey = "proof"
 
-// beginProof starts verifying the whole log on this node. It changes nothing, so viewers are allowed to.
+// beginProof starts verifying the whole audit log on this node. It changes nothing, so viewers may run it.
 func beginProof(r *web.Request) (string, error) {
 	r.RecordSearch(audit.ActionExport, &iapmeshv1.FetchRequest{})
 
@@ -37,6 +37,7 @@ func beginProof(r *web.Request) (string, error) {
 		for _, a := range view.Keyring.Admins {
 			check.Admins = append(check.Admins, state.AdminProto(a))
 		}
+
 		if unasked == nil {
 			unasked = check.AwaitEnds(ctx, func() (*iapmeshv1.Status, error) { return statusFor(ctx, env, token) })
 		}
@@ -46,6 +47,7 @@ func beginProof(r *web.Request) (string, error) {
 				check.Nodes = append(check.Nodes, state.NodeProto(n))
 			}
 		}
+
 		p := check.Prove(ctx)
 		switch {
 		case p.LossID == "" && unasked != nil && len(p.OpenEnds) > 0:
@@ -60,8 +62,9 @@ func beginProof(r *web.Request) (string, error) {
 	return "/audit/proof", nil
 }
 
-// acceptedLosses tries the leader even if this node seems cut off, though with a shorter timeout. After a
-// restart, the leader can be reachable before the node knows the age of its view.
+// acceptedLosses fetches the accepted audit losses from the leader. It tries even if this node seems to be
+// disconnected, though with a shorter timeout, because after a restart the leader can be reachable before the
+// node knows the age of its view.
 func acceptedLosses(r *web.Request) (accepted []*iapmeshv1.AcceptedLoss, err error) {
 	within := web.ChangeTimeout
 	if r.CutOff() {
@@ -103,6 +106,7 @@ func verdictOf(p *verify.Proof) string {
 	if !p.Complete {
 		return "Incomplete: " + ui.Printable(verify.EndsText(p.OpenEnds))
 	}
+
 	records := uint64(0)
 	for _, run := range p.Runs {
 		records += run.Proved
@@ -129,6 +133,7 @@ func showProof(r *web.Request) (*web.Page, error) {
 			Note: r.NodeName(r.NodeID) + " reads all records from the aggregators. A large log takes minutes."}}
 	s := &web.Page{Section: "Audit", Title: "Audit log verification", Live: true, Data: &data,
 		Heading: "This node has not checked the audit log yet", Command: "iapmesh verify audit"}
+
 	switch {
 	case cached.Loading:
 		s.Heading, s.Lead, data.Check = "The audit log is being checked", "You can leave this page.", nil
@@ -136,6 +141,7 @@ func showProof(r *web.Request) (*web.Page, error) {
 	case cached.At.IsZero():
 		return s, nil
 	}
+
 	p := cached.Value.(*verify.Proof)
 	s.Heading = verdictOf(p)
 	s.Lead = fmt.Sprintf("%s checked it %s. %s", r.NodeName(r.NodeID), ui.OnTime(cached.At, r.Now()), p.Advice)
@@ -148,6 +154,7 @@ func showProof(r *web.Request) (*web.Page, error) {
 		data.Notes = append(data.Notes, fmt.Sprintf("%s accepted a loss %s: %s", ui.Printable(a.By),
 			ui.OnTime(a.At, r.Now()), ui.Printable(a.Reason)))
 	}
+
 	open := map[string]string{} // why the end of a node's log could not be verified
 	for _, end := range p.OpenEnds {
 		open[end.Node] = end.String()
@@ -161,11 +168,13 @@ func showProof(r *web.Request) (*web.Page, error) {
 		delete(open, runs[0].Node)
 		runs = runs[end:]
 	}
+
 	for _, end := range p.OpenEnds {
 		if why, unlisted := open[end.Node]; unlisted { // the node has no stored records
 			addProved(r, data.Nodes, []audit.RunReport{{Node: end.Node}}, why)
 		}
 	}
+
 	data.Nodes.Rows, data.Nodes.Pages = web.Paginate(r, "skip", data.Nodes.Rows)
 	return s, nil
 }
@@ -179,6 +188,7 @@ func addProved(r *web.Request, t *ui.Table, runs []audit.RunReport, openEnd stri
 			result, until.Text = ui.Cell{State: ui.OK, Text: "Verified"}, ui.ExactTime(run.At, r.Now())
 		}
 	}
+
 	if openEnd != "" {
 		result, texts = ui.Cell{State: ui.Warn, Text: "End not verified"}, []string{openEnd}
 	}
@@ -190,6 +200,7 @@ func addProved(r *web.Request, t *ui.Table, runs []audit.RunReport, openEnd stri
 			texts = append(texts, f.String())
 		}
 	}
+
 	for _, l := range (audit.Report{Runs: runs}).Losses() {
 		if l.Open() {
 			texts = append(texts, "missing: "+l.String())
@@ -197,6 +208,7 @@ func addProved(r *web.Request, t *ui.Table, runs []audit.RunReport, openEnd stri
 			texts = append(texts, "accepted as lost: "+l.String())
 		}
 	}
+
 	result.Small = r.HumanizeTimes(strings.Join(texts[:min(len(texts), 10)], "; "))
 	t.Add(ui.Cell{Text: r.NodeName(runs[0].Node)}, result, until, ui.Cell{Text: ui.Number(proved)})
 }

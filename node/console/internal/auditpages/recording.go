@@ -32,8 +32,8 @@ func recordingLink(request string) string {
 
 func shortRequestID(id string) string { return id[:min(len(id), audit.ShortID)] }
 
-// readRecording is the console's only access to recorded content. Aggregators trust this node and never see
-// the session, so this function must check the role and record the access.
+// readRecording is the only way in which the console reads recorded content. Aggregators trust this node and
+// never see the session, so this function must check the role and audit the access.
 func readRecording(
 	r *web.Request, within time.Duration, each func(*transcript.Piece) error,
 ) (*transcript.Result, error) {
@@ -81,7 +81,7 @@ func downloadRecording(r *web.Request) {
 	out, begun := transcript.NewCast(buffered), false
 	result, err := readRecording(r, downloadWithin, func(p *transcript.Piece) error {
 		if h := r.Writer.Header(); !begun {
-			name := strings.ToLower(shortRequestID(r.PathValue("request"))) // readRecording has checked it
+			name := strings.ToLower(shortRequestID(r.PathValue("request"))) // validated by readRecording
 			h.Set("Content-Type", "application/x-asciicast")
 			h.Set("Content-Disposition", `attachment; filename="recording-`+name+`.cast"`)
 			h.Set("X-Content-Type-Options", "nosniff")
@@ -91,6 +91,7 @@ func downloadRecording(r *web.Request) {
 		begun = true
 		return out.Add(p)
 	})
+
 	if !begun {
 		r.Fail(err)
 	} else if err == nil && out.Finish(result.Notes) == nil { // writes fail only if the connection is lost
@@ -98,8 +99,8 @@ func downloadRecording(r *web.Request) {
 	}
 }
 
-// Users control what is recorded, and this node is part of the quorum, so the cost of rendering is limited. A
-// page ends with the piece that reaches one of these limits.
+// These limits cap the cost of rendering, because users control what is recorded and this node is part of the
+// quorum. A page ends with the piece that reaches one of the limits.
 const (
 	maxTranscript = 512 << 10 // bytes of text
 	maxLines      = 5000
@@ -147,11 +148,11 @@ type transcriptLine struct {
 	MS          int64
 	Clock, Text string
 	Kind        replay.Kind
-	Matches     bool // it contains the text that was searched for
-	Target      bool // the search result links to it
+	Matches     bool // true if the line contains the search text
+	Target      bool // true if a search result links to this line
 }
 
-// part collects one page of a recording.
+// part accumulates one rendered page of a recording.
 type part struct {
 	recordingPage
 	renderer *replay.Renderer
@@ -216,7 +217,7 @@ func (p *part) addLine(l replay.Line) {
 }
 
 // renderRecording passes the pieces of the recording to add, and then finishes the renderer. It returns notes
-// on what is missing.
+// about anything that is missing.
 func (h *handlers) renderRecording(
 	r *web.Request, add func(*transcript.Piece) error, renderer *replay.Renderer,
 ) ([]string, error) {
@@ -279,7 +280,7 @@ func (h *handlers) showRecording(r *web.Request) (*web.Page, error) {
 	return finishRecordingPage(r, &p.outline, data), nil
 }
 
-// finishRecordingPage adds what the player and the search results have in common.
+// finishRecordingPage builds the page elements that the player and the search results share.
 func finishRecordingPage(r *web.Request, o *recordingOutline, data recordingPage) *web.Page {
 	id := o.first.RequestID
 	data.Summary = "Started " + ui.ExactTime(o.first.Time, r.Now()) + "."
@@ -301,7 +302,7 @@ func finishRecordingPage(r *web.Request, o *recordingOutline, data recordingPage
 }
 
 // recordedAccount returns the account that the user had on the server, or "" if it is unknown. SSH events
-// name the account. For other protocols and older proxies, only the decision does.
+// include the account. For other protocols and older proxies, it is only in the decision record.
 func recordedAccount(r *web.Request, o *recordingOutline) string {
 	if o.account != "" {
 		return o.account

@@ -18,9 +18,10 @@ import (
 const (
 	recordingPageLines = 4000
 	recordingPageBytes = 384 << 10
-	// maxReadAhead is how many bytes one request reads, from its first piece on, to count pages or to search.
+	// maxReadAhead is the maximum number of bytes that one request reads, starting at its first piece, to count
+	// pages or to search.
 	maxReadAhead = 32 << 20
-	// pieceOverhead is what a piece counts toward maxReadAhead besides its content.
+	// pieceOverhead is the fixed cost of a piece that counts toward maxReadAhead, in addition to its content.
 	pieceOverhead = 512
 )
 
@@ -41,11 +42,11 @@ type recordingOutline struct {
 }
 
 func pieceNumber(piece *transcript.Piece) int {
-	n, _ := strconv.Atoi(piece.Record.Detail[audit.DetailPiece]) // transcript.Read has checked it
+	n, _ := strconv.Atoi(piece.Record.Detail[audit.DetailPiece]) // validated by transcript.Read
 	return n
 }
 
-// add takes the next piece. It returns errPageFull once maxReadAhead is used up.
+// add adds the next piece to the outline. It returns errPageFull once maxReadAhead is used up.
 func (o *recordingOutline) add(piece *transcript.Piece) error {
 	r, n := &piece.Record, pieceNumber(piece)
 	if o.readAhead >= maxReadAhead {
@@ -69,14 +70,15 @@ func (o *recordingOutline) add(piece *transcript.Piece) error {
 	o.ended = r.Detail[audit.DetailLast] == "true"
 	o.elapsed = max(o.elapsed, r.Time.Sub(o.first.Time))
 
-	// A proxy that was suspended notices the end of a session only when it resumes.
+	// Ignore the time of closing events, because a suspended proxy notices the end of a session only when it
+	// resumes.
 	if !closing {
 		o.activity = o.elapsed
 	}
 	return nil
 }
 
-// rawSizeOf estimates how much of the transcript an event takes.
+// rawSizeOf estimates how many lines and bytes an event adds to the transcript.
 func rawSizeOf(r *audit.Record) (lines, size int) {
 	if r.Content != nil {
 		return bytes.Count(r.Content.Data, []byte("\n")), len(r.Content.Data)
@@ -104,7 +106,8 @@ type recordingPager struct {
 	Links []ui.Cell
 }
 
-// pager returns nil if the recording fits on one page. next is the first piece that was not rendered, or 0.
+// pager returns the links to the recording's other pages, or nil if it fits on one page. next is the first
+// piece that was not rendered, or 0.
 func (o *recordingOutline) pager(next int, link func(piece int) string) *recordingPager {
 	current, pages := o.pageOf(o.from), len(o.starts)
 	start := o.starts[current-1]

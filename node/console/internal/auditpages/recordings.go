@@ -41,10 +41,12 @@ func recordingsFilter(r *web.Request) (f recordings.Filter, flags string, err er
 	flag("user", f.User)
 	flag("route", f.Route)
 	flag("server", f.Server)
+
 	dates, err := daysOf(query.Get("first"), query.Get("last"), query.Get("zone"))
 	if err != nil {
 		return f, flags, err
 	}
+
 	if !dates.from.IsZero() {
 		f.From = timestamppb.New(dates.from)
 		flag("since", dates.from.Format(time.RFC3339))
@@ -52,6 +54,7 @@ func recordingsFilter(r *web.Request) (f recordings.Filter, flags string, err er
 	if !dates.to.IsZero() {
 		f.To = timestamppb.New(dates.to)
 	}
+
 	before, err := units.Time(query.Get("before"), nil)
 	if err == nil && (f.To == nil || before.Before(dates.to)) {
 		f.To = timestamppb.New(before)
@@ -77,6 +80,7 @@ func showRecordings(r *web.Request) (*web.Page, error) {
 		// Keep the chosen route selectable even if it no longer records.
 		data.Routes = append(data.Routes, ui.Options(f.Route, f.Route, ui.Printable(f.Route))...)
 	}
+
 	s := &web.Page{Section: "Audit", Title: "Recordings", Data: data,
 		Command: "iapmesh get recordings" + flags}
 	if invalid != nil {
@@ -94,6 +98,7 @@ func showRecordings(r *web.Request) (*web.Page, error) {
 		s.Heading, s.Lead = "The recordings cannot be listed", ui.Sentence(err.Error())
 		return s, nil
 	}
+
 	restarts := recordings.Restarts(r.Context(), mesh, page.Recordings)
 	for _, rec := range page.Recordings {
 		addRecording(r, rows, rec, restarts[rec.Node])
@@ -143,8 +148,8 @@ func addRecording(r *web.Request, t *ui.Table, rec recordings.Recording, restart
 		server, connectedFor(r, rec, restarted), ui.Cell{Action: open})
 }
 
-// connectedFor says how long the proxy held the connection open, or why that is unknown. restarted is when
-// the proxy last started.
+// connectedFor returns a cell that shows how long the proxy held the connection open, or why that is unknown.
+// restarted is when the proxy last started.
 func connectedFor(r *web.Request, rec recordings.Recording, restarted time.Time) ui.Cell {
 	n, name := r.View.Keyring.Node(rec.Node), r.NodeName(rec.Node)
 	switch {

@@ -65,8 +65,8 @@ func (s *recordingSearch) add(piece *transcript.Piece) error {
 		return errPageFull
 	}
 
-	// The renderer reports a line later, with only the time of its piece, and many pieces can share a time.
-	// So the renderer's clock counts pieces instead: Line.At is an index into s.searched.
+	// The renderer emits a line later and identifies its piece only by time, which many pieces can share.
+	// Replace the time with a counter, so that Line.At is an index into s.searched.
 	indexed := *piece
 	indexed.Record.Time = time.Unix(0, int64(len(s.searched)))
 	if n < s.outline.from {
@@ -154,7 +154,7 @@ func (s *recordingSearch) results(link func(pairs ...string) string) *ui.Table {
 	return t
 }
 
-// highlight marks the lines that contain a text. The first of them at or after ms becomes the link target.
+// highlight marks the lines that contain text. The first match at or after ms becomes the link target.
 func (p *recordingPage) highlight(text string, ms int64) {
 	if text == "" {
 		return

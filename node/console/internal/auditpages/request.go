@@ -38,6 +38,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 		return nil, err
 	}
 	auditview.UseProtocolTerms(r, e)
+
 	// An unchanged result gets no color, because green above a refusal would read as "allowed".
 	states := map[access.Result]string{access.Different: ui.Bad, access.Unknown: ui.Warn}
 	data := requestPage{Again: ui.Cell{Text: policyview.NameRules(r, r.Humanize(e.Again.Text)),
@@ -51,6 +52,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 	for _, text := range e.Advice {
 		data.Advice = append(data.Advice, policyview.NameRules(r, ui.Printable(text)))
 	}
+
 	for i, rule := range e.Rules {
 		if i > 0 {
 			data.Others.Add(policyview.PolicyCell(r, rule.Policy), policyview.EffectCell(rule.Deny),
@@ -69,6 +71,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 				ui.YesOrNo(c.Met, ui.Bad))
 		}
 	}
+
 	for _, f := range e.Facts {
 		isID := len(f.Value) > 20 && !strings.ContainsAny(f.Value, " @")
 		if f.Value == e.Record.Reason {
@@ -77,6 +80,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 		data.Facts = append(data.Facts, ui.Cell{Label: strings.ToUpper(f.Name[:1]) + f.Name[1:],
 			Text: r.Humanize(f.Value), Code: isID, Copy: f.Value == e.Record.RequestID})
 	}
+
 	record := e.Record
 	if e.Recorded {
 		data.Links = append(data.Links,
@@ -94,6 +98,7 @@ func showRequest(r *web.Request) (*web.Page, error) {
 		data.Links = append(data.Links,
 			ui.Cell{Text: "Who can access " + record.Route, Link: ui.RouteURL(record.Route)})
 	}
+
 	return &web.Page{Section: "Audit", Title: "Request details", Data: data,
 		Heading: policyview.NameRules(r, ui.Printable(e.Headline)),
 		Lead: fmt.Sprintf("%s, %s, in %s.", ui.Printable(e.Request), ui.ExactTime(record.Time, r.Now()),

@@ -17,6 +17,7 @@ func actionSentence(r *audit.Record) (text string) {
 	if parsed, err := time.ParseDuration(length); err == nil {
 		length = phrase.Duration(parsed)
 	}
+
 	switch d["action"] {
 	case audit.ActionSearch, audit.ActionExport, audit.ActionSummarize:
 		text = "Filter: " + d["filter"]
@@ -40,6 +41,7 @@ func actionSentence(r *audit.Record) (text string) {
 	default:
 		return ""
 	}
+
 	text = phrase.Clip(text, 2*ui.MaxDetail)
 	if d["reason"] != "" {
 		text += " Reason: “" + ui.Clip(d["reason"]) + "”"

@@ -43,7 +43,7 @@ func AddRow(r *web.Request, t *ui.Table, e *Entry) {
 	t.Add(at, whoCell(r, &facts), activityCell(r, e), answerCell(e), where)
 }
 
-// whoCell shows who acted, from where, and with which key of their own.
+// whoCell shows who acted, their source address, and the key with which they authenticated.
 func whoCell(r *web.Request, facts *auditfacts.Facts) ui.Cell {
 	c := ui.Cell{Text: cmp.Or(facts.Email, facts.Subject), Small: auditread.SourceText(facts)}
 	if id, isNode := strings.CutPrefix(facts.Subject, "node/"); isNode {
@@ -69,7 +69,7 @@ func withSize(c ui.Cell, e *Entry) ui.Cell {
 	return c
 }
 
-// keyName returns "" for a key that is not in the keyring.
+// keyName returns the name of a key, or "" if the key is not in the keyring.
 func keyName(r *web.Request, id string) string {
 	if k := r.View.Keyring.Keys[id]; k != nil {
 		return k.Name
@@ -93,6 +93,7 @@ func activityCell(r *web.Request, e *Entry) ui.Cell {
 	if record.IsEvent() {
 		return eventCell(record)
 	}
+
 	var details []string
 	for _, name := range slices.Sorted(maps.Keys(record.Detail)) {
 		// Hashes and sizes matter only for verification, so only the CLI shows them.
@@ -111,6 +112,7 @@ func activityCell(r *web.Request, e *Entry) ui.Cell {
 			details = append(details, strings.ReplaceAll(name, "_", " ")+": "+value)
 		}
 	}
+
 	c := ui.Cell{Small: r.Humanize(ui.Clip(strings.Join(details, ", ")))}
 	switch span := cmp.Or(record.Gap, record.Refusals, &audit.Span{}); record.Kind {
 	case audit.KindSignIn: // older nodes use this kind for all of their own pages
@@ -154,6 +156,7 @@ func answerCell(e *Entry) ui.Cell {
 	}
 	lasts := isConnection(&r.Record) || e.status() == http.StatusSwitchingProtocols
 	facts := auditfacts.Of(&r.Record)
+
 	var c ui.Cell
 	switch failure, cause := e.failure(); {
 	case r.Kind == audit.KindForged: // the record's content cannot be trusted
@@ -185,6 +188,7 @@ func answerCell(e *Entry) ui.Cell {
 	default:
 		c = ui.Cell{State: ui.OK, Text: "Allowed"}
 	}
+
 	if end.DurationMS != 0 && r.Decision != audit.Deny && !lasts && end.Status != 0 {
 		c.Small = fmt.Sprintf("%d in %s", end.Status, took(end.DurationMS))
 	}
@@ -206,12 +210,13 @@ func took(ms float64) string {
 	return ui.Duration(time.Duration(ms * float64(time.Millisecond)))
 }
 
-// maxCommand is how many bytes of a command or a statement a row shows.
+// maxCommand is the maximum number of bytes of a command or statement shown in a row.
 const maxCommand = 2000
 
 func isResult(r *audit.Record) bool { return r.Detail[audit.DetailEvent] == "result" }
 
-// statementOf pairs a statement with its result. The key includes the node, so others cannot forge a result.
+// statementOf returns the key that pairs a statement with its result. The key includes the node, so that
+// other nodes cannot forge a result.
 func statementOf(r *access.Record) [3]string {
 	return [3]string{r.Node, r.RequestID, r.Detail["statement"]}
 }
@@ -233,6 +238,7 @@ func eventCell(r *audit.Record) ui.Cell {
 	case n != "":
 		what, said = what+" of statement "+n, append(said, "statement")
 	}
+
 	small := "on " + r.Route
 	if server := r.Detail["server"]; server != "" {
 		small = "on " + server + " of " + r.Route
@@ -263,7 +269,7 @@ func resultCell(e *Entry) ui.Cell {
 	case r.Detail["error"] != "":
 		c.State, c.Text = ui.Warn, ui.Clip(strings.TrimSpace("Error "+r.Detail["error"]+" "+r.Detail["message"]))
 	default:
-		rows, _ := strconv.ParseUint(r.Detail["rows"], 10, 64) // the gateway writes numbers
+		rows, _ := strconv.ParseUint(r.Detail["rows"], 10, 64) // the gateway always writes a number
 		ms, _ := strconv.ParseFloat(r.Detail["duration_ms"], 64)
 		c.State, c.Text = ui.OK, ui.Count(rows, "row")+" in "+took(ms)
 	}

@@ -54,7 +54,8 @@ func (e *Entry) failure() (reason, cause string) {
 	return "", ""
 }
 
-// take adds a later decision with the same request ID, and reports whether it belongs to this entry.
+// take adds a later decision with the same request ID to the entry if it belongs there, and reports whether
+// it did.
 func (e *Entry) take(r *access.Record) bool {
 	last := e.last()
 	switch {
@@ -79,7 +80,8 @@ func Entries(records []access.Record) []*Entry {
 	for i := range records {
 		r := &records[i]
 		switch first := requests[r.RequestID]; {
-		case r.IsEvent() && r.Detail[audit.DetailEvent] == transcript.EventFullText: // the statement has a row
+		// The statement already has a row.
+		case r.IsEvent() && r.Detail[audit.DetailEvent] == transcript.EventFullText:
 		case r.IsEvent() && !access.OfTerminal(&r.Record):
 			e, key := &Entry{Record: r}, statementOf(r)
 			switch begun := statements[key]; {
@@ -99,6 +101,7 @@ func Entries(records []access.Record) []*Entry {
 			all = append(all, requests[r.RequestID])
 		}
 	}
+
 	slices.Reverse(all)
 	return all
 }
@@ -122,6 +125,7 @@ func FirstPage(found *access.Found) (rows []*Entry, next time.Time) {
 		records = records[max(later, 0):]
 		next = records[0].Time
 	}
+
 	rows = Entries(records)
 	for end := web.PageSize; end < len(rows); end++ {
 		last := rows[end-1].Time
@@ -134,8 +138,9 @@ func FirstPage(found *access.Found) (rows []*Entry, next time.Time) {
 	return rows, next
 }
 
-// AddOutcomes looks up the outcomes of entries, which name no user and may be newer than the page. It
-// searches for connections separately, so that the many outcomes of requests cannot crowd them out.
+// AddOutcomes fetches the outcome records for rows. They need a separate search, because they contain no user
+// and may be newer than the page. Connections are searched separately from requests, so that the many request
+// outcomes cannot crowd them out.
 func AddOutcomes(r *web.Request, mesh *access.Mesh, rows []*Entry) {
 	for _, connections := range []bool{false, true} {
 		req := &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Limit: maxOutcomes}
@@ -149,6 +154,7 @@ func AddOutcomes(r *web.Request, mesh *access.Mesh, rows []*Entry) {
 		if len(req.Routes) == 0 {
 			continue
 		}
+
 		found, err := mesh.Search(r.Context(), req)
 		if err == nil && !IsComplete(found) {
 			attachOutcomes(rows, found.Records)
@@ -161,7 +167,8 @@ func AddOutcomes(r *web.Request, mesh *access.Mesh, rows []*Entry) {
 	}
 }
 
-// attachOutcomes matches outcomes to entries. An outcome counts only if the deciding node wrote it.
+// attachOutcomes attaches outcome records to their entries. An outcome is accepted only from the node that
+// made the decision.
 func attachOutcomes(rows []*Entry, records []access.Record) {
 	places := map[[2]string]**access.Record{} // keyed by node ID, and by decision or request ID
 	for _, e := range rows {
@@ -176,6 +183,7 @@ func attachOutcomes(rows []*Entry, records []access.Record) {
 			places[[2]string{e.Node, e.RequestID}] = &e.end
 		}
 	}
+
 	for i, r := range records {
 		place := cmp.Or(places[[2]string{r.Node, r.DecisionID.String()}], places[[2]string{r.Node, r.RequestID}])
 		if place != nil && r.Kind == audit.KindOutcome && !r.IsEvent() {

@@ -31,7 +31,8 @@ func isConnection(r *audit.Record) bool {
 	return r.Kind == audit.KindDecision && r.Method == http.MethodConnect && r.Path == ""
 }
 
-// protocolOf prefers the record's upstream to the route, which may have changed since.
+// protocolOf returns the display name of a record's protocol. It prefers the record's upstream to the route,
+// which may have changed since.
 func protocolOf(r *audit.Record, route *resource.Route) string {
 	name := scheme.Of(r.Destination).Name
 	if name == "" && route != nil && len(route.Upstreams) > 0 {
@@ -49,6 +50,7 @@ func requestCell(e *Entry, route *resource.Route) ui.Cell {
 	if account := r.Detail["account"]; account != "" {
 		as = " as " + account
 	}
+
 	switch verb := resource.KubernetesConnection(r.Path); {
 	case r.Detail[audit.DetailLoginCheck] != "":
 		what = "Checked the mesh's login to " + cmp.Or(protocolOf(r, route), "the server") + as
@@ -73,6 +75,7 @@ func requestCell(e *Entry, route *resource.Route) ui.Cell {
 	default:
 		what, where[1] = r.Method+" "+r.Host+r.Path, r.Detail["account"]
 	}
+
 	parts := []string{ui.Clip(what)}
 	if lasts && !e.refused() {
 		parts = append(parts, e.usage()...)
@@ -113,7 +116,7 @@ func (e *Entry) usage() (parts []string) {
 	}
 	if end := cmp.Or(e.farEnd, e.end); end != nil {
 		for _, noun := range []string{"shell", "command", "statement"} {
-			if n, _ := strconv.ParseUint(end.Detail[noun+"s"], 10, 64); n > 0 { // the gateway writes numbers
+			if n, _ := strconv.ParseUint(end.Detail[noun+"s"], 10, 64); n > 0 { // the gateway always writes a number
 				parts = append(parts, ui.Count(n, noun))
 			}
 		}

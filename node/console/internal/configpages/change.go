@@ -40,10 +40,11 @@ const previewWithin = 2 * time.Minute
 
 // proposal is a change that has not been applied yet.
 type proposal struct {
-	file    []byte   // YAML; may be empty if there are deletes
+	file    []byte   // YAML; may be empty if deletes is set
 	deletes []string // kind/name
-	// bases has the versions that a form was built from, as in ApplyRequest, and is nil for an uploaded file.
-	// After a conflict, only a file gets a new preview, because a form's YAML would revert the other change.
+	// bases holds the resource versions that a form was built from, as in ApplyRequest. It is nil for an
+	// uploaded file. After a conflict, only an uploaded file gets a new preview, because a form's YAML would
+	// revert the other change.
 	bases        map[string][]byte
 	notes        []string
 	reasonPrefix string       // marks an undo in the history
@@ -74,11 +75,11 @@ func (h *handlers) applyChange(r *web.Request) (next string, err error) {
 	return next, err
 }
 
-// whileParsing runs f as the only request that parses YAML, which takes a lot of memory.
+// whileParsing runs f while holding the semaphore for YAML parsing, which takes a lot of memory.
 func (h *handlers) whileParsing(r *web.Request, f func() error) error {
 	select {
 	case h.uploads <- struct{}{}:
-	case <-time.After(web.QueryTimeout): // long enough for the first request of a double click
+	case <-time.After(web.QueryTimeout): // long enough to outlast the first request of a double click
 		return fault.New(fault.Exhausted, "another change is being checked: try again in a moment")
 	}
 	defer func() { <-h.uploads }()
@@ -112,7 +113,7 @@ func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 	}
 	for _, d := range docs {
 		if req.Via == confighistory.ViaEdit {
-			d.Source = "console" + strings.TrimPrefix(d.Source, fileName) // the administrator has no file
+			d.Source = "console" + strings.TrimPrefix(d.Source, fileName) // the administrator never saw a file
 		}
 		req.Resources = append(req.Resources, &iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name,
 			Spec: d.JSON, Source: d.Source})
@@ -128,7 +129,8 @@ func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 	return req, err
 }
 
-// propose applies a confirmed proposal and returns the next page. Otherwise it puts a preview in r.Result.
+// propose applies the proposal if it is confirmed, and returns the URL of the next page. Otherwise it stores
+// a preview in r.Result.
 func propose(r *web.Request, p proposal, confirmed bool) (string, error) {
 	req, err := p.dryRun()
 	if err != nil {
@@ -193,8 +195,8 @@ func isApplied(r *web.Request, req *iapmeshv1.ApplyRequest) bool {
 	return !slices.ContainsFunc(req.Resources, differs) && !slices.ContainsFunc(req.Delete, exists)
 }
 
-// retryPage keeps a confirmed change that no leader has acknowledged. Applying it again is safe, because it
-// still has the versions that its preview showed.
+// retryPage returns a page for resubmitting a confirmed change that no leader has acknowledged. Applying the
+// change again is safe, because it still carries the versions that its preview showed.
 func retryPage(r *web.Request, p proposal) *web.Page {
 	data := p.page()
 	data.Bases, data.Reason = formValue(r, "bases"), r.Reason()
@@ -222,7 +224,7 @@ func sentFile(r *web.Request) ([]byte, error) {
 	return file, fault.Wrap(fault.Invalid, err)
 }
 
-// encodeBases writes hashes as "Route/old=HEX Route/new=".
+// encodeBases encodes resource hashes in the form "Route/old=HEX Route/new=".
 func encodeBases(bases map[string][]byte) string {
 	var fields []string
 	for _, ref := range slices.Sorted(maps.Keys(bases)) {
@@ -269,8 +271,8 @@ func applyAsShown(r *web.Request, dryRun *iapmeshv1.ApplyRequest, reason string)
 	return resp.GetRollout(), err
 }
 
-// applyFromExports applies a request and records its exports. It first checks the bases without the exports,
-// because even a change from the same export makes the preview wrong.
+// applyFromExports applies a request together with its exports. It first checks the bases without the
+// exports, because even a change from the same export invalidates the preview.
 func applyFromExports(
 	r *web.Request, req *iapmeshv1.ApplyRequest, exports map[string]string,
 ) (*iapmeshv1.ApplyResponse, error) {
@@ -284,7 +286,7 @@ func applyFromExports(
 	return apply(r, req)
 }
 
-// changePage is a preview, unless it has a Page.
+// changePage is the template data of a change preview. If Page is set, that page is shown instead.
 type changePage struct {
 	Page *configPage
 
@@ -306,14 +308,14 @@ type effects struct {
 	Table        *ui.Table
 }
 
-type diffLine struct{ Kind, Text string } // Kind: title, +, - or empty
+type diffLine struct{ Kind, Text string } // Kind is "title", "+", "-" or empty
 
 func uploadPage() *web.Page {
 	return &web.Page{Section: "Applications", Title: "Change preview", Heading: "Preview a change",
 		Command: "iapmesh diff -f mesh.yaml"}
 }
 
-// showChange shows what a file would change if one was sent, and otherwise asks for one.
+// showChange shows the preview of an uploaded file, or the upload form if no file was sent.
 func showChange(r *web.Request) (*web.Page, error) { return cmp.Or(r.Result, uploadPage()), nil }
 
 func preview(r *web.Request, change proposal, dryRun *iapmeshv1.ApplyResponse) (*web.Page, error) {
@@ -379,7 +381,7 @@ func withLocalUsers(r *web.Request, leader grpc.ClientConnInterface) grpc.Client
 func (p proposal) page() *changePage {
 	data := &changePage{Again: base64.StdEncoding.EncodeToString(p.file), Delete: strings.Join(p.deletes, " "),
 		ReasonPrefix: p.reasonPrefix, Input: p.input, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
-	if p.bases != nil { // whoever uploads a file already has it
+	if p.bases != nil { // not shown for an uploaded file
 		data.YAML = ui.Printable(string(p.file))
 	}
 	return data
@@ -402,7 +404,8 @@ func newChangePage(p proposal, dryRun *iapmeshv1.ApplyResponse) (_ *changePage, 
 	return data, err
 }
 
-// diffOfChanges hides private keys, which the leader includes in an owner's dry run.
+// diffOfChanges returns the diff of changes. It hides private keys, which the leader includes in an owner's
+// dry run.
 func diffOfChanges(changes []*iapmeshv1.ResourceChange) (diff []diffLine, err error) {
 	for _, ch := range changes {
 		if ch.Action == "unchanged" {

@@ -32,7 +32,7 @@ type configPage struct {
 	Table    *ui.Table
 	Diff     []diffLine
 	Form     *configForm
-	Commands []ui.Cell // Label says what the command does
+	Commands []ui.Cell // each Label describes its command
 }
 
 func newPage(heading, lead, command string, p *configPage) *web.Page {
@@ -47,9 +47,9 @@ func newPage(heading, lead, command string, p *configPage) *web.Page {
 type configForm struct {
 	Fields         []*formField
 	Button, Cancel string
-	Version        string // of the resources that the form is about: see versionOf
+	Version        string // version of the edited resources; see versionOf
 
-	// overwrites says that the input replaces a whole resource, and so cannot be resent after a conflict.
+	// overwrites is true if the input replaces a whole resource, and so cannot be resubmitted after a conflict.
 	overwrites bool
 	build      func() (proposal, error)
 }
@@ -63,8 +63,8 @@ type formField struct {
 	Options           []ui.Option
 	Suggestions       []string
 
-	// paths lists, separated by spaces, the resource fields whose problems belong beside this field. A path
-	// that ends in "." or "[" stands for every element of a map or a list.
+	// paths is a space-separated list of the resource fields whose errors are shown next to this field. A path
+	// that ends in "." or "[" matches every element of a map or a list.
 	paths string
 }
 
@@ -104,7 +104,8 @@ func formList(r *web.Request, name string) []string {
 
 var errInFields = fault.New(fault.Invalid, "correct the marked fields and try again")
 
-// submitForm replaces the page with the preview. On an error, the page keeps the input.
+// submitForm handles a submitted form by replacing the page with a preview. On error, the form keeps its
+// input.
 func (h *handlers) submitForm(r *web.Request, p *configPage) error {
 	f := p.Form
 	if f == nil {
@@ -143,8 +144,8 @@ func (h *handlers) submitForm(r *web.Request, p *configPage) error {
 	return err
 }
 
-// validate checks a proposal against this node's view. Unlike the leader's refusal, which is one text, the
-// result has a field for each problem.
+// validate checks a proposal against this node's view. Unlike the leader's error, which is a single message,
+// the result identifies the field of each problem.
 func validate(r *web.Request, change proposal) error {
 	docs, err := resource.Parse(fileName, change.file)
 	if err != nil {
@@ -172,7 +173,8 @@ func validate(r *web.Request, change proposal) error {
 	return err
 }
 
-// keepInput copies the submitted values into the fields. It refuses a private key, and does not send it back.
+// keepInput copies the submitted values into the fields. It rejects a value that contains a private key, and
+// does not echo the key to the browser.
 func (f *configForm) keepInput(value func(string) string) (err error) {
 	for _, field := range f.Fields {
 		text := value(field.Name)
@@ -200,7 +202,7 @@ func (f *configForm) checkVersion(opened string) error {
 		advice)
 }
 
-// placeErrors puts each problem beside its field, and returns what is left for the top of the page.
+// placeErrors attaches each problem to its field, and returns the remaining problems for the top of the page.
 func (f *configForm) placeErrors(err error) error {
 	problems := fault.List(err)
 	if f.overwrites {
@@ -259,12 +261,13 @@ func basesOf(r *web.Request, refs ...resource.Ref) map[string][]byte {
 	return bases
 }
 
-// versionOf changes whenever one of the resources does.
+// versionOf returns a digest that changes whenever one of the resources changes.
 func versionOf(r *web.Request, refs ...resource.Ref) string {
 	return fmt.Sprintf("%x", sha256.Sum256([]byte(encodeBases(basesOf(r, refs...)))))
 }
 
-// proposalOf proposes resources, provided that their stored versions are still the ones in this node's view.
+// proposalOf returns a proposal for specs, which can be applied only if their stored versions still match
+// this node's view.
 func proposalOf(r *web.Request, next string, notes []string, specs ...resource.Spec) (proposal, error) {
 	var refs []resource.Ref
 	for _, spec := range specs {
@@ -282,7 +285,7 @@ func leaderManifest(r *web.Request, withWriters bool) (*iapmeshv1.GetResourcesRe
 		&iapmeshv1.GetResourcesRequest{Kind: "Zone", WithWriters: withWriters})
 }
 
-// editNotes says what to know before changing these resources.
+// editNotes returns the notes to show before an administrator edits these resources.
 func editNotes(r *web.Request, refs ...resource.Ref) (notes []string) {
 	if !r.HasRole(keyring.Owner) {
 		notes = append(notes, r.RoleHint(keyring.Owner, "apply a change")+" You can still preview it.")
@@ -323,7 +326,8 @@ func secretCommands(d resource.Document) (commands []ui.Cell) {
 	return commands
 }
 
-// selectOptions returns an option for each value, after one for no value unless none is empty.
+// selectOptions returns an option for each value. If none is not empty, it is the label of an additional
+// first option with no value.
 func selectOptions(none string, values []string) (out []ui.Option) {
 	if none != "" {
 		out = append(out, ui.Option{Text: none})

@@ -7,15 +7,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// managers says which resources Terraform or CI may overwrite after an edit in the console.
+// managers identifies the resources that Terraform or CI may overwrite after an edit in the console.
 type managers struct {
 	config   *resource.Configuration
-	owned    map[resource.Ref]bool // by a Terraform state
-	services map[string]string     // by kind/name, the Service that applies the resource from files
+	owned    map[resource.Ref]bool // resources owned by a Terraform state
+	services map[string]string     // maps kind/name to the Service that applies it from files
 }
 
-// loadManagers makes the leader read the history, so call it once per page. Without a leader, the result
-// has only the resources that Terraform wrote last.
+// loadManagers finds out which resources are managed by Terraform or CI. It makes the leader read the
+// history, so call it only once per page. Without a leader, the result has only the resources that Terraform
+// wrote last.
 func loadManagers(r *web.Request) managers {
 	resp, _ := leaderManifest(r, true)
 
@@ -32,7 +33,7 @@ func (m managers) isTerraform(ref resource.Ref) bool {
 	return m.owned[ref] || m.config.Document(ref).Source == confighistory.TerraformSource
 }
 
-// label returns the caption for a list of resources, or "".
+// label returns the caption shown next to a managed resource in a list, or "".
 func (m managers) label(ref resource.Ref) string {
 	switch {
 	case m.isTerraform(ref):
@@ -66,7 +67,8 @@ func (m managers) changeNotes(changes []*iapmeshv1.ResourceChange) (notes []stri
 	return notes
 }
 
-// undoNotes leaves out Terraform, which confighistory.Undo already warns about.
+// undoNotes returns the notes for undoing a change. It omits Terraform resources, which confighistory.Undo
+// already warns about.
 func (m managers) undoNotes(change *iapmeshv1.ConfigChange) (notes []string) {
 	for _, ch := range confighistory.Diff(change) {
 		if ref := (resource.Ref{Kind: ch.Kind, Name: ch.Name}); !m.isTerraform(ref) {

@@ -16,7 +16,7 @@ import (
 
 const applyCommand = "iapmesh apply -f mesh.yaml"
 
-// maxGroupSuggestions bounds the datalist of a group field.
+// maxGroupSuggestions limits the number of autocomplete suggestions for a group field.
 const maxGroupSuggestions = 500
 
 // groupField returns the input for a group or a person, which suggests up to maxGroupSuggestions names.

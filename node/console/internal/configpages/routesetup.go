@@ -24,7 +24,7 @@ func showRouteSetup(r *web.Request, route *resource.Route) (*web.Page, error) {
 	}
 
 	switch {
-	case r.IsUpdate: // only the rollout is live, and doctor contacts every upstream
+	case r.IsUpdate: // skip on live updates, because doctor contacts every upstream
 	case !r.HasRole(keyring.Operator):
 		p.Notes = []string{r.RoleHint(keyring.Operator, "run these checks")}
 	default:
@@ -80,8 +80,9 @@ func setupTable(r *web.Request, route *resource.Route, checks []*iapmeshv1.Check
 	return t
 }
 
-// checksOfRoute returns the checks of one area that list the route or one of its hosts, and the unsuccessful
-// checks that may have left them out. It ignores upstream URLs, which routes can share.
+// checksOfRoute returns the checks of one area that list the route or one of its hosts. possible holds the
+// unsuccessful checks with incomplete lists, which may also concern the route. Upstream URLs are ignored,
+// because routes can share them.
 func checksOfRoute(
 	r *resource.Route, area health.Area, checks []*iapmeshv1.Check,
 ) (found, possible []*iapmeshv1.Check) {

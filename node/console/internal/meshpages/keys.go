@@ -38,7 +38,7 @@ func keyState(k *keyring.Key, now time.Time) (state ui.Cell, works bool) {
 	return ui.Cell{State: ui.Off, Text: string(swept.State)}, false
 }
 
-// scopeText says which nodes or service a key admits.
+// scopeText describes the nodes or the service that a key admits.
 func scopeText(k *keyring.Key) string {
 	who := "the service " + k.Service
 	if k.Service == "" {
@@ -84,11 +84,13 @@ func showKeys(r *web.Request) (*web.Page, error) {
 			failing[w.Subject] = true
 		}
 	}
+
 	for _, n := range r.View.Keyring.Nodes {
 		if !web.IsGone(n) {
 			bound[n.BoundKey]++
 		}
 	}
+
 	stateOf := func(k *keyring.Key) (ui.Cell, bool) {
 		state, works := keyState(k, now)
 		if failing[k.ID] && k.State != keyring.KeySuspended {
@@ -100,6 +102,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 		state, _ := stateOf(k)
 		return slices.Index([]string{ui.Warn, ui.OK, ui.Off}, state.State)
 	}
+
 	t := &ui.Table{ID: "keys", Empty: "No keys are in use.",
 		Columns: []string{"Key", "State", "Admits", "Used", "Valid until", "#Nodes"}}
 	working, hidden := 0, 0
@@ -112,6 +115,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 			hidden++
 			continue
 		}
+
 		name, until := ui.Cell{Text: k.Name, Link: "/keys/" + k.ID}, ui.Cell{Text: ui.Time(worksUntil(k), now)}
 		if works {
 			working++
@@ -124,6 +128,7 @@ func showKeys(r *web.Request) (*web.Page, error) {
 			ui.Cell{Text: ui.Number(bound[k.ID])}).Gone = over
 	}
 	t.Rows, t.Pages = web.Paginate(r, "skip", t.Rows)
+
 	data := struct {
 		Keys  *ui.Table
 		Older string
@@ -147,10 +152,10 @@ type keyPage struct {
 	AuditURL string
 	Facts    []ui.Cell
 	Actions  []ui.Action
-	Needs    ui.Cell // why a button is missing; Small is the CLI command to use instead
+	Needs    ui.Cell // explains a missing button; Small is the equivalent CLI command
 }
 
-// branch is a key of a rotation chain, and the nodes that joined with it.
+// branch is one key of a rotation chain, with the nodes that joined with it.
 type branch struct {
 	Name, State ui.Cell
 	Nodes       []leaf
@@ -200,6 +205,7 @@ func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 			ui.Cell{Label: "Required claims", Text: ui.Printable(rule.ClaimsText())},
 			ui.Cell{Label: "Required audience", Text: rule.Audience, Code: true})
 	}
+
 	if k.Scheduled() {
 		facts = append(facts, ui.Cell{Label: "Rotated", Text: "every " + ui.Duration(k.RotateEvery),
 			Small: "by " + r.NodeName(k.Rotator)})
@@ -226,16 +232,19 @@ func lineageTree(
 			sessions[n.Node.Id] = n.Sessions
 		}
 	}
+
 	for i, b := range chain {
 		nodes := slices.Concat(b.Nodes, b.Rebound)
 		if len(nodes) == 0 && b.Key != asked && i < len(chain)-1 { // daily rotation leaves hundreds of unused keys
 			continue
 		}
+
 		next := branch{Name: ui.Cell{Text: b.Key.Name + ", issued " + ui.OnTime(b.Key.CreatedAt, r.Now())}}
 		next.State, _ = keyState(b.Key, r.Now())
 		if b.Key != asked {
 			next.Name.Link = "/keys/" + b.Key.ID
 		}
+
 		nodes, next.Pages = web.Paginate(r, "skip-"+b.Key.ID, nodes)
 		for _, n := range nodes {
 			l := leaf{Name: ui.Cell{Text: n.Name, Link: "/nodes/" + n.ID}, Region: n.Region, State: nodeState(r, n)}
@@ -246,6 +255,7 @@ func lineageTree(
 		}
 		tree = append(tree, next)
 	}
+
 	if others := len(chain) - len(tree); others > 0 {
 		notShown = "No node joined with " + ui.Count(others, "other key") + " in this rotation."
 	}
@@ -258,6 +268,7 @@ func keyRotation(r *web.Request, k *keyring.Key) *ui.Progress {
 	if !k.RotateRequested && (next == nil || k.State != keyring.KeyRetiring && k.State != keyring.KeyRetired) {
 		return nil
 	}
+
 	f := &ui.Progress{ID: "rotation"}
 	for _, n := range r.View.Keyring.NodesByRegion() {
 		switch {
@@ -268,6 +279,7 @@ func keyRotation(r *web.Request, k *keyring.Key) *ui.Progress {
 			f.Add(n, ui.NodeDone, "Bound to the new key")
 		}
 	}
+
 	switch {
 	case next == nil:
 		f.Heading = r.NodeName(k.Rotator) + " is generating the new key and storing its secret"
@@ -285,6 +297,7 @@ func keyActions(r *web.Request, k *keyring.Key, works bool) (actions []ui.Action
 	if !r.HasRole(keyring.Operator) {
 		return nil, ui.Cell{Text: r.RoleHint(keyring.Operator, "suspend and rotate keys")}
 	}
+
 	if _, err := keyring.RequestKeyRotation(*k); err == nil {
 		actions = append(actions, ui.Action{URL: path, Do: "rotate", Text: "Rotate this key now",
 			Note: r.NodeName(k.Rotator) + " generates the next key, and nodes switch to it automatically. No one " +
@@ -297,6 +310,7 @@ func keyActions(r *web.Request, k *keyring.Key, works bool) (actions []ui.Action
 	if k.AwaitsApproval() {
 		needs = ui.Cell{Text: "Another administrator can approve it with:", Small: "iapmesh approve key " + k.ID}
 	}
+
 	actions = append(actions, actionsToStopKey(r, k)...)
 	if len(actions) == 0 {
 		needs = ui.Cell{Text: "No actions are available. Revoking a key is permanent."}
@@ -304,8 +318,8 @@ func keyActions(r *web.Request, k *keyring.Key, works bool) (actions []ui.Action
 	return actions, needs
 }
 
-// actionsToStopKey returns the buttons that suspend, resume and revoke. On the page of a name's current key,
-// they act on the name. On the page of another key, they act on that key alone.
+// actionsToStopKey returns the suspend, resume and revoke buttons. If k is the current key for its name, the
+// buttons act on all keys with that name. Otherwise they act only on k.
 func actionsToStopKey(r *web.Request, k *keyring.Key) (actions []ui.Action) {
 	now, users, path, scope := r.Now(), "new nodes", "/keys/"+k.Name, ""
 	if k.Service != "" {
@@ -429,10 +443,12 @@ func confirmRevokeKey(r *web.Request) (*web.Page, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		var names []string
 		for _, n := range preview.Blast.GetNodes() {
 			names = append(names, n.Node.Name)
 		}
+
 		choice := ui.Choice{Title: c.title, Description: c.why, Effects: effectsOf(r, preview.Blast)}
 		button := ui.Action{Do: c.verb, Class: ui.ConfirmButton, Text: "Revoke " + k.Name}
 		switch {
@@ -452,11 +468,13 @@ func confirmRevokeKey(r *web.Request) (*web.Page, error) {
 		case len(preview.Blast.GetSigningKeys()) == 0:
 			continue // the same as the first choice
 		}
+
 		if data.Needs == "" && preview.Blast.GetRefusal() == "" {
 			choice.Button = &button
 		}
 		data.Choices = append(data.Choices, choice)
 	}
+
 	return &web.Page{Section: "Keys", Title: "Revoke the key " + k.Name, Data: data,
 		Heading: "Revoke the key " + k.Name + " permanently?",
 		Lead:    "Nothing has been changed yet. Once you confirm, no one can use " + which + ".",
@@ -478,14 +496,14 @@ func revokeKey(r *web.Request) (string, error) {
 		cmp.Or(err, requireWholeName(r, resp, keyring.KeyRevoked))
 }
 
-// cascadeHasBegun reports whether this node has seen the key of a request revoked with a cascade that stops
-// nodes.
+// cascadeHasBegun reports whether this node's view shows the request's key as revoked with cascade c, and c
+// stops nodes.
 func cascadeHasBegun(r *web.Request, c iapmeshv1.Cascade) bool {
 	k, err := r.Views.Load().Keyring.FindKey(r.PathValue("key"))
 	return err == nil && c != iapmeshv1.Cascade_CASCADE_KEEP && k.Cascade == state.CascadeOf(c)
 }
 
-// keysAnswer is the leader's answer to a revocation or a suspension.
+// keysAnswer is the leader's response to a key revocation or suspension.
 type keysAnswer interface {
 	GetKey() *iapmeshv1.ProvisioningKey
 	GetKeys() []*iapmeshv1.ProvisioningKey
@@ -516,12 +534,14 @@ func showSessionKeys(r *web.Request) (*web.Page, error) {
 			f.Advice = "An unresponsive proxy generates its new key when it reconnects."
 		}
 	}
+
 	heading := "Each proxy signs sessions with its own key"
 	f.Heading = fmt.Sprintf("%d of %s %s with the newest key", f.Done, ui.Count(f.All, "proxy"),
 		ui.Plural(f.Done, "signs", "sign"))
 	if f.Done < f.All {
 		heading = "The session keys are being rotated"
 	}
+
 	data := struct {
 		Rotation *ui.Progress
 		Action   *ui.Action
@@ -532,6 +552,7 @@ func showSessionKeys(r *web.Request) (*web.Page, error) {
 			Text: "Rotate the keys of " + ui.Count(f.All, "proxy") + " now",
 			Note: "A new key starts signing once every live node can verify it. No one is signed out."}
 	}
+
 	return &web.Page{Section: "Keys", Title: "Session keys", Heading: heading, Live: true, Data: data,
 		Lead: "The mesh rotates these keys automatically every " +
 			ui.Duration(time.Duration(r.View.Config.Settings.SessionKeyRotation)) + ".",

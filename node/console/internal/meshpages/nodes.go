@@ -71,11 +71,12 @@ func nodeProblems(r *web.Request, n *keyring.Node) []ui.Problem {
 	default:
 		return nil
 	}
+
 	p.Meaning, p.Urgent = outageImpact(r, n)
 	return []ui.Problem{p}
 }
 
-// outageImpact says how a node's outage affects the mesh.
+// outageImpact describes how a node's outage affects the mesh.
 func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool) {
 	var others, parts []string
 	voting := 0
@@ -89,6 +90,7 @@ func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool)
 			voting++
 		}
 	}
+
 	switch {
 	case !n.HasRole(keyring.RoleProxy) || web.IsResponding(n, r.NodeStatus(n)):
 	case len(others) == 0:
@@ -100,6 +102,7 @@ func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool)
 	default:
 		parts = append(parts, ui.Count(len(others), "proxy")+" still serve "+n.Region+".")
 	}
+
 	if engine := r.Status().Engine; n.HasRole(keyring.RoleControl) && engine.GetName() == "raft" {
 		if spare := voting - int(engine.Members)/2 - 1; spare > 0 {
 			parts = append(parts, "The mesh can lose "+ui.Count(spare, "more control node")+".")
@@ -109,6 +112,7 @@ func outageImpact(r *web.Request, n *keyring.Node) (meaning string, urgent bool)
 	} else if n.HasRole(keyring.RoleControl) {
 		parts = append(parts, "It cannot become the leader.")
 	}
+
 	if n.HasRole(keyring.RoleAggregator) {
 		parts = append(parts, "The audit records stored on it are unavailable.")
 	}
@@ -149,6 +153,7 @@ func showNode(r *web.Request) (*web.Page, error) {
 	}
 	r.StatusRegion = n.Region
 	now, path := r.Now(), "/nodes/"+n.ID
+
 	data := nodePage{Problems: nodeProblems(r, n), Facts: nodeFacts(r, n)}
 	heading := n.Name + ": " + nodeState(r, n).Text
 	if len(data.Problems) > 0 {
@@ -156,6 +161,7 @@ func showNode(r *web.Request) (*web.Page, error) {
 		data.Problems[0].Title, data.Problems[0].Link = "What this means", ui.Cell{}
 	}
 	data.Problems = append(data.Problems, statusview.Problems(r, diag.Node, n.ID)...)
+
 	switch {
 	case n.State == keyring.NodeRevoked:
 	case !r.HasRole(keyring.Operator):
@@ -174,6 +180,7 @@ func showNode(r *web.Request) (*web.Page, error) {
 	}
 	data.Actions = append(data.Actions, ui.Action{URL: "/audit?q=" + n.ID, Class: "quiet",
 		Text: "Show its audit log"})
+
 	return &web.Page{Section: "Nodes", Title: "Node " + n.Name, Heading: heading, Live: true, Data: data,
 		Lead: fmt.Sprintf("%s in %s. It joined %s.", ui.Capitalize(rolesText(n)), n.Region,
 			ui.OnTime(n.EnrolledAt, now)),
@@ -189,6 +196,7 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 			&iapmeshv1.GetNodeRequest{Node: n.ID}) // on error, the page omits the node's last report
 		s = resp.GetNode()
 	}
+
 	if s.GetReport() != nil {
 		facts = append(facts, ui.Cell{Label: "Last seen", Text: ui.Time(s.ReportedAt.AsTime(), now)},
 			ui.Cell{Label: "Requests", Text: fmt.Sprintf("%.1f per second", s.Report.RequestsPerSecond)},
@@ -202,6 +210,7 @@ func nodeFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 		facts = append(facts,
 			ui.Cell{Label: "Reason", Text: ui.Printable(n.Reason), Small: ui.Time(n.StateSince, now)})
 	}
+
 	if k := r.View.Keyring.Keys[n.ProvisioningKey]; k != nil {
 		facts = append(facts, ui.Cell{Label: "Joined with", Text: "the key " + k.Name, Link: "/keys/" + k.ID})
 	}
@@ -218,6 +227,7 @@ func addressFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	if !n.Addresses.DialOut {
 		return []ui.Cell{{Label: "Address", Text: n.Addresses.Mesh, Code: true}}
 	}
+
 	s := r.NodeStatus(n)
 	report := s.GetReport().GetDialOut()
 	if report == nil || !web.IsResponding(n, s) {
@@ -227,6 +237,7 @@ func addressFacts(r *web.Request, n *keyring.Node) []ui.Cell {
 	if report.Entrance != "" {
 		facts = append(facts, ui.Cell{Label: "Entrance", Text: ui.Printable(report.Entrance), Code: true})
 	}
+
 	for _, l := range report.Links {
 		if to := r.View.Keyring.Nodes[l.NodeId]; to != nil {
 			fact := ui.Cell{Label: "To " + to.Name, State: ui.OK, Text: "connected"}
@@ -257,6 +268,7 @@ func confirmStopNode(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	preview, err := web.Call(r, iapmeshv1.NewLineageServiceClient,
 		iapmeshv1.LineageServiceClient.PreviewNodeRevocation,
 		&iapmeshv1.PreviewNodeRevocationRequest{Node: n.ID})
@@ -269,6 +281,7 @@ func confirmStopNode(r *web.Request) (*web.Page, error) {
 	data := ui.Confirmation{URL: "/nodes/" + n.ID + "/stop", Reason: r.Reason(),
 		Needs: r.RoleHint(keyring.Operator, "stop nodes"),
 		Back:  ui.Cell{Text: "Cancel and go back to " + n.Name, Link: "/nodes/" + n.ID}}
+
 	offer := func(choice ui.Choice, possible bool, role keyring.AdminRole, button ui.Action) {
 		switch {
 		case !possible:
@@ -280,6 +293,7 @@ func confirmStopNode(r *web.Request) (*web.Page, error) {
 		}
 		data.Choices = append(data.Choices, choice)
 	}
+
 	offer(ui.Choice{Title: "You are not sure about the machine",
 		Description: "The node stops until you release it.",
 		Effects:     effectsOf(r, blast)}, n.Trusted(), keyring.Operator,
@@ -292,6 +306,7 @@ func confirmStopNode(r *web.Request) (*web.Page, error) {
 		Effects: slices.Concat(effectsOf(r, blast), secretsToReplace(blast), exportLosses(blast))},
 		n.State != keyring.NodeRevoked, keyring.Owner,
 		ui.Action{Do: "revoke", Text: "Revoke " + n.Name + " permanently", Class: ui.ConfirmButton})
+
 	return &web.Page{Section: "Nodes", Title: "Stop " + n.Name, Heading: "Stop " + n.Name + "?", Data: data,
 		Lead:    "Nothing has been changed yet. This node is " + rolesText(n) + " in " + n.Region + ".",
 		Command: "iapmesh revoke node " + n.Name + " --dry-run"}, nil
@@ -303,6 +318,7 @@ func effectsOf(r *web.Request, b *iapmeshv1.BlastRadius) []ui.Cell {
 		return []ui.Cell{{State: ui.Bad, Text: "The mesh would refuse this."},
 			{Text: ui.Sentence(r.Humanize(b.Refusal))}}
 	}
+
 	var out []ui.Cell
 	routes := map[string][]string{}
 	for _, loss := range b.GetRoutes() {
@@ -312,12 +328,14 @@ func effectsOf(r *web.Request, b *iapmeshv1.BlastRadius) []ui.Cell {
 		out = append(out,
 			ui.Cell{State: ui.Bad, Text: region + " has no proxy left for " + ui.List(routes[region]) + "."})
 	}
+
 	if s := b.GetSessions(); s.GetAtMost() > 0 {
 		out = append(out, ui.Cell{Text: ui.Capitalize(sessionsText(s)) + ui.Plural(s.AtMost, " ends", " end") +
 			". These users can sign in again."})
 	} else {
 		out = append(out, ui.Cell{Text: "No active sessions end."})
 	}
+
 	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
 		out = append(out, ui.Cell{Text: text})
 	}
@@ -348,6 +366,7 @@ func secretsToReplace(b *iapmeshv1.BlastRadius) (out []ui.Cell) {
 	if len(b.GetRegionSecrets()) == 0 {
 		return out
 	}
+
 	var names []string
 	for _, s := range b.RegionSecrets {
 		names = append(names, s.Name+" of "+s.Region)
@@ -371,6 +390,7 @@ func stopNode(r *web.Request) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	var resp interface{ GetRollout() *iapmeshv1.Rollout }
 	switch r.PostFormValue("do") {
 	case "quarantine":
@@ -402,6 +422,7 @@ func showNodes(r *web.Request) (*web.Page, error) {
 	data := nodesPage{Regions: ui.Options(r.StatusRegion, "", "All regions"), Add: commandsToAddNode(r),
 		Nodes: &ui.Table{ID: "nodes", Columns: []string{"Node", "State", "Region", "Roles"},
 			Empty: "No nodes."}}
+
 	type line struct {
 		node  *keyring.Node
 		state ui.Cell
@@ -420,11 +441,13 @@ func showNodes(r *web.Request) (*web.Page, error) {
 			}
 		}
 	}
+
 	heading := ui.Number(working) + " of " + ui.Count(len(lines), "node") + ui.Plural(working, " is", " are") +
 		" responding"
 	if r.NoLeader {
 		heading = "Node status is unknown"
 	}
+
 	slices.SortFunc(lines, func(a, b line) int {
 		return cmp.Or(cmp.Compare(urgency(b.state), urgency(a.state)), keyring.CompareNodes(a.node, b.node))
 	})
@@ -437,6 +460,7 @@ func showNodes(r *web.Request) (*web.Page, error) {
 		data.Nodes.Add(ui.Cell{Text: l.node.Name, Link: "/nodes/" + l.node.ID}, l.state,
 			ui.Cell{Text: l.node.Region, Link: nodesLink(l.node.Region)}, ui.Cell{Text: roles})
 	}
+
 	command := "iapmesh status --nodes"
 	if r.StatusRegion != "" {
 		command = "iapmesh status --region " + ui.ShellQuote(r.StatusRegion)
@@ -452,11 +476,12 @@ func urgency(state ui.Cell) int { return slices.Index([]string{ui.Warn, ui.Bad},
 type addNodeCommands struct {
 	Region, KeyFile string
 	IssueKey, Join  string
-	JoinBehindNAT   string // empty if the mesh has no entrance
-	OnlyLoopback    bool   // other machines cannot reach the control nodes
+	JoinBehindNAT   string // empty if the mesh has no tunnel endpoint
+	OnlyLoopback    bool   // true if other machines cannot reach the control nodes
 }
 
-// commandsToAddNode uses the selected region, or else this node's region.
+// commandsToAddNode returns the commands that add a proxy to the selected region, or to this node's region by
+// default.
 func commandsToAddNode(r *web.Request) addNodeCommands {
 	c := addNodeCommands{Region: r.NodeRegion(r.NodeID), KeyFile: "new-proxy.key"}
 	if slices.Contains(r.View.Keyring.Regions(), r.StatusRegion) {

@@ -17,7 +17,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxRegionNodes is how many nodes a region can have before the overview only counts the healthy ones.
+// maxRegionNodes is the largest region for which the overview lists every node. In larger regions, healthy
+// nodes are only counted.
 const maxRegionNodes = 4
 
 type overview struct {
@@ -31,7 +32,7 @@ type overview struct {
 type regionCard struct {
 	Name    string
 	State   ui.Cell
-	Figures []ui.Cell // Label says what Text counts
+	Figures []ui.Cell // each Label describes the number in Text
 	Nodes   []regionNode
 	Others  string  // a count of the healthy nodes that are not listed
 	More    ui.Cell // in a large mesh, links to the region's full node list
@@ -52,6 +53,7 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 	data := overview{Problems: meshProblems(r), Regions: regionCards(r), Refusals: refused,
 		Ranking: trafficview.TopRoutes(r)}
 	data.Many = len(status.Regions) > 0 || len(status.Nodes) > health.ManyNodes && r.NoLeader
+
 	serving, all := 0, 0
 	for _, card := range data.Regions {
 		sumUp(r, card, data.Refusals)
@@ -64,6 +66,7 @@ func overviewWith(r *web.Request, refused *refusals) *web.Page {
 		slices.SortStableFunc(data.Regions,
 			func(a, b *regionCard) int { return urgency(b.State) - urgency(a.State) })
 	}
+
 	heading := overviewHeading(len(data.Problems), serving, all)
 	if r.NoLeader {
 		heading = "Mesh status is unknown"
@@ -85,6 +88,7 @@ func regionCards(r *web.Request) []*regionCard {
 		}
 		byName[n.Region].add(n, s, nodeState(r, n))
 	}
+
 	for _, s := range r.Status().Regions { // these totals include the nodes that the status does not list
 		card := cmp.Or(byName[s.Name], &regionCard{Name: s.Name})
 		card.nodes, card.proxies, card.serving, card.rate = int(s.Nodes), int(s.Proxies), int(s.Serving),
@@ -136,6 +140,7 @@ func (r *regionCard) add(n *keyring.Node, s *iapmeshv1.NodeStatus, state ui.Cell
 	case n.Addresses.DialOut:
 		line.Tag = "dials out"
 	}
+
 	r.Nodes = append(r.Nodes, line)
 	r.nodes++
 	if n.HasRole(keyring.RoleProxy) {
@@ -161,6 +166,7 @@ func sumUp(r *web.Request, card *regionCard, refused *refusals) {
 		card.State = ui.Cell{State: ui.Warn,
 			Text: fmt.Sprintf("%d of %d proxies serving", card.serving, card.proxies)}
 	}
+
 	if !r.NoLeader && card.proxies > 0 {
 		rate := uint64(max(0, math.Round(card.rate)))
 		card.Figures = []ui.Cell{{Label: ui.Plural(rate, "request", "requests") + " per second",
@@ -170,6 +176,7 @@ func sumUp(r *web.Request, card *regionCard, refused *refusals) {
 				ui.Cell{Label: "refused last hour", Text: ui.Number(refused.byRegion[card.Name])})
 		}
 	}
+
 	if all := len(card.Nodes); all > maxRegionNodes {
 		card.Nodes = slices.DeleteFunc(card.Nodes, func(n regionNode) bool {
 			return n.State.State == ui.OK && n.Tag == ""
@@ -193,6 +200,7 @@ func meshProblems(r *web.Request) []ui.Problem {
 			Do: "check the network, and restart the control nodes that are down. The console in another region may " +
 				"have more information. If quorum is permanently lost:", Command: "iapmesh recover --help"}}
 	}
+
 	var out []ui.Problem
 	lost := map[string]int{} // the number of failed proxies in each region
 	for _, w := range status.Warnings {
@@ -201,6 +209,7 @@ func meshProblems(r *web.Request) []ui.Problem {
 			lost[n.Region]++
 		}
 	}
+
 	for _, w := range status.Warnings {
 		// If a region's only proxy is down, the proxy's problem already reports the region's outage.
 		if w.Kind != iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN || lost[w.Subject] != 1 {
@@ -211,7 +220,7 @@ func meshProblems(r *web.Request) []ui.Problem {
 	return out
 }
 
-// overviewProblem describes a warning. For a node outage, it also says how the mesh is affected.
+// overviewProblem describes a warning. For a node outage, it also describes the impact on the mesh.
 func overviewProblem(r *web.Request, w *iapmeshv1.Warning) ui.Problem {
 	if n := r.View.Keyring.Nodes[w.Subject]; n != nil && statusview.IsOutage(w) {
 		if p := nodeProblems(r, n); len(p) > 0 {
@@ -230,7 +239,7 @@ func overviewProblem(r *web.Request, w *iapmeshv1.Warning) ui.Problem {
 	return statusview.Problem(r, w, a)
 }
 
-// proxyOutageImpact says how an outage of many proxies affects the mesh.
+// proxyOutageImpact describes how an outage of many proxies affects the mesh.
 func proxyOutageImpact(r *web.Request) string {
 	var down []string
 	for _, card := range regionCards(r) {

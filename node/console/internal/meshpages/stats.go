@@ -77,6 +77,7 @@ func readRefusals(ctx context.Context, env *web.Env, view *state.View) (*refusal
 	if out.Chart == nil {
 		return out, nil
 	}
+
 	changes, err := mesh.Search(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindAdmin),
 		From: timestamppb.New(from), Limit: 1000})
 	if err != nil {
@@ -125,6 +126,7 @@ func newRefusals(counts []*iapmeshv1.RefusalCount, total uint64, from time.Time)
 	if len(counts) == 0 {
 		return out
 	}
+
 	out.Heading = ui.Count(total, "request") + ui.Plural(total, " was", " were") + " refused in the last hour"
 	minutes := make([]uint64, 60)
 	routes, users := map[string]int{}, map[string]map[string]int{}
@@ -138,6 +140,7 @@ func newRefusals(counts []*iapmeshv1.RefusalCount, total uint64, from time.Time)
 		}
 		users[c.Route][c.Who] += n
 	}
+
 	out.Chart = ui.NewChart(ui.ChartData{Title: "Refused requests", From: from, Step: time.Minute,
 		Values: minutes})
 	names := mostFirst(routes)
@@ -168,17 +171,19 @@ func keyActivity(r *web.Request, chain []keyring.Branch) []ui.Cell {
 	env, view := r.Env, r.View
 	req := &iapmeshv1.SummarizeRequest{From: timestamppb.New(r.Now().Add(-24 * time.Hour))}
 	for i, b := range slices.Backward(chain) {
-		// Records name the key with which a node joined, however old it is.
+		// Keep old keys that have nodes, because records name the key with which a node joined.
 		if len(req.ProvisioningKeys) < auditread.MaxKeys &&
 			(len(b.Nodes) > 0 || i >= len(chain)-auditread.MaxKeys/2) {
 			req.ProvisioningKeys = append(req.ProvisioningKeys, b.Key.ID)
 		}
 	}
+
 	cached := r.Cache.Get(r.Context(), "key/"+req.ProvisioningKeys[0], web.StatsMaxAge,
 		func(ctx context.Context) (any, error) { return readActivity(ctx, env, view, req) })
 	if cached.At.IsZero() {
 		return []ui.Cell{{Text: stillReading}}
 	}
+
 	var out []ui.Cell
 	if text := cached.Value.(string); text != "" {
 		out = append(out, ui.Cell{Text: text, Small: r.LastUpdated(cached)})

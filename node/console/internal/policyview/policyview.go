@@ -24,10 +24,10 @@ const (
 	maxHostsInCell = 5
 )
 
-// Text prepares a phrase of the policy engine for display.
+// Text formats a phrase from the policy engine for display.
 func Text(text string) string { return ui.Capitalize(ui.DurationsInWords(routetext.InWords(text))) }
 
-// SummaryCell shows a summary of someone's access that has one rule on each line.
+// SummaryCell shows an access summary that has one rule per line.
 func SummaryCell(summary string) (c ui.Cell) {
 	lines := strings.Split(summary, "\n")
 	if len(lines) == 1 {
@@ -88,7 +88,7 @@ func ConditionsCell(conditions []string) ui.Cell {
 	return c
 }
 
-// AddressesCell lists a route's addresses. Only a long address wraps, after a dot.
+// AddressesCell lists a route's addresses. Only long addresses may wrap, and only after a dot.
 func AddressesCell(addresses []string) (c ui.Cell) {
 	if more := len(addresses) - maxHostsInCell; more > 0 {
 		addresses, c.Small = addresses[:maxHostsInCell], "and "+ui.Number(more)+" more"
@@ -104,8 +104,8 @@ func AddressesCell(addresses []string) (c ui.Cell) {
 	return c
 }
 
-// ruleID finds the ids of the items of allow and deny: billing#0, billing!2.
-var ruleID = lazy.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b`) // never written
+// ruleID matches the IDs of a route's allow and deny rules, such as billing#0 and billing!2.
+var ruleID = lazy.MustCompile(`(^|[ (])([a-z0-9][a-z0-9._-]*)([#!])(\d{1,6})\b`) // read-only
 
 // NameRules replaces IDs such as billing#0 with "allow rule 1 of billing".
 func NameRules(r *web.Request, text string) string {
@@ -114,7 +114,7 @@ func NameRules(r *web.Request, text string) string {
 		if r.View.Config.Route(part[2]) == nil {
 			return found
 		}
-		index, _ := strconv.Atoi(part[4]) // it has only digits
+		index, _ := strconv.Atoi(part[4]) // the pattern matches only digits
 		return part[1] + map[string]string{"#": "allow", "!": "deny"}[part[3]] + " rule " + ui.Number(index+1) +
 			" of " + part[2]
 	})
@@ -128,7 +128,7 @@ func PolicyCell(r *web.Request, id string) ui.Cell {
 	return ui.Cell{Text: id}
 }
 
-// EffectCell says whether a policy allows or refuses.
+// EffectCell shows whether a policy allows or denies access.
 func EffectCell(deny bool) ui.Cell {
 	if deny {
 		return ui.Cell{Text: "Refuses", Small: "overrides any allow"}

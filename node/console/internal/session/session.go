@@ -27,12 +27,13 @@ const (
 	TypeCode    = "iapmesh-console-login-code"
 )
 
-// Cookie is the session cookie. The prefix keeps other hosts in the same domain from setting it.
+// Cookie is the name of the session cookie. The __Host- prefix keeps other hosts in the same domain from
+// setting it.
 const Cookie = "__Host-iapmesh_console"
 
 const (
-	maxToken = 4000 // bytes; it has to fit into a cookie
-	// MetadataKey is the gRPC metadata in which a console passes the session to the leader.
+	maxToken = 4000 // in bytes; must fit in a cookie
+	// MetadataKey is the gRPC metadata key under which a console passes the session to the leader.
 	MetadataKey = "iapmesh-console-session"
 )
 
@@ -41,17 +42,18 @@ type Session struct {
 	ID      string `json:"sid"`
 	Subject string `json:"sub"` // <idp>/<subject>
 	Email   string `json:"email,omitempty"`
-	// The user's groups that had a role at sign-in.
+	// Groups are the user's groups that granted a role at sign-in.
 	Groups   []string `json:"groups"`
 	Revision string   `json:"rev"` // mesh revision at sign-in; later revocations of the user end the session
 	Expires  int64    `json:"exp"` // Unix time
 
-	// What the user has proved for console.mfa, console.acr and console.devices.
+	// MFATime, ACR and Device record how the user authenticated, for console.mfa, console.acr and
+	// console.devices.
 	MFATime int64            `json:"mfa,omitempty"` // Unix time; 0 without MFA
 	ACR     []string         `json:"acr,omitempty"`
 	Device  *identity.Device `json:"device,omitempty"`
 
-	// Role is what Settings gives these groups now. It is not part of the token.
+	// Role is the role that Settings currently grants to these groups. It is not part of the token.
 	Role keyring.AdminRole `json:"-"`
 }
 
@@ -70,7 +72,7 @@ func Verify(view *state.View, token string, now time.Time) (*Session, error) {
 	return s, nil
 }
 
-// Check sets Role if the session is still valid.
+// Check returns an error if the session is no longer valid, and otherwise sets Role.
 func (s *Session) Check(view *state.View, now time.Time) error {
 	record, err := s.Proto()
 	if err != nil {
@@ -81,7 +83,7 @@ func (s *Session) Check(view *state.View, now time.Time) error {
 	return err
 }
 
-// Proto converts the session to the form that it shares with short-lived profiles.
+// Proto converts the session to an AdminSession, the type that short-lived profiles also use.
 func (s *Session) Proto() (*iapmeshv1.AdminSession, error) {
 	began, err := revision.Parse(s.Revision)
 	if err != nil {
@@ -104,15 +106,18 @@ func Sign(nodeID string, key ed25519.PrivateKey, kind string, claims any) (strin
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", kind, err)
 	}
+
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.EdDSA, Key: key},
 		new(jose.SignerOptions).WithType(jose.ContentType(kind)).WithHeader("kid", nodeID))
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", kind, err)
 	}
+
 	signed, err := signer.Sign(payload)
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", kind, err)
 	}
+
 	token, err := signed.CompactSerialize()
 	if err == nil && len(token) > maxToken {
 		err = fault.New(fault.Invalid, "sign %s: %d bytes do not fit into a cookie", kind, len(token))
@@ -120,23 +125,27 @@ func Sign(nodeID string, key ed25519.PrivateKey, kind string, claims any) (strin
 	return token, err
 }
 
-// Open decodes a token that a currently trusted control node has signed. Revoking a control node therefore
-// ends its sessions, and there is no shared key to rotate. Errors: Unauthenticated.
+// Open verifies that a token was signed by a currently trusted control node, and decodes its claims. Revoking
+// a control node therefore ends its sessions, and there is no shared key to rotate. All errors are
+// Unauthenticated.
 func Open(view *state.View, kind, token string, claims any) error {
 	refused := fault.New(fault.Unauthenticated, "%s: no control node of this mesh has signed it", kind)
 	if view == nil || view.Problem != nil || len(token) > maxToken {
 		return refused
 	}
+
 	signed, err := jose.ParseSignedCompact(token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err != nil {
 		return refused
 	}
+
 	header := signed.Signatures[0].Protected
 	node := view.Keyring.Nodes[header.KeyID]
 	if header.ExtraHeaders[jose.HeaderType] != kind || node == nil || !node.Trusted() ||
 		!node.HasRole(keyring.RoleControl) {
 		return refused
 	}
+
 	payload, err := signed.Verify(node.PublicKey)
 	if err != nil || json.Unmarshal(payload, claims) != nil {
 		return refused

@@ -82,7 +82,7 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 	return problems
 }
 
-// canConcern reports whether the objects that an incomplete warning omits can have this kind.
+// canConcern reports whether an incomplete warning may have omitted objects of the given kind.
 func canConcern(w *iapmeshv1.Warning, kind diag.Kind) bool {
 	return kind == diag.Node || len(kind.Names(w.Objects)) > 0 ||
 		kind == diag.Route && (isAboutRoute(w) || health.AdviceFor(w.Kind).Urgent)
@@ -102,7 +102,7 @@ func isAboutRoute(w *iapmeshv1.Warning) bool {
 		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_ROUTE
 }
 
-// IsOutage reports whether a warning says that a node does not work.
+// IsOutage reports whether a warning is about a node that is down, unreachable or quarantined.
 func IsOutage(w *iapmeshv1.Warning) bool {
 	return w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN ||
 		w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_UNREACHED ||

@@ -40,7 +40,8 @@ type trafficPanel struct {
 	Records      ui.Cell // links to the audit log
 }
 
-// trafficReader queries the preferred region's proxies first, because a large mesh is only partly queried.
+// trafficReader returns a reader that queries the preferred region's proxies first, because only some of a
+// large mesh's proxies are queried.
 func trafficReader(r *web.Request, day bool, preferred string) traffic.Reader {
 	var first, others []*keyring.Node
 	for _, n := range r.View.Keyring.AllNodesByRegion() {
@@ -224,7 +225,7 @@ func latencyText(d time.Duration) string {
 	return fmt.Sprintf("%.2g s", d.Seconds())
 }
 
-// Ranking is the overview's lists of routes. The tables are nil if no proxy has reported.
+// Ranking holds the overview's lists of routes. The tables are nil if no proxy has reported.
 type Ranking struct {
 	Busiest, Failing *ui.Table
 	Missing          string

@@ -39,7 +39,7 @@ type Chart struct {
 // chartGap is a period in which data is missing. It is drawn as a dotted line below the axis.
 type chartGap struct {
 	X, Width string
-	Labeled  bool // it is wide enough for a label
+	Labeled  bool // true if wide enough for a label
 }
 
 // If a bar or tick has a Time, its Text starts with that time, which a script converts to the reader's zone.

@@ -27,10 +27,10 @@ type Cell struct {
 	Wraps             bool // Text may wrap even if it is short
 	Action            *Action
 	Label             string // the name of its column or fact
-	Number            bool   // its column has numbers
-	Current           bool   // it is the selected menu entry
+	Number            bool   // true if its column is numeric
+	Current           bool   // true for the selected menu entry
 
-	// Lists below Text.
+	// Hosts, Rules and Conditions are lists that are shown below Text.
 	Hosts      []HostLine
 	Rules      []RuleSummary
 	Conditions []string
@@ -78,16 +78,17 @@ type Action struct {
 	Text, URL, Class string
 	Do, Value        string // the form's "do" and "value" fields
 	Hidden           string // completes Text for screen readers
-	Note             string // what will happen
+	Note             string // describes what the action will do
 }
 
-// Classes of destructive buttons: among other actions, and on a confirmation page.
+// CSS classes of destructive buttons. DangerButton is used among other actions, and ConfirmButton on a
+// confirmation page.
 const (
 	DangerButton  = "quiet stop"
 	ConfirmButton = "stop"
 )
 
-// Problem says what happened, what it means, and what to do.
+// Problem describes what happened, what it means, and what to do.
 type Problem struct {
 	Title, Meaning, Do string
 	Command            string
@@ -95,13 +96,13 @@ type Problem struct {
 	Urgent             bool
 }
 
-// Confirmation is the data of a page that asks before a risky change. See web.Confirmation.
+// Confirmation is the data of a page that asks for confirmation before a risky change. See web.Confirmation.
 type Confirmation struct {
 	URL, Reason string
 	Choices     []Choice
 	Back        Cell
 	Needs       string // why there are no buttons
-	Done        bool   // the change is made: only Back is shown
+	Done        bool   // the change is complete, so only Back is shown
 }
 
 // Choice is one option of a Confirmation.
@@ -121,7 +122,7 @@ type Progress struct {
 
 type nodeProgress struct{ Name, Region, Class, State, Text string }
 
-// Classes of a node in a Progress.
+// CSS classes of a node in a Progress.
 const (
 	NodeLate    = "late"
 	NodeWaiting = ""

@@ -20,7 +20,7 @@ func Printable(text string) string {
 	}, text)
 }
 
-// Capitalize makes a text printable and capitalizes it, unless it starts with a name like ana@example.com.
+// Capitalize makes text printable and capitalizes it, unless it starts with a name like ana@example.com.
 func Capitalize(text string) string {
 	first, size := utf8.DecodeRuneInString(text)
 	firstWord, _, _ := strings.Cut(text, " ")
@@ -89,8 +89,8 @@ func ShellArg(text string) string {
 	return ShellQuote(text)
 }
 
-// MaxDetail is how many bytes of untrusted text, such as a path, a table row shows.
+// MaxDetail is the maximum number of bytes of untrusted text, such as a path, shown in a table row.
 const MaxDetail = 200
 
-// Clip shortens a text to MaxDetail bytes.
+// Clip truncates text to MaxDetail bytes.
 func Clip(text string) string { return phrase.Clip(text, MaxDetail) }

@@ -53,7 +53,8 @@ func OnTime(t, now time.Time) string {
 	return page.OnTime(t, text)
 }
 
-// NoResponse says how long a node has been silent. last is nil if the leader has never heard from the node.
+// NoResponse describes how long a node has been unresponsive. last is nil if the leader has never heard from
+// the node.
 func NoResponse(last *timestamppb.Timestamp, now time.Time) string {
 	if last == nil {
 		return "No response"
@@ -61,10 +62,10 @@ func NoResponse(last *timestamppb.Timestamp, now time.Time) string {
 	return "No response for " + Duration(now.Sub(last.AsTime()))
 }
 
-// Stored resources, audit records and API responses spell durations as Go does: "1h0m0s". Hashes and other
-// programs depend on that spelling, so the console changes it only for display.
+// Stored resources, audit records and API responses format durations in Go syntax, such as "1h0m0s". Hashes
+// and other programs depend on that format, so the console changes it only for display.
 
-// goDuration matches a duration that is a word of its own, and not part of a path or a name.
+// goDuration matches a duration that stands alone as a word, rather than as part of a path or a name.
 var goDuration = lazy.MustCompile(`(^|[ (])((?:\d+h)?\d+m\d+(?:\.\d+)?s)([.,:;)]*(?:\s|$))`)
 
 func replaceDurations(text string, format func(time.Duration) string) string {
@@ -81,7 +82,7 @@ func replaceDurations(text string, format func(time.Duration) string) string {
 // DurationsInWords turns "in the last 15m0s" into "in the last 15 minutes".
 func DurationsInWords(text string) string {
 	return replaceDurations(text, func(d time.Duration) string {
-		if whole := d.Truncate(time.Second); whole != d { // an example just beyond a limit
+		if whole := d.Truncate(time.Second); whole != d { // a test case just past a policy's limit
 			return "just over " + phrase.Duration(whole)
 		}
 		return phrase.Duration(d)
