@@ -1,6 +1,7 @@
-// Package denial holds what administrators have signed to refuse while no leader can be reached. The node
-// refuses it at once, passes it on by gossip, stores it for the next start, and hands it to the leader once
-// there is one. It drops a denial when the mesh has committed it, or does not accept it any more.
+// Package denial manages denials: revocations that administrators sign while no leader is reachable. A node
+// enforces a denial immediately, forwards it by gossip, persists it across restarts, and submits it to the
+// leader once one is available. The node drops a denial when the mesh has committed it or no longer accepts
+// it.
 package denial
 
 import (
@@ -31,59 +32,60 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The limits of one node. All that it holds fits in one exchange of gossip's states.
+// Per-node limits. They ensure that all denials held by a node fit in one gossip state exchange.
 const (
 	maxHeld     = 200
 	maxOfAdmin  = 100
-	perSecond   = 5 // of one administrator
+	perSecond   = 5 // denials per second from one administrator
 	burst       = 50
 	fileName    = "denials.sealed"
 	fileContext = "iapmesh/denials/v1"
 )
 
-// When a node hands a denial to the leader. If it came by gossip, the first attempt is for the node that the
-// administrator spoke to.
+// These intervals control when a node submits a denial to the leader. A node that received the denial by
+// gossip waits, so that the node that the administrator contacted can try first.
 const (
 	look          = time.Second
-	again         = 5 * time.Second  // after an attempt that the leader took, or that reached none
-	afterRefusal  = time.Minute      // after one that the leader refused
-	leaveToOthers = 3 * time.Second  // after it came by gossip
-	freshView     = 10 * time.Second // a view that is older shows no leader to hand anything to
+	again         = 5 * time.Second  // after the leader accepted the denial or was unreachable
+	afterRefusal  = time.Minute      // after the leader refused the denial
+	leaveToOthers = 3 * time.Second  // after the denial arrived by gossip
+	freshView     = 10 * time.Second // with an older view, the node assumes that there is no leader
 )
 
-// Config is what the denials of a node need. All but Clock and IsStored are required.
+// Config holds the dependencies of Denials. All fields except Clock and IsStored are required.
 type Config struct {
 	Identity   *identity.Identity
 	Leader     *leaderclient.Client
 	Source     *state.Source
-	Freshness  *state.Freshness // of the source's views
+	Freshness  *state.Freshness // tracks the age of Source's views
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	Now        func() time.Time
-	Clock      *clock.Clock // says how far Now can be relied on; nil: one that begins now
+	Clock      *clock.Clock // Clock reports how far Now can be trusted. If nil, a new Clock is created.
 
-	// IsStored reports whether a view survives a restart. Until it does, no denial is dropped. Nil: always.
+	// IsStored reports whether a view has been persisted and so survives a restart. No denial is dropped until
+	// then. If nil, every view is treated as persisted.
 	IsStored func(*state.View) bool
 }
 
-// Denials are those that one node holds.
+// Denials is the set of uncommitted denials that a node enforces.
 type Denials struct {
 	Config
 	taken *prometheus.CounterVec
 
 	mu    sync.Mutex
 	held  []*held                   // in the order of arrival; guarded by mu
-	rates ratelimit.Buckets[string] // by administrator
+	rates ratelimit.Buckets[string] // rate limits by administrator
 }
 
 type held struct {
 	*keyring.SignedDenial
 	raw    []byte
-	next   time.Time  // when it is handed to the leader
-	source netip.Addr // from where the administrator sent it; unknown if it came only by gossip
+	next   time.Time  // when to next submit the denial to the leader
+	source netip.Addr // the administrator's address; zero if the denial arrived only by gossip
 }
 
-// Open reads the denials that the node held when it ended. Source must not run yet.
+// Open loads the denials that the node held when it last stopped. It must be called before Source runs.
 func Open(c Config) (*Denials, error) {
 	c.Clock = clock.Or(c.Clock, c.Now)
 	d := &Denials{Config: c,
@@ -98,6 +100,7 @@ func Open(c Config) (*Denials, error) {
 		Name: "iapmesh_denials_held",
 		Help: "Signed denials that this node enforces and the mesh has not committed yet.",
 	}, func() float64 { return float64(len(d.Messages())) })
+
 	file := c.Identity.Path(fileName)
 	sealed, err := os.ReadFile(file)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -106,6 +109,7 @@ func Open(c Config) (*Denials, error) {
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "signed denials: %w", err)
 	}
+
 	plain, err := c.Identity.Sealer.Open(sealed, []byte(fileContext))
 	if err == nil {
 		err = d.restore(plain)
@@ -118,14 +122,16 @@ func Open(c Config) (*Denials, error) {
 	return d, nil
 }
 
-// restore reads what replace wrote: each denial after its length, two bytes big-endian.
+// restore decodes the denials that replace wrote. Each is prefixed with its length as a big-endian uint16.
 func (d *Denials) restore(plain []byte) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	for len(plain) > 0 {
 		if len(plain) < 2 || len(plain)-2 < int(binary.BigEndian.Uint16(plain)) {
 			return fault.New(fault.Invalid, "it is incomplete")
 		}
+
 		n := int(binary.BigEndian.Uint16(plain))
 		raw := plain[2 : 2+n]
 		plain = plain[2+n:]
@@ -135,12 +141,13 @@ func (d *Denials) restore(plain []byte) error {
 		}
 		d.held = append(d.held, &held{SignedDenial: one, raw: raw})
 	}
+
 	d.loadSources()
 	d.Source.Deny(d.all())
 	return nil
 }
 
-// all are the denials that the node holds. mu is held.
+// all returns the denials that the node holds. The caller must hold mu.
 func (d *Denials) all() []*keyring.SignedDenial {
 	out := make([]*keyring.SignedDenial, 0, len(d.held))
 	for _, h := range d.held {
@@ -149,7 +156,7 @@ func (d *Denials) all() []*keyring.SignedDenial {
 	return out
 }
 
-// replace stores other denials than before, and then lets the view refuse what they name. mu is held.
+// replace persists a new set of denials, and then applies them to the view. The caller must hold mu.
 func (d *Denials) replace(held []*held) error {
 	var plain []byte
 	for _, h := range held {
@@ -169,14 +176,15 @@ func (d *Denials) replace(held []*held) error {
 	return nil
 }
 
-// errRepeated says that a denial is held already.
+// errRepeated indicates that the node already holds the denial.
 var errRepeated = errors.New("this node already enforces the denial")
 
-// take checks a denial by this node's own view, and refuses what it names from now on. The leader gets it at
-// next.
+// accept validates a denial against this node's view, starts enforcing it, and counts the outcome in a
+// metric. The denial is submitted to the leader at time next.
 func (d *Denials) take(raw []byte, source netip.Addr, next time.Time) error {
 	err := d.try(raw, source, next)
 	result := "taken"
+
 	switch kind := fault.KindOf(err); {
 	case err == nil:
 	case errors.Is(err, errRepeated):
@@ -194,6 +202,7 @@ func (d *Denials) take(raw []byte, source netip.Addr, next time.Time) error {
 	default:
 		result = "refused"
 	}
+
 	d.taken.WithLabelValues(result).Inc()
 	return err
 }
@@ -203,21 +212,24 @@ func (d *Denials) try(raw []byte, source netip.Addr, next time.Time) error {
 	if err != nil {
 		return err
 	}
+
 	followed, view := d.Source.Followed(), d.Source.Load()
 	if followed == nil || view == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	ofAdmin := 0
 	for _, h := range d.held {
-		if bytes.Equal(h.raw, raw) && source.IsValid() && !h.source.IsValid() { // gossip was faster
+		// The denial arrived by gossip first.
+		if bytes.Equal(h.raw, raw) && source.IsValid() && !h.source.IsValid() {
 			h.source = source
 			d.saveSources()
 		}
 
-		// A second denial of the same administrator adds nothing. One of another does: it counts even if the first
-		// administrator is revoked.
+		// A second denial from the same administrator is redundant. A denial from another administrator is not,
+		// because it stays valid even if the first administrator is revoked.
 		if bytes.Equal(h.raw, raw) || h.By == one.By && h.Kind == one.Kind && h.Value == one.Value &&
 			(h.Block || !one.Block) && h.Addresses.Include(one.Addresses.List()...) &&
 			(one.AccountOnly || !h.AccountOnly) {
@@ -227,41 +239,46 @@ func (d *Denials) try(raw []byte, source netip.Addr, next time.Time) error {
 			ofAdmin++
 		}
 	}
+
 	if err := followed.Keyring.CheckDenial(one, d.Now()); err != nil {
 		return err
 	}
-	// A denial that is not committed may have revoked the signer.
+	// An uncommitted denial may have revoked the signer.
 	if by := view.Keyring.Admins[one.By]; by == nil || !by.RevokedAt.IsZero() {
 		return fault.New(fault.Denied, "denial: its signer, administrator %s, is revoked", one.By)
 	}
+
 	if len(d.held) >= maxHeld || ofAdmin >= maxOfAdmin {
 		return fault.New(fault.Exhausted,
 			"this node holds %d signed denials, %d from this administrator, and cannot accept more until the mesh "+
 				"has committed them",
 			len(d.held), ofAdmin)
 	}
-	// Only administrators whose signature was valid get a bucket: there are few.
+
+	// Rate limit only after verifying the signature, which keeps the number of buckets small.
 	if !d.rates.Of(one.By, perSecond, burst).Allow() {
 		return fault.New(fault.Exhausted, "administrator %s is signing too many denials: wait "+
 			"a few seconds", one.By)
 	}
+
 	raw = bytes.Clone(raw)
-	if one, err = state.ParseDenial(raw); err != nil { // it refers to the bytes that it was read from
+	if one, err = state.ParseDenial(raw); err != nil { // reparse, because the result aliases its input
 		return err
 	}
 	if err := d.replace(append(slices.Clone(d.held),
 		&held{SignedDenial: one, raw: raw, next: next, source: source})); err != nil {
 		return err
 	}
+
 	d.Logger.Warn("refused by an administrator's signature until the mesh has committed it", "kind", one.Kind,
 		"value", one.Value, "block", one.Block, "by", one.By, "signed_at", one.At)
 	return nil
 }
 
-// Add takes a denial from an administrator.
+// Add accepts a denial from an administrator.
 func (d *Denials) Add(raw []byte) error { return d.AddFrom(raw, netip.Addr{}) }
 
-// AddFrom is Add with the address from which the administrator sent the denial, for its audit record.
+// AddFrom is like Add, but also takes the administrator's source address for the denial's audit record.
 func (d *Denials) AddFrom(raw []byte, source netip.Addr) error {
 	err := d.take(raw, source, time.Time{})
 	if errors.Is(err, errRepeated) || errors.Is(err, keyring.ErrSettled) {
@@ -270,18 +287,19 @@ func (d *Denials) AddFrom(raw []byte, source netip.Addr) error {
 	return err
 }
 
-// Receive takes a message of gossip. It reports whether that is a valid denial which is new here.
+// Receive handles a gossip message. It reports whether the message is a valid denial that is new to this
+// node.
 func (d *Denials) Receive(raw []byte) bool {
 	return d.take(raw, netip.Addr{}, afterOthers()) == nil
 }
 
-// afterOthers returns when to hand over a denial that another node should commit.
+// delayedAttempt returns a jittered time at which to submit a denial that another node should commit first.
 func afterOthers() time.Time {
 	return time.Now().Add(leaveToOthers + rand.N(leaveToOthers)) //nolint:gosec // spreads load
 }
 
-// yield postpones the denials whose source is unknown. When a leader is back, a node that knows the source
-// commits them first.
+// postponeGossiped delays the denials whose source address is unknown, so that a node that knows the address
+// commits them first once a leader is available.
 func (d *Denials) yield() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -293,7 +311,7 @@ func (d *Denials) yield() {
 	}
 }
 
-// Messages are the denials that the node holds, as gossip carries them.
+// Messages returns the denials that the node holds, encoded as gossip messages.
 func (d *Denials) Messages() [][]byte {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -304,7 +322,8 @@ func (d *Denials) Messages() [][]byte {
 	return out
 }
 
-// Run drops what the mesh has committed, and hands the rest to the leader, until ctx ends.
+// Run drops the denials that the mesh has committed and submits the rest to the leader, until ctx is
+// canceled.
 func (d *Denials) Run(ctx context.Context) error {
 	tick := time.NewTicker(look)
 	defer tick.Stop()
@@ -321,15 +340,15 @@ func (d *Denials) Run(ctx context.Context) error {
 	}
 }
 
-// fresh reports whether this node knows the current state of the mesh.
+// fresh reports whether this node's view is known to be newer than maxViewAge.
 func (d *Denials) fresh() bool {
 	age, known := d.Freshness.Age()
 	return known && age < freshView
 }
 
-// drop ends the denials that the mesh has committed, or whose signer it has revoked. The denial of a session
-// also ends with time, because the session has expired by then. Any other expires only while the node is in
-// contact with the mesh: a region may be cut off for longer.
+// drop removes the denials that the mesh has committed, whose signer it has revoked, or that have expired. A
+// denial of sessions always expires on time, because the sessions have expired by then. Other denials expire
+// only while the node is in contact with the mesh, because a partition can outlast a denial's lifetime.
 func (d *Denials) drop() {
 	v := d.Source.Followed()
 	d.mu.Lock()
@@ -337,6 +356,7 @@ func (d *Denials) drop() {
 	if v == nil || len(d.held) == 0 || d.IsStored != nil && !d.IsStored(v) {
 		return
 	}
+
 	open, fresh := v.Keyring.OpenDenials(d.all()), d.fresh()
 	left := slices.DeleteFunc(slices.Clone(d.held), func(h *held) bool {
 		over := d.Clock.Confirmed().Sub(h.At) > h.Life()
@@ -345,6 +365,7 @@ func (d *Denials) drop() {
 	if len(left) == len(d.held) {
 		return
 	}
+
 	for _, h := range d.held {
 		if slices.Contains(left, h) {
 			continue
@@ -358,6 +379,7 @@ func (d *Denials) drop() {
 		d.Logger.Warn("signed denial has ended, but was not committed", "kind", h.Kind, "value", h.Value, "by",
 			h.By, "reason", why)
 	}
+
 	if err := d.replace(left); err != nil {
 		d.Logger.Error("could not save the signed denials", "error", err)
 	}
@@ -368,15 +390,17 @@ func (d *Denials) commit(ctx context.Context, denial []byte) error {
 	return err
 }
 
-// handOver gives the leader what is due.
+// submitDue submits the denials that are due to the leader.
 func (d *Denials) handOver(ctx context.Context) {
 	if !d.fresh() {
 		d.yield()
 		return
 	}
+
 	d.mu.Lock()
 	held := slices.Clone(d.held)
 	d.mu.Unlock()
+
 	for _, h := range held {
 		d.mu.Lock()
 		due, source := !time.Now().Before(h.next), h.source
@@ -384,20 +408,23 @@ func (d *Denials) handOver(ctx context.Context) {
 		if !due {
 			continue
 		}
+
 		attempt, cancel := context.WithTimeout(ctx, again)
 		err := d.commit(callsource.Forward(attempt, source), h.raw)
 		cancel()
+
 		pause := again
 		if err != nil && !fault.Is(err, fault.Unavailable) {
 			pause = afterRefusal
 			d.Logger.Warn("the leader has refused to commit a signed denial: it ends when it expires", "kind", h.Kind,
 				"value", h.Value, "error", err)
 		}
+
 		d.mu.Lock()
 		h.next = time.Now().Add(pause)
 		d.mu.Unlock()
 		if err != nil && fault.Is(err, fault.Unavailable) {
-			return // the next one would fail, too
+			return // the remaining denials would fail too
 		}
 	}
 }

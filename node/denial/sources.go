@@ -11,8 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// The addresses from which denials were sent have their own file, because release 0.6 must be able to read
-// the file of denials after a rollback. They only serve the audit log, so no failure here refuses a denial.
+// The source addresses of denials are stored in a separate file, because release 0.6 must be able to read the
+// denials file after a rollback. The addresses are only used for the audit log, so a failure to store them
+// never causes a denial to be rejected.
 const (
 	sourcesFile    = "denial-sources.sealed"
 	sourcesContext = "iapmesh/denial-sources/v1"

@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Present returns the certificate by which the node proves who it is to others. Renewed and FollowAuthorities
-// change it.
+// Present returns the certificate with which the node authenticates to other nodes. Renewed and
+// FollowAuthorities update it.
 func (id *Identity) Present() (*peer.Identity, error) {
 	cert, err := id.certificate()
 	if err != nil {
@@ -21,8 +21,8 @@ func (id *Identity) Present() (*peer.Identity, error) {
 	return peer.NewIdentity(cert)
 }
 
-// certificate has the whole chain behind it: a node that joins finds the root there that it pinned, and how
-// that leads to the issuer.
+// certificate returns the node's certificate with its full chain, so that a joining node can find its pinned
+// root and the path from that root to the issuer.
 func (id *Identity) certificate() (*tls.Certificate, error) {
 	leaf, err := x509.ParseCertificate(id.contact.Certificate)
 	if err != nil {
@@ -33,8 +33,8 @@ func (id *Identity) certificate() (*tls.Certificate, error) {
 	}, nil
 }
 
-// Bundle has the roots that the node knew when it was last in contact with the mesh: all that it has before
-// its first view.
+// Bundle returns the root certificates that the node knew when it was last in contact with the mesh. They are
+// its only trust anchors until it receives its first view.
 func (id *Identity) Bundle() (*peer.Bundle, error) {
 	pool := x509.NewCertPool()
 	for _, der := range id.contact.Bundle {
@@ -42,14 +42,15 @@ func (id *Identity) Bundle() (*peer.Bundle, error) {
 		if err != nil {
 			return nil, fault.New(fault.Internal, "identity: root: %w", err)
 		}
-		if keyring.IsRoot(cert) { // the others are cross certificates, which lead to a root
+		if keyring.IsRoot(cert) { // skip cross certificates, which chain to a root
 			pool.AddCert(cert)
 		}
 	}
 	return &peer.Bundle{Roots: pool, TrustDomain: id.TrustDomain}, nil
 }
 
-// Dialer connects to other nodes as this one, without a view. It sets Identity and Bundle of c.
+// Dialer returns a dialer that authenticates as this node and works without a view. It overwrites c.Identity
+// and c.Bundle.
 func (id *Identity) Dialer(c peer.DialConfig) (*peer.Dialer, error) {
 	var err error
 	if c.Identity, err = id.Present(); err != nil {
@@ -63,7 +64,7 @@ func (id *Identity) Dialer(c peer.DialConfig) (*peer.Dialer, error) {
 	return peer.NewDialer(c)
 }
 
-// Renewed stores a new certificate with its chain, and presents it.
+// Renewed stores a renewed certificate and its chain, and updates own to present them.
 func (id *Identity) Renewed(own *peer.Identity, certificate []byte, chain [][]byte) error {
 	if len(chain) >= keyring.MaxChain {
 		return fault.New(fault.Internal, "the chain has %d certificates, "+
@@ -80,14 +81,14 @@ func (id *Identity) Renewed(own *peer.Identity, certificate []byte, chain [][]by
 	return id.present(own)
 }
 
-// FollowAuthorities presents the chain that a view wants behind this node's certificate: it changes with the
-// mesh's authorities. A chain that cannot be stored is presented nevertheless.
+// FollowAuthorities updates the chain of this node's certificate to match the mesh's CAs in v. The new chain
+// is presented even if it cannot be saved.
 func (id *Identity) FollowAuthorities(own *peer.Identity, v *keyring.Snapshot) error {
 	id.mu.Lock()
 	defer id.mu.Unlock()
 	leaf := own.Certificate().Leaf
 	if v.IssuerOf(leaf) == nil {
-		return nil // the mesh has removed it: the renewal, which is due, brings another chain
+		return nil // the issuer was removed; the pending renewal will bring a new chain
 	}
 	chain := v.Chain(leaf)
 	if slices.EqualFunc(chain, id.contact.Bundle, slices.Equal) {
@@ -97,7 +98,7 @@ func (id *Identity) FollowAuthorities(own *peer.Identity, v *keyring.Snapshot) e
 	return id.present(own)
 }
 
-// present saves the identity and presents it. mu is held.
+// present saves the identity and updates own with the current certificate. The caller must hold mu.
 func (id *Identity) present(own *peer.Identity) error {
 	saved := id.save()
 	cert, err := id.certificate()
@@ -110,14 +111,14 @@ func (id *Identity) present(own *peer.Identity) error {
 	return saved
 }
 
-// ControlNodes are where control nodes were when the node was last in contact with the mesh.
+// ControlNodes returns the control nodes' addresses as of the node's last contact with the mesh.
 func (id *Identity) ControlNodes() []leaderclient.ControlNode {
 	id.mu.Lock()
 	defer id.mu.Unlock()
 	return slices.Clone(id.contact.ControlNodes)
 }
 
-// SetControlNodes stores where control nodes are, if that has changed.
+// SetControlNodes saves the control nodes' addresses if they have changed.
 func (id *Identity) SetControlNodes(nodes []leaderclient.ControlNode) error {
 	id.mu.Lock()
 	defer id.mu.Unlock()

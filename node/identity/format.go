@@ -9,18 +9,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fileformat"
 )
 
-// The version in node.json stands for the whole data directory. It is 1 in formats 1 and 2, and 0.2 starts on
-// no other. From format 3 on it is the format.
+// firstVersion is the version in node.json for data directory formats 1 and 2, and the only version that
+// release 0.2 accepts. From format 3 on, the version equals the format. It applies to the whole data
+// directory.
 const firstVersion = 1
 
-// checkFormat refuses a node.json of a directory that this program cannot use. It reads nothing else of the
-// file, which a newer format may have changed.
+// checkFormat returns an error if node.json shows that this binary cannot use the data directory. It reads
+// only the version and features, because a newer format may have changed the other fields.
 func checkFormat(dir string, raw []byte) error {
 	var head struct {
 		Version  uint64   `json:"version"`
 		Features []string `json:"features"`
 	}
-	_ = json.Unmarshal(raw, &head) // the caller reports damage
+	_ = json.Unmarshal(raw, &head) // the caller reports a corrupt file
 	if err := fileformat.Check(head.Version, feature.Format); err != nil {
 		return fmt.Errorf("data_dir %s: %w", dir, err)
 	}
@@ -31,8 +32,8 @@ func checkFormat(dir string, raw []byte) error {
 	return nil
 }
 
-// RaiseFormat notes in node.json the features that the mesh uses, so that a program without them does not
-// start on this directory. Without features it changes nothing.
+// RaiseFormat records the features that the mesh uses in node.json, so that a binary that lacks them refuses
+// to start with this directory. It does nothing if features is empty.
 func (id *Identity) RaiseFormat(features []string) error {
 	id.mu.Lock()
 	defer id.mu.Unlock()
@@ -48,12 +49,12 @@ func (id *Identity) RaiseFormat(features []string) error {
 	return err
 }
 
-// format is the part of node.json that says what a program needs to use the directory.
+// format is the part of node.json that lists the features a binary needs in order to use the directory.
 type format struct {
 	Features []string `json:"features,omitempty"`
 }
 
-// version is that of node.json with this format.
+// version returns the node.json version number for this format.
 func (f format) version() int {
 	if len(f.Features) > 0 {
 		return feature.Format

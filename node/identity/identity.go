@@ -1,7 +1,7 @@
-// Package identity is who a node is, as its data directory stores it: what is public in node.json, and its
-// private keys, sealed, in keys.sealed. Both are written before the node first asks to join, so that it can
-// ask again for an answer that was lost. The package also gives what follows from them: the certificate that
-// the node presents, connections to other nodes, and the secrets of the node's recipient groups.
+// Package identity stores a node's identity in its data directory: the public part in node.json, and the
+// encrypted private keys in keys.sealed. Both files are written before the node's first join request, so that
+// the node can retry if the response is lost. The package also provides what derives from the identity: the
+// node's certificate, connections to other nodes, and the secrets of the node's recipient groups.
 package identity
 
 import (
@@ -26,7 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// Identity is an open data directory. Public does not change after the node has enrolled.
+// Identity is a node's identity, loaded from its data directory. Public does not change after the node has
+// enrolled.
 type Identity struct {
 	Public
 	Sealer *seal.Sealer // encrypts the files of the data directory
@@ -46,24 +47,24 @@ type Public struct {
 	Region      string   `json:"region"`
 	Roles       []string `json:"roles"`
 	JoinID      []byte   `json:"join_id"`
-	NodeID      string   `json:"node_id,omitempty"` // empty until it has enrolled
+	NodeID      string   `json:"node_id,omitempty"` // empty until the node has enrolled
 	MeshID      string   `json:"mesh_id,omitempty"`
 	TrustDomain string   `json:"trust_domain,omitempty"`
-	// FirstKey is the revision since which the mesh has the first session key.
+	// FirstKey is the revision at which the node's first session key was added to the mesh.
 	FirstKey revision.Revision `json:"first_session_key"`
 }
 
-// Contact is the part of node.json that changes: what a node needs for its first connection to the mesh.
+// Contact is the mutable part of node.json. It holds what a node needs for its first connection to the mesh.
 type Contact struct {
 	Certificate  []byte                     `json:"certificate,omitempty"` // DER
 	Bundle       [][]byte                   `json:"bundle,omitempty"`      // cross certificates, then roots; DER
 	ControlNodes []leaderclient.ControlNode `json:"control_nodes,omitempty"`
 }
 
-// privateKeys are sealed in keys.sealed.
+// privateKeys holds the keys that are stored encrypted in keys.sealed.
 type privateKeys struct {
-	Node    []byte `json:"node"`    // Ed25519 seed: the certificate's
-	Session []byte `json:"session"` // Ed25519 seed: the first session key
+	Node    []byte `json:"node"`    // Ed25519 seed of the certificate's key
+	Session []byte `json:"session"` // Ed25519 seed of the first session key
 	Sealing []byte `json:"sealing"` // HPKE private key
 }
 
@@ -73,15 +74,15 @@ const (
 	keysContext  = "iapmesh/node-keys/v1"
 )
 
-// Config is what a node's configuration says of its identity.
+// Config is the part of a node's configuration that defines its identity.
 type Config struct {
 	Directory    seal.Directory // the data directory with its key providers
 	Name, Region string
 	Roles        []string
 }
 
-// Open reads the identity in a data directory, or makes a new one if there is none. Invalid: the directory
-// belongs to a node with another name, region or role, which the mesh would not accept.
+// Open reads the identity in a data directory, or creates one if there is none. It returns Invalid if the
+// directory belongs to a node with a different name, region or role, which the mesh would not accept.
 func Open(ctx context.Context, c Config) (*Identity, error) {
 	if err := os.MkdirAll(c.Directory.Path, 0o700); err != nil {
 		return nil, diag.FieldError("data_dir", ": %w", err)
@@ -97,7 +98,8 @@ func Open(ctx context.Context, c Config) (*Identity, error) {
 		return id, err
 	}
 
-	// Only older releases need the new path, so a failure must not stop the node. The next start tries again.
+	// Update the paths of moved key files. Only older releases need this, so a failure must not stop the node.
+	// The next start tries again.
 	_ = c.Directory.Relocate(ctx)
 	return id, nil
 }
@@ -109,7 +111,7 @@ func create(ctx context.Context, c Config) (*Identity, error) {
 	}
 	sealer, err := d.Create(ctx)
 	if fault.Is(err, fault.Conflict) {
-		sealer, err = c.Directory.Open(ctx) // an attempt that ended between the seal and the identity
+		sealer, err = c.Directory.Open(ctx) // an earlier attempt created the seal but not the identity
 	}
 	if err != nil {
 		return nil, err
@@ -137,16 +139,16 @@ func generate(dir string, sealer *seal.Sealer, p Public) (*Identity, error) {
 	return id, id.save()
 }
 
-// repair ends the errors about files that the node cannot make again.
+// repairHint is appended to errors about files that the node cannot recreate.
 const repair = "If the file is damaged, restore it from a backup. Otherwise, move the data directory aside " +
 	"and join the node again, or restore a snapshot if it is the only control node"
 
-// findKey ends the errors about a data directory that no key provider opens.
+// missingKeyHint is appended to errors about a data directory that no key provider can unseal.
 const findKey = "Keep the data directory: it opens again once its key is back. If a key file has moved, " +
 	"set its new path under \"seal\" in node.yaml. If seal.json or a key file is damaged, restore it from a " +
 	"backup"
 
-// Read reads the identity in a data directory. NotFound: there is none.
+// Read reads the identity in a data directory. It returns NotFound if there is none.
 func Read(ctx context.Context, d seal.Directory) (*Identity, error) {
 	return read(d.Path, func() (*seal.Sealer, error) { return d.Open(ctx) })
 }
@@ -160,9 +162,11 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 	if err != nil {
 		return nil, diag.FieldError("data_dir", ": %w", err)
 	}
+
 	if err := checkFormat(dir, raw); err != nil {
 		return nil, err
 	}
+
 	id := &Identity{dir: dir}
 	public := file{Public: &id.Public, Contact: &id.contact}
 	if err := json.Unmarshal(raw, &public); err != nil || id.Version != public.version() {
@@ -170,12 +174,14 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 			err, repair)
 	}
 	id.format = public.format
+
 	if id.Sealer, err = open(); err != nil {
 		if !fault.Is(err, fault.Unavailable) {
 			err = fmt.Errorf("%w. %s", err, findKey)
 		}
 		return nil, err
 	}
+
 	path = filepath.Join(dir, keysFile)
 	sealed, err := os.ReadFile(path)
 	if err != nil {
@@ -185,6 +191,7 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 	if err != nil {
 		return nil, fmt.Errorf("identity: %s: %w. %s", path, err, repair)
 	}
+
 	if err := json.Unmarshal(opened, &id.keys); err != nil {
 		return nil, fault.New(fault.Internal, "identity: %s: %w", path, err)
 	}
@@ -194,19 +201,20 @@ func read(dir string, open func() (*seal.Sealer, error)) (*Identity, error) {
 	return id, nil
 }
 
-// file is node.json.
+// file is the JSON structure of node.json.
 type file struct {
 	*Public
 	*Contact
 	format
 }
 
-// save writes both files, the keys first: an identity never names keys that are not there.
+// save writes keys.sealed and then node.json, so that node.json never refers to keys that are missing.
 func (id *Identity) save() error {
 	plain, err := json.Marshal(id.keys)
 	if err != nil {
 		return fault.New(fault.Internal, "identity: %w", err)
 	}
+
 	sealed, err := id.Sealer.Seal(plain, []byte(keysContext))
 	if err != nil {
 		return err
@@ -214,6 +222,7 @@ func (id *Identity) save() error {
 	if err := WriteFile(id.Path(keysFile), sealed); err != nil {
 		return err
 	}
+
 	fixed := id.Public
 	fixed.Version = id.format.version()
 	public, err := json.MarshalIndent(file{&fixed, &id.contact, id.format}, "", "  ")
@@ -223,10 +232,10 @@ func (id *Identity) save() error {
 	return WriteFile(id.Path(identityFile), public)
 }
 
-// Path is that of a file in the data directory.
+// Path returns the path of the named file in the data directory.
 func (id *Identity) Path(name string) string { return filepath.Join(id.dir, name) }
 
-// WriteFile replaces a file of a data directory, mode 0600.
+// WriteFile atomically replaces a file in a data directory, with mode 0600.
 func WriteFile(path string, data []byte) error {
 	if err := atomicfile.Write(path, data, 0o600); err != nil {
 		return fault.New(fault.Internal, "write %s: %w", path, err)
@@ -234,12 +243,13 @@ func WriteFile(path string, data []byte) error {
 	return nil
 }
 
-// SpoolDir is the audit log's directory below the data directory.
+// SpoolDir is the subdirectory of the data directory that holds the audit log.
 const SpoolDir = "spool"
 
-// LockStopped keeps the node from starting until unlock. Conflict: it runs.
+// LockStopped prevents the node from starting until unlock is called. It returns Conflict if the node is
+// running.
 func LockStopped(dataDir string) (unlock func(), err error) {
-	// Each running node holds this lock. A node that never ran has none.
+	// A running node holds this lock. The lock file does not exist if the node has never run.
 	release, err := atomicfile.Lock(os.OpenFile(filepath.Join(dataDir, SpoolDir, "lock"), os.O_RDWR, 0))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
@@ -252,7 +262,7 @@ func LockStopped(dataDir string) (unlock func(), err error) {
 	return func() { _ = release() }, nil // nothing was written
 }
 
-// Enroll stores as which node a mesh has accepted this identity.
+// Enroll saves the node ID and the other details that the mesh assigned when it accepted this identity.
 func (id *Identity) Enroll(nodeID, meshID, trustDomain string, firstKey revision.Revision, c Contact) error {
 	id.mu.Lock()
 	defer id.mu.Unlock()
@@ -266,13 +276,13 @@ func (id *Identity) Enrolled() bool { return id.NodeID != "" }
 // HasRole reports whether the node enrolled with a role.
 func (id *Identity) HasRole(r keyring.Role) bool { return slices.Contains(id.Roles, string(r)) }
 
-// NodeKey is the private key of the node's certificate.
+// NodeKey returns the private key of the node's certificate.
 func (id *Identity) NodeKey() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(id.keys.Node) }
 
-// SessionKey is the first key by which the node signs sessions.
+// SessionKey returns the first key with which the node signs sessions.
 func (id *Identity) SessionKey() ed25519.PrivateKey { return ed25519.NewKeyFromSeed(id.keys.Session) }
 
-// Member decrypts the secrets of the recipient groups that the node is a member of.
+// Member returns the seal.Member that decrypts the secrets of the node's recipient groups.
 func (id *Identity) Member() (seal.Member, error) {
 	key, err := seal.ParseSealingKey(id.keys.Sealing)
 	if err != nil {
@@ -281,8 +291,8 @@ func (id *Identity) Member() (seal.Member, error) {
 	return seal.Member{Node: id.NodeID, Key: key}, nil
 }
 
-// ReadPublic reads who the node of a data directory is, without opening the seal. NotFound: there is none.
-// Denied: this user may not read it.
+// ReadPublic reads the public part of the identity in a data directory, without unsealing it. It returns
+// NotFound if there is no identity, and Denied if the current user may not read it.
 func ReadPublic(dataDir string) (*Public, error) {
 	path := filepath.Join(dataDir, identityFile)
 	raw, err := os.ReadFile(path)
@@ -294,9 +304,11 @@ func ReadPublic(dataDir string) (*Public, error) {
 	case err != nil:
 		return nil, diag.FieldError("data_dir", ": %w", err)
 	}
+
 	if err := checkFormat(dataDir, raw); err != nil {
 		return nil, err
 	}
+
 	p := &Public{}
 	if err := json.Unmarshal(raw, p); err != nil {
 		return nil, fault.New(fault.Internal, "identity: %s cannot be read (%v). %s", path, err, repair)
@@ -304,8 +316,9 @@ func ReadPublic(dataDir string) (*Public, error) {
 	return p, nil
 }
 
-// Matches refuses a configuration with which this node cannot start: Invalid. A node that has joined may add
-// the role aggregator. That gives it nothing by itself, because other nodes go by its record in the state.
+// Matches returns an Invalid error if c does not match the node's stored name, region and roles. A node that
+// has joined may add the aggregator role. That alone grants nothing, because other nodes rely on the node's
+// record in the replicated state.
 func (p *Public) Matches(c Config) error {
 	for _, f := range []struct{ field, config, enrolled string }{
 		{"name", c.Name, p.Name}, {"region", c.Region, p.Region},
@@ -315,6 +328,7 @@ func (p *Public) Matches(c Config) error {
 				"or use a new data_dir to join as another node", f.config, f.field, f.enrolled)
 		}
 	}
+
 	had, want := slices.Sorted(slices.Values(p.Roles)), slices.Sorted(slices.Values(c.Roles))
 	added := slices.Sorted(slices.Values(append(slices.Clone(had), string(keyring.RoleAggregator))))
 	switch {

@@ -12,18 +12,20 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// A proxy that has left by its key's rule joins anew in the same data directory, under the same seal:
+// A proxy that has left the mesh under its provisioning key's rule rejoins with a new identity, using the
+// same data directory and seal:
 //
-//	successor/             the new identity, from before its join until Replace
-//	spool/former/<id>/     an earlier identity with its audit log, until an aggregator has that
+//	successor/             the new identity, from before it joins until Replace
+//	spool/former/<id>/     a former identity and its audit log, until an aggregator has the log
 //
-// The second one is below the spool, which may be a disk of its own.
+// Former identities are stored under the spool, because the spool may be on a separate disk.
 const (
 	successorDir = "successor"
 	formerDir    = "former"
 )
 
-// Successor reads the identity with which this node joins anew, or makes it. It counts once it has enrolled.
+// Successor reads or creates the identity with which this node rejoins the mesh. The successor has no effect
+// until it has enrolled.
 func (id *Identity) Successor() (*Identity, error) {
 	dir := id.Path(successorDir)
 	next, err := id.ReadOther(dir)
@@ -36,12 +38,13 @@ func (id *Identity) Successor() (*Identity, error) {
 	return generate(dir, id.Sealer, id.Public)
 }
 
-// DropSuccessor deletes it, so that the next one has other keys.
+// DropSuccessor deletes the successor identity, so that the next successor gets new keys.
 func (id *Identity) DropSuccessor() error { return os.RemoveAll(id.Path(successorDir)) }
 
-// Replace makes a successor that has enrolled the identity of a data directory; without one it does nothing.
-// It sets the audit log aside with the identity that signs it, and deletes stale: the files, and the contents
-// of the folders, that only the earlier identity could use. After a crash, the next call does the rest.
+// Replace makes an enrolled successor the identity of a data directory. It does nothing if there is no
+// enrolled successor. It moves the audit log aside together with the identity that signs it, and deletes the
+// files and directory contents named in stale, which only the former identity could use. After a crash, the
+// next call completes the replacement.
 func Replace(dataDir string, stale ...string) error {
 	successor := filepath.Join(dataDir, successorDir)
 	next, err := ReadPublic(successor)
@@ -51,10 +54,12 @@ func Replace(dataDir string, stale ...string) error {
 	if err != nil {
 		return err
 	}
+
 	old, err := ReadPublic(dataDir)
 	if err != nil {
 		return err
 	}
+
 	if old.NodeID != next.NodeID {
 		err = setAside(dataDir, old.NodeID)
 		for _, name := range stale {
@@ -64,6 +69,7 @@ func Replace(dataDir string, stale ...string) error {
 			err = copyIdentity(successor, dataDir)
 		}
 	}
+
 	if err == nil {
 		err = errors.Join(os.Remove(filepath.Join(successor, identityFile)), atomicfile.SyncDir(successor),
 			os.RemoveAll(successor))
@@ -74,14 +80,16 @@ func Replace(dataDir string, stale ...string) error {
 	return nil
 }
 
-// setAside moves the spool's files to the folder of a former identity.
+// setAside moves the spool's files to the directory of a former identity.
 func setAside(dataDir, nodeID string) error {
 	spool := filepath.Join(dataDir, SpoolDir)
 	dir := filepath.Join(spool, formerDir, nodeID)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	// Only once: after a crash, the data directory may have the successor's keys already.
+
+	// Copy the identity only once, because after a crash the data directory may already hold the successor's
+	// keys.
 	if _, err := os.Stat(filepath.Join(dir, identityFile)); errors.Is(err, fs.ErrNotExist) {
 		if err := copyIdentity(dataDir, dir); err != nil {
 			return err
@@ -89,6 +97,7 @@ func setAside(dataDir, nodeID string) error {
 	} else if err != nil {
 		return err
 	}
+
 	entries, err := os.ReadDir(spool)
 	if err != nil {
 		return err
@@ -104,7 +113,7 @@ func setAside(dataDir, nodeID string) error {
 	return errors.Join(atomicfile.SyncDir(dir), atomicfile.SyncDir(filepath.Dir(dir)), atomicfile.SyncDir(spool))
 }
 
-// copyIdentity copies the keys first: node.json shows that the copy is whole.
+// copyIdentity copies the keys first, so that the presence of node.json shows that the copy is complete.
 func copyIdentity(from, to string) error {
 	for _, name := range []string{keysFile, identityFile} {
 		data, err := os.ReadFile(filepath.Join(from, name))
@@ -118,7 +127,8 @@ func copyIdentity(from, to string) error {
 	return nil
 }
 
-// empty deletes a file, or what is in a folder: the folder itself may be a mount point.
+// clearPath deletes a file or the contents of a directory. It keeps the directory, which may be a mount
+// point.
 func empty(path string) error {
 	info, err := os.Stat(path)
 	if err != nil || !info.IsDir() {
@@ -131,7 +141,7 @@ func empty(path string) error {
 	return errors.Join(err, atomicfile.SyncDir(path))
 }
 
-// FormerDirs lists the folders that Replace has set aside. Each is a spool, and has an identity.
+// FormerDirs lists the directories that Replace has set aside. Each holds a spool and an identity.
 func (id *Identity) FormerDirs() ([]string, error) {
 	parent := filepath.Join(id.dir, SpoolDir, formerDir)
 	entries, err := os.ReadDir(parent)
@@ -145,7 +155,8 @@ func (id *Identity) FormerDirs() ([]string, error) {
 	return dirs, nil
 }
 
-// ReadOther reads an identity in another folder, under the seal of this one. NotFound: there is none.
+// ReadOther reads the identity in another directory, using this identity's seal. It returns NotFound if there
+// is none.
 func (id *Identity) ReadOther(dir string) (*Identity, error) {
 	return read(dir, func() (*seal.Sealer, error) { return id.Sealer, nil })
 }

@@ -26,8 +26,9 @@ import (
 // storeTimeout limits how long a call or a scrape waits for a record.
 const storeTimeout = 3 * time.Second
 
-// detach returns the context for writing a record. It outlives the caller, who may leave as soon as it has
-// its response, and it omits the call's receipt, because the record is not a part of the call's change.
+// detach returns the context for writing a record. The context outlives the caller, who may disconnect as
+// soon as it has the response. It also omits the call's receipt, because the record is not part of the call's
+// change.
 func detach() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), storeTimeout)
 }
@@ -56,7 +57,7 @@ func touch(ctx context.Context, w *txn.Writer, key string, obsolete ...string) {
 	}
 }
 
-// timeOf returns the time in a record, or the zero time if the record is damaged.
+// timeOf returns the time in a record, or the zero time if the record is corrupt.
 func timeOf(e store.Entry) time.Time {
 	var stamp timestamppb.Timestamp
 	if proto.Unmarshal(e.Value, &stamp) != nil {

@@ -24,13 +24,13 @@ import (
 const (
 	profilePrefix = state.PrefixActivity + "profile/"
 
-	// notice is how long before a profile expires the warning begins.
+	// warnBefore is how long before a profile's expiry the warning starts.
 	notice = keyring.AdminLife / 4
 
 	// abandonedAfter is how long a profile counts as being in use after a call.
 	abandonedAfter = 30 * 24 * time.Hour
-	// replacedAfter is the same for an outdated copy. It is shorter, because only the absence of calls shows
-	// that the copy was replaced.
+	// replacedAfter is like abandonedAfter, but for an outdated copy of a profile. It is shorter, because only
+	// the absence of calls shows that the copy was replaced.
 	replacedAfter = 3 * 24 * time.Hour
 
 	// resolution is the shortest interval between two commits for one profile.
@@ -85,7 +85,7 @@ func (c credential) inUseFor() time.Duration {
 }
 
 // Unary is the interceptor that records successful calls. It must come before the authorizing interceptor,
-// which answers retries itself.
+// which responds to retries without calling the handler.
 func (p Profiles) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -122,7 +122,8 @@ func (p Profiles) caller(ctx context.Context, method string) (credential, bool) 
 		c.expires, c.outdated = notAfter, true
 	}
 
-	// A renewal may be retried, and then asks for the control nodes' addresses, all with the old certificate.
+	// Do not count the calls that a renewal makes with the old certificate: retries, and the GetStatus call
+	// that fetches the control nodes' addresses.
 	renewedAt := who.Admin.ExpiresAt.Add(-keyring.AdminLife)
 	renewing := now.Sub(renewedAt) < renewalTime &&
 		(method == iapmeshv1.AdminService_RenewAdmin_FullMethodName ||
@@ -164,7 +165,7 @@ func (p Profiles) record(c credential) {
 func (p Profiles) Warnings(ctx context.Context, v *state.View) (out []*iapmeshv1.Warning) {
 	records, _, err := p.Writer.Store.List(ctx, profilePrefix)
 	if err != nil {
-		return nil // the engine's own warning reports that
+		return nil // the storage engine's own warning covers this
 	}
 
 	now := p.Writer.Now()

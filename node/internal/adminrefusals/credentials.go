@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/callsource"
 )
 
-// OfSession returns the record for an error about a session that was revoked or has lost its role. It returns
-// nil for any other error, including an expired session, which is normal.
+// OfSession returns the audit record for err if a session was revoked or has lost its role. It returns nil
+// for any other error, including an expired session, which is normal.
 func OfSession(err error, call string, now time.Time) *audit.Record {
 	invalid, ok := errors.AsType[*adminsession.InvalidError](err)
 	if !ok || errors.Is(err, adminsession.ErrExpired) {
@@ -32,7 +32,8 @@ func OfSession(err error, call string, now time.Time) *audit.Record {
 	return record
 }
 
-// ProfileRefused records a connection with a revoked or expired profile. It is peer.Config.AdminRefused.
+// ProfileRefused records a connection attempt with a revoked or expired profile. It is the callback for
+// peer.Config.AdminRefused.
 func (r *Recorder) ProfileRefused(admin *keyring.Admin, remote net.Addr, why error) {
 	record := Denied(audit.Actor{Subject: "admin/" + admin.Name}, "connect", why, r.cfg.Now())
 	record.Detail["profile"] = admin.ID

@@ -1,7 +1,7 @@
-// Package adminrefusals records what administrators were refused, at the API and at the console.
+// Package adminrefusals records administrators' refused requests, both at the API and at the console.
 //
-// Each caller has its own limit, which is separate from the limit for anonymous requests in package spool. So
-// a flood cannot hide another caller's refusal. A refusal is either recorded or counted, never both. See
+// Each caller has its own rate limit, separate from the limit for anonymous requests in package spool, so a
+// flood cannot hide another caller's refusal. A refusal is either recorded or counted, never both. See
 // docs/decisions/0135-refused-administration-is-recorded-where-it-is-refused.md.
 package adminrefusals
 
@@ -19,15 +19,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/callsource"
 )
 
-// The limits of one node for one minute.
+// These limits apply per node and per minute.
 const (
-	maxOfCaller = 60   // records of one caller
-	maxOfAll    = 3000 // records of all callers; beyond that, each caller still gets one
-	maxCounts   = 32   // counts of one caller by address and call; one more count has the rest
+	maxOfCaller = 60   // records per caller
+	maxOfAll    = 3000 // records in total; beyond this, each caller still gets one
+	maxCounts   = 32   // counters per caller, by address and call; the rest share one more counter
 )
 
-// Action is the detail "action" of a refused call. It differs from the action that was attempted, so that no
-// reader, including older releases, mistakes the record for a change.
+// Action is the value of the "action" detail in the record of a refused call. It differs from the attempted
+// action, so that no reader, including older releases, mistakes the record for a change.
 const Action = "call.denied"
 
 // Config configures a Recorder. All fields are required.
@@ -44,13 +44,13 @@ type Recorder struct {
 	cfg Config
 
 	mu       sync.Mutex
-	recorded map[caller]int  // in this minute
+	recorded map[caller]int  // records per caller in the current minute
 	all      int             // the sum of recorded
 	calls    map[callBy]bool // the calls that have a record in this minute
 	counts   map[caller]map[attempt]*audit.Record
 }
 
-// caller is what a limit applies to. All sessions of a user share a limit, because users can start new ones.
+// caller is the key of a rate limit. All sessions of a user share a limit, because users can start new ones.
 // A revoked profile has its own limit, because a valid profile can have the same name.
 type caller struct{ subject, profile string }
 
@@ -109,7 +109,7 @@ func (r *Recorder) admit(refusal *audit.Record) bool {
 	switch n := r.recorded[c]; {
 	case n > 0 && r.all >= maxOfAll:
 		return false
-	case n > 0 && c.profile != "": // a client takes a refused handshake for an outage, and keeps retrying
+	case n > 0 && c.profile != "": // clients mistake a refused handshake for an outage and keep retrying
 		return false
 	case n >= maxOfCaller && r.calls[this]:
 		return false
@@ -158,7 +158,8 @@ func newCount(refusal *audit.Record, a attempt, now time.Time) *audit.Record {
 		Refusals: &audit.Span{Reason: "too many to record each", From: now}}.Clip())
 }
 
-// Run appends the counts each minute, and once more when ctx ends. The spool must stop later.
+// Run appends the counts to the audit log every minute, and once more when ctx is canceled. The spool must
+// not stop before Run returns.
 func (r *Recorder) Run(ctx context.Context) error {
 	for range wait.Ticks(ctx, time.Minute) {
 		r.flush()
@@ -167,7 +168,8 @@ func (r *Recorder) Run(ctx context.Context) error {
 	return nil
 }
 
-// flush resets the limits and appends the counts. Counts that the spool refuses keep growing.
+// flush resets the limits and appends the counts. If the spool rejects a count, it keeps accumulating until
+// the next flush.
 func (r *Recorder) flush() {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -1,9 +1,9 @@
 // Package adminsession decides whether an administrator's session is valid, and which role it has. The same
 // rules apply to a browser's cookie at the console and to a short-lived profile.
 //
-// A session stores only what was proved at the sign-in. Its role and the sign-in requirements come from the
-// current view on every call, so a change of the configuration or a revocation takes effect at once. Nothing
-// that a proxy says or signs counts (docs/decisions/0048).
+// A session stores only what was verified at sign-in. Its role and the sign-in requirements come from the
+// current view on every call, so a configuration change or a revocation takes effect immediately. Nothing
+// that a proxy reports or signs is trusted (docs/decisions/0048).
 //
 // Package node/console authenticates administrators, and node/control/provision stores their sessions.
 //
@@ -30,19 +30,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxLife is the longest time for which a session is valid.
+// MaxLife is the maximum lifetime of a session.
 const MaxLife = time.Hour
 
 // PathSignOut is the console's sign-out page. Proxies link to it.
 const PathSignOut = "/sign-out"
 
-// ErrExpired is wrapped by the error for a session that was valid until it ran out.
+// ErrExpired is wrapped by the error for a session that has expired.
 var ErrExpired = errors.New("it has expired")
 
 // ErrRevoked is wrapped by the error for a session that was revoked or signed out.
 var ErrRevoked = errors.New("it was revoked")
 
-// InvalidError says whose session was refused, for the audit log. It has the text and the kind of Err.
+// InvalidError identifies a refused session for the audit log. It has the same message and kind as Err.
 type InvalidError struct {
 	Subject, Email, SessionID string
 	Err                       error
@@ -51,7 +51,7 @@ type InvalidError struct {
 func (e *InvalidError) Error() string { return e.Err.Error() }
 func (e *InvalidError) Unwrap() error { return e.Err }
 
-// ErrCommandLineOff refuses logins and their sessions while short-lived profiles are not enabled.
+// ErrCommandLineOff is the error for CLI logins and their sessions while short-lived profiles are disabled.
 var ErrCommandLineOff = fault.New(fault.Denied, "CLI login is not enabled for this mesh: an owner can set "+
 	"console.command_line to true in Settings")
 
@@ -91,13 +91,13 @@ func check(view *state.View, s *iapmeshv1.AdminSession, now time.Time) (keyring.
 	return role, nil
 }
 
-// IdentityOf returns as much of the administrator's identity as a session keeps.
+// IdentityOf returns the parts of the administrator's identity that a session stores.
 func IdentityOf(s *iapmeshv1.AdminSession) identity.Identity {
 	return identity.Identity{Subject: s.Subject, Email: s.Email, Groups: s.Groups, ACR: s.Acr,
 		Device: signins.DeviceOf(s.Device)}
 }
 
-// isProfile tells a short-lived profile from a browser's session.
+// isProfile reports whether s is a short-lived profile rather than a browser session.
 func isProfile(s *iapmeshv1.AdminSession) bool { return len(s.PublicKey) > 0 }
 
 func whyInvalid(view *state.View, s *iapmeshv1.AdminSession, who *identity.Identity, now time.Time) error {
@@ -160,7 +160,8 @@ func checkRequirements(console *resource.Console, s *iapmeshv1.AdminSession, now
 	return nil
 }
 
-// serviceOf returns nil for a person's session, and if the Service was deleted.
+// serviceOf returns the Service that owns a session, or nil if it is a person's session or the Service was
+// deleted.
 func serviceOf(config *resource.Configuration, s *iapmeshv1.AdminSession) *resource.Service {
 	name, ok := strings.CutPrefix(s.Subject, identity.ServiceProvider+"/")
 	if !ok {
@@ -169,7 +170,8 @@ func serviceOf(config *resource.Configuration, s *iapmeshv1.AdminSession) *resou
 	return config.Services[name]
 }
 
-// RoleOf returns a user's console role. Without one, it returns Editor if a Zone names the user, or else "".
+// RoleOf returns a user's console role. For a user without one, it returns Editor if a Zone lists the user as
+// an editor, and "" otherwise.
 func RoleOf(view *state.View, who *identity.Identity) keyring.AdminRole {
 	role := ConsoleRole(view.Config, who)
 	if role == "" && len(ZonesIn(view.Config, who)) > 0 {

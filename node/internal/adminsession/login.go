@@ -4,8 +4,8 @@ import "github.com/iapmesh/iapmesh/internal/profile"
 
 // The console's endpoints for "iapmesh admin login". See docs/protocols.md.
 const (
-	// PathLogin is where a person signs in and confirms. Its query has ParamKey and, unless the user will paste
-	// the code, ParamPort and ParamState.
+	// PathLogin is the page where a person signs in and confirms the CLI login. Its query contains ParamKey
+	// and, unless the user will paste the code, ParamPort and ParamState.
 	PathLogin = "/cli/login"
 	// PathProfile describes the login on GET, with [Options]. On POST, it exchanges a code or a token for a
 	// [Grant].
@@ -27,9 +27,10 @@ const (
 // Options tells the CLI what a login needs, before the user is sent to the browser.
 type Options struct {
 	Enabled        bool   `json:"enabled"`
-	Audience       string `json:"audience"` // of a Service's token
+	Audience       string `json:"audience"` // the audience required in a Service's token
 	RequiresDevice bool   `json:"requires_device"`
 }
 
-// Grant is the response to a successful login. Package userclient exposes this type, so it stays here.
+// Grant is the response to a successful login. It must stay in this package, because package userclient
+// exposes it.
 type Grant profile.Grant

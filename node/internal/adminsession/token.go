@@ -68,7 +68,8 @@ func (t *Tokens) Verify(
 	return nil, refused
 }
 
-// relevance ranks the refusals of a Service's rules. The rule for the token's own issuer explains the most.
+// relevance ranks the errors from a Service's token rules, so that the most informative one is reported. The
+// error from the rule for the token's own issuer ranks highest.
 func relevance(err error) int {
 	if r, ok := errors.AsType[*jointoken.Refusal](err); ok && r.Authentic() {
 		return 2
@@ -79,8 +80,8 @@ func relevance(err error) int {
 	return 0
 }
 
-// checkTokenRule ends a Service's session when the rule that admitted it is gone, because an owner who
-// tightens a rule expects the jobs that it wrongly admitted to lose access.
+// checkTokenRule returns an error if the rule that admitted a Service's session no longer exists, because an
+// owner who tightens a rule expects the jobs that it wrongly admitted to lose access.
 func checkTokenRule(config *resource.Configuration, s *iapmeshv1.AdminSession) error {
 	service := serviceOf(config, s)
 	if service == nil {
@@ -98,7 +99,7 @@ func ruleDigest(rule resource.PlatformToken) []byte {
 	// AdminOnly does not affect who may sign in, so a job that sets it keeps its session.
 	rule.AdminOnly = false
 
-	text, _ := json.Marshal(rule) // it always encodes
+	text, _ := json.Marshal(rule) // a rule always encodes
 	sum := sha256.Sum256(text)
 	return sum[:]
 }

@@ -1,8 +1,9 @@
 // Package auditaccess authorizes and records access to the audit log and to session recordings.
 //
 // Only control nodes may write records about administrators (audit.WhoWrites), so an aggregator reports its
-// readers to a control node. A session recording is served only to owners, and only after that record is
-// durable. A search is served at once, and its record is queued. Consoles record their own readers.
+// readers to a control node. A session recording is served only to owners, and only after the record of the
+// access is durable. A search is served immediately, and its record is queued. Consoles record their own
+// readers.
 package auditaccess
 
 import (
@@ -36,9 +37,9 @@ import (
 
 // Timeouts for reports to control nodes.
 const (
-	// recordReadingWithin is how long an aggregator looks for a control node that records a reading.
+	// recordReadingWithin is how long an aggregator tries to find a control node that will record an access.
 	recordReadingWithin = 8 * time.Second
-	// reportSearchWithin is how long one control node may take to record a search before the next is asked.
+	// reportSearchWithin is how long one control node may take to record a search before the next one is tried.
 	reportSearchWithin = 5 * time.Second
 )
 
@@ -98,8 +99,8 @@ func readerName(by control.Administrator) string {
 	return strings.TrimPrefix(by.Name, "admin/")
 }
 
-// resolveReader finds the administrator behind a readerName in this node's view. A revoked administrator is
-// found without a role, because the report of a search can arrive after the revocation.
+// resolveReader looks up the administrator for a readerName in this node's view. A revoked administrator is
+// returned without a role, because the report of a search can arrive after the revocation.
 func (g *Guard) resolveReader(name string) (by control.Administrator, found bool) {
 	if id, _, isSession := strings.Cut(name, " "); isSession {
 		view := g.cfg.View()
@@ -144,7 +145,8 @@ type recordingsForOwners struct {
 	guard *Guard
 }
 
-// ReadRecording implements RecordingService. It sends nothing before the record is on a disk.
+// ReadRecording implements RecordingService. It sends nothing until the audit record of the access is on
+// disk.
 func (s recordingsForOwners) ReadRecording(
 	req *iapmeshv1.ReadRecordingRequest, stream iapmeshv1.RecordingService_ReadRecordingServer,
 ) error {
@@ -200,7 +202,7 @@ func (g *Guard) RefuseNonOwners(
 	}
 
 	req := new(iapmeshv1.ReadRecordingRequest)
-	_ = stream.RecvMsg(req) // without a request, the record names no recording
+	_ = stream.RecvMsg(req) // on error, the audit record just omits the recording's ID
 
 	ctx := context.WithoutCancel(stream.Context()) // the caller must not be able to cancel the record
 	if !g.cfg.IsControl {
@@ -269,8 +271,8 @@ func (s searchReporter) record(ctx context.Context, action string, call proto.Me
 	return nil
 }
 
-// report has any control node record a search. All aggregators prefer the leader, so that it can merge their
-// reports of the same search.
+// report asks a control node to record a search. All aggregators prefer the leader, so that it can merge
+// their reports of the same search.
 func (s searchReporter) report(
 	ctx context.Context, source netip.Addr, req *iapmeshv1.RecordReadingRequest,
 ) error {
@@ -288,7 +290,8 @@ func (s searchReporter) report(
 			ctx, cancel := context.WithTimeout(ctx, reportSearchWithin)
 			defer cancel()
 
-			// Unavailable moves on to the next control node: this one may have a full spool, or run 0.4.
+			// Return Unavailable to try the next control node, because this one may have a full spool or run
+			// release 0.4.
 			if _, err := iapmeshv1.NewReadingServiceClient(conn).RecordReading(ctx, req); err != nil {
 				return fault.ToStatus(fault.New(fault.Unavailable, "record a search: %v", err))
 			}

@@ -1,10 +1,10 @@
-// Package batch sends what is written to a connection at nearly the same time with one system call. Go's
-// HTTP/2 server writes the head of an answer, its body and each other answer separately
+// Package batch coalesces nearly simultaneous writes to a connection into one system call. Without it, Go's
+// HTTP/2 server writes each response's header and body separately
 // (docs/decisions/0049-net-http-reads-all-requests.md).
 //
-// Invariants. Bytes are sent in the order in which they were written. They wait for no timer, only for the
-// goroutines that are ready to run. A connection keeps at most 64 KiB back, and has no buffer while it is
-// idle. A write waits while the other end does not take what came before it.
+// Invariants. Bytes are sent in the order in which they were written. They never wait for a timer, only for
+// runnable goroutines. A connection buffers at most 64 KiB, and has no buffer while it is idle. A write
+// blocks while the peer is not reading earlier data.
 package batch
 
 import (
@@ -17,7 +17,7 @@ import (
 
 const size = 64 << 10
 
-// Listener accepts connections of the type *Conn.
+// Listener is a net.Listener whose accepted connections are of type *Conn.
 type Listener struct {
 	net.Listener
 	buffers sync.Pool
@@ -32,10 +32,11 @@ func (l *Listener) Accept() (net.Conn, error) {
 	return &Conn{Conn: c, buffers: &l.buffers}, nil
 }
 
-// Conn is a connection for crypto/tls. Until Begin is called, it writes like any other.
+// Conn is a batching connection for use under crypto/tls. Until Begin is called, writes are passed straight
+// through.
 //
-// After that, Write may return before the bytes are sent, and a later one returns the error. Close drops what
-// has not been sent. tls.Conn.Close loses nothing, because it sets a write deadline and then writes.
+// After Begin, Write may return before the bytes are sent, in which case a later Write returns any error.
+// Close drops unsent data. tls.Conn.Close loses nothing, because it sets a write deadline and then writes.
 //
 // When the connection closes, a slow client has about six seconds to read the buffered data.
 type Conn struct {
@@ -46,23 +47,24 @@ type Conn struct {
 	mu     sync.Mutex // held while bytes are sent
 	buffer *[size]byte
 	n      int   // bytes in the buffer
-	due    bool  // a goroutine will send them
-	err    error // why bytes could not be sent: nothing may follow them
+	due    bool  // a goroutine is scheduled to flush the buffer
+	err    error // the error from a failed flush; later writes fail with it
 }
 
-// NetConn returns the connection below.
+// NetConn returns the underlying connection.
 func (c *Conn) NetConn() net.Conn { return c.Conn }
 
-// Begin has writes sent together from now on.
+// Begin enables write batching.
 func (c *Conn) Begin() { c.on.Store(true) }
 
-// SetWriteDeadline undoes Begin: whoever sets a deadline wants to know whether the bytes were sent in time.
+// SetWriteDeadline disables batching, because a caller that sets a deadline needs to know whether the bytes
+// were sent in time.
 func (c *Conn) SetWriteDeadline(t time.Time) error {
 	c.on.Store(false)
 	return c.Conn.SetWriteDeadline(t)
 }
 
-// SetDeadline undoes Begin, too.
+// SetDeadline disables batching, like SetWriteDeadline.
 func (c *Conn) SetDeadline(t time.Time) error {
 	c.on.Store(false)
 	return c.Conn.SetDeadline(t)
@@ -71,10 +73,12 @@ func (c *Conn) SetDeadline(t time.Time) error {
 func (c *Conn) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	now := !c.on.Load() || len(b) > size
 	if now || c.n+len(b) > size {
 		c.send()
 	}
+
 	switch {
 	case c.err != nil:
 		return 0, c.err
@@ -85,23 +89,24 @@ func (c *Conn) Write(b []byte) (int, error) {
 			c.buffer = new([size]byte)
 		}
 	}
+
 	c.n += copy(c.buffer[c.n:], b)
 	if !c.due {
 		c.due = true
-		go c.sendSoon() // it ends with the connection at the latest
+		go c.sendSoon() // exits at the latest when the connection closes
 	}
 	return len(b), nil
 }
 
 func (c *Conn) sendSoon() {
-	runtime.Gosched() // whoever is about to write does so first
+	runtime.Gosched() // let other runnable goroutines write first
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.due = false
 	c.send()
 }
 
-// send empties the buffer; mu is held.
+// send flushes the buffer. The caller must hold mu.
 func (c *Conn) send() {
 	if c.buffer == nil {
 		return

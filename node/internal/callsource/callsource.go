@@ -1,8 +1,8 @@
 // Package callsource carries a caller's IP address to the audit record of its call.
 //
-// The address comes from the caller's TCP connection. A node that calls another node on somebody's behalf,
-// such as a console, passes the address on in gRPC metadata. That metadata counts only if a node sent it, so
-// an administrator cannot choose the address.
+// The address comes from the caller's TCP connection. A node that calls another node on a client's behalf,
+// such as a console, forwards the address in gRPC metadata. That metadata is trusted only if a node sent it,
+// so an administrator cannot choose the address.
 package callsource
 
 import (
@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 )
 
-// Header is the gRPC metadata with the address of the original caller. Release 0.6 ignores it.
+// Header is the gRPC metadata key for the address of the original caller. Release 0.6 ignores it.
 const Header = "iapmesh-source-address"
 
 // Forward adds the original caller's address to the outgoing calls of ctx, unless it is unknown.
@@ -56,7 +56,7 @@ func Parse(hostPort string) netip.Addr {
 	return at.Addr().Unmap().WithZone("")
 }
 
-// Text returns an address as audit.Record.SourceIP has it, which is "" if the address is unknown.
+// Text formats an address for audit.Record.SourceIP. It returns "" if the address is unknown.
 func Text(addr netip.Addr) string {
 	if !addr.IsValid() {
 		return ""
@@ -71,8 +71,8 @@ type source struct {
 	addr    netip.Addr
 }
 
-// With notes the address from which subject, such as "admin/ana", makes a call. An empty subject stands for
-// whoever the handler finds to be the author of a relayed call.
+// With returns a context that records the address from which subject, such as "admin/ana", makes a call. An
+// empty subject matches any subject; it is for relayed calls, whose author only the handler can determine.
 func With(ctx context.Context, subject string, addr netip.Addr) context.Context {
 	return context.WithValue(ctx, sourceKey{}, source{subject, addr})
 }
@@ -87,8 +87,8 @@ func For(ctx context.Context, subject string) string {
 	return Text(s.addr)
 }
 
-// NodeCalls is the interceptor that notes the source of a node's call: the address that the node has
-// forwarded, or else the node's own address.
+// NodeCalls is the interceptor that adds the source address of a node's call to the context. The source is
+// the address that the node has forwarded, or else the node's own address.
 func NodeCalls(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {

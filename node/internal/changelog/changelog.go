@@ -21,7 +21,7 @@ import (
 const (
 	defaultPageSize = 20
 	maxPageSize     = 200
-	maxListed       = 100 // resources of one change in a page
+	maxListed       = 100 // resources listed per change in a page
 )
 
 // List returns one page of changes, newest first.
@@ -71,7 +71,7 @@ func Get(ctx context.Context, s Store, at store.Revision) (*iapmeshv1.ConfigChan
 		return nil, err
 	}
 
-	latest := map[resource.Ref]*iapmeshv1.ConfigChange{} // among the later changes
+	latest := map[resource.Ref]*iapmeshv1.ConfigChange{} // the most recent later change to each resource
 	reached := func(change *iapmeshv1.ConfigChange) bool {
 		if !at.Before(state.RevisionOf(change.Revision)) {
 			return true
@@ -119,7 +119,7 @@ func Get(ctx context.Context, s Store, at store.Revision) (*iapmeshv1.ConfigChan
 	return found, nil
 }
 
-// readVersion returns the version of a resource that has a hash, or nil for an empty hash.
+// readVersion returns the version of a resource with the given hash, or nil if the hash is empty.
 func readVersion(ctx context.Context, s Store, ref resource.Ref, hash []byte) (*iapmeshv1.Resource, error) {
 	if len(hash) != sha256.Size {
 		return nil, nil
@@ -137,9 +137,9 @@ func readVersion(ctx context.Context, s Store, ref resource.Ref, hash []byte) (*
 	return r, nil
 }
 
-// KeepRevision prepares a state, sorted by key, to be copied to a new engine. The copy gives the manifest a
-// new revision, so the latest change would no longer match its audit record. KeepRevision therefore adds a
-// past manifest without differences, whose key has the original revision.
+// KeepRevision prepares the state's entries, sorted by key, to be copied to a new engine. The copy gives the
+// manifest a new revision, so the latest change would no longer match its audit record. KeepRevision
+// therefore adds a past manifest without differences, whose key contains the original revision.
 func KeepRevision(entries []store.Entry) []store.Entry {
 	find := func(key string) (int, bool) {
 		return slices.BinarySearchFunc(entries, key,
@@ -157,7 +157,8 @@ func KeepRevision(entries []store.Entry) []store.Entry {
 		return entries
 	}
 
-	// Readers take ReplacedAt as the time when the manifest took effect. After a restore, that is not m.At.
+	// Readers treat ReplacedAt as the time when the manifest took effect. After a restore, that time differs
+	// from m.At.
 	past := &iapmeshv1.PastManifest{Digest: hashesOf(m).digest(), By: m.By, At: m.At, ReplacedAt: m.At}
 	previous := new(iapmeshv1.PastManifest)
 	if e := entries[i-1]; strings.HasPrefix(e.Key, state.PrefixPastManifest) &&
@@ -167,7 +168,7 @@ func KeepRevision(entries []store.Entry) []store.Entry {
 
 	value, err := proto.Marshal(past)
 	if err != nil {
-		return entries // a recovery matters more than the history
+		return entries // recovery is more important than preserving the history
 	}
 	return slices.Concat(entries[:i], []store.Entry{{Key: key, Value: value}}, entries[i:])
 }

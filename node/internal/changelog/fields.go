@@ -14,7 +14,7 @@ import (
 // maxExpansion limits the bytes that are compared for one list item, summed over its subjects.
 const maxExpansion = 1 << 18
 
-// fields is one version of a resource.
+// fields is one version of a resource, flattened for comparison.
 type fields map[key]field
 
 // key locates a field. Paths have no list indexes, so inserting a rule does not make the rules after it look
@@ -46,13 +46,13 @@ func (k key) member(name string) key { return key{strings.TrimPrefix(k.path+"."+
 // field counts the values at one key.
 type field struct {
 	leaves map[string]int // scalars, or the lines of a text such as a Cedar policy
-	wholes map[string]int // entire lists, objects in lists, and texts: they show order and grouping
+	wholes map[string]int // entire lists, list objects and texts, to compare order and grouping
 	isList bool           // the leaves are list items or lines
 }
 
 func (f field) isScalar() bool { return !f.isList && len(f.leaves) <= 1 }
 
-// flatten takes the canonical JSON of a resource.
+// flatten converts the canonical JSON of a resource to fields.
 func flatten(spec []byte) fields {
 	all := fields{}
 	all.add(key{}, spec)
@@ -104,7 +104,7 @@ func (all fields) addMembers(k key, object map[string]json.RawMessage) string {
 	for name, member := range object {
 		members[name] = all.add(k.member(name), member)
 	}
-	return fmt.Sprint(members) // sorted by name
+	return fmt.Sprint(members) // fmt sorts map keys, so the result is deterministic
 }
 
 func (all fields) addList(k key, list []json.RawMessage) (items []string) {
@@ -120,7 +120,7 @@ func (all fields) addList(k key, list []json.RawMessage) (items []string) {
 		slices.Sort(items)
 	}
 
-	// Subjects can be regrouped into other rules without any effect.
+	// Do not compare a list of subjects as a whole, because subjects can move between rules without any effect.
 	if f := all.at(k, true); !namesSubjects(base(k.path)) {
 		f.wholes[fmt.Sprint(items)]++
 	}
@@ -160,11 +160,13 @@ func (all fields) has(s subject) bool {
 	return exists
 }
 
-// value is a leaf or a whole of a field. With neither, it stands for the value of a scalar field.
+// value identifies one entry in a field's leaves or wholes. If leaf and whole are both empty, it represents
+// the value of a scalar field.
 type value struct {
 	key
 	leaf, whole string
-	where       string // follows the path in messages if the resource is renamed: " in Route/crm2"
+	// where is appended to the path in messages if the resource is renamed, as in " in Route/crm2".
+	where string
 }
 
 func (v value) differs(a, b fields) bool {
@@ -180,7 +182,7 @@ func (v value) differs(a, b fields) bool {
 
 // restored returns the values that changed from last to current, and that next changes back.
 func restored(last, current, next fields) (values []value) {
-	added := map[string]subject{} // by list: a subject that only next has
+	added := map[string]subject{} // for each list, a subject that appears only in next
 	for k := range next {
 		if s := k.subject; !last.has(s) && !current.has(s) && s.id > added[s.list].id {
 			added[s.list] = s
@@ -228,7 +230,8 @@ func restoredAt(k key, last, current, next field) (values []value) {
 		return values
 	}
 
-	// A whole counts only if it comes back. If it disappears, the writer may have adopted and then edited it.
+	// An entry of wholes is a revert only if next brings it back. If next drops it, the writer may have adopted
+	// and then edited it.
 	for whole, was := range last.wholes {
 		if current.wholes[whole] < min(was, next.wholes[whole]) {
 			values = append(values, value{key: k, whole: whole})

@@ -21,7 +21,7 @@ const maxNamedResources = 5
 // current configuration.
 //
 // An unchanged resource is reported only until the writer has applied it. Only file applies get these
-// findings: Terraform adopts a resource only when it is told to, and the console has its own notes.
+// findings, because Terraform adopts a resource only on request, and the console shows its own notes.
 func Handovers(
 	ctx context.Context, s Store, p Proposal, stored map[resource.Ref]resource.Document,
 ) (finding.List, error) {
@@ -93,7 +93,8 @@ func (p Proposal) hasApplied(w write, later *provenance) bool {
 	return isOwn && !later.terraform && later.ingress == "" && (!isService || later.holder == "")
 }
 
-// handoverText returns "" if no other writer manages the resource.
+// handoverText returns the warning about a resource that another writer manages, or "" if there is no such
+// writer.
 func (p Proposal) handoverText(seen *provenance, ownedByTerraform bool) string {
 	switch {
 	case ownedByTerraform, seen.terraform:

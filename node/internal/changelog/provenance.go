@@ -13,29 +13,30 @@ import (
 // ingressInfix is in the name of every route that the Ingress controller writes.
 const ingressInfix = ".k8s."
 
-// provenance is who has managed a resource, according to the writes that a tracker has seen.
+// provenance records who has managed a resource, according to the writes that a tracker has seen.
 type provenance struct {
-	appliedBy []string // from files, newest first
+	appliedBy []string // the writers that applied it from files, newest first
 	terraform bool
 	ingress   string // the controller's Service
 
 	holder      string // the Service that applied the resource last
-	holderSince int    // the age of the write with which holder took it over
-	previous    string // the Service from which holder took it
-	takenBack   bool   // holder had applied the resource before previous first did
+	holderSince int    // the age of the write in which holder took the resource over
+	previous    string // the Service from which holder took the resource
+	takenBack   bool   // holder had already applied the resource before previous first applied it
 
-	complete bool // the tracker has seen the creation
-	modern   bool // and a leader that records ApplyRequest.via committed it
+	complete bool // the tracker has seen the resource's creation
+	modern   bool // the creation was committed by a leader that records ApplyRequest.via
 }
 
 // tracker follows existing resources back to their creation.
 type tracker struct {
 	resources map[resource.Ref]*provenance
 	pending   map[resource.Ref]*provenance
-	services  map[string]bool // that exist, such as "service/ci"
+	services  map[string]bool // the existing Services, such as "service/ci"
 
-	age       int            // the number of writes seen, so older writes have a greater age
-	lastApply map[string]int // by Service, the age of its newest write from files, to any resource
+	age int // the number of writes seen, so older writes have a greater age
+	// lastApply maps each Service to the age of its newest write from files, to any resource.
+	lastApply map[string]int
 }
 
 func newTracker(current *iapmeshv1.Manifest, refs []resource.Ref) *tracker {
@@ -62,7 +63,7 @@ func (t *tracker) forget(ref resource.Ref) {
 	delete(t.resources, ref)
 }
 
-// add takes the next older write.
+// add processes the next write. Writes must be added from newest to oldest.
 func (t *tracker) add(w write) {
 	t.age++
 	by, fromPipeline := w.writer.by, w.isFromFile() && w.writer.isService()
@@ -70,7 +71,8 @@ func (t *tracker) add(w write) {
 		t.lastApply[by] = t.age
 	}
 
-	// An undo or a restore has brought a deleted resource back, so it belongs to whoever had written it.
+	// Skip deletions: an undo or a restore has since brought the resource back, so it still belongs to its
+	// earlier writer.
 	p := t.pending[w.ref]
 	if p == nil || w.changed.GetAction() == "delete" {
 		return
@@ -105,10 +107,11 @@ func (p *provenance) addPipeline(service string, age int) {
 	}
 }
 
-// sharedWith returns the Service that may still have a resource in its files.
+// sharedWith returns another Service that may still have the resource in its files, or "".
 //
-// While a resource moves to another repository, any run of the old pipeline takes it back, and must not prune
-// it afterwards. Once the new pipeline has applied its files again without the resource, it has given it up.
+// While a resource is moving to another repository, any run of the old pipeline takes it back, and must not
+// prune it afterwards. Once the new pipeline has applied its files again without the resource, that pipeline
+// no longer shares it.
 func (t *tracker) sharedWith(p *provenance) string {
 	if p.takenBack && t.services[p.previous] && t.lastApply[p.previous] > p.holderSince {
 		return p.previous

@@ -21,24 +21,25 @@ const maxNamedFields = 5
 
 // Proposal is a change that has not been committed yet.
 type Proposal struct {
-	By      string // as in ConfigChange
+	By      string // the author, in the format of ConfigChange.By
 	Request *iapmeshv1.ApplyRequest
 	Changes []*iapmeshv1.ResourceChange // including the request's unchanged resources
 
-	// ReadOnly is set if the caller cannot apply the change. Such a Service, like the CI job of a pull request,
-	// gets the reverts of the Service that last applied each resource.
+	// ReadOnly is set if the caller cannot apply the change. A read-only Service, such as the CI job of a pull
+	// request, is treated as the Service that last applied each resource when looking for reverts.
 	ReadOnly bool
 }
 
-// Comparison is how a proposal relates to what its writer last applied.
+// Comparison is the result of comparing a proposal with what its writer last applied.
 type Comparison struct {
 	// Reverts has a finding for each resource and each later change to it that the proposal reverts.
 	Reverts finding.List
-	// Reapplied names the unchanged resources whose current version the writer applies for the first time. The
+	// Reapplied lists the unchanged resources whose current version the writer applies for the first time. The
 	// caller must record them, because the writer's next proposal is compared with that version.
 	//
-	// That is how CI adopts an existing configuration, and how a file catches up with the console. Recording
-	// an unchanged apply rewrites the manifest, but keeps its digest and adds no row to iapmesh history.
+	// This lets CI adopt an existing configuration, and lets a file catch up with edits made in the console.
+	// Recording an unchanged apply rewrites the manifest, but keeps its digest and adds no row to iapmesh
+	// history.
 	Reapplied []*iapmeshv1.Resource
 }
 
@@ -49,18 +50,19 @@ type trail struct {
 	writer   writer
 	later    []write // changes by other writers, newest first
 	found    bool    // the history has a write by this writer just before those changes
-	pruned   *write  // that write, if it pruned a route
+	pruned   *write  // the writer's last write, if it pruned a route
 
-	// inherited is set if the trail goes back to a Service's last apply instead, because the writer may have
-	// that Service's files.
+	// inherited is set if the trail ends at a Service's last apply instead of the writer's own, because the
+	// writer may be using a copy of that Service's files.
 	inherited bool
 }
 
 func (t *trail) unchanged() bool { return t.proposed.Action == "unchanged" }
 
-// Compare finds where a proposal restores what its writer last applied, over another writer's later change
-// (docs/decisions/0124). It reads the history at most once, back to the writer's last apply of each resource.
-// If a Service has applied a resource since then, files are also compared with that Service's version.
+// Compare finds the places where a proposal reverts another writer's later change by restoring what its own
+// writer last applied (docs/decisions/0124). It reads the history at most once, back to the writer's last
+// apply of each resource. If a Service has applied a resource since then, files are also compared with that
+// Service's version.
 //
 // A stale file usually has an edit of its own, so comparing hashes would miss most reverts. Rules have no
 // names, so they are matched by the groups and users that they apply to. A dry run without changes reads no
@@ -97,7 +99,7 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 			}
 		}
 
-		// Both trails of a resource can lead to the same revision.
+		// Avoid duplicates: a resource's own and inherited trails can lead to the same revision.
 		for _, f := range reverts {
 			if key := [2]string{t.ref.String(), f.Revision}; !t.inherited || !named[key] {
 				out.Reverts, named[key] = append(out.Reverts, f), true
@@ -107,7 +109,7 @@ func Compare(ctx context.Context, s Store, p Proposal) (Comparison, error) {
 	return out, ctx.Err()
 }
 
-// asApplier returns the proposal as the Service in diff --applied-by would make it.
+// asApplier returns the proposal as if it came from the Service named in "diff --applied-by", if any.
 func (p Proposal) asApplier() Proposal {
 	if service := (writer{by: p.Request.Via}); p.Request.DryRun && service.isService() {
 		p.By, p.ReadOnly = service.by, false
@@ -115,19 +117,21 @@ func (p Proposal) asApplier() Proposal {
 	return p
 }
 
-// uncertain reports a damaged version, which must not block the change because that may be the repair.
+// uncertain returns a finding for a version that cannot be read. A corrupt version must not block the change,
+// because the change may be what repairs it.
 func (t *trail) uncertain(w write, err error) finding.List {
 	return finding.List{t.finding(w, fmt.Sprintf("cannot be compared (%v), and may revert", err))}
 }
 
-// trails returns the empty trails of each resource whose history matters. An inherited trail comes last.
+// trails returns empty trails for each resource whose history must be checked. A resource's inherited trail
+// follows its own trail.
 func (p Proposal) trails() (trails []*trail) {
 	via := Via(p.Request)
 	if via == confighistory.ViaUndo {
 		return nil
 	}
 
-	// Via also infers a file for API clients that send no file at all.
+	// Via also returns ViaFile for API clients that send no file, so check for files explicitly.
 	hasFiles := p.Request.FromFiles || p.Request.Via == via
 	for _, ch := range p.Changes {
 		if ch.Action == "unchanged" && (p.Request.DryRun || via == confighistory.ViaEdit) {
@@ -148,7 +152,7 @@ func (p Proposal) trails() (trails []*trail) {
 	return trails
 }
 
-// follow fills in the trails.
+// follow walks the history backward and adds each write to the trails of its resource.
 func (p Proposal) follow(history *walk, trails []*trail) {
 	pending := make(map[resource.Ref][]*trail, len(trails))
 	for _, t := range trails {
@@ -203,7 +207,8 @@ func (p Proposal) isOwn(t *trail, w write) bool {
 	case t.writer.same(w.writer):
 		return true
 	case t.writer.via == confighistory.ViaTerraform:
-		// Terraform can replace a resource with a call to DeleteResource that has no owner, and so no via.
+		// Terraform can replace a resource by calling DeleteResource without an owner, so the deletion is not
+		// marked as Terraform's.
 		return w.writer.by == p.By && w.changed.GetAction() == "delete" && w.change.Reason == ""
 	case !t.writer.usesFiles():
 		return false
@@ -221,8 +226,8 @@ func (p Proposal) isOwn(t *trail, w write) bool {
 		(w.writer.export == "" || t.proposed.Action == "delete")
 }
 
-// derivesFrom recognizes the file that setup wrote when another administrator applies it: the proposal has
-// most of setup's resources, and at least one of them is unedited.
+// derivesFrom reports whether the proposal appears to be the file that setup wrote, applied by another
+// administrator. That is the case if it has most of setup's resources, and at least one of them is unedited.
 func (p Proposal) derivesFrom(setup *iapmeshv1.ConfigChange) bool {
 	shared, unedited := 0, false
 	for _, r := range setup.Resources {

@@ -51,7 +51,7 @@ type Store interface {
 	optional.BackwardLister
 }
 
-// hashes is a configuration: the hash of each resource.
+// hashes represents a configuration by the hash of each resource.
 type hashes map[resource.Ref][sha256.Size]byte
 
 func hashesOf(m *iapmeshv1.Manifest) hashes {
@@ -83,12 +83,12 @@ type walk struct {
 
 	// The configuration that the walk has reached.
 	hashes   hashes
-	digest   []byte // as recorded
+	digest   []byte // the digest recorded in the history
 	verified bool   // hashes is known to match digest
 	revision store.Revision
 	by       string
 	at       time.Time
-	passed   step // the step that replaced it
+	passed   step // the step that replaced this configuration
 
 	endsAt *iapmeshv1.Revision // set when the walk stops at a gap
 }
@@ -114,7 +114,7 @@ func newWalk(ctx context.Context, s Store) (*walk, error) {
 }
 
 // changes yields the changes that want selects, newest first. Only those are verified, because computing a
-// digest takes time in proportion to the whole configuration.
+// digest takes time proportional to the size of the configuration.
 func (w *walk) changes(want func(*iapmeshv1.ConfigChange) bool) iter.Seq[*iapmeshv1.ConfigChange] {
 	return func(yield func(*iapmeshv1.ConfigChange) bool) {
 		gap := false
@@ -164,9 +164,9 @@ func (w *walk) back(
 		return nil, false
 	}
 
-	// A record is committed together with the next manifest, so an older record means that one is missing.
-	// Digests do not reveal that if both changes are to the same resources. The time is needed because
-	// copying the state to a new engine resets the revisions of all entries.
+	// A record is committed together with the next manifest, so a record older than that manifest means that
+	// one is missing. Digests do not reveal the gap if both changes affect the same resources. Times are
+	// compared too, because copying the state to a new engine resets the revisions of all entries.
 	if entry.Revision.Before(w.revision) || state.Time(past.ReplacedAt).Before(w.at) {
 		return nil, false
 	}
@@ -187,7 +187,8 @@ func (w *walk) back(
 	return change, true
 }
 
-// revert takes a change out of the hashes. With verify, it does so only if both of its digests match.
+// revert undoes a change in w.hashes and reports whether it succeeded. If verify is set, it fails unless the
+// digests before and after the change both match.
 func (w *walk) revert(change *iapmeshv1.ConfigChange, verify bool) bool {
 	if verify && !w.verify() {
 		return false

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Via returns how a request makes its change. It infers that for clients that do not say.
+// Via returns how a request makes its change, such as confighistory.ViaFile. If the client does not specify
+// this, Via infers it from the request.
 func Via(req *iapmeshv1.ApplyRequest) string {
 	switch req.Via {
 	case confighistory.ViaFile, confighistory.ViaUpload, confighistory.ViaEdit, confighistory.ViaTerraform,
@@ -38,15 +39,15 @@ func Via(req *iapmeshv1.ApplyRequest) string {
 
 // writer is a source of changes that keeps its own copy of a resource. A restore has the zero value.
 type writer struct {
-	by     string // as in ConfigChange
+	by     string // the author, in the format of ConfigChange.By
 	via    string
 	export string // an export's ID
 
 	exported bool // the copy is an export, with or without an ID
 }
 
-// newWriter takes export as in ApplyRequest.exports. A Service has one set of files, so its exports without
-// an ID are not a separate writer.
+// newWriter returns a writer. export is a value from ApplyRequest.exports. A Service has one set of files, so
+// its exports without an ID are not a separate writer.
 //
 // File names do not identify a writer, because they differ between machines and standard input has none.
 func newWriter(by, via, export string) writer {
@@ -57,8 +58,8 @@ func newWriter(by, via, export string) writer {
 	return w
 }
 
-// same reports whether two changes came from one writer. An export and a Terraform configuration are the same
-// whoever applies them.
+// same reports whether two changes came from the same writer. An export or a Terraform configuration is the
+// same writer regardless of who applies it.
 func (w writer) same(other writer) bool {
 	switch {
 	case w.export != "" || other.export != "":
@@ -101,7 +102,7 @@ func (s step) via() string {
 	return confighistory.ViaFile
 }
 
-// write is what one step did to one resource.
+// write is the effect of one step on one resource.
 type write struct {
 	step
 	writer  writer
@@ -109,14 +110,15 @@ type write struct {
 	changed *iapmeshv1.ChangedResource // nil if the writer applied the version that was already in force
 }
 
-// isFromFile reports whether the CLI applied a file. The answer decides what is pruned, so it is false for
+// isFromFile reports whether the CLI applied a file. The result determines what is pruned, so it is false for
 // old changes that may have been made in the console.
 func (w write) isFromFile() bool {
 	uncertain := w.past.ReplacedVia == "" && w.writer.isPerson()
 	return !uncertain && (w.writer.via == confighistory.ViaFile || w.writer.via == confighistory.ViaSetup)
 }
 
-// isCreation reports whether earlier writes were to another resource with the same name.
+// isCreation reports whether the write created a new resource, so that any earlier writes were to a different
+// resource with the same name.
 func (w write) isCreation() bool {
 	return w.changed.GetAction() == "create" && w.writer.via != confighistory.ViaUndo && !w.change.Restore
 }
@@ -148,7 +150,8 @@ func (w *walk) writes() iter.Seq[write] {
 	}
 }
 
-// Writers returns who has applied the existing resources from files. caller is named as in ConfigChange.
+// Writers returns who has applied the existing resources from files. caller has the format of
+// ConfigChange.By.
 func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWriters, error) {
 	history, err := newWalk(ctx, s)
 	if err != nil {
@@ -169,7 +172,7 @@ func Writers(ctx context.Context, s Store, caller string) (*iapmeshv1.ResourceWr
 
 		fromFile := w.isFromFile()
 		if fromFile && w.changed.GetAction() == "delete" {
-			continue // an undo or a restore brought it back, so it belongs to whoever had applied it
+			continue // the resource was later restored, so it keeps its earlier writer
 		}
 
 		// An administrator's export includes other writers' resources, and does not take them over.

@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// A peer counts as a forwarder from minRequests requests on, until it has sent none for forgetAfter.
+	// A peer is considered a forwarder once it has sent minRequests requests, and is forgotten after it has
+	// been idle for forgetAfter.
 	minRequests = 5
 	forgetAfter = 10 * time.Minute
 
@@ -21,21 +22,21 @@ const (
 	listedRoutes   = 5
 )
 
-// Remedy says what to do about a forwarder. Behind a TCP load balancer, users write the header themselves, so
-// trusting that address would let them choose their own.
+// Remedy is the advice shown for an untrusted forwarder. Behind a TCP load balancer, clients control
+// X-Forwarded-For, so trusting the load balancer's address would let them spoof their own.
 const Remedy = "if it is an HTTP load balancer that sets this header itself, add it to trusted_proxies in " +
 	"Settings. If it passes TCP through, use listen.proxy_protocol instead"
 
-// Forwarders remembers the peers that send X-Forwarded-For although they are not trusted. Anybody can send
-// this header, so only internal addresses count: an outsider must not be able to suggest that administrators
-// trust them. The zero value is ready to use.
+// Forwarders tracks untrusted peers that send X-Forwarded-For. Any client can send this header, so only
+// internal addresses are tracked: an outsider must not be able to get their address suggested as a trusted
+// proxy. The zero value is ready to use.
 type Forwarders struct {
 	slots [forwarderSlots]atomic.Pointer[forwarder]
 }
 
 type forwarder struct {
 	address  netip.Addr
-	requests atomic.Int64 // stops at about minRequests
+	requests atomic.Int64 // stops increasing at about minRequests
 	last     atomic.Int64 // Unix time
 }
 
@@ -60,7 +61,7 @@ func (t *Forwarders) Note(peer netip.Addr, now time.Time) {
 			if f.requests.Load() < minRequests {
 				f.requests.Add(1)
 			}
-			if f.last.Load() != now.Unix() { // busy cores then only read the cache line
+			if f.last.Load() != now.Unix() { // skip redundant stores to avoid cache line contention
 				f.last.Store(now.Unix())
 			}
 			return
@@ -89,8 +90,8 @@ func (t *Forwarders) List(trusted []netip.Prefix, now time.Time) (out []netip.Ad
 	return slices.Compact(out)
 }
 
-// RuleWarnings names the first routes whose allow rules have a forwarder's address in ips. Such a rule admits
-// everybody who comes through that load balancer.
+// RuleWarnings returns warnings for up to listedRoutes routes whose allow rules include a forwarder's address
+// in ips. Such a rule admits every client that comes through that load balancer.
 func RuleWarnings(routes []*resource.Route, forwarders []netip.Addr) (out []*iapmeshv1.Warning) {
 	if len(forwarders) == 0 {
 		return nil
@@ -118,12 +119,12 @@ func matchingAllow(r *resource.Route, addresses []netip.Addr) (int, netip.Addr) 
 		for _, text := range r.Allow[i].IPs {
 			network, err := netip.ParsePrefix(text)
 			if err != nil {
-				single, _ := netip.ParseAddr(text) // apply has validated it
+				single, _ := netip.ParseAddr(text) // validated when the route was applied
 				network = netip.PrefixFrom(single, single.BitLen())
 			}
 
 			found := slices.IndexFunc(addresses, network.Contains)
-			if found >= 0 && network.Bits() > 0 { // 0.0.0.0/0 is meant to match everybody
+			if found >= 0 && network.Bits() > 0 { // 0.0.0.0/0 intentionally matches every client
 				return i, addresses[found]
 			}
 		}

@@ -1,11 +1,12 @@
-// Package clientaddr finds load balancers that the mesh mistakes for users, because trusted_proxies or
-// listen.proxy_protocol does not name them.
+// Package clientaddr detects load balancers that the mesh mistakes for users, because they are not configured
+// in trusted_proxies or listen.proxy_protocol.
 //
-// It has two sources. For doctor, a node sends a request along the path of users, and the proxy that gets it
-// answers with the address that it saw (Token, Seen). And each proxy notes the untrusted peers that send
-// X-Forwarded-For (Forwarders). Neither changes how a request is decided.
+// It has two sources of information. For the doctor command, a node sends a request along the same path as
+// users' requests, and the proxy that receives it responds with the address that it saw (Token, Seen). In
+// addition, each proxy tracks the untrusted peers that send X-Forwarded-For (Forwarders). Neither affects
+// access decisions.
 //
-// The client address query of doctor is signed, since the response reveals internal addresses.
+// The doctor's request is signed, because the response reveals internal addresses.
 package clientaddr
 
 import (
@@ -20,8 +21,8 @@ import (
 )
 
 const (
-	// Path is where a proxy answers with Seen, in JSON. Without a valid Header it answers 404, as older proxies
-	// always do: the answer has addresses of the internal network.
+	// Path is the endpoint at which a proxy returns Seen as JSON. The response contains internal addresses, so
+	// without a valid Header the proxy returns 404, as older proxies always do.
 	Path = "/.iapmesh/client_address"
 	// Header carries a Token.
 	Header = "X-Iapmesh-Doctor"
@@ -31,16 +32,17 @@ const (
 
 // Seen is what a proxy knows about the origin of a request.
 type Seen struct {
-	Peer    netip.AddrPort `json:"peer"`    // the other end of the connection, or what a PROXY header says
+	Peer    netip.AddrPort `json:"peer"`    // the TCP peer, or the address in a PROXY header
 	Client  netip.Addr     `json:"client"`  // the address that rules are evaluated with
 	Trusted bool           `json:"trusted"` // Peer is in trusted_proxies or ingresses
-	// Forwarded says that the request has a header that only HTTP proxies add, such as X-Forwarded-For.
+	// Forwarded reports whether the request has a header that only HTTP proxies add, such as X-Forwarded-For.
 	Forwarded bool `json:"forwarded"`
-	// Origin is the first address in X-Forwarded-For; zero if there is none.
+	// Origin is the first address in X-Forwarded-For, or the zero value if there is none.
 	Origin netip.Addr `json:"origin,omitzero"`
 }
 
-// Token proves that a node asks. Its form is NODE_ID.UNIX_TIME.SIGNATURE, and it is valid for keyring.Skew.
+// Token returns a token that authenticates a node's request. It has the form NODE_ID.UNIX_TIME.SIGNATURE, and
+// is valid for keyring.Skew.
 func Token(nodeID string, key ed25519.PrivateKey, now time.Time) string {
 	claim := nodeID + "." + strconv.FormatInt(now.Unix(), 10)
 	return claim + "." + base64.RawURLEncoding.EncodeToString(ed25519.Sign(key, signedPart(claim)))
@@ -48,7 +50,7 @@ func Token(nodeID string, key ed25519.PrivateKey, now time.Time) string {
 
 func signedPart(claim string) []byte { return []byte("iapmesh/client-address/v1\x00" + claim) }
 
-// Verify reports whether a trusted node has recently made the token.
+// Verify reports whether token was recently signed by a trusted node.
 func Verify(token string, nodes *keyring.Snapshot, now time.Time) bool {
 	if len(token) > tokenLimit {
 		return false
@@ -73,6 +75,7 @@ func Verify(token string, nodes *keyring.Snapshot, now time.Time) bool {
 
 // IsInternal reports whether an address cannot be the source of a connection from the internet.
 func IsInternal(a netip.Addr) bool {
-	shared := netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, 0, 0}), 10) // RFC 6598, which clouds use, too
+	// RFC 6598, also used by cloud providers.
+	shared := netip.PrefixFrom(netip.AddrFrom4([4]byte{100, 64, 0, 0}), 10)
 	return a.IsPrivate() || a.IsLoopback() || a.IsLinkLocalUnicast() || shared.Contains(a)
 }

@@ -24,15 +24,16 @@ type Application struct {
 	Type, Name, Title, Host string
 	Upstream, Region, CA    string
 	Provider                string
-	Group                   string   // or a person, as for Grant
-	Accounts                []string // of SSH, or the one account of a Database
-	HostKey                 string   // of SSH
+	Group                   string   // a group or a person, as for Grant
+	Accounts                []string // the SSH accounts, or the single account of a Database
+	HostKey                 string   // for SSH only
 	Secret                  string   // the name of the secret with a Database's password
 }
 
 // NewRoute builds the route of an application. It refuses a name or a host that is already in use.
 func NewRoute(config *resource.Configuration, a Application) (*resource.Route, error) {
-	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(a.Host), "https://"), "/") // often pasted
+	// Users often paste a URL.
+	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(a.Host), "https://"), "/")
 	r := &resource.Route{Kind: "Route", Name: a.Name, Title: a.Title, Hosts: []string{host},
 		IdentityProviders: []string{a.Provider}, Allow: make([]policy.Item, 1),
 		Upstreams: []resource.Upstream{

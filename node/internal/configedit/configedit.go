@@ -1,7 +1,7 @@
 // Package configedit turns the input of the console's forms into resources.
 //
 // Its functions do no I/O and never modify their arguments. An edited resource keeps every field that the
-// edit is not about. The results are only proposals: the leader checks and authorizes them like any apply.
+// edit does not affect. The results are only proposals: the leader checks and authorizes them like any apply.
 package configedit
 
 import (
@@ -31,8 +31,8 @@ func invalid(field, format string, args ...any) error {
 	return &FieldError{field, fault.New(fault.Invalid, format, args...)}
 }
 
-// YAML writes resources as one file. Apply refuses to change a resource that holds a private key, and the
-// file goes to a browser, so such a resource is an Invalid error. The key is never dropped silently.
+// YAML encodes resources as one file. It returns Invalid if a resource contains a private key, because the
+// file is sent to a browser and apply refuses to change such a resource. The key is never dropped silently.
 func YAML(specs ...resource.Spec) ([]byte, error) {
 	var docs [][]byte
 	for _, spec := range specs {
@@ -59,7 +59,7 @@ func Show(d resource.Document) ([]byte, error) {
 	return strictyaml.FromJSON(Readable(d.Ref().Kind, d.JSON))
 }
 
-// CheckEdited checks that a text is a new version of exactly this resource.
+// CheckEdited returns an error unless text defines the resource ref and nothing else.
 func CheckEdited(ref resource.Ref, text []byte) error {
 	docs, err := resource.Parse("console", text)
 	switch {
@@ -68,7 +68,8 @@ func CheckEdited(ref resource.Ref, text []byte) error {
 	case len(docs) != 1 || docs[0].Ref() != ref:
 		return fault.New(fault.Invalid, "the text must define only %s: to add or rename a resource, upload "+
 			"a file", ref)
-	case bytes.Contains(docs[0].JSON, []byte(privatekeys.Placeholder)): // it would overwrite the key
+	// The placeholder would overwrite the key.
+	case bytes.Contains(docs[0].JSON, []byte(privatekeys.Placeholder)):
 		return fault.New(fault.Invalid, "%s cannot be changed while it contains a private key: to remove the "+
 			"key, delete the text %q", ref, privatekeys.Placeholder)
 	}
@@ -76,7 +77,7 @@ func CheckEdited(ref resource.Ref, text []byte) error {
 }
 
 // secretRef finds a resource.SecretRef in canonical JSON.
-var secretRef = lazy.MustCompile(`"secret":"([a-z0-9][a-z0-9._-]*)"`) // never written
+var secretRef = lazy.MustCompile(`"secret":"([a-z0-9][a-z0-9._-]*)"`) // never modified
 
 // Secrets lists the names of the secrets that a resource refers to.
 func Secrets(d resource.Document) (names []string) {

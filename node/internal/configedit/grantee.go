@@ -8,11 +8,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// accountPrefix tells an account from a group, since both are written as PROVIDER/NAME.
+// accountPrefix distinguishes an account from a group, since both are written as PROVIDER/NAME.
 const accountPrefix = "user:"
 
-// grantee is who a form gives access to or removes: a group (okta/finance), an email address
-// (ana@example.com) or an account (user:okta/00u1).
+// grantee is the group or person whose access a form grants or removes: a group (okta/finance), an email
+// address (ana@example.com) or an account (user:okta/00u1).
 type grantee struct {
 	kind spelling.Kind
 	name string

@@ -67,8 +67,8 @@ func Grant(
 	return &next, notes, nil
 }
 
-// readsSignIn finds the Cedar attributes that say how a user has signed in.
-var readsSignIn = lazy.MustCompile(`(\.|has "?|\[")(mfaAge|authAge|amr|acr|devices)\b`) // never written
+// readsSignIn matches the Cedar attributes that describe how a user signed in.
+var readsSignIn = lazy.MustCompile(`(\.|has "?|\[")(mfaAge|authAge|amr|acr|devices)\b`) // never modified
 
 func hasOtherLimits(rule policy.Item) bool {
 	return !rule.Until.IsZero() ||
@@ -110,8 +110,8 @@ func cedarPermits(config *resource.Configuration, route string) []policy.Policy 
 }
 
 // Revoke removes a group or a person from a route's allow rules. A rule that loses its last name is removed
-// too, and deny rules are kept, so no one gains access. The notes say what may still let the users in, and
-// are returned with an error too.
+// too, and deny rules are kept, so no one gains access. The notes describe what may still grant the users
+// access, and are returned even if there is an error.
 func Revoke(
 	config *resource.Configuration, r *resource.Route, name string,
 ) (edited *resource.Route, notes []string, err error) {
@@ -173,7 +173,8 @@ func remainingAccess(config *resource.Configuration, r *resource.Route, who gran
 	return notes
 }
 
-// otherRoutesOnHost lists the routes that share a host with r and allow anybody at all, as in "api (/api)".
+// otherRoutesOnHost lists the routes that share a host with r and have any allow rule or permit, in the form
+// "api (/api)".
 func otherRoutesOnHost(config *resource.Configuration, r *resource.Route) (names []string) {
 	for _, other := range config.Routes {
 		if other.Name == r.Name || !shareHost(r, other) ||

@@ -23,9 +23,9 @@ func CompactDuration(d time.Duration) string {
 	return strings.Replace(strings.Replace(d.String(), "m0s", "m", 1), "h0m", "h", 1)
 }
 
-// withCompactDurations returns a resource's JSON with "1h" in place of "1h0m0s". It goes by the types of the
-// fields, so a tag or header that looks like a duration keeps its value, and the result has the same hash
-// once it is parsed. JSON that it cannot read is returned unchanged.
+// withCompactDurations returns a resource's JSON with "1h" in place of "1h0m0s". It finds durations by field
+// type, so a tag or header that looks like a duration keeps its value, and the result has the same hash once
+// it is parsed. JSON that it cannot read is returned unchanged.
 func withCompactDurations(kind string, spec []byte) []byte {
 	typed, err := resource.NewSpec(kind)
 	if err != nil {
@@ -59,7 +59,7 @@ func compactDurationsOf(t reflect.Type, value []byte) []byte {
 	for decoder.More() {
 		var memberType reflect.Type
 		if isStruct {
-			name, _ := decoder.Token() // Decode fails too
+			name, _ := decoder.Token() // on error, Decode below fails too
 			memberType = jsonFieldType(t, name)
 		} else {
 			memberType = t.Elem()

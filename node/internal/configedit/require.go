@@ -18,9 +18,9 @@ import (
 
 // Requirement is what a route, or one of its paths, requires of every request.
 type Requirement struct {
-	Path   string // includes everything below it; empty: the whole route
-	MFA    string // the maximum age, such as "15m"; empty: unchanged
-	Device string // the name of a DeviceAuthority; empty: unchanged
+	Path   string // includes all paths below it; empty for the whole route
+	MFA    string // the maximum age, such as "15m"; empty to leave it unchanged
+	Device string // the name of a DeviceAuthority; empty to leave it unchanged
 }
 
 // Require returns a forbid policy for MFA, one for the device, or both. Unlike a condition in an allow rule,
@@ -110,7 +110,7 @@ func quote(text string) string { return string(types.String(text).MarshalCedar()
 
 // forbidUnless writes a policy in the form that requirement.Route and routetext.Requirement recognize.
 func forbidUnless(route, path, what, condition string) *resource.Policy {
-	const maxPrefix = 38 // leaves room for the suffixes within the longest name
+	const maxPrefix = 38 // leaves room for the suffixes within the name length limit
 
 	name := route[:min(len(route), maxPrefix)] + "-require-" + what
 	if path != "" || len(route) > maxPrefix {

@@ -15,8 +15,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// EndConnection implements ConnectionService. It asks all proxies, because one that is stolen could claim the
-// connection and confirm its end. No error is Unavailable after that: clients would repeat the call.
+// EndConnection implements ConnectionService. It queries all proxies, because a compromised proxy could claim
+// the connection and falsely confirm that it ended. After the query, it never returns Unavailable, because
+// clients would retry the call.
 func (m *Mesh) EndConnection(
 	ctx context.Context, req *iapmeshv1.EndConnectionRequest,
 ) (*iapmeshv1.EndConnectionResponse, error) {
@@ -27,10 +28,12 @@ func (m *Mesh) EndConnection(
 	if err := checkReason(req.Reason); err != nil {
 		return nil, err
 	}
+
 	found, err := m.find(ctx, m.ending, &iapmeshv1.ListConnectionsRequest{Id: id})
 	if err != nil {
 		return nil, err
 	}
+
 	listed := found.connections
 	if len(listed) == 0 {
 		return nil, found.notFound(id)
@@ -39,13 +42,14 @@ func (m *Mesh) EndConnection(
 		return nil, fault.New(fault.Invalid, "some proxies did not respond in full, so %s may also match "+
 			"another connection: specify the full ID. The connection that was found has the ID %s", id, listed[0].Id)
 	}
+
 	id = listed[0].Id
 	c, by := withoutRelays(listed)[0], txn.Caller(ctx)
 	atServer, relays := found.nodesOf(listed)
 	m.cfg.Note(ctx, action.EndConnection, by, id, map[string]string{"connection": id, "reason": req.Reason,
 		"user": c.Subject, "email": c.Email, "route": c.Route, "node": c.NodeId})
 
-	ctx = context.WithoutCancel(ctx) // it is recorded, so it is done also if the administrator leaves
+	ctx = context.WithoutCancel(ctx) // the action is already recorded, so finish even if the caller disconnects
 	e := &ending{Mesh: m, confirmed: map[string]bool{}, clean: map[string]bool{}, failed: map[string]error{}}
 	now := &iapmeshv1.EndNodeConnectionRequest{Id: id, Reason: req.Reason, By: by}
 	if len(atServer) > 0 {
@@ -69,7 +73,7 @@ func (m *Mesh) EndConnection(
 		return nil, fault.New(fault.NotFound, "connection %s has already ended", id)
 	}
 
-	// Only a proxy at the server can cancel a statement.
+	// Only a proxy that is connected directly to the server can cancel a statement.
 	if c.Protocol == scheme.MySQL || c.Protocol == scheme.Postgres {
 		resp.StatementMayRun = len(atServer) == 0 ||
 			slices.ContainsFunc(atServer, func(n *keyring.Node) bool { return !e.clean[n.ID] })
@@ -89,7 +93,8 @@ func (a *answers) notFound(id string) error {
 		"not respond: %s", id, health.Some(names))
 }
 
-// nodesOf returns each proxy that has listed one of these connections, once.
+// nodesOf returns the distinct proxies that listed these connections, split into those connected directly to
+// the server and those that only relay.
 func (a *answers) nodesOf(listed []*iapmeshv1.Connection) (atServer, relays []*keyring.Node) {
 	seen := map[string]bool{}
 	for _, c := range listed {
@@ -105,14 +110,14 @@ func (a *answers) nodesOf(listed []*iapmeshv1.Connection) (atServer, relays []*k
 	return atServer, relays
 }
 
-// ending has what the proxies have answered, by their ids.
+// ending collects the proxies' responses to a request to end a connection. The maps are keyed by node ID.
 type ending struct {
 	*Mesh
 
 	mu        sync.Mutex
-	confirmed map[string]bool  // it had the connection when it was told
-	clean     map[string]bool  // it has closed the connection, and left no statement running
-	failed    map[string]error // of its last call
+	confirmed map[string]bool  // the proxy had the connection when it received the request
+	clean     map[string]bool  // the proxy closed the connection and left no statement running
+	failed    map[string]error // the error from the last call to the proxy
 }
 
 func (e *ending) tell(ctx context.Context, nodes []*keyring.Node, req *iapmeshv1.EndNodeConnectionRequest) {

@@ -11,7 +11,7 @@ import (
 
 const idLength = 32 // hexadecimal digits
 
-// parseID reads an id or its beginning, as people type it.
+// parseID validates and lowercases a connection ID or ID prefix entered by a user.
 func parseID(text string) (string, error) {
 	id := strings.ToLower(text)
 	if len(id) < audit.ShortID || len(id) > idLength || strings.Trim(id, "0123456789abcdef") != "" {
@@ -21,8 +21,9 @@ func parseID(text string) (string, error) {
 	return id, nil
 }
 
-// keepOnly leaves the one connection whose id begins so, as each proxy has listed it. Nothing that a proxy
-// invents can make a whole id ambiguous.
+// keepOnly drops all connections except the one whose ID starts with id, keeping each proxy's entry for it.
+// It returns an error if the prefix is ambiguous. A proxy cannot make a full ID ambiguous by inventing
+// connections.
 func (a *answers) keepOnly(id string) error {
 	a.connections = slices.DeleteFunc(a.connections, func(c *iapmeshv1.Connection) bool {
 		return len(c.Id) != idLength || !strings.HasPrefix(c.Id, id)

@@ -21,22 +21,23 @@ import (
 )
 
 const (
-	listWithin = 8 * time.Second // for all proxies, with the wait for a turn
-	nodeWait   = 3 * time.Second // for one, with the connection
-	maxCalls   = 2               // that list at a time. As many can end a connection beside them
+	listWithin = 8 * time.Second // timeout for all proxies, including the wait for a free slot
+	nodeWait   = 3 * time.Second // timeout for one proxy, including connecting
+	maxCalls   = 2               // concurrent list calls; end calls have a separate, equal limit
 
-	maxAnswer = 4 << 20 // bytes from a proxy: maxOfNode connections fit
+	maxAnswer = 4 << 20 // bytes per proxy, enough for maxPerNode connections
 	maxListed = 10_000  // connections in a list
 )
 
-// Config configures a Mesh. All fields but Patience are required.
+// Config configures a Mesh. All fields except Patience are required.
 type Config struct {
 	Views views
-	Dial  func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeConnectionService
-	// Note records an action that changes no state, and so needs no leader; txn.Writer.NoteOfRequest does.
+	Dial  func(*keyring.Node) (*grpc.ClientConn, error) // connects to a node's NodeConnectionService
+	// Note records an action that changes no state, and so needs no leader. txn.Writer.NoteOfRequest implements
+	// it.
 	Note func(ctx context.Context, a action.Action, by, id string, detail map[string]string)
 
-	Patience time.Duration // for tests: how much longer than usual a proxy may take
+	Patience time.Duration // extra time that a proxy may take to respond, for tests
 }
 
 // Mesh serves ConnectionService on a control node.
@@ -44,10 +45,10 @@ type Mesh struct {
 	iapmeshv1.UnimplementedConnectionServiceServer
 
 	cfg             Config
-	listing, ending chan struct{} // one place for each call that asks the proxies
+	listing, ending chan struct{} // semaphores that limit concurrent queries of the proxies
 }
 
-// NewMesh makes a Mesh.
+// NewMesh returns a new Mesh.
 func NewMesh(cfg Config) *Mesh {
 	return &Mesh{cfg: cfg, listing: make(chan struct{}, maxCalls), ending: make(chan struct{}, maxCalls)}
 }
@@ -66,7 +67,8 @@ func (m *Mesh) ListConnections(
 	return resp, nil
 }
 
-// withoutRelays leaves out what a proxy relays, if the next proxy has listed it.
+// withoutRelays omits a relaying proxy's entry for a connection if the next proxy has also listed that
+// connection.
 func withoutRelays(all []*iapmeshv1.Connection) []*iapmeshv1.Connection {
 	type relay struct{ id, node string }
 	taken := map[relay]bool{}
@@ -80,7 +82,7 @@ func withoutRelays(all []*iapmeshv1.Connection) []*iapmeshv1.Connection {
 	})
 }
 
-// answers are those of all proxies.
+// responses collects the results of querying all proxies.
 type answers struct {
 	view *state.View
 
@@ -90,15 +92,16 @@ type answers struct {
 	truncated   bool
 }
 
-// find returns the matching connections of all trusted proxies. It first waits for a free slot in turns.
+// find returns the matching connections of all trusted proxies. It first acquires the semaphore turns.
 func (m *Mesh) find(
 	ctx context.Context, turns chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
 ) (*answers, error) {
 	if max(len(filter.GetUser()), len(filter.GetRoute()), len(filter.GetId())) > maxText {
 		return nil, fault.New(fault.Invalid, "a filter is longer than %d bytes", maxText)
 	}
+
 	req := &iapmeshv1.ListNodeConnectionsRequest{Filter: &iapmeshv1.ListConnectionsRequest{
-		User: filter.GetUser(), Route: filter.GetRoute(), Id: filter.GetId()}} // without unknown fields
+		User: filter.GetUser(), Route: filter.GetRoute(), Id: filter.GetId()}} // copied to drop unknown fields
 	if req.Filter.Id != "" {
 		id, err := parseID(req.Filter.Id)
 		if err != nil {
@@ -106,6 +109,7 @@ func (m *Mesh) find(
 		}
 		req.Filter.Id = id
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, listWithin+m.cfg.Patience)
 	defer cancel()
 	select {
@@ -116,6 +120,7 @@ func (m *Mesh) find(
 	case <-ctx.Done():
 		return nil, fault.Wrap(fault.Unavailable, ctx.Err())
 	}
+
 	a := &answers{view: m.cfg.Views.Load()}
 	if a.view == nil {
 		return nil, errNoView
@@ -151,7 +156,7 @@ func call[Req, Resp any](
 	})
 }
 
-// whyUnanswered is the error of a call, for people.
+// whyUnanswered returns a human-readable reason for a failed call to a proxy.
 func whyUnanswered(err error) string {
 	switch failure := fanout.Explain(err); {
 	case status.Code(err) == codes.Unimplemented:

@@ -1,12 +1,13 @@
-// Package connections lets administrators see who is connected now, and end one connection. Mesh runs on a
-// control node, and asks the Node of each proxy.
+// Package connections lets administrators list open connections and end one. Mesh runs on a control node, and
+// queries the Node service of each proxy.
 //
-// Invariants. Nothing is stored or reported while nobody asks. Only control nodes can ask a proxy. What a
-// proxy answers is text of limited size, under the name that the control node knows. A proxy cannot hide a
-// connection that another one has to a server. A list is complete only if every proxy has answered in full.
+// Invariants. Connections are collected on demand, and never stored or reported otherwise. Only control nodes
+// can query a proxy. A proxy's response is limited to text of bounded size, and is attributed to the node
+// name that the control node knows. A proxy cannot hide another proxy's connection to a server. A list is
+// complete only if every proxy has responded in full.
 //
-// It leaves to node/internal/gate what a connection is and how it ends, and to node/control which role a call
-// needs.
+// Package node/internal/gate defines what a connection is and how it ends, and node/control decides which
+// role a call requires.
 package connections
 
 import (
@@ -25,14 +26,14 @@ import (
 )
 
 const (
-	maxOfNode = 1000 // connections in the answer of a proxy
+	maxOfNode = 1000 // connections in one proxy's response
 	maxText   = 320  // bytes in a field of a connection, or in a filter
 	maxReason = 200  // characters
 )
 
 type views interface{ Load() *state.View }
 
-// proxy has the connections; proxy.Proxy is one.
+// proxy lists and ends a node's connections. It is implemented by proxy.Proxy.
 type proxy interface {
 	Connections(*iapmeshv1.ListConnectionsRequest) []*iapmeshv1.Connection
 	EndNodeConnection(context.Context, *iapmeshv1.EndNodeConnectionRequest) *iapmeshv1.EndNodeConnectionResponse
@@ -43,8 +44,9 @@ type Node struct {
 	iapmeshv1.UnimplementedNodeConnectionServiceServer
 
 	Views  views
-	Caller func(context.Context) (string, error) // returns the id of the node that calls
-	Proxy  proxy                                 // nil: the node serves no users, though it may have the role
+	Caller func(context.Context) (string, error) // returns the ID of the calling node
+	// nil if the node serves no users, even if it has the proxy role.
+	Proxy proxy
 }
 
 var errNoView = fault.New(fault.Unavailable, "this node has no view of the mesh yet")
@@ -75,7 +77,7 @@ func (n *Node) ListNodeConnections(
 	if n.Proxy != nil {
 		resp.Connections = n.Proxy.Connections(req.Filter)
 	}
-	bound(resp) // users choose some of the text, and one that is not UTF-8 could not be sent
+	bound(resp) // some fields come from users, and invalid UTF-8 cannot be sent
 	return resp, nil
 }
 
@@ -97,7 +99,8 @@ func (n *Node) EndNodeConnection(
 	return n.Proxy.EndNodeConnection(ctx, req), nil
 }
 
-// checkReason keeps an administrator from steering the terminal of a user.
+// checkReason validates the reason that is shown to the user. It rejects control characters, so that an
+// administrator cannot inject escape sequences into the user's terminal.
 func checkReason(reason string) error {
 	switch {
 	case strings.TrimSpace(reason) == "":
@@ -114,7 +117,7 @@ func steers(r rune) bool {
 	return unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp)
 }
 
-// plainText makes a short, printable line of any text.
+// plainText converts any string to a short, printable line.
 func plainText(text string) string {
 	text = strings.Map(func(r rune) rune {
 		if steers(r) {
@@ -125,10 +128,11 @@ func plainText(text string) string {
 	if len(text) > maxText {
 		text = phrase.Clip(text, maxText-len("…"))
 	}
-	return strings.Clone(text) // a part would keep the whole in memory
+	return strings.Clone(text) // a substring would keep the original in memory
 }
 
-// bound cuts an answer to its limits, and leaves only the fields that a proxy may set. Both ends call it.
+// sanitize truncates a response to the size limits, and keeps only the fields that a proxy may set. Both the
+// proxy and the control node call it.
 func bound(resp *iapmeshv1.ListNodeConnectionsResponse) {
 	if len(resp.Connections) > maxOfNode {
 		resp.Connections, resp.Truncated = resp.Connections[:maxOfNode], true
@@ -140,7 +144,7 @@ func bound(resp *iapmeshv1.ListNodeConnectionsResponse) {
 			Route: plainText(c.Route), SourceAddress: plainText(c.SourceAddress), SessionId: plainText(c.SessionId),
 			FromNodeId: plainText(c.FromNodeId), AtServer: c.AtServer,
 		}
-		if c.StartedAt.IsValid() { // any other cannot be written as JSON
+		if c.StartedAt.IsValid() { // an invalid timestamp cannot be encoded as JSON
 			own.StartedAt = timestamppb.New(c.StartedAt.AsTime())
 		}
 		resp.Connections[i] = own

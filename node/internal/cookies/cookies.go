@@ -1,11 +1,11 @@
-// Package cookies stores values in a browser that are too long for one cookie, such as the address that a
-// sign-in returns to.
+// Package cookies stores values in a browser that are too long for one cookie, such as the URL to return to
+// after sign-in.
 //
 // Invariants. Each value is sent only to the one path that needs it, so other requests do not grow and
-// applications never get it. Other hosts of the domain can set such cookies, too: an address is verified by
-// its digest, and callers seal all other values.
+// applications never receive it. Other hosts in the domain can also set such cookies, so a return address is
+// verified by its digest, and callers seal all other values.
 //
-// It leaves to others whether an address is one that a browser may be sent to.
+// Callers must check whether an address is a safe redirect target.
 package cookies
 
 import (
@@ -21,25 +21,26 @@ import (
 )
 
 const (
-	partSize = 3800 // bytes of value: browsers take 4,096 with name and attributes
+	partSize = 3800 // value bytes per cookie; browsers allow 4,096 including name and attributes
 	maxParts = 3
 
-	// MaxAddress limits the path and query that a sign-in returns to, in bytes (RFC 9110 §4.1).
+	// MaxAddress is the maximum length in bytes of the path and query to return to after sign-in (RFC 9110
+	// §4.1).
 	MaxAddress = 8000
 
 	addressName = "__Secure-iapmesh_address_"
-	// Longer than an attempt to sign in, which begins again if the user was slow. The cookies are not deleted
-	// at the return, because another tab may wait for the same address.
+	// addressLife is longer than a sign-in attempt, because an attempt restarts if the user is slow. The
+	// cookies are not deleted after sign-in, because another tab may be waiting to return to the same address.
 	addressLife = time.Hour
 )
 
-// Long is a value in several cookies. The first one begins with their number.
+// Long is a value that is split across several cookies. The first cookie starts with the number of cookies.
 type Long struct {
-	Name string // each cookie has its index after it
+	Name string // the prefix of the cookie names, followed by each cookie's index
 	Path string
 }
 
-// Write sets the cookies, unless the value is too long for them. It must be base64url.
+// Write stores value, which must be base64url, in the cookies. It reports false if the value is too long.
 func (c Long) Write(w http.ResponseWriter, value string, life time.Duration) (ok bool) {
 	n := len(value)/partSize + 1
 	if n > maxParts {
@@ -52,7 +53,7 @@ func (c Long) Write(w http.ResponseWriter, value string, life time.Duration) (ok
 	return true
 }
 
-// Read returns the value; empty if a part is missing.
+// Read returns the value, or "" if any of its cookies is missing.
 func (c Long) Read(r *http.Request) string {
 	value := ""
 	for i := range maxParts {
@@ -68,7 +69,7 @@ func (c Long) Read(r *http.Request) string {
 	return ""
 }
 
-// Clear makes the browser forget the value.
+// Clear deletes the cookies.
 func (c Long) Clear(w http.ResponseWriter) {
 	for i := range maxParts {
 		c.set(w, i, "", -1)
@@ -80,23 +81,23 @@ func (c Long) set(w http.ResponseWriter, i int, value string, maxAge int) {
 		HttpOnly: true, Secure: true, SameSite: http.SameSiteLaxMode})
 }
 
-// AddressID is the digest by which a browser keeps an address.
+// AddressID returns the digest under which a browser stores a return address.
 func AddressID(address string) string {
 	sum := sha256.Sum256([]byte(address))
 	return base64.RawURLEncoding.EncodeToString(sum[:16])
 }
 
-// IsAddressID reports whether a text has the form of an AddressID.
+// IsAddressID reports whether id has the form of an AddressID.
 func IsAddressID(id string) bool {
 	raw, err := base64.RawURLEncoding.DecodeString(id)
 	return err == nil && len(raw) == 16
 }
 
-// KeepAddress makes the browser keep an address of at most MaxAddress bytes. It returns the path at which
-// KeptAddress finds it: prefix, and the AddressID.
+// KeepAddress stores a return address of at most MaxAddress bytes in cookies. It returns the path at which
+// KeptAddress can read it, which is prefix followed by the AddressID.
 func KeepAddress(w http.ResponseWriter, prefix, address string) (path string) {
 	var packed bytes.Buffer
-	z, _ := flate.NewWriter(&packed, flate.DefaultCompression) // none of these fails in memory
+	z, _ := flate.NewWriter(&packed, flate.DefaultCompression) // writes to memory cannot fail
 	_, _ = io.WriteString(z, address)
 	_ = z.Close()
 	id := AddressID(address)
@@ -105,7 +106,8 @@ func KeepAddress(w http.ResponseWriter, prefix, address string) (path string) {
 	return prefix + id
 }
 
-// KeptAddress returns the address for a request to a path of KeepAddress; empty if the browser lacks it.
+// KeptAddress returns the stored return address for a request to a path returned by KeepAddress. It returns
+// "" if the browser did not send the address.
 func KeptAddress(r *http.Request) string {
 	id := r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]
 	packed := base64.NewDecoder(base64.RawURLEncoding, strings.NewReader(Long{Name: addressName + id}.Read(r)))

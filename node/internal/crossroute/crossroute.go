@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The number of affected routes in a finding's text, and in its objects.
+// The maximum number of affected routes to list in a finding's text and in its objects.
 const (
 	maxNamed   = 5
 	maxObjects = 100
@@ -41,7 +41,7 @@ func (c Change) edits(ref resource.Ref) bool {
 	return c.Before.Document(ref).Hash != c.After.Document(ref).Hash
 }
 
-// routes returns the names of the resulting routes that match.
+// routes returns the names of the routes in c.After for which match returns true.
 func (c Change) routes(match func(*resource.Route) bool) (names []string) {
 	for _, r := range c.After.Routes {
 		if match(r) {
@@ -103,14 +103,14 @@ func (c Change) selectors() finding.List {
 			continue
 		}
 		accepting[n.RouteSelector] = true
-		if n.RouteSelector != "" && !n.Private { // nobody signs in at a private proxy
+		if n.RouteSelector != "" && !n.Private { // users cannot sign in at a private proxy
 			issuing[n.RouteSelector] = true
 		}
 	}
 
 	edited := slices.DeleteFunc(slices.Clone(c.After.Routes),
 		func(r *resource.Route) bool { return !c.edits(r.Ref()) })
-	broken := map[*resource.Route][]string{} // the accepting selectors, by cause
+	broken := map[*resource.Route][]string{} // maps each causing route to the affected selectors
 	for issuer := range issuing {
 		for selector := range accepting {
 			uncovered := func(r *resource.Route) bool { return r.Selected(selector) && !r.Selected(issuer) }

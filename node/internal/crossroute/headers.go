@@ -29,8 +29,8 @@ func Features(c *resource.Configuration) []string {
 	return nil
 }
 
-// claimHeaders warns about the first and the last use of a name in claim_headers. The values are unsigned and
-// an application can have several addresses, so proxies strip these headers on every route.
+// claimHeaders warns when a header name is first added to, or last removed from, claim_headers. The values
+// are unsigned and an application can have several addresses, so proxies strip these headers on every route.
 func (c Change) claimHeaders() (out finding.List) {
 	before, after := usedHeaders(c.Before, claimNames), usedHeaders(c.After, claimNames)
 	asserted := resource.AssertionHeaders(c.After)
@@ -121,7 +121,8 @@ func (c Change) headersOnOlderProxies() (out finding.List) {
 // headerUses maps lowercase header names to a route that uses the header.
 type headerUses map[string]*resource.Route
 
-// usedHeaders collects a field of all routes, except for the headers that proxies always strip.
+// usedHeaders collects the header names that field returns for all routes, except for the headers that
+// proxies always strip.
 func usedHeaders(c *resource.Configuration, field func(*resource.Route) []string) headerUses {
 	uses := headerUses{}
 	for _, r := range c.Routes {
@@ -134,7 +135,7 @@ func usedHeaders(c *resource.Configuration, field func(*resource.Route) []string
 	return uses
 }
 
-// without returns the sorted names that none of the others has.
+// without returns the sorted header names in u that are in none of the others.
 func (u headerUses) without(others ...headerUses) []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(u)), func(name string) bool {
 		return slices.ContainsFunc(others, func(other headerUses) bool { return other[name] != nil })

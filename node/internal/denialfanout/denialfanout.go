@@ -1,11 +1,12 @@
 // Package denialfanout forwards a signed denial to the other nodes of the mesh. Gossip alone would miss
 // regions without a running control node, and nodes that do not gossip, such as proxies behind NAT.
 //
-// Invariants. Every node either accepts the denial or is reported as unreached. Being a member of gossip is
-// no confirmation, because nodes do not relay a denial that they know to be committed. Time and concurrency
-// are bounded, whatever the size of the mesh, and nodes that gossip cannot reach are called first.
+// Invariants. Every node either accepts the denial or is reported as unreached. Gossip membership does not
+// count as confirmation, because nodes do not relay a denial that they know to be committed. Time and
+// concurrency are bounded regardless of the size of the mesh, and nodes that gossip cannot reach are called
+// first.
 //
-// It leaves verifying, storing and committing a denial to node/denial.
+// Package node/denial verifies, stores and commits denials.
 package denialfanout
 
 import (
@@ -27,17 +28,17 @@ import (
 )
 
 const (
-	forwardWithin = 8 * time.Second // for all nodes
-	nodeWait      = 3 * time.Second // for one node, including the connection
-	atOnce        = 256             // calls to nodes that gossip, and as many to nodes that do not
+	forwardWithin = 8 * time.Second // timeout for all nodes
+	nodeWait      = 3 * time.Second // timeout for one node, including connecting
+	atOnce        = 256             // concurrent calls, counted separately for gossiping and other nodes
 )
 
-// Send gives the denial to one node. Its errors are gRPC statuses.
+// Send delivers the denial to one node. Its errors are gRPC statuses.
 type Send func(context.Context, *keyring.Node) (*iapmeshv1.DenyResponse, error)
 
 // Forward sends a denial to the nodes, and adds the outcome to own, which is this node's response. It uses at
-// most half of the time until ctx's deadline, since a caller may send several denials within one deadline.
-// It continues if ctx is cancelled.
+// most half of the time until ctx's deadline, since a caller may send several denials within one deadline. It
+// continues if ctx is canceled.
 func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.Node, send Send) {
 	within := forwardWithin
 	if deadline, ok := ctx.Deadline(); ok {
@@ -61,7 +62,8 @@ func Forward(ctx context.Context, own *iapmeshv1.DenyResponse, nodes []*keyring.
 	f.report(own, nodes)
 }
 
-// report adds the outcome to own. Nodes whose confirmation is merely missing for lack of time come last.
+// report adds the outcome to own. Nodes that gossip should reach, but that were not contacted in time, are
+// listed last.
 func (f *fanout) report(own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 	regions, unreached := map[string]bool{own.Region: true}, map[string]bool{}
 	var notAsked []*iapmeshv1.UnreachedNode
@@ -129,11 +131,11 @@ type fanout struct {
 	send Send
 
 	mu       sync.Mutex
-	results  map[string]error // by node ID; nil: the node has accepted the denial
+	results  map[string]error // by node ID; nil if the node has accepted the denial
 	gossiped map[member]bool
 }
 
-// sendAll calls the nodes in order, except that those which gossip is known to reach wait until the end.
+// sendAll calls the nodes in order, but leaves the nodes that gossip is known to reach until last.
 func (f *fanout) sendAll(ctx context.Context, nodes []*keyring.Node) {
 	var calls errgroup.Group
 	calls.SetLimit(atOnce)

@@ -1,12 +1,12 @@
-// Package devicecrl brings the revocation lists of DeviceAuthority resources into the replicated state. The
-// leader fetches them, so no proxy has to reach the CA.
+// Package devicecrl imports the certificate revocation lists (CRLs) of DeviceAuthority resources into the
+// replicated state. The leader fetches them, so proxies do not need to reach the CA.
 //
-// Invariants. Only a list that a CA of the authority has signed is stored, and never in place of a newer one.
-// A list stays when it is out of date or cannot be fetched: what it has revoked stays revoked. Each change of
-// the serial numbers has an audit record. Delta CRLs are merged into the stored list; one that cannot be used
-// causes a warning, and locks no device out.
+// Invariants. A list is stored only if one of the authority's CAs has signed it, and never replaces a newer
+// list. A list is kept when it is out of date or cannot be fetched, so its certificates stay revoked. Every
+// change to the serial numbers has an audit record. Delta CRLs are merged into the stored list. An unusable
+// delta CRL causes a warning, but locks no device out.
 //
-// It leaves deciding by a list to state.View.DeviceHolds and state.View.AdmitsDevice.
+// The lists are enforced by state.View.DeviceHolds and state.View.AdmitsDevice.
 package devicecrl
 
 import (
@@ -39,26 +39,26 @@ const (
 // Config configures a Fetcher. All fields are required.
 type Config struct {
 	Writer *txn.Writer
-	Client *http.Client // of fetch.NewClient, which limits time and size
-	// Samples has the device certificates that proxies have reported.
+	Client *http.Client // from fetch.NewClient, which limits time and size
+	// Samples holds the device certificates that proxies have reported.
 	Samples *Samples
 }
 
-// Fetcher keeps the lists up to date while its node leads. Warnings may be called at any time.
+// Fetcher keeps the CRLs up to date while its node is the leader. Warnings may be called at any time.
 type Fetcher struct {
 	cfg    Config
-	logger *slog.Logger // for what is repeated with each attempt
+	logger *slog.Logger // for messages that repeat on every attempt
 
 	mu       sync.Mutex
-	attempts map[string]attempt // the last one, by authority
+	attempts map[string]attempt // the last attempt, by authority name
 }
 
-// attempt is what came of fetching all lists of an authority.
+// attempt is the result of fetching all CRLs of an authority.
 type attempt struct {
 	of           *resource.DeviceAuthority
 	at           time.Time
 	problems     []string
-	failingSince time.Time // zero without problems
+	failingSince time.Time // zero if there are no problems
 
 	gaps    []string        // why the stored lists may lack revocations even though they are up to date
 	bases   map[string]List // the newest complete CRL of each CA, by fingerprint
@@ -71,12 +71,12 @@ func (a *attempt) addGap(err error) {
 	}
 }
 
-// New makes a Fetcher.
+// New returns a new Fetcher.
 func New(cfg Config) *Fetcher {
 	return &Fetcher{cfg: cfg, logger: quietlog.New(cfg.Writer.Logger), attempts: map[string]attempt{}}
 }
 
-// Run fetches lists until ctx ends.
+// Run fetches CRLs until ctx is canceled.
 func (f *Fetcher) Run(ctx context.Context) error {
 	for range wait.ChangesAndTicks(ctx, f.cfg.Writer.Source.Changed, time.Second) {
 		if err := f.Round(ctx); err != nil && ctx.Err() == nil {
@@ -96,14 +96,17 @@ func (f *Fetcher) Round(ctx context.Context) error {
 		clear(f.attempts)
 		return nil
 	}
+
 	var fetching sync.WaitGroup
 	for _, last := range f.due(v) {
 		fetching.Go(func() { f.note(ctx, f.update(ctx, v, last)) })
 	}
 	fetching.Wait()
+
 	if len(unused(v)) == 0 {
 		return nil
 	}
+
 	_, err := w.Act(ctx, "delete revocation lists", func(t *txn.Tx) error {
 		t.Upkeep(action.OfDeviceCRLs)
 		if _, err := t.Manifest(); err != nil || t.View.Problem != nil {
@@ -118,7 +121,7 @@ func (f *Fetcher) Round(ctx context.Context) error {
 	return err
 }
 
-// unused lists the CAs of the stored lists that no authority with crl_url has.
+// unused returns the CA fingerprints of the stored CRLs that no longer belong to an authority with a crl_url.
 func unused(v *state.View) []string {
 	return slices.DeleteFunc(slices.Collect(maps.Keys(v.DeviceCRLs())), func(fingerprint string) bool {
 		return slices.ContainsFunc(v.Config.DeviceCAs, func(ca resource.DeviceCA) bool {
@@ -132,8 +135,8 @@ func casOf(v *state.View, a *resource.DeviceAuthority) []resource.DeviceCA {
 		func(ca resource.DeviceCA) bool { return ca.Authority.Name != a.Name })
 }
 
-// due returns the last attempt of each authority whose lists are to be fetched now, with the samples to use.
-// A changed authority or a new sample is due at once.
+// due returns the last attempt of each authority whose CRLs should be fetched now, with the samples to use.
+// An authority is due immediately if it has changed or there is a new sample.
 func (f *Fetcher) due(v *state.View) (out []attempt) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -141,17 +144,20 @@ func (f *Fetcher) due(v *state.View) (out []attempt) {
 		a := v.Config.DeviceAuthorities[name]
 		return a == nil || a.CA != last.of.CA || !slices.Equal(a.CRLURL, last.of.CRLURL)
 	})
+
 	now := f.cfg.Writer.Now()
 	samples := f.cfg.Samples.pending(v, now)
 	for name, a := range v.Config.DeviceAuthorities {
 		if len(a.CRLURL) == 0 {
 			continue
 		}
+
 		last, tried := f.attempts[name]
 		pause := FetchEvery
 		if len(last.problems)+len(last.gaps) > 0 || len(refusals(v, a, now)) > 0 {
 			pause = RetryEvery
 		}
+
 		hasNewSample := slices.ContainsFunc(samples,
 			func(s *sample) bool { return !slices.Contains(last.samples, s) })
 		if !tried || hasNewSample || now.Sub(last.at).Abs() >= pause {
@@ -162,7 +168,7 @@ func (f *Fetcher) due(v *state.View) (out []attempt) {
 	return out
 }
 
-// note keeps the result of an attempt.
+// note records the result of an attempt.
 func (f *Fetcher) note(ctx context.Context, next attempt) {
 	a, problems := next.of, next.problems
 	next.at = f.cfg.Writer.Now()
@@ -180,7 +186,7 @@ func (f *Fetcher) note(ctx context.Context, next attempt) {
 	f.attempts[a.Name] = next
 }
 
-// maxNamed bounds the serial numbers in an audit record, and the routes in a warning.
+// maxNamed limits the serial numbers listed in an audit record, and the routes listed in a warning.
 const maxNamed = 20
 
 func some(names []string) string { return phrase.Some(names, maxNamed) }

@@ -74,8 +74,8 @@ func withBase(stored, base *iapmeshv1.DeviceCRL) *iapmeshv1.DeviceCRL {
 }
 
 // applyDelta merges a delta CRL into next, the result of withBase for base (RFC 5280, section 5.2.4). A delta
-// CRL that has expired or needs a newer base still revokes certificates, but releases none. The error says
-// why next may lack revocations.
+// CRL that has expired or needs a newer base still revokes certificates, but releases none. The error
+// explains why next may lack revocations.
 func applyDelta(next, base *iapmeshv1.DeviceCRL, delta List, now time.Time) (gap error) {
 	v := versionOf(delta.Record)
 	switch expiry := state.Time(delta.Record.NextUpdate); {

@@ -19,9 +19,10 @@ import (
 )
 
 const (
-	// MaxBytes bounds a list as it is fetched. Its record is smaller, and so fits into one commit.
+	// MaxBytes is the maximum size of a fetched CRL. The stored record is smaller, and so fits into one commit.
 	MaxBytes = 1 << 20
-	// maxAhead is how far the clock of a CA may be ahead. A list of the future would make all others look old.
+	// maxAhead is how far ahead a CA's clock may be. A CRL dated in the future would make all others look
+	// outdated.
 	maxAhead = 5 * time.Minute
 )
 
@@ -41,30 +42,33 @@ var errPartial = fault.New(fault.Invalid,
 // List is a revocation list that its CA has signed.
 type List struct {
 	Record *iapmeshv1.DeviceCRL
-	Scope  string // its issuing distribution point, as DER. A CA that divides its list gives each part another
+	Scope  string // the issuing distribution point in DER; unique to each part of a partitioned CRL
 
 	ScopeURLs  []string // the addresses in Scope
 	DeltaURLs  []string // from the Freshest CRL extension
-	BaseNumber *big.Int // of a delta CRL: the oldest complete CRL that it updates. Nil for a complete CRL
+	BaseNumber *big.Int // the oldest complete CRL that a delta CRL updates; nil for a complete CRL
 	Removed    [][]byte // the serial numbers that a delta CRL releases, sorted
 }
 
 // Parse reads a complete or delta CRL in DER or PEM, and verifies that one of the CAs has signed it. The list
-// may be out of date. Its error is Invalid.
+// may be out of date. All errors are of kind Invalid.
 func Parse(data []byte, cas []resource.DeviceCA, now time.Time) (List, error) {
 	if len(data) > MaxBytes {
 		return List{}, fault.New(fault.Invalid, "the CRL has more than %d bytes", MaxBytes)
 	}
+
 	if block, rest := pem.Decode(data); block != nil {
 		if next, _ := pem.Decode(rest); next != nil {
 			return List{}, fault.New(fault.Invalid, "the file contains several CRLs: publish each at its own URL")
 		}
 		data = block.Bytes
 	}
+
 	crl, err := x509.ParseRevocationList(data)
 	if err != nil {
 		return List{}, fault.New(fault.Invalid, "expected a version 2 CRL in DER or PEM: %w", err)
 	}
+
 	i := slices.IndexFunc(cas, func(ca resource.DeviceCA) bool {
 		return crl.CheckSignatureFrom(ca.Certificate) == nil
 	})
@@ -102,7 +106,7 @@ type distributionPoint struct {
 	OnlyAttributes bool           `asn1:"optional,tag:5"`
 }
 
-// readExtensions refuses a list that would leave out revoked devices.
+// readExtensions parses the CRL's extensions. It rejects a CRL that could omit revoked devices.
 func (l *List) readExtensions(extensions []pkix.Extension) error {
 	for _, e := range extensions {
 		switch id := e.Id.String(); {
@@ -126,8 +130,8 @@ func (l *List) readExtensions(extensions []pkix.Extension) error {
 	return nil
 }
 
-// noURL stands for a Freshest CRL extension without a readable address. It cannot be fetched, so it causes a
-// warning.
+// noURL is a placeholder for a Freshest CRL extension without a readable address. It cannot be fetched, so it
+// causes a warning.
 const noURL = "(no URL)"
 
 // freshestURLs returns the addresses in a Freshest CRL extension. The result is never empty.
@@ -167,7 +171,8 @@ func urlsOf(name asn1.RawValue) (urls []string) {
 // validUTF8 makes an address safe for a protobuf string.
 func validUTF8(s string) string { return strings.ToValidUTF8(s, "\uFFFD") }
 
-// readEntries leaves out the serial numbers that no session can have.
+// readEntries collects the revoked and released serial numbers, skipping any that are too long to appear in a
+// session.
 func (l *List) readEntries(entries []x509.RevocationListEntry) error {
 	var revoked, removed [][]byte
 	for _, e := range entries {

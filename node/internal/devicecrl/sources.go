@@ -10,12 +10,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A CA may name its delta CRL only in the certificates that it issues, and only proxies see those. A proxy
-// therefore reports one certificate for each new set of CRL addresses. The leader verifies the certificate,
-// so it never fetches an address on a proxy's word alone.
+// A CA may name its delta CRL only in the certificates that it issues, and only proxies see those
+// certificates. A proxy therefore reports one certificate for each new set of CRL addresses. The leader
+// verifies the certificate, so a proxy cannot make it fetch an arbitrary address.
 
 const (
-	// maxSources limits the sets of addresses that are stored for one CA, and that wait on one proxy.
+	// maxSources limits the sets of CRL addresses that are stored for one CA, and the samples queued on one
+	// proxy.
 	maxSources = 8
 	// maxSample limits the size of a reported certificate, in bytes.
 	maxSample = 8 << 10
@@ -28,7 +29,8 @@ type sample struct {
 	der    []byte
 }
 
-// newSample returns nil unless der is a valid device certificate whose addresses the state lacks.
+// newSample returns a sample if der is a valid device certificate whose CRL addresses are not yet stored.
+// Otherwise it returns nil.
 func newSample(v *state.View, der []byte, now time.Time) *sample {
 	if len(der) > maxSample {
 		return nil

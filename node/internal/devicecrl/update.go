@@ -26,12 +26,13 @@ import (
 // maxDeltaURLs limits the addresses that are tried for the delta CRL of one CA.
 const maxDeltaURLs = 8
 
-// published is what one CA publishes at the moment.
+// published holds the CRLs that one CA currently publishes.
 type published struct {
 	bases   []List
 	deltas  []List
 	sources []*iapmeshv1.DeviceCRLSource
-	// partial says that an address of crl_url failed. It may serve another part of this CA's list.
+	// partial is set if fetching one of the crl_url addresses failed. That address may serve another part of
+	// this CA's list.
 	partial bool
 }
 
@@ -123,8 +124,8 @@ func (f *Fetcher) fetch(ctx context.Context, address string, cas []resource.Devi
 	return l, nil
 }
 
-// fetchDeltas leaves in p.deltas the delta CRLs that match the newest complete CRL. Unless crl_url has
-// provided one, it tries the addresses that the CA names. They are mirrors, so one that works is enough.
+// fetchDeltas sets p.deltas to the delta CRLs that match the newest complete CRL. If crl_url provided none,
+// it tries the addresses that the CA names. They are mirrors, so one working address is enough.
 func (f *Fetcher) fetchDeltas(ctx context.Context, p *published, ca []resource.DeviceCA) error {
 	base := newest(p.bases)
 	var errs []error
@@ -156,8 +157,8 @@ func (f *Fetcher) fetchDeltas(ctx context.Context, p *published, ca []resource.D
 		"for it to crl_url", strings.Join(causes, "; "))
 }
 
-// checkScope detects one part of a partitioned CRL: it limits itself to a distribution point that some
-// certificates do not name (RFC 5280, section 6.3.3).
+// checkScope returns an error if the CRL is only one part of a partitioned CRL, meaning that it is limited to
+// a distribution point that some certificates do not name (RFC 5280, section 6.3.3).
 func (p *published) checkScope() error {
 	scope := newest(p.bases).ScopeURLs
 	inScope := func(address string) bool {
@@ -174,14 +175,15 @@ func (p *published) checkScope() error {
 	return nil
 }
 
-// store commits the newest lists of one CA, and adds to the gaps of result.
+// store commits the newest CRLs of one CA, and adds any gaps to result.
 func (f *Fetcher) store(ctx context.Context, p published, result *attempt) error {
 	latest := newest(p.bases)
 	divided := slices.ContainsFunc(p.bases, func(l List) bool { return l.Scope != latest.Scope })
 
 	var older, gap error
 	_, err := f.cfg.Writer.Act(ctx, "store the revocation list", func(t *txn.Tx) error {
-		if _, err := t.Get(state.PrefixDeviceCRL + latest.Record.Ca); err != nil { // a guard
+		// Read the key to guard the commit.
+		if _, err := t.Get(state.PrefixDeviceCRL + latest.Record.Ca); err != nil {
 			return err
 		}
 
@@ -193,7 +195,7 @@ func (f *Fetcher) store(ctx context.Context, p published, result *attempt) error
 			base = old
 		}
 		partitioned := divided || p.partial && old.GetPartitioned()
-		if old != nil && partitioned { // one part must not take back what another one has revoked
+		if old != nil && partitioned { // one partition must not undo another's revocations
 			base = old
 		}
 
@@ -207,7 +209,8 @@ func (f *Fetcher) store(ctx context.Context, p published, result *attempt) error
 		case old == nil || !sameSerials(old, next):
 			t.Put(state.PutDeviceCRL(next))
 			t.Record(action.UpdateDeviceCRL, "leader", changeDetail(result.of, old, next))
-		// The second condition: without this commit, a failed fetch of the delta CRL would change the serials.
+		// The second condition forces a commit when a later failure to fetch the delta CRL would otherwise change
+		// the serials.
 		case needsRefresh(old, next, t.Now), !sameSerials(withBase(old, base), next):
 			t.Put(state.PutDeviceCRL(next))
 			t.Upkeep(action.OfDeviceCRLs)

@@ -14,12 +14,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Warnings names each authority whose devices pass no new check, whose lists are incomplete, or whose lists
-// could not be fetched for WarnAfter. The first follows from the state, so each leader says it.
+// Warnings returns a warning for each authority whose devices fail all new checks, whose CRLs are incomplete,
+// or whose CRLs could not be fetched for WarnAfter. The first condition is derived from the replicated state,
+// so any leader reports it.
 func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	now := f.cfg.Writer.Now()
+
 	for _, name := range slices.Sorted(maps.Keys(v.Config.DeviceAuthorities)) {
 		a, last := v.Config.DeviceAuthorities[name], f.attempts[name]
 		var text string
@@ -36,6 +38,7 @@ func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 		default:
 			continue
 		}
+
 		if len(last.problems) > 0 {
 			text += ". The leader's last attempt: " + strings.Join(last.problems, "; ")
 		}
@@ -45,7 +48,7 @@ func (f *Fetcher) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// refusals says for which CAs of an authority no new check passes, and why.
+// refusals returns the reason for each of an authority's CAs whose devices currently fail all new checks.
 func refusals(v *state.View, a *resource.DeviceAuthority, now time.Time) (out []string) {
 	for _, ca := range casOf(v, a) {
 		if err := v.CheckDeviceCRL(&ca, now); err != nil {

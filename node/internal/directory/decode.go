@@ -76,7 +76,7 @@ type textField struct {
 	size   int
 }
 
-// Decode is NewEntry for a SignIn that proto.Marshal has encoded. The entry does not refer to plain.
+// Decode is like NewEntry, but takes a marshaled SignIn. The entry does not retain plain.
 func (d *Decoder) Decode(kind Kind, id string, plain []byte) (*Entry, error) {
 	*d = Decoder{interned: d.interned, groups: d.groups[:0], text: d.text[:0], textFields: d.textFields[:0]}
 	d.signIn(kind, plain)
@@ -164,7 +164,7 @@ func (d *Decoder) identity(kind Kind, message []byte) {
 	})
 }
 
-// identityDetail reads a field of an identity that the entry of a session does not keep.
+// identityDetail decodes an identity field that session entries do not store.
 func (d *Decoder) identityDetail(number protowire.Number, data []byte, n uint64) {
 	who := &d.messages.identity
 	switch number {
@@ -223,7 +223,7 @@ func (d *Decoder) device(message []byte) *iapmeshv1.Device {
 	return out
 }
 
-// setText sets a string once the whole record has been read.
+// setText schedules target to be set to data once the whole record has been read.
 func (d *Decoder) setText(target *string, data []byte) {
 	d.text, d.textFields = append(d.text, data...), append(d.textFields, textField{target, len(data)})
 }

@@ -1,13 +1,15 @@
-// Package directory indexes sessions and users in the memory of each control node, so that a question about
-// one user does not read the others, and a question about all users decrypts nothing.
+// Package directory indexes sessions and users in the memory of each control node, so that a query for one
+// user does not read the others, and a query for all users decrypts nothing.
 //
-// A [Mirror] follows the stored records and hands out immutable [Snapshot]s. [Users] is the part of a
-// snapshot that access reviews read.
+// A [Mirror] follows the stored records and provides immutable [Snapshot]s. [Users] is the part of a snapshot
+// that access reviews read.
 //
-// Invariants. The directory is only a cache: it stores nothing, and no token is issued from it. It holds no
-// secret of a sign-in. Until it has read all records, it returns an error instead of a partial answer.
+// Invariants. The directory is only a cache: it persists nothing, and no token is issued from it. It holds
+// none of a sign-in's secrets. Until it has read all records, it returns an error instead of a partial
+// result.
 //
-// It leaves encryption, and whether a session is still valid, to node/signins. See docs/decisions/0102.
+// Package node/signins handles encryption and decides whether a session is still valid. See
+// docs/decisions/0102.
 package directory
 
 import (
@@ -45,7 +47,7 @@ type index struct {
 	compare func(a, b *Entry) int
 }
 
-var indexes = [indexCount]index{ // never written
+var indexes = [indexCount]index{ // never modified
 	byID: {
 		func(*Entry) bool { return true },
 		func(e *Entry) uint64 { return prefixRank(e.ID) },
@@ -72,12 +74,13 @@ var indexes = [indexCount]index{ // never written
 		func(a, b *Entry) int { return a.Position().Compare(b.Position()) }},
 }
 
-var rankSeed = maphash.MakeSeed() // never written
+var rankSeed = maphash.MakeSeed() // never modified
 
-// hashRank includes the kind to avoid a tie between each user and their session.
+// hashRank returns a rank from a hash of key. It includes the kind, so that a user and their session do not
+// tie.
 func hashRank(kind Kind, key string) uint64 { return maphash.String(rankSeed, key) + uint64(kind) }
 
-// prefixRank preserves the order of keys.
+// prefixRank returns a rank from the first 8 bytes of key, which preserves the order of keys.
 func prefixRank(key string) uint64 {
 	var prefix [8]byte
 	copy(prefix[:], key)
@@ -96,7 +99,7 @@ func (x index) order(a, b *Entry) int {
 // Snapshot is the directory at one moment. It is safe for concurrent use.
 type Snapshot struct {
 	sets    [indexCount]*ranked.Set[*Entry]
-	damaged map[string]error // by ID: records that cannot be decoded
+	damaged map[string]error // decoding errors of corrupt records, by ID
 }
 
 func newSnapshot() *Snapshot {
@@ -107,7 +110,7 @@ func newSnapshot() *Snapshot {
 	return s
 }
 
-// clone is cheap, because the sets are copied on write.
+// clone returns a copy of the snapshot. It is cheap, because the sets are copy-on-write.
 func (s *Snapshot) clone() *Snapshot {
 	out := &Snapshot{damaged: maps.Clone(s.damaged)}
 	for i, t := range s.sets {
@@ -130,7 +133,7 @@ func (s *Snapshot) insert(entries []*Entry) {
 	}
 }
 
-// remove accepts nil.
+// remove deletes an entry from all indexes. It does nothing if e is nil.
 func (s *Snapshot) remove(e *Entry) {
 	for i, x := range indexes {
 		if e != nil && x.has(e) {
@@ -143,7 +146,7 @@ func (s *Snapshot) get(id string) *Entry { return s.sets[byID].Get(indexes[byID]
 
 func (s *Snapshot) all(index int) iter.Seq[*Entry] { return s.sets[index].All() }
 
-// ascend visits the entries of an index from a pivot on, until visit returns false.
+// ascend visits the entries of an index in order, starting at pivot, until visit returns false.
 func (s *Snapshot) ascend(index int, pivot *Entry, visit func(*Entry) bool) {
 	for it := range s.sets[index].From(indexes[index].item(pivot)) {
 		if !visit(it.Value) {
@@ -152,7 +155,7 @@ func (s *Snapshot) ascend(index int, pivot *Entry, visit func(*Entry) bool) {
 	}
 }
 
-// find returns the entries of the pivot's kind that an index does not distinguish from the pivot.
+// find returns the entries that have the pivot's kind and compare equal to the pivot in an index.
 func (s *Snapshot) find(index int, pivot *Entry) (found []*Entry) {
 	s.ascend(index, pivot, func(e *Entry) bool {
 		equal := indexes[index].compare(e, pivot) == 0
@@ -164,7 +167,8 @@ func (s *Snapshot) find(index int, pivot *Entry) (found []*Entry) {
 	return found
 }
 
-// Damage returns the error of a record that is missing because it cannot be decoded, if its ID is relevant.
+// Damage returns the decoding error of a corrupt record for whose ID relevant returns true, or nil if there
+// is none. Such records are missing from the snapshot.
 func (s *Snapshot) Damage(relevant func(id string) bool) error {
 	for id, err := range s.damaged {
 		if relevant(id) {
@@ -195,8 +199,8 @@ func (s *Snapshot) ofUser(kind Kind, name string) []*Entry {
 // Sessions yields all stored sessions, newest first. Some may have ended.
 func (s *Snapshot) Sessions() iter.Seq[*Entry] { return s.all(newestSessions) }
 
-// SessionsFrom is Sessions from the place of a session on, without reading the newer sessions. That session
-// need not exist any more. signedIn is in Unix nanoseconds.
+// SessionsFrom is like Sessions, but starts at the position of the given session without reading newer ones.
+// That session need not exist anymore. signedIn is in Unix nanoseconds.
 func (s *Snapshot) SessionsFrom(signedIn int64, id string) iter.Seq[*Entry] {
 	return func(yield func(*Entry) bool) {
 		s.ascend(newestSessions, &Entry{ID: id, signedIn: instant(signedIn)}, yield)
@@ -206,7 +210,8 @@ func (s *Snapshot) SessionsFrom(signedIn int64, id string) iter.Seq[*Entry] {
 // SessionCount returns the number of stored sessions.
 func (s *Snapshot) SessionCount() int { return s.sets[newestSessions].Len() }
 
-// SessionsNamed is Sessions for one session ID, subject, verified e-mail address or device name.
+// SessionsNamed is like Sessions, but yields only the sessions that match a session ID, subject, verified
+// email address or device name.
 func (s *Snapshot) SessionsNamed(name string) iter.Seq[*Entry] {
 	found := s.ofUser(Session, name)
 	if e := s.get(name); e != nil && e.Kind == Session {

@@ -31,10 +31,10 @@ type Entry struct {
 	NodeID, SourceAddress string
 	Device                *iapmeshv1.Device
 	Kind                  Kind
-	Checkable             bool // the session has a token with which its provider can be asked
+	Checkable             bool // the session has a token for rechecking the user with the provider
 	HasGroups             bool // see the function HasGroups
 
-	checksum          uint64 // of the stored record
+	checksum          uint64 // hash of the stored record
 	address           string // the folded e-mail address, even if it is not verified
 	signedIn, checked instant
 	acr               []string
@@ -49,7 +49,7 @@ type sessionDetails struct {
 	unverifiedEmail, providerSession, browser string
 }
 
-// details are the fields that sessions do without.
+// details holds the fields of entries other than sessions.
 type details struct {
 	name, unverifiedEmail, groupsAmong string
 	groups                             []unique.Handle[string]
@@ -123,7 +123,7 @@ func (e *Entry) Name() string { return e.details.name }
 // UnverifiedEmail returns the unverified address of an entry of kind User.
 func (e *Entry) UnverifiedEmail() string { return e.details.unverifiedEmail }
 
-// GroupsAmong returns the field of that name in the identity of an entry of kind User.
+// GroupsAmong returns UserIdentity.GroupsAmong for an entry of kind User.
 func (e *Entry) GroupsAmong() string { return e.details.groupsAmong }
 
 // Claims returns the claims of an entry of kind User. The caller must not modify them.
@@ -137,11 +137,12 @@ func (e *Entry) DeviceName() string {
 	return e.Device.Authority + "/" + e.Device.Id
 }
 
-// SignIn converts the entry back to a record. The identity of a session has only the subject, address,
-// class, device and cause of missing groups.
+// SignIn converts the entry back to a record. For a session, the identity contains only the subject, email
+// address, authentication class, device and the cause of missing groups.
 func (e *Entry) SignIn() *iapmeshv1.SignIn { return e.Into(new(iapmeshv1.SignIn)) }
 
-// Into is SignIn for a loop over entries of one kind: it overwrites the previous result and its messages.
+// Into is like SignIn, but overwrites in and its nested messages instead of allocating. It is meant for loops
+// over entries of one kind.
 func (e *Entry) Into(in *iapmeshv1.SignIn) *iapmeshv1.SignIn {
 	if in.Identity == nil {
 		in.Identity = new(iapmeshv1.UserIdentity)
@@ -199,7 +200,7 @@ func (i instant) into(t *timestamppb.Timestamp) *timestamppb.Timestamp {
 	return t
 }
 
-// Fold returns an index key that is equal for texts that differ only in letter case, whether they are
+// Fold returns an index key that is the same for strings that differ only in letter case, whether they are
 // compared by strings.EqualFold or after strings.ToLower.
 func Fold(text string) string {
 	return strings.Map(func(r rune) rune {

@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// maxDirty is the number of changed records beyond which one scan replaces their single reads.
+	// maxDirty is the number of changed records above which a full scan is used instead of individual reads.
 	maxDirty = 10_000
 	// concurrentReads lets a node keep up with an etcd in another region.
 	concurrentReads = 256
-	// refreshEvery is how often Run catches up, so that questions rarely have to.
+	// refreshEvery is how often Run refreshes the directory, so that queries rarely have to.
 	refreshEvery = time.Second
 )
 
@@ -31,15 +31,16 @@ type Watcher interface {
 // Config configures a Mirror. All fields are required.
 type Config struct {
 	Records store.Records
-	Prefix  string // the key of a record is Prefix and its ID
-	// Term is the term in which this node leads, or zero.
+	Prefix  string // a record's key is Prefix followed by its ID
+	// Term returns the term in which this node is the leader, or zero if it is not.
 	Term func() store.Term
-	// Decode returns nil for a record that is not to be indexed. After an error of kind Unavailable it is
-	// called again later. Any other error marks the record as damaged. Calls are never concurrent.
+	// Decode converts a record to an entry, or returns nil if the record should not be indexed. After an
+	// Unavailable error it is called again later. Any other error marks the record as corrupt. Calls are never
+	// concurrent.
 	Decode func(store.Entry) (*Entry, error)
 }
 
-// Mirror keeps a directory in step with the stored records. Notifications only mark records as dirty, and
+// Mirror keeps a directory in sync with the stored records. Notifications only mark records as dirty, and
 // Snapshot reads them again, so the order of notifications does not matter.
 type Mirror struct {
 	cfg  Config
@@ -49,12 +50,12 @@ type Mirror struct {
 	working    *Snapshot
 	published  *Snapshot
 	pending    []*Entry // decoded by the running refresh, and not yet in working
-	probe      Entry    // see find
+	probe      Entry    // scratch space for find
 
 	mu       sync.Mutex
-	dirty    map[string]bool // by key; nil: any record may have changed
+	dirty    map[string]bool // changed keys; nil if any record may have changed
 	watching bool
-	term     store.Term // of the last refresh
+	term     store.Term // the term at the last refresh
 }
 
 // NewMirror returns a Mirror that has not read any record yet.
@@ -63,7 +64,8 @@ func NewMirror(cfg Config) *Mirror {
 		working: newSnapshot()}
 }
 
-// Records returns the store through which this node must write, so that each snapshot has its own writes.
+// Records returns the store through which this node must write, so that snapshots reflect the node's own
+// writes.
 func (m *Mirror) Records() store.Records { return observed{m.cfg.Records, m} }
 
 type records = store.Records // the name Records would clash with the interface's method
@@ -73,7 +75,8 @@ type observed struct {
 	mirror *Mirror
 }
 
-// WriteRecords also marks the keys after an error, because the write may have been applied.
+// WriteRecords writes the records and marks their keys as dirty. It marks them even after an error, because
+// the write may have been applied.
 func (o observed) WriteRecords(ctx context.Context, t store.Txn) error {
 	keys := append([]string{}, t.Deletes...)
 	for _, e := range t.Puts {
@@ -84,7 +87,7 @@ func (o observed) WriteRecords(ctx context.Context, t store.Txn) error {
 	return o.records.WriteRecords(ctx, t)
 }
 
-// markDirty takes nil for all records.
+// markDirty marks records as changed. If keys is nil, it marks all records.
 func (m *Mirror) markDirty(keys []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -104,7 +107,8 @@ func (m *Mirror) takeDirty() map[string]bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// A new leader's watch may lag behind the last writes of its predecessor. Afterwards it is the only writer.
+	// Rescan after an election, because a new leader's watch may lag behind its predecessor's last writes. From
+	// then on, the leader is the only writer.
 	elected, blind := term != 0 && term != m.term, term == 0 && !m.watching
 	dirty := m.dirty
 	m.dirty, m.term = map[string]bool{}, term
@@ -186,7 +190,7 @@ func (m *Mirror) refresh(ctx context.Context, keys []string) error {
 
 func (m *Mirror) idOf(key string) string { return strings.TrimPrefix(key, m.cfg.Prefix) }
 
-// find is working.get without an allocation, because a sweep calls it for each record.
+// find is like m.working.get, but does not allocate, because a sweep calls it for each record.
 func (m *Mirror) find(id string) *Entry {
 	m.probe.ID = id
 	return m.working.sets[byID].Get(indexes[byID].item(&m.probe))
@@ -260,8 +264,8 @@ func (m *Mirror) update(record store.Entry, old *Entry) error {
 	return nil
 }
 
-// Run follows the writes of other nodes until ctx ends. While there is no watch, a node that does not lead
-// scans the records for each snapshot.
+// Run follows the writes of other nodes until ctx is canceled. While there is no watch, a node that is not
+// the leader scans all records for each snapshot.
 func (m *Mirror) Run(ctx context.Context) {
 	w, ok := m.cfg.Records.(Watcher)
 	if !ok {
@@ -282,7 +286,7 @@ func (m *Mirror) Run(ctx context.Context) {
 
 	for range wait.Ticks(ctx, refreshEvery) {
 		if m.isWatching() {
-			_, _ = m.Snapshot(ctx) // the next question reports the error
+			_, _ = m.Snapshot(ctx) // the next query reports the error
 		}
 	}
 }

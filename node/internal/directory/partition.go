@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Set lists some users by their indexes in Users.All, each once.
+// Set is a set of users, represented by their distinct indexes in Users.All.
 type Set []int32
 
 // Groups returns the members of each group.
@@ -50,7 +50,7 @@ func (u *Users) Select(key string, test func(*Entry) bool) Set {
 	})
 }
 
-// Cached returns the set with a key, and computes it only the first time.
+// Cached returns the set cached under key, calling compute on first use.
 func (u *Users) Cached(key string, compute func() Set) Set {
 	set, cached := u.selected[key]
 	if !cached {
@@ -60,7 +60,7 @@ func (u *Users) Cached(key string, compute func() Set) Set {
 	return set
 }
 
-// SetOf converts entries that Find or Related has returned.
+// SetOf converts entries returned by Find or Related to a Set.
 func (u *Users) SetOf(entries []*Entry) (set Set) {
 	for _, e := range entries {
 		if i, found := slices.BinarySearchFunc(u.All(), e, indexes[usersByEmail].order); found {
@@ -70,17 +70,17 @@ func (u *Users) SetOf(entries []*Entry) (set Set) {
 	return set
 }
 
-// Partition divides all users into classes. Refining it by a set takes time in proportion to that set.
+// Partition divides all users into equivalence classes. Refining it by a set takes time proportional to the
+// size of the set.
 type Partition struct {
-	class   []int32 // by user
-	classes int32   // an upper bound: some are empty
-	movedTo []int32 // by class: where Split last moved some of its users
+	class   []int32 // each user's class
+	classes int32   // the number of classes, some of which may be empty
+	movedTo []int32 // for each class, the class to which Split last moved some of its users
 }
 
-// Partition returns a new partition. Users share a class if they have the same identity provider and e-mail
-// domain, and agree in whether their address is verified, whether their groups are known, and the format of
-// their groups.
-// It reuses the memory of the previous partition, which must not be used any more.
+// Partition returns a new partition. Users share a class if they have the same identity provider and email
+// domain, and agree on whether their address is verified, whether their groups are known, and the format of
+// their groups. The result reuses the memory of the previous partition, which must no longer be used.
 func (u *Users) Partition() *Partition {
 	if u.origins == nil {
 		classes, numbers := make([]int32, len(u.All())), map[unique.Handle[origin]]int32{}
@@ -114,7 +114,8 @@ func originOf(who *iapmeshv1.UserIdentity) unique.Handle[origin] {
 		format, who.GetGroupsUnknown()})
 }
 
-// domainKey is "@DOMAIN" for an ordinary address. Policies may reject any other, so it gets a key of its own.
+// domainKey returns "@DOMAIN" for an ordinary email address. Policies may reject unusual addresses, so each
+// of those gets its own key.
 func domainKey(email string) string {
 	at := strings.IndexByte(email, '@')
 	if at > 0 && !strings.ContainsFunc(email[:at], func(r rune) bool { return r <= ' ' || r > '~' }) {
@@ -146,8 +147,8 @@ func (p *Partition) Isolate(members Set) {
 	}
 }
 
-// PerClass memoizes a function of a user's index: it is called for the first user of each class that is
-// asked about. The partition must not be refined afterwards.
+// PerClass memoizes f, a function of a user's index, so that it is called only for the first queried user of
+// each class. The partition must not be refined afterwards.
 func PerClass[T any](p *Partition, f func(user int) T) func(user int) *T {
 	results := make([]*T, p.classes)
 	return func(user int) *T {

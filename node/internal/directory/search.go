@@ -6,11 +6,11 @@ import (
 	"unicode/utf8"
 )
 
-// Search finds a text in any letter case. It does not allocate for fields in ASCII, so it can scan all users.
-// It is not safe for concurrent use.
+// Search is a case-insensitive substring search. It does not allocate for ASCII fields, so it is cheap enough
+// to scan all users. It is not safe for concurrent use.
 type Search struct{ text, buffer []byte }
 
-// NewSearch returns a search for a text.
+// NewSearch returns a Search for text.
 func NewSearch(text string) *Search { return &Search{text: []byte(strings.ToLower(text))} }
 
 // In reports whether the fields, joined by spaces, contain the text.

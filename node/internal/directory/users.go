@@ -10,10 +10,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Position is a user's place in lists.
+// Position is the sort key of a user in lists.
 type Position struct{ Email, Subject string }
 
-// Position returns the place of the entry's user.
+// Position returns the sort key of the entry's user.
 func (e *Entry) Position() Position { return Position{e.Email, e.Subject} }
 
 // Compare orders by e-mail address, then by subject.
@@ -34,7 +34,7 @@ type Users struct {
 	groups   map[string]Set
 	selected map[string]Set
 	origins  *Partition
-	classes  []int32 // of the last partition
+	classes  []int32 // reused storage for the last partition
 }
 
 // Users returns the users whose entries are valid.
@@ -42,7 +42,7 @@ func (s *Snapshot) Users(valid func(*Entry) bool) *Users {
 	return &Users{snapshot: s, valid: valid, selected: map[string]Set{}}
 }
 
-// Lister is the released interface through which other packages learn about users.
+// Lister is the interface through which other packages list users. It is part of the released API.
 type Lister interface {
 	LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error)
 }
@@ -87,11 +87,12 @@ func (u *Users) onlyValid(found []*Entry) []*Entry {
 	return slices.DeleteFunc(found, func(e *Entry) bool { return !u.valid(e) })
 }
 
-// Find returns the users with a subject, or with a verified e-mail address in any letter case.
+// Find returns the users whose subject or verified email address is name. Addresses are compared
+// case-insensitively.
 func (u *Users) Find(name string) []*Entry { return u.onlyValid(u.snapshot.ofUser(User, name)) }
 
-// Claiming returns the users who have an email address only as an unverified one, ordered by subject. Anyone
-// can claim any address, so the result must only be shown, and never decide anything.
+// Claiming returns the users who claim an email address without having verified it, ordered by subject.
+// Anyone can claim any address, so the result is for display only and must never be used in a decision.
 func (u *Users) Claiming(address string) []*Entry {
 	found := slices.DeleteFunc(u.snapshot.WithAddress(User, address), func(e *Entry) bool {
 		return e.Email != "" || e.UnverifiedEmail() == ""
@@ -100,8 +101,8 @@ func (u *Users) Claiming(address string) []*Entry {
 	return u.onlyValid(found)
 }
 
-// Related returns the users with one of these subjects or e-mail addresses, and everybody who shares an
-// address with them. Unverified addresses count too.
+// Related returns the users with one of these subjects or email addresses, and all users who share an address
+// with them. Unverified addresses count too.
 func (u *Users) Related(names ...string) []*Entry {
 	var found []*Entry
 	for _, name := range names {

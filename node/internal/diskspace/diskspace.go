@@ -1,10 +1,10 @@
-// Package diskspace says when a disk will be full, from the free space that it has measured in the last week.
+// Package diskspace predicts when a disk will be full, based on the free space measured over the last week.
 //
-// Invariants. One short burst of writes is no trend. The measurements outlive the process. Asking for the
-// result touches no disk.
+// Invariants. A single short burst of writes is not treated as a trend. Measurements are persisted across
+// restarts. Reading the result does no disk I/O.
 //
-// It leaves to others what happens on a full disk (audit/spool, audit/collect), and disks that hang
-// (node/internal/diskwatch).
+// Packages audit/spool and audit/collect handle full disks, and node/internal/diskwatch detects stalled
+// disks.
 package diskspace
 
 import (
@@ -22,27 +22,28 @@ import (
 )
 
 const (
-	lookEvery   = 10 * time.Second // at the free space
-	sampleEvery = time.Hour        // the free space is kept
+	lookEvery   = 10 * time.Second // how often free space is measured
+	sampleEvery = time.Hour        // how often a measurement is added to the history
 	day         = 24 * time.Hour
 	week        = 7 * day
 
-	minSamples = 5 // before the present one; fewer cannot tell a burst from a trend
-	bursts     = 2 // intervals between samples that one burst can touch
+	minSamples = 5 // earlier samples needed to tell a burst from a trend
+	bursts     = 2 // the number of sample intervals that one burst can span
 
 	littleRoom = 2 << 30 // bytes
 )
 
-// trends say over which time growth is measured, and how far ahead that allows to look. The week knows
-// nights and weekends, the shorter ones notice a change. A few hours may all be working hours.
-var trends = []struct{ over, ahead time.Duration }{ // never written
+// trends lists the windows over which growth is measured, and how far ahead each may be extrapolated. The
+// week-long window averages over nights and weekends, while the shorter ones detect recent changes. The
+// shortest looks only a day ahead, because it may cover only working hours.
+var trends = []struct{ over, ahead time.Duration }{ // never modified
 	{6 * time.Hour, day}, {day, week}, {week, week},
 }
 
-// Config is what a Watcher needs. All fields are required.
+// Config configures a Watcher. All fields are required.
 type Config struct {
-	Dirs   []string // that may be on disks of their own; those that do not exist are left out
-	File   string   // that keeps the measurements
+	Dirs   []string // directories that may be on separate disks; missing ones are skipped
+	File   string   // the file that stores the measurements
 	Space  func(dir string) (free, total uint64, err error)
 	Now    func() time.Time
 	Logger *slog.Logger
@@ -60,13 +61,14 @@ type sample struct {
 	Free uint64    `json:"free"`
 }
 
-// history has the samples of each directory, the oldest first.
+// history maps each directory to its samples, oldest first.
 type history map[string][]sample
 
-// New makes a Watcher.
+// New returns a new Watcher.
 func New(cfg Config) *Watcher { return &Watcher{cfg: cfg} }
 
-// Trouble says which disk is nearly full, or when it will be; empty if none will be within a week.
+// Trouble returns a message stating which disk is nearly full or when it will be full. It returns "" if no
+// disk will be full within a week.
 func (w *Watcher) Trouble() string {
 	if text := w.trouble.Load(); text != nil {
 		return *text
@@ -74,10 +76,10 @@ func (w *Watcher) Trouble() string {
 	return ""
 }
 
-// Run measures until ctx ends.
+// Run measures free space until ctx is canceled.
 func (w *Watcher) Run(ctx context.Context) error {
 	var stored history
-	_ = atomicfile.ReadJSON(w.cfg.File, &stored) // if it is missing or damaged, measuring begins anew
+	_ = atomicfile.ReadJSON(w.cfg.File, &stored) // start over if the file is missing or corrupt
 	past := history{}
 	maps.Copy(past, stored)
 	for range wait.NowAndTicks(ctx, lookEvery) {
@@ -91,14 +93,17 @@ func (w *Watcher) Run(ctx context.Context) error {
 	return nil
 }
 
-// look updates the trouble and the history, and reports whether that has a new sample.
+// measure checks each disk, and updates the warning and the history. It reports whether it added a sample to
+// the history.
 func (w *Watcher) look(past history) (sampled bool) {
-	now, trouble := w.cfg.Now().Round(0), "" // by the wall clock, as the samples in the file
+	now, trouble := w.cfg.Now().Round(0), "" // use the wall clock, like the stored samples
+
 	for _, dir := range w.cfg.Dirs {
 		free, total, err := w.cfg.Space(dir)
 		if err != nil || total == 0 {
 			continue
 		}
+
 		present := sample{now, free}
 		samples := slices.DeleteFunc(past[dir], func(s sample) bool {
 			return !s.At.Before(now) || now.Sub(s.At) > week
@@ -106,11 +111,13 @@ func (w *Watcher) look(past history) (sampled bool) {
 		if trouble == "" {
 			trouble = judge(dir, samples, present, total)
 		}
+
 		if len(samples) == 0 || now.Sub(samples[len(samples)-1].At) >= sampleEvery {
 			samples, sampled = append(samples, present), true
 		}
 		past[dir] = samples
 	}
+
 	w.trouble.Store(&trouble)
 	return sampled
 }
@@ -121,11 +128,13 @@ func judge(dir string, samples []sample, present sample, total uint64) string {
 	if free < total/100 || free < min(total/20, littleRoom) {
 		return fmt.Sprintf("the disk holding %s is nearly full: %s", dir, room)
 	}
+
 	for _, t := range trends {
 		first := slices.IndexFunc(samples, func(s sample) bool { return present.At.Sub(s.At) <= t.over })
 		if first < 0 || len(samples)-first < minSamples {
 			continue
 		}
+
 		perSecond := growth(append(slices.Clone(samples[first:]), present))
 		if perSecond*t.ahead.Seconds() > float64(free) {
 			left := time.Duration(float64(free) / perSecond * float64(time.Second))
@@ -137,8 +146,8 @@ func judge(dir string, samples []sample, present sample, total uint64) string {
 	return ""
 }
 
-// growth is by how many bytes a second the free space shrinks. The steepest intervals count only as steep
-// as the next one, so that a burst adds nothing.
+// growth returns the rate at which free space shrinks, in bytes per second. The steepest intervals are capped
+// at the next steepest rate, so that a single burst has no effect.
 func growth(samples []sample) float64 {
 	var rates, seconds []float64
 	for i, s := range samples[1:] {

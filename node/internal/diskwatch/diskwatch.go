@@ -1,10 +1,10 @@
-// Package diskwatch notices a disk that hangs. Such a disk returns no error: writes just do not come back.
+// Package diskwatch detects stalled disks. A stalled disk returns no error; its writes simply never complete.
 //
-// A Watch times the writes that its callers announce, and makes a small one of its own in each directory, so
-// that it also knows of a disk that nobody uses now. It counts its own looks, not seconds: neither a step of
-// the clock nor a pause of the whole process looks like a disk that hangs.
+// A Watch times the writes that its callers announce. It also makes a small probe write in each directory, so
+// that it notices stalls on idle disks. It measures time by counting its own ticks, so neither a clock jump
+// nor a pause of the whole process is mistaken for a stall.
 //
-// It leaves to others what to do then, and writes that fail.
+// Callers decide how to respond to a stall, and handle writes that fail.
 package diskwatch
 
 import (
@@ -21,9 +21,11 @@ import (
 )
 
 const (
-	// HangsAfter is how long one write may take. A busy machine needs seconds now and then.
+	// HangsAfter is how long one write may take before the disk is considered stalled. On a busy machine,
+	// writes occasionally take seconds.
 	HangsAfter = 10 * time.Second
-	// A disk is of no more use if slowWrites in a row take longer than slowAfter: no request waits that long.
+	// A disk is also considered stalled if slowWrites consecutive writes take longer than slowAfter, because no
+	// request waits that long.
 	slowAfter  = 5 * time.Second
 	slowWrites = 3
 
@@ -32,24 +34,24 @@ const (
 	probeName  = ".disk-probe"
 )
 
-// Watch watches the disks of some directories. All its methods but Add may be called concurrently.
+// Watch monitors the disks that hold a set of directories. All methods except Add may be called concurrently.
 type Watch struct {
 	Logger      *slog.Logger
-	BeforeWrite func(dir string) // for tests, which hold a write there; may be nil
+	BeforeWrite func(dir string) // an optional hook that lets tests block a write
 
 	disks []*Disk
 	looks atomic.Int64
 }
 
-// Disk is the disk of one directory.
+// Disk tracks the writes to the disk that holds one directory.
 type Disk struct {
 	watch   *Watch
 	dir     string
-	trouble atomic.Pointer[error] // by the last look
+	trouble atomic.Pointer[error] // the result of the last check
 
 	mu      sync.Mutex
-	pending map[int64]int // how many writes are under way, by the look after which they began
-	slow    int           // how many of the last writes were slow
+	pending map[int64]int // the number of writes in progress, by the tick after which they started
+	slow    int           // the number of consecutive slow writes
 }
 
 // Add watches a directory, which need not exist yet. Call it before Run.
@@ -59,7 +61,7 @@ func (w *Watch) Add(dir string) *Disk {
 	return d
 }
 
-// Run watches until ctx ends and its own writes have come back.
+// Run monitors the disks until ctx is canceled and its probe writes have returned.
 func (w *Watch) Run(ctx context.Context) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
@@ -74,15 +76,17 @@ func (w *Watch) Run(ctx context.Context) {
 	}
 }
 
-// Writing says that a write begins. Call done when it has come back, with whatever result.
+// Writing marks the start of a write. Call done when the write returns, whether or not it succeeded.
 func (d *Disk) Writing() (done func()) {
 	began := d.watch.looks.Load()
 	d.mu.Lock()
 	d.pending[began]++
 	d.mu.Unlock()
+
 	if d.watch.BeforeWrite != nil {
 		d.watch.BeforeWrite(d.dir)
 	}
+
 	return func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
@@ -90,6 +94,7 @@ func (d *Disk) Writing() (done func()) {
 		if d.pending[began] == 0 {
 			delete(d.pending, began)
 		}
+
 		d.slow++
 		if d.since(began) < slowAfter {
 			d.slow = 0
@@ -97,7 +102,7 @@ func (d *Disk) Writing() (done func()) {
 	}
 }
 
-// Trouble says that the disk hangs, and names the directory. It is nil while the disk works.
+// Trouble returns an error that names the directory if the disk is stalled, and nil otherwise.
 func (d *Disk) Trouble() error {
 	if err := d.trouble.Load(); err != nil {
 		return *err
@@ -105,12 +110,13 @@ func (d *Disk) Trouble() error {
 	return nil
 }
 
-// since is how long the process has run at least since a write began.
+// since returns a lower bound on how long the process has run since a write started at tick began.
 func (d *Disk) since(began int64) time.Duration {
 	return time.Duration(d.watch.looks.Load()-began-1) * lookEvery
 }
 
-// look logs in a goroutine of the group: the log may be on the same disk.
+// check updates the disk's status and logs any change. It logs from a goroutine in group, because the log may
+// be on the stalled disk.
 func (d *Disk) look(group *sync.WaitGroup) {
 	err := d.judge()
 	switch before := d.trouble.Swap(&err); {
@@ -138,21 +144,24 @@ func (d *Disk) judge() error {
 	return nil
 }
 
-// probe writes to a file without a name, which no backup and no listing meets.
+// probe periodically writes to an unlinked file, so that the file appears in no backup or directory listing.
 func (d *Disk) probe(ctx context.Context) {
 	var f *os.File
-	defer func() { _ = f.Close() }() // nil is only an error
+	defer func() { _ = f.Close() }() // closing a nil file just returns an error
 	path := filepath.Join(d.dir, probeName)
+
 	for range wait.Ticks(ctx, probeEvery) {
 		done, named := d.Writing(), false
 		if f == nil {
-			f, _ = os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600) // an error is an answer, too
+			f, _ = os.OpenFile(path, os.O_CREATE|os.O_WRONLY, 0o600) // an error also shows that the disk responds
 			named = f != nil && os.Remove(path) != nil
 		}
+
 		if _, err := f.WriteAt([]byte{0}, 0); err == nil {
 			_ = f.Sync()
 		}
-		if named { // Windows removes no open file
+
+		if named { // Windows cannot remove an open file
 			_ = f.Close()
 			_ = os.Remove(path)
 			f = nil

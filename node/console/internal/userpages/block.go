@@ -32,8 +32,9 @@ func (c candidate) has(user string) bool {
 }
 
 // candidates returns a superset of the accounts that recently signed in as user, or that share an email
-// address with such an account. Console sign-ins in the audit log take precedence over proxies' reports,
-// which a compromised proxy could forge. complete is false if the audit log was not fully searched.
+// address with such an account. Console sign-ins in the audit log take precedence over sign-ins reported by
+// proxies, which a compromised proxy could forge. The complete result is false if the audit log was not fully
+// searched.
 func candidates(r *web.Request, user string) (accounts []candidate, complete bool, err error) {
 	known, err := r.Directory(r.Context())
 	if err != nil {
@@ -63,15 +64,18 @@ func candidates(r *web.Request, user string) (accounts []candidate, complete boo
 		func(a, b candidate) int { return cmp.Compare(a.subject, b.subject) }), complete, nil
 }
 
-// confirmBlockUser offers a choice for each account of a user, since accounts can share an email address.
+// confirmBlockUser renders the confirmation page for blocking a user. It offers a choice for each matching
+// account, since accounts can share an email address.
 func confirmBlockUser(r *web.Request) (*web.Page, error) {
 	user := strings.TrimSpace(r.URL.Query().Get("user"))
 	all, complete, err := candidates(r, user)
 	if err != nil {
 		return nil, err
 	}
+
 	accounts := slices.DeleteFunc(slices.Clone(all), func(c candidate) bool { return !c.has(user) })
-	if len(accounts) == 0 && web.Unverified(r) != nil { // the page's frame lists the accounts
+	// The page layout lists the accounts that claim the address.
+	if len(accounts) == 0 && web.Unverified(r) != nil {
 		return &web.Page{Section: "Users", Title: "Choose an account", Heading: "Choose the account to block",
 			Lead:    "No recent sign-in with this verified address was found. Nothing has been changed.",
 			Data:    ui.Confirmation{Done: true, Back: ui.Cell{Text: "Cancel", Link: "/sessions"}},
@@ -85,6 +89,7 @@ func confirmBlockUser(r *web.Request) (*web.Page, error) {
 		return nil, fault.New(fault.NotFound, "no account for %.80q has signed in recently. Use the CLI to "+
 			"search the entire audit log: iapmesh revoke user --help", user)
 	}
+
 	data := ui.Confirmation{URL: r.URLWith(), Reason: r.Reason(),
 		Needs: r.RoleHint(keyring.Operator, "block users"), Back: ui.Cell{Text: "Cancel", Link: "/sessions"}}
 	for _, c := range accounts {
@@ -102,6 +107,7 @@ func confirmBlockUser(r *web.Request) (*web.Page, error) {
 			data.Choices = append(data.Choices, choice)
 		}
 	}
+
 	name := ui.Printable(cmp.Or(accounts[0].email, user))
 	return &web.Page{Section: "Users", Title: "Block " + name, Heading: "Block " + name + "?", Data: data,
 		Lead:    "Nothing has been changed yet.",
@@ -115,6 +121,7 @@ func blockUserChoice(r *web.Request, c candidate, sessions []*iapmeshv1.SessionS
 			own++
 		}
 	}
+
 	provider, _, _ := strings.Cut(c.subject, "/")
 	choice := ui.Choice{Title: "The account " + ui.Printable(c.subject), Description: c.says + ".",
 		Button: &ui.Action{Do: c.subject, Class: ui.ConfirmButton,
@@ -123,6 +130,7 @@ func blockUserChoice(r *web.Request, c candidate, sessions []*iapmeshv1.SessionS
 			"connections are closed."},
 			{Text: "New sign-ins are refused until the account is unblocked."},
 			{Text: "The account at " + ui.Printable(provider) + " is not affected. Block it there, too."}}}
+
 	if own == 0 {
 		choice.Button.Text = "Block the account"
 	}
@@ -134,7 +142,8 @@ func blockUserChoice(r *web.Request, c candidate, sessions []*iapmeshv1.SessionS
 	return choice
 }
 
-// storedProfilesEffect lists the valid stored profiles, all of which outlive a block.
+// storedProfilesEffect returns a note that lists the valid stored administrator profiles, because blocking a
+// user does not revoke them.
 func storedProfilesEffect(r *web.Request) ui.Cell {
 	var valid []string
 	for _, admin := range r.View.Keyring.Admins {
@@ -154,11 +163,13 @@ func storedProfilesEffect(r *web.Request) ui.Cell {
 			"“iapmesh revoke admin”."}
 }
 
-// blockedAddresses returns the addresses for blocking an account, without any that the leader would refuse.
+// blockedAddresses returns the email addresses to block along with account, omitting any that the leader
+// would reject as invalid.
 func blockedAddresses(account string, all []candidate) []*iapmeshv1.BlockedAddress {
 	addresses := blockaddr.For(account, nil, func(user string) (known []identity.Identity) {
 		for _, c := range all {
-			// Another account could claim this account's ID as its email address.
+			// Match the blocked account by ID only, because another account could claim that ID as its email
+			// address.
 			if c.subject == user || user != account && c.has(user) {
 				known = append(known, identity.Identity{Subject: c.subject, Email: c.email})
 			}
@@ -191,7 +202,8 @@ func blockUser(r *web.Request) (string, error) {
 	account, andApproved := strings.CutPrefix(r.PostFormValue("do"), endApproved)
 	req := &iapmeshv1.RevokeRequest{Target: iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, Value: account,
 		Block: true, Reason: r.Reason(), EndApproved: andApproved}
-	// The leader may not know console-only users. If this lookup fails, it still adds the addresses it knows.
+	// The leader may not know users who only sign in to the console. If this lookup fails, the leader still
+	// blocks the email addresses that it knows.
 	all, _, _ := candidates(r, account)
 	req.Addresses = blockedAddresses(account, all)
 
@@ -207,21 +219,24 @@ func blockUser(r *web.Request) (string, error) {
 	return web.RolloutURL(ui.RequestsPath, last), nil
 }
 
-// endApproved prefixes the account in the button that also ends its approvals. No account has this prefix.
+// endApproved is prefixed to the account ID in the form's "do" value to also end the memberships that the
+// account approved. No account ID has this prefix.
 const endApproved = "end-approved:"
 
-// withApprovals adds a second choice that also ends the memberships that the account has approved, because a
-// block alone leaves them in force.
+// withApprovals returns the block choice and, if the account has approved memberships, a second choice that
+// also ends them. Blocking an account does not end the memberships that it approved.
 func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 	approved := state.ApprovedBy(r.View.AccessRequests(), r.Now(), c.approver)
 	if len(approved) == 0 {
 		return []ui.Choice{block}
 	}
+
 	var names []string
 	for _, request := range approved {
 		names = append(names, fmt.Sprintf("%s in %s%s", personName(request.Requester), identity.TemporaryPrefix,
 			request.Group))
 	}
+
 	memberships, some := ui.Count(len(approved), "membership"), ui.Printable(ui.List(names))
 	both := ui.Choice{Title: block.Title + " and its approvals",
 		Description: "Choose this if the account may be compromised.",
@@ -230,6 +245,7 @@ func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 				ui.Plural(len(approved), "ends", "end") + ", with all extensions: " + some + "."}),
 		Button: &ui.Action{Do: endApproved + c.subject, Class: ui.ConfirmButton,
 			Text: "Block the account, end " + memberships}}
+
 	block.Effects = append(block.Effects, ui.Cell{State: ui.Warn,
 		Text: ui.Capitalize(memberships) + " that it approved or extended " + ui.Plural(len(approved), "stays",
 			"stay") + ": " + some + "."})
@@ -239,8 +255,8 @@ func withApprovals(r *web.Request, block ui.Choice, c candidate) []ui.Choice {
 func (c candidate) approver(p *iapmeshv1.AccessPerson) bool { return p.GetSubject() == c.subject }
 
 // endApprovedBy ends the memberships that a blocked account has approved, and returns the last rollout. It
-// asks the leader, because the local view could miss an approval made just before the block. It normally
-// finds none, unless the leader runs 0.6 or older and has ignored EndApproved.
+// queries the leader, because the local view could miss an approval made just before the block. There are
+// normally no such memberships left, unless the leader runs 0.6 or older and has ignored EndApproved.
 func endApprovedBy(r *web.Request, account string, last *iapmeshv1.Rollout) (*iapmeshv1.Rollout, error) {
 	all, err := web.Call(r, iapmeshv1.NewMembershipServiceClient,
 		iapmeshv1.MembershipServiceClient.ListMemberships, &iapmeshv1.ListMembershipsRequest{})

@@ -54,13 +54,16 @@ func (h *handlers) showConnections(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	data := connectionsPage{User: req.User, Routes: routesWithConnections(r, req.Route),
 		Incomplete: incompleteNote(resp), Unanswered: unanswered(r, resp),
 		Open: &ui.Table{Columns: []string{"User", "Connection", "Server", "Started", "Proxy", ""}}}
+
 	users := map[string]bool{}
 	for _, c := range resp.Connections {
 		users[c.Subject] = true
 	}
+
 	var shown []*iapmeshv1.Connection
 	shown, data.Open.Pages = web.Paginate(r, "skip", resp.Connections)
 	for _, c := range shown {
@@ -69,6 +72,7 @@ func (h *handlers) showConnections(r *web.Request) (*web.Page, error) {
 	if len(shown) > 0 {
 		data.Needs = r.RoleHint(keyring.Operator, "end connections")
 	}
+
 	s := &web.Page{Section: "Users", Title: "Connections", Command: "iapmesh get connections",
 		Lead: "SSH, database, kubectl and tunnel connections in all regions. This page does not refresh " +
 			"automatically."}
@@ -78,6 +82,7 @@ func (h *handlers) showConnections(r *web.Request) (*web.Page, error) {
 	if req.Route != "" {
 		s.Command += " --route " + ui.ShellArg(req.Route)
 	}
+
 	open, filtered := ui.Count(len(resp.Connections), "connection"), req.User != "" || req.Route != ""
 	switch {
 	case len(shown) == 0 && !resp.Complete:
@@ -97,6 +102,7 @@ func (h *handlers) showConnections(r *web.Request) (*web.Page, error) {
 	if hints := auditview.FilterHints(r, req.User, req.Route); len(shown) == 0 && hints != "" {
 		s.Lead = hints
 	}
+
 	s.Data = data
 	return s, nil
 }
@@ -140,7 +146,7 @@ func unanswered(r *web.Request, resp *iapmeshv1.ListConnectionsResponse) *ui.Tab
 	return t
 }
 
-// kubernetesNames has display names for Kubernetes connections. It is never modified.
+// kubernetesNames maps Kubernetes connection protocols to display names. It is never modified.
 var kubernetesNames = map[string]string{"exec": "kubectl exec", "attach": "kubectl attach",
 	"portforward": "kubectl port-forward", "proxy": "Kubernetes proxy", "kubernetes": "Kubernetes"}
 
@@ -164,6 +170,7 @@ func addConnection(r *web.Request, t *ui.Table, c *iapmeshv1.Connection) {
 	if c.FromNodeId != "" {
 		proxy.Small += ", through " + r.NodeName(c.FromNodeId)
 	}
+
 	started := ui.Cell{Text: "unknown"}
 	if c.StartedAt != nil {
 		at, now := c.StartedAt.AsTime(), r.Now()
@@ -172,11 +179,13 @@ func addConnection(r *web.Request, t *ui.Table, c *iapmeshv1.Connection) {
 			started.Small = "for " + ui.Duration(open)
 		}
 	}
+
 	var end ui.Cell
 	if r.HasRole(keyring.Operator) {
 		end.Action = &ui.Action{URL: "/connections/" + id + "/end", Class: ui.DangerButton, Text: "End…",
 			Hidden: "the connection from " + name + " to " + cmp.Or(c.Server, c.Route)}
 	}
+
 	t.Add(user,
 		ui.Cell{Text: howConnected(c), Small: fmt.Sprintf("Request %.8s", c.Id), SmallLink: "/requests/" + id},
 		ui.Cell{Text: cmp.Or(c.Server, "unknown"), Small: "Route " + c.Route}, started, proxy, end)
@@ -186,6 +195,7 @@ func (h *handlers) confirmEndConnection(r *web.Request) (*web.Page, error) {
 	if r.Result != nil {
 		return r.Result, nil
 	}
+
 	id := strings.ToValidUTF8(r.PathValue("connection"), "?")
 	resp, err := h.listConnections(r, &iapmeshv1.ListConnectionsRequest{Id: id})
 	switch {
@@ -196,10 +206,12 @@ func (h *handlers) confirmEndConnection(r *web.Request) (*web.Page, error) {
 	case len(resp.Connections) == 0:
 		return nil, fault.New(fault.Unavailable, "the connection was not found, but some proxies did not respond")
 	}
+
 	c := resp.Connections[0]
 	// Use the full ID, because a prefix could match another connection by the time the user confirms.
 	data := ui.Confirmation{URL: "/connections/" + url.PathEscape(c.Id) + "/end", Reason: r.Reason(),
 		Needs: r.RoleHint(keyring.Operator, "end connections"), Back: ui.Cell{Text: "Cancel", Link: "/connections"}}
+
 	choice := ui.Choice{Title: howConnected(c),
 		Description: "Server " + cmp.Or(c.Server, "unknown") + ", route " + c.Route + ".",
 		Effects: []ui.Cell{{Text: "The connection closes immediately. Unsaved work may be lost."},
@@ -209,16 +221,19 @@ func (h *handlers) confirmEndConnection(r *web.Request) (*web.Page, error) {
 		choice.Button = &ui.Action{Do: "end", Class: ui.ConfirmButton, Text: "End the connection"}
 	}
 	data.Choices = []ui.Choice{choice}
+
 	return &web.Page{Section: "Users", Title: "End a connection", Data: data,
 		Heading: "End this connection from " + userOfConnection(c) + "?", Lead: "Nothing has been changed yet.",
 		Command: "iapmesh delete connection " + ui.ShellArg(c.Id) + " --reason TEXT"}, nil
 }
 
-// endConnection renders its result instead of redirecting, because a URL cannot prove a proxy's confirmation.
+// endConnection closes a connection. It renders the result instead of redirecting, because a URL can be
+// forged and so cannot show that a proxy confirmed the close.
 func endConnection(r *web.Request) (string, error) {
 	if r.PostFormValue("do") != "end" {
 		return "", web.ErrUnknownAction
 	}
+
 	id := strings.ToValidUTF8(r.PathValue("connection"), "?")
 	resp, err := web.Call(r, iapmeshv1.NewConnectionServiceClient,
 		iapmeshv1.ConnectionServiceClient.EndConnection,
@@ -229,6 +244,7 @@ func endConnection(r *web.Request) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	c := resp.Connection
 	r.Result = &web.Page{Section: "Users", Title: "The connection has ended",
 		Heading: "The connection from " + userOfConnection(c) + " has ended",
@@ -240,6 +256,7 @@ func endConnection(r *web.Request) (string, error) {
 		r.Result.Lead += " The proxy has not confirmed that it canceled the running statement. The statement may " +
 			"still run and commit: check the database."
 	}
+
 	var silent []string
 	for _, n := range resp.Unanswered {
 		silent = append(silent, n.Node)

@@ -25,7 +25,7 @@ type knownDevices struct {
 }
 
 func (k *knownDevices) addSessions(ctx context.Context, from web.SignIns) error {
-	ctx, cancel := context.WithTimeout(ctx, web.ChangeTimeout) // etcd may not answer
+	ctx, cancel := context.WithTimeout(ctx, web.ChangeTimeout) // etcd may be unresponsive
 	defer cancel()
 
 	scanner, ok := from.(directory.SessionScanner)
@@ -44,7 +44,8 @@ func (k *knownDevices) addSessions(ctx context.Context, from web.SignIns) error 
 	return nil
 }
 
-// addSessionPages supports programs that embed the console with their own source of sign-ins.
+// addSessionPages adds sessions by paging through ListSessions. It is the fallback for programs that embed
+// the console with their own source of sign-ins.
 func (k *knownDevices) addSessionPages(ctx context.Context, from web.SignIns) error {
 	req := new(iapmeshv1.ListSessionsRequest)
 	for {
@@ -61,7 +62,7 @@ func (k *knownDevices) addSessionPages(ctx context.Context, from web.SignIns) er
 	}
 }
 
-// loadDevices reads only this node's data, so it needs no leader.
+// loadDevices builds the device index from this node's local data, so it works without a leader.
 func loadDevices(r *web.Request) (*knownDevices, error) {
 	k := &knownDevices{Index: devicelist.New(), blocks: map[*devicelist.Device]*keyring.Revocation{}}
 	if err := k.addSessions(r.Context(), r.SignIns); err != nil {
@@ -150,7 +151,7 @@ func showDevices(r *web.Request) (*web.Page, error) {
 func addListedDevice(r *web.Request, t *ui.Table, d *devicelist.Device, block *keyring.Revocation) {
 	name, now := url.QueryEscape(d.Name), r.Now()
 
-	// A device without a session may have an expired certificate, so it is not called active.
+	// A device without a session may have an expired certificate, so label it "Seen" rather than active.
 	status := ui.Cell{State: ui.Off, Text: "Seen"}
 	button := &ui.Action{URL: "/devices/block?device=" + name, Class: ui.DangerButton, Text: "Block…"}
 	switch {
@@ -177,7 +178,7 @@ func addListedDevice(r *web.Request, t *ui.Table, d *devicelist.Device, block *k
 		status, users, signedIn, ui.Cell{Action: button})
 }
 
-// deviceToBlock returns the AUTHORITY/ID that the request names.
+// deviceToBlock returns the request's "device" query parameter, which has the form AUTHORITY/ID.
 func deviceToBlock(r *web.Request) string {
 	return strings.ToValidUTF8(strings.TrimSpace(r.URL.Query().Get("device")), "\uFFFD")
 }
@@ -200,7 +201,7 @@ func authorityOf(r *web.Request, device string) (*resource.DeviceAuthority, erro
 func confirmBlockDevice(r *web.Request) (*web.Page, error) {
 	name := deviceToBlock(r)
 	authority, err := authorityOf(r, name)
-	if err != nil { // the list shows the error beside its field
+	if err != nil { // the device list shows the error next to the input field
 		return nil, web.RedirectError("/devices?device=" + url.QueryEscape(name))
 	}
 

@@ -8,10 +8,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 )
 
-// unblockedParameter names the account that the administrator has just unblocked.
+// unblockedParameter is the query parameter that holds the account that the administrator has just unblocked.
 const unblockedParameter = "unblocked"
 
-// lockoutRemedy says how to admit the unblocked user if their provider sends no auth_time, or returns nil.
+// lockoutRemedy returns instructions for letting the unblocked user sign in again if their identity provider
+// sends no auth_time claim. Otherwise it returns nil.
 func lockoutRemedy(r *web.Request) *access.Remedy {
 	account := r.URL.Query().Get(unblockedParameter)
 	l := access.Lockout{Revocation: r.View.Keyring.Revocations[keyring.RevokeSubject][account],

@@ -46,11 +46,13 @@ func showAccessRequests(r *web.Request) (*web.Page, error) {
 			past = append(past, request)
 		}
 	}
+
 	data := requestsPage{
 		Current: requestsTable(r, "memberships", current, whyInactive),
 		Past:    requestsTable(r, "past", past, whyInactive), Groups: temporaryGroups(r),
 		Older: ui.Cell{Text: "Older requests are in the audit log", Link: "/audit?answer=admin&from=720h"},
 		Needs: r.RoleHint(keyring.Operator, "end memberships")}
+
 	heading := ui.Count(len(members), "user") + ui.Plural(len(members), " has", " have") + " temporary access"
 	if waiting > 0 {
 		heading += ". " + ui.Count(waiting, "request") + ui.Plural(waiting, " waits", " wait")
@@ -67,6 +69,7 @@ func requestsTable(r *web.Request, id string, all []*iapmeshv1.AccessRequest, wh
 	if id == "past" {
 		t.Columns, t.Empty = []string{"Request", "Reason", "State", "Ended"}, "None."
 	}
+
 	all, t.Pages = web.Paginate(r, "skip-"+id, all)
 	for _, request := range all {
 		what := identity.TemporaryPrefix + request.Group
@@ -94,11 +97,12 @@ func extends(r *web.Request, request *iapmeshv1.AccessRequest) bool {
 
 func personName(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
 
-// inactiveReason says why a membership in force grants nothing, or returns "".
+// inactiveReason returns the reason why a current membership grants no access, or "" if it is active.
 type inactiveReason func(*iapmeshv1.AccessRequest) string
 
-// inactiveReasons asks the leader, which knows the users' sessions, at most once. Without a leader, users are
-// assumed to be eligible still, so that the page never understates their access.
+// inactiveReasons returns an inactiveReason that queries the leader at most once, because the leader knows
+// the users' sessions. Without a leader, users are assumed to still be eligible, so that the page never
+// understates their access.
 func inactiveReasons(r *web.Request) inactiveReason {
 	fromLeader := sync.OnceValue(func() map[string]string {
 		list, _ := web.Call(r, iapmeshv1.NewMembershipServiceClient,
@@ -110,7 +114,7 @@ func inactiveReasons(r *web.Request) inactiveReason {
 	}
 }
 
-// requestState shows a request's state and who decided it.
+// requestState returns a table cell that shows an access request's state and who approved or refused it.
 func requestState(r *web.Request, request *iapmeshv1.AccessRequest, whyInactive inactiveReason) ui.Cell {
 	var names []string
 	for _, p := range state.AnsweredBy(request) {
@@ -120,10 +124,12 @@ func requestState(r *web.Request, request *iapmeshv1.AccessRequest, whyInactive 
 		}
 		names = append(names, name)
 	}
+
 	by := "approved by " + ui.List(names)
 	if request.SelfApproved {
 		by = "activated without approval"
 	}
+
 	switch now := r.Now(); {
 	case state.IsOpen(request, now) && r.View.FirstApproval(request.Id, now) != nil:
 		return ui.Cell{State: ui.Off, Text: "Waits, 1 of 2", Small: by}
@@ -146,7 +152,8 @@ func requestState(r *web.Request, request *iapmeshv1.AccessRequest, whyInactive 
 	return ui.Cell{Text: "Expired", Small: "without an answer"}
 }
 
-// endButton returns nil if the request is already over or the administrator lacks the role to end it.
+// endButton returns the button that ends a membership or withdraws a pending request. It returns nil if the
+// request has already ended or the administrator lacks the required role.
 func endButton(r *web.Request, request *iapmeshv1.AccessRequest) *ui.Action {
 	a := &ui.Action{URL: r.URLWith(), Do: "end-membership", Value: request.Id, Class: ui.DangerButton,
 		Text:   "End membership",
@@ -193,7 +200,7 @@ func temporaryGroups(r *web.Request) *ui.Table {
 	return t
 }
 
-// maxTrail limits both the requests and the events that a membership's page fetches.
+// maxTrail is the maximum number of records that each audit query of a membership's page returns.
 const maxTrail = 5000
 
 type membershipPage struct {
@@ -203,8 +210,9 @@ type membershipPage struct {
 	Records *ui.Table
 }
 
-// showAccessRequest shows a request for temporary access and all activity under it. The state keeps a request
-// for a day after it ends, and the audit log keeps it longer, so the page works with either source.
+// showAccessRequest shows a request for temporary access and all activity during the membership. The
+// replicated state keeps a request for a day after it ends, and the audit log keeps it longer, so the page
+// works with either source.
 func showAccessRequest(r *web.Request) (*web.Page, error) {
 	id := strings.ToLower(r.PathValue("request"))
 	r.RecordSearch(audit.ActionSearch, &iapmeshv1.QueryRequest{RequestId: id})
@@ -217,6 +225,7 @@ func showAccessRequest(r *web.Request) (*web.Page, error) {
 		id = trail.ID
 		addTrail(r, data, mesh, trail)
 	}
+
 	var user, group string
 	switch request := r.View.AccessRequest(id); {
 	case request != nil:
@@ -228,11 +237,13 @@ func showAccessRequest(r *web.Request) (*web.Page, error) {
 		first := trail.Steps[0].Detail
 		user, group, data.Facts = cmp.Or(first["email"], trail.User), first["group"], recordedFacts(r, trail)
 	}
+
 	if fault.Is(err, fault.NotFound) {
 		data.Missing = []string{"This request is not in the audit log yet. Reload the page in a moment."}
 	} else if err != nil {
 		data.Missing = []string{"The audit log cannot be read. " + ui.Sentence(err.Error())}
 	}
+
 	return &web.Page{Section: "Applications", Title: "Access request", Data: data,
 		Heading: ui.Printable("Request from " + ui.Clip(user) + " for " + group),
 		Command: "iapmesh query audit --limit 0 --membership " + ui.ShellQuote(id)}, nil
@@ -242,16 +253,19 @@ func requestFacts(r *web.Request, request *iapmeshv1.AccessRequest) []ui.Cell {
 	now, name := r.Now(), personName(request.Requester)
 	status := requestState(r, request, inactiveReasons(r))
 	status.Label, status.Small = "State", ui.Printable(status.Small)
+
 	duration := ui.Cell{Label: "Requested", Text: phrase.Duration(request.Duration.AsDuration())}
 	if request.Granted != nil {
 		duration.Small = phrase.Duration(state.Granted(request)) + " granted"
 	} else if first := r.View.FirstApproval(request.Id, now); first != nil {
 		duration.Small = phrase.Duration(first.Duration.AsDuration()) + " granted by the first approver"
 	}
+
 	ends := ui.Cell{Label: "Ends", Text: ui.Time(state.Time(request.EndsAt), now)}
 	if !now.Before(state.Time(request.EndsAt)) {
 		ends.Label = "Ended"
 	}
+
 	return []ui.Cell{status, {Label: "Reason", Text: ui.Printable(request.Reason)},
 		{Label: "User", Text: ui.Printable(name), Link: ui.UserURL(name),
 			Small: ui.Printable(request.Requester.GetSubject())},
@@ -273,7 +287,8 @@ func recordedFacts(r *web.Request, t *access.Trail) []ui.Cell {
 	return facts
 }
 
-// addTrail adds a row for each step, request, command and statement, and says what may be missing.
+// addTrail adds a table row for each step, request, command and statement in a membership's audit trail, and
+// notes which records may be missing.
 func addTrail(r *web.Request, data *membershipPage, mesh *access.Mesh, trail *access.Trail) {
 	var records []access.Record
 	missing := slices.Clone(trail.Missing)
@@ -290,11 +305,13 @@ func addTrail(r *web.Request, data *membershipPage, mesh *access.Mesh, trail *ac
 		}
 		records, missing = append(records, found.Records...), append(missing, found.Missing...)
 	}
+
 	if trail.Approved() {
 		missing = append(missing, auditview.MissingNotes(r, mesh, &access.Found{})...)
 	}
 	slices.Sort(missing)
 	data.Missing = slices.Compact(missing)
+
 	records = slices.DeleteFunc(trail.Select(records),
 		func(record access.Record) bool { return record.Kind == audit.KindGroups })
 	rows, pages := web.Paginate(r, "skip", auditview.Entries(records))

@@ -13,7 +13,7 @@ import (
 var files embed.FS
 
 type handlers struct {
-	connections connectionLister // if nil, the leader is asked
+	connections connectionLister // if nil, connections are fetched from the leader
 }
 
 // Section returns the section's routes and templates.

@@ -21,12 +21,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// listSessions asks the leader, which has the newest sessions. It falls back to this node's copy if there is
-// no leader, or if the leader runs an older release that ignores the filters.
+// listSessions fetches sessions from the leader, which has the most recent data. It falls back to this node's
+// copy if there is no leader, or if the leader runs an older release that ignores the filters.
 func listSessions(
 	r *web.Request, req *iapmeshv1.ListSessionsRequest,
 ) (*iapmeshv1.ListSessionsResponse, error) {
-	// Sign-in times have one-second precision. Round down, so that no new session goes unannounced.
+	// Sign-in times have one-second precision. Round down, so that the count of new sessions misses none.
 	req.CountSince = timestamppb.New(cmp.Or(r.LoadedAt(), r.Now()).Truncate(time.Second))
 
 	resp, err := web.Call(r, iapmeshv1.NewSessionServiceClient, iapmeshv1.SessionServiceClient.ListSessions, req)
@@ -75,6 +75,7 @@ func showSessions(r *web.Request) (*web.Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	query := r.URL.Query()
 	data := sessionsPage{Query: strings.TrimSpace(query.Get("q")), User: userFilter(r),
 		Blocked: blockedUsers(r), Lockout: lockoutRemedy(r),
@@ -87,6 +88,7 @@ func showSessions(r *web.Request) (*web.Page, error) {
 		data.Sessions.Empty = "No matching sessions. " + ui.Capitalize(ui.Count(all, "session")) + " " +
 			ui.Plural(all, "was", "were") + " searched."
 	}
+
 	if data.Consents, err = consentsTable(r); err != nil {
 		return nil, err
 	}
@@ -96,6 +98,7 @@ func showSessions(r *web.Request) (*web.Page, error) {
 	if fresh := resp.Counts.GetNewMatches(); fresh > 0 && !r.LoadedAt().IsZero() {
 		data.More = ui.Cell{Text: "Show " + ui.Count(fresh, "new session"), Link: r.URLWith("skip", "")}
 	}
+
 	s := &web.Page{Section: "Users", Title: "Sessions", Live: true, Data: data,
 		Command: "iapmesh get sessions",
 		Heading: ui.Count(users, "user") + ui.Plural(users, " is", " are") + " signed in",
@@ -113,7 +116,7 @@ func showSessions(r *web.Request) (*web.Page, error) {
 	return s, nil
 }
 
-// openIDClassPrefix begins OpenID's standard authentication classes, such as multi-factor.
+// openIDClassPrefix is the prefix of OpenID's standard authentication context classes, such as multi-factor.
 const openIDClassPrefix = "http://schemas.openid.net/pape/policies/2007/06/"
 
 // howSignedIn describes a session's provider, authentication class and device.
@@ -151,6 +154,7 @@ func blockedUsers(r *web.Request) *ui.Table {
 	all := r.View.Keyring.Revocations[keyring.RevokeSubject]
 	blocked := slices.DeleteFunc(slices.Sorted(maps.Keys(all)), func(s string) bool { return !all[s].Block })
 	blocked, t.Pages = web.Paginate(r, "skip-blocked", blocked)
+
 	for _, subject := range blocked {
 		revocation := all[subject]
 		user, lift := r.UserCell(subject), ui.Cell{}
@@ -207,10 +211,12 @@ func consentsTable(r *web.Request) (*ui.Table, error) {
 	if !slices.ContainsFunc(r.View.Config.Routes, func(route *resource.Route) bool { return route.MCP != nil }) {
 		return t, nil
 	}
+
 	resp, pages, err := searchSessions(r, "skip-consents", true)
 	if err != nil {
 		return nil, err
 	}
+
 	t.Pages = pages
 	now := r.Now()
 	for _, c := range resp.Consents {

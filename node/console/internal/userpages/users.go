@@ -47,7 +47,7 @@ func showUsers(r *web.Request) (*web.Page, error) {
 		Lead:    "Everyone who signed in within the last 30 days, and all blocked users."}, nil
 }
 
-// searchResultHeading returns "20 users", or "1 of 20 users matches" after a search.
+// searchResultHeading returns a heading such as "20 users", or "1 of 20 users matches" after a search.
 func searchResultHeading(found, total int, noun, query string) string {
 	if query == "" {
 		return ui.Count(total, noun)
@@ -55,7 +55,8 @@ func searchResultHeading(found, total int, noun, query string) string {
 	return ui.Number(found) + " of " + ui.Count(total, noun) + ui.Plural(found, " matches", " match")
 }
 
-// blockedWithoutSignIn returns the blocked users that the directory lacks: a block outlasts a sign-in record.
+// blockedWithoutSignIn returns the blocked users who are missing from the directory, because a block can
+// outlast the user's sign-in record.
 func blockedWithoutSignIn(r *web.Request, known *directory.Users) (users []*directory.Entry) {
 	revocations := r.View.Keyring.Revocations[keyring.RevokeSubject]
 	for _, subject := range slices.Sorted(maps.Keys(revocations)) {
@@ -104,7 +105,7 @@ func addListedUser(r *web.Request, t *ui.Table, last *iapmeshv1.SignIn) {
 		ui.Cell{Text: r.AdminRoles(&who)})
 }
 
-// userFilter is the account ID or email address to which the request limits a list, or "".
+// userFilter returns the account ID or email address in the "user" query parameter, or "" if there is none.
 func userFilter(r *web.Request) string {
 	return strings.ToValidUTF8(strings.TrimSpace(r.URL.Query().Get("user")), "\uFFFD")
 }

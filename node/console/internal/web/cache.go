@@ -13,7 +13,7 @@ const (
 	// cacheWait is how long a page waits for a query. Slower results arrive in a live update.
 	cacheWait    = 1500 * time.Millisecond
 	cacheExpiry  = 24 * time.Hour
-	cacheWorkers = 2 // so that verifying the audit log does not block other queries
+	cacheWorkers = 2 // more than one, so that verifying the audit log does not block other queries
 	maxWaiting   = 16
 )
 
@@ -46,7 +46,7 @@ func NewCache(now func() time.Time) *Cache {
 	return &Cache{now: now, jobs: make(chan func(context.Context), maxWaiting), named: map[string]*cacheEntry{}}
 }
 
-// Run executes queries until ctx ends.
+// Run executes queries until ctx is canceled.
 func (c *Cache) Run(ctx context.Context) error {
 	var group sync.WaitGroup
 	for range cacheWorkers {
@@ -78,8 +78,8 @@ func (c *Cache) Last(name string) Cached {
 	return out
 }
 
-// Get returns a result, and first calls Refresh if the result is older than maxAge. The result of a slow
-// query is kept for restFactor times the query's duration, if that is longer.
+// Get returns the cached result of the named query. It first calls Refresh if the result is older than both
+// maxAge and restFactor times the query's duration, so slow queries run less often.
 func (c *Cache) Get(
 	ctx context.Context, name string, maxAge time.Duration, read func(context.Context) (any, error),
 ) Cached {
@@ -95,10 +95,12 @@ func (c *Cache) Refresh(ctx context.Context, name string, read func(context.Cont
 	maps.DeleteFunc(c.named, func(_ string, r *cacheEntry) bool {
 		return r.running == nil && c.now().Sub(r.At) > cacheExpiry
 	})
+
 	if c.named[name] == nil {
 		c.named[name] = &cacheEntry{}
 	}
 	r := c.named[name]
+
 	job := func(ctx context.Context) {
 		began := time.Now()
 		value, err := read(ctx)
@@ -107,6 +109,7 @@ func (c *Cache) Refresh(ctx context.Context, name string, read func(context.Cont
 		close(r.running)
 		r.Cached, r.running = Cached{Value: value, Err: err, At: c.now(), Took: time.Since(began)}, nil
 	}
+
 	if r.running == nil {
 		select {
 		case c.jobs <- job:
@@ -116,6 +119,7 @@ func (c *Cache) Refresh(ctx context.Context, name string, read func(context.Cont
 	}
 	running := r.running
 	c.mu.Unlock()
+
 	select {
 	case <-running:
 	case <-ctx.Done():
@@ -126,7 +130,7 @@ func (c *Cache) Refresh(ctx context.Context, name string, read func(context.Cont
 // StatsMaxAge is how long pages reuse cached statistics.
 const StatsMaxAge = 10 * time.Second
 
-// LastUpdated says when a result was loaded, or returns "" if that was within the last minute.
+// LastUpdated returns a sentence stating when a result was loaded, or "" if it is less than a minute old.
 func (r *Request) LastUpdated(cached Cached) string {
 	if r.Now().Sub(cached.At) < time.Minute {
 		return ""

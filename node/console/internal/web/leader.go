@@ -33,7 +33,8 @@ func (r *Request) LeaderConn() rpc.Conn {
 	return func(_ context.Context, f rpc.Func) error { return r.withLeader(f) }
 }
 
-// withLeader calls the leader with the session. Most pages fail fast if the leader is known to be down.
+// withLeader calls the leader with the administrator's session token. Most pages fail fast if the leader is
+// known to be down.
 func (r *Request) withLeader(f rpc.Func) error {
 	isQuery, within := r.Method != http.MethodPost && !r.NeedsLeader, ChangeTimeout
 	switch {
@@ -48,7 +49,8 @@ func (r *Request) withLeader(f rpc.Func) error {
 	return err
 }
 
-// maxResponse limits the leader's responses, some of which list every node that has ever joined.
+// maxResponse is the size limit for the leader's responses, some of which list every node that has ever
+// joined.
 const maxResponse = 512 << 20
 
 // CallLeader calls the leader with a session token. Use Call unless you need another context or timeout.
@@ -79,6 +81,7 @@ func (r *Request) Status() *iapmeshv1.Status {
 	if r.status != nil {
 		return r.status
 	}
+
 	resp, err := Call(r, iapmeshv1.NewClusterServiceClient, iapmeshv1.ClusterServiceClient.GetStatus,
 		&iapmeshv1.GetStatusRequest{Summary: true, Region: r.StatusRegion})
 	if err == nil {
@@ -86,6 +89,7 @@ func (r *Request) Status() *iapmeshv1.Status {
 		health.Complete(r.status)
 		return r.status
 	}
+
 	r.status, r.NoLeader = &iapmeshv1.Status{}, true
 	for _, n := range r.View.Keyring.NodesByRegion() {
 		if !IsGone(n) {
@@ -96,8 +100,9 @@ func (r *Request) Status() *iapmeshv1.Status {
 	return r.status
 }
 
-// NodeStatus returns nil if the node is gone or not yet known to the leader. In a large mesh, Status only
-// counts the healthy proxies, so their status has only Live set.
+// NodeStatus returns the status of a node, or nil if the node has left, was revoked or is not yet known to
+// the leader. In a large mesh, Status reports only a count of the healthy proxies, so their status has only
+// Live set.
 func (r *Request) NodeStatus(n *keyring.Node) *iapmeshv1.NodeStatus {
 	if r.byNode == nil {
 		r.byNode = map[string]*iapmeshv1.NodeStatus{}

@@ -35,8 +35,12 @@ const (
 	eventPage    = "message"
 	eventExpired = "expired" // makes the browser reload the page and sign in again
 
-	loadedParameter = "loaded" // in a stream's URL: when its page was loaded, in Unix nanoseconds
-	changeParameter = "change" // in a page's URL: the revision of a change that was just made
+	// loadedParameter is the query parameter of a stream's URL that holds the page's load time, in Unix
+	// nanoseconds.
+	loadedParameter = "loaded"
+	// changeParameter is the query parameter of a page's URL that holds the revision of a change that was just
+	// made.
+	changeParameter = "change"
 )
 
 // WantsEvents reports whether the browser is asking for a stream of live updates.
@@ -69,7 +73,7 @@ func (r *Request) beginEvents() events {
 // send writes an event, and reports whether the browser is still connected.
 func (e events) send(name string, data []byte) bool {
 	control := http.NewResponseController(e.w)
-	_ = control.SetWriteDeadline(time.Now().Add(WriteTimeout)) // net/http supports it
+	_ = control.SetWriteDeadline(time.Now().Add(WriteTimeout)) // net/http supports write deadlines
 	defer control.SetWriteDeadline(time.Time{})                //nolint:errcheck // as above
 	// In an event stream, a lone carriage return also ends a line.
 	lines := strings.NewReplacer("\r\n", "\ndata: ", "\r", "\ndata: ", "\n", "\ndata: ")
@@ -90,14 +94,17 @@ func (r *Request) stream(route Route, template page.Template) {
 			}
 			return
 		}
+
 		s, err := next.buildPage(route)
 		if err != nil || !s.Live {
 			return // live.js marks the page as stale and reconnects
 		}
+
 		html, err := template.Part("page", s)
 		if err != nil || !out.send(eventPage, html) {
 			return
 		}
+
 		if wait.Sleep(r.Context(), min(max(showEvery, restFactor*time.Since(began)), maxRest)) != nil {
 			return
 		}
@@ -113,7 +120,8 @@ func RolloutURL(path string, r *iapmeshv1.Rollout) string {
 	return path + separator + changeParameter + "=" + state.RevisionOf(r.GetRevision()).Exact()
 }
 
-// awaitChange waits for the revision in a RolloutURL. It returns zero if there is none or the wait times out.
+// awaitChange waits until the local view reaches the revision that RolloutURL added to the URL, and returns
+// that revision. It returns zero if the URL has no revision or the wait times out.
 func (r *Request) awaitChange() revision.Revision {
 	at, err := revision.Parse(r.URL.Query().Get(changeParameter))
 	if err != nil || !r.AwaitRevision(at) {
@@ -133,7 +141,8 @@ func (r *Request) AwaitRevision(at revision.Revision) bool {
 	return err == nil
 }
 
-// rollout shows which nodes have a revision. It does not describe the change, because anyone can forge a URL.
+// rollout returns a progress display of which nodes have applied a revision. It does not describe the change,
+// because the revision comes from the URL, which anyone can forge.
 func (r *Request) rollout(at revision.Revision) *ui.Progress {
 	var now *iapmeshv1.Rollout
 	err := r.withLeader(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -146,21 +155,25 @@ func (r *Request) rollout(at revision.Revision) *ui.Progress {
 		now = first.GetRollout()
 		return err
 	})
+
 	f := &ui.Progress{ID: "rollout"}
 	if err != nil {
 		f.Heading = "Only the leader knows which nodes have the change in force"
 		return f
 	}
+
 	behind := map[string]*iapmeshv1.NodeBehind{}
 	for _, n := range now.Behind {
 		behind[n.NodeId] = n
 	}
+
 	shutDown := map[string]bool{}
 	for _, n := range now.Unconfirmed {
 		if legacy.ShutDown(n) {
 			shutDown[n.NodeId] = true
 		}
 	}
+
 	for _, n := range r.View.Keyring.NodesByRegion() {
 		switch b := behind[n.ID]; {
 		case !n.Trusted(), shutDown[n.ID]:
@@ -174,6 +187,7 @@ func (r *Request) rollout(at revision.Revision) *ui.Progress {
 				"the change or exceeds the route's max_staleness. To be certain, power off its machine."
 		}
 	}
+
 	f.Heading = fmt.Sprintf("The change is in force on %d of %s", f.Done, ui.Count(f.All, "node"))
 	if len(shutDown) > 0 {
 		f.Heading += fmt.Sprintf(". It is unconfirmed on %s that shut down", ui.Count(len(shutDown), "node"))

@@ -31,7 +31,7 @@ func (r *Request) NodeRegion(nodeID string) string {
 	return ""
 }
 
-// Load returns View, so that package access evaluates the same snapshot as the rest of the page.
+// Load returns r.View, so that the access package evaluates the same snapshot as the rest of the page.
 func (r *Request) Load() *state.View { return r.View }
 
 var _ directory.Indexed = (*Request)(nil)
@@ -40,7 +40,7 @@ var _ directory.Indexed = (*Request)(nil)
 func (r *Request) Directory(ctx context.Context) (*directory.Users, error) {
 	if r.users == nil {
 		r.users = sync.OnceValues(func() (*directory.Users, error) {
-			ctx, cancel := context.WithTimeout(ctx, ChangeTimeout) // etcd may not answer
+			ctx, cancel := context.WithTimeout(ctx, ChangeTimeout) // etcd may be unresponsive
 			defer cancel()
 			return directory.Load(ctx, r.SignIns)
 		})
@@ -48,12 +48,13 @@ func (r *Request) Directory(ctx context.Context) (*directory.Users, error) {
 	return r.users()
 }
 
-// LastSignIns completes directory.Lister, for package access.
+// LastSignIns implements directory.Lister for the access package.
 func (r *Request) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
 	return r.SignIns.LastSignIns(ctx)
 }
 
-// UserCell names an account. It includes the ID, because a compromised proxy could report a false address.
+// UserCell returns a table cell that identifies an account. The cell includes the account ID, because a
+// compromised proxy could report a false email address.
 func (r *Request) UserCell(subject string) ui.Cell {
 	known, err := r.Directory(r.Context())
 	if err != nil {
@@ -89,7 +90,7 @@ func (r *Request) AdminRoles(who *identity.Identity) string {
 	return text
 }
 
-// These match RFC 3339 timestamps and node IDs. An ID with a trailing slash is a directory name.
+// These patterns match node IDs and RFC 3339 timestamps. An ID with a trailing slash is a directory name.
 var (
 	idOfNode  = lazy.MustCompile(`\b(node/)?n-[a-z2-7]{16}\b/?`)
 	timestamp = lazy.MustCompile(`(\bat )?\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ`)

@@ -30,7 +30,8 @@ func menu() []menuEntry {
 	}
 }
 
-// Navigation returns the main menu and the current entry's tabs. The longest prefix of path selects the tab.
+// Navigation returns the main menu and the tabs of the current menu entry. The selected tab is the one whose
+// link is the longest prefix of path.
 func Navigation(current, path string) (top, tabs []ui.Cell) {
 	switch {
 	case strings.HasSuffix(path, "/recording"): // a recording's URL is nested under its request's URL
@@ -63,8 +64,8 @@ func Navigation(current, path string) (top, tabs []ui.Cell) {
 // PageSize is the number of rows on one page of a list.
 const PageSize = 50
 
-// Paginate returns the requested page of a list, and a pager unless the list fits on one page. parameter
-// names the query parameter with the offset, and must differ between the lists on a page.
+// Paginate returns the requested page of a list and its pager, which is nil if the list fits on one page.
+// parameter names the query parameter that holds the offset, and must be unique for each list on a page.
 func Paginate[Row any](r *Request, parameter string, all []Row) ([]Row, *ui.Pager) {
 	from, p := r.Pager(parameter, len(all))
 	return all[from:min(from+PageSize, len(all))], p
@@ -72,7 +73,8 @@ func Paginate[Row any](r *Request, parameter string, all []Row) ([]Row, *ui.Page
 
 // Offset returns the number of rows to skip, from a query parameter.
 func (r *Request) Offset(parameter string) int {
-	n, _ := strconv.ParseInt(r.URL.Query().Get(parameter), 10, 32) // zero, or the nearest number in range
+	// On error, n is zero or the nearest number in range.
+	n, _ := strconv.ParseInt(r.URL.Query().Get(parameter), 10, 32)
 	return max(int(n), 0)
 }
 

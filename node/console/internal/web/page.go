@@ -14,29 +14,32 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// Limits of a request.
+// Timeouts and size limits for console requests.
 const (
-	// How long to wait for the leader when rendering a page, and when making a change.
+	// QueryTimeout and ChangeTimeout are how long to wait for the leader when rendering a page and when making
+	// a change, respectively.
 	QueryTimeout  = 3 * time.Second
 	ChangeTimeout = 15 * time.Second
 	// cutOffAfter is the view age at which pages show a warning and stop waiting for a leader.
 	cutOffAfter = 10 * time.Second
 	// MaxUpload is lower than the CLI's limit, because parsing YAML can take 400 times its size in memory.
 	MaxUpload = 512 << 10
-	maxForm   = 3 * MaxUpload // the file in base64, and a hash for each resource
+	maxForm   = 3 * MaxUpload // room for the base64-encoded file and a hash of each resource
 )
 
-// Page is the result of Route.Get, and the data of the frame's template.
+// Page is the result of Route.Get. It is passed to the frame template, which is the layout that all pages
+// share.
 type Page struct {
-	Section       string // the entry of the main menu
+	Section       string // the name of the main menu entry
 	Title         string // shown in the browser's tab
 	Heading       string // the page's main finding, such as "3 users are signed in"
 	Lead          string
 	Command       string // the CLI equivalent
 	Live          bool   // elements with data-part are updated while the page is open
-	StaticHeading bool   // live updates leave Heading and Lead alone
+	StaticHeading bool   // live updates do not change Heading and Lead
 	Wide          bool   // use the full width of the screen
-	Data          any    // for the page's "main" template, and its optional "actions" beside the heading
+	// Data is passed to the page's "main" template, and to its optional "actions" template next to the heading.
+	Data any
 
 	// This package fills in the remaining fields.
 	Navigation []ui.Cell
@@ -44,7 +47,7 @@ type Page struct {
 	User       string
 	Portal     string
 	Events     string   // the URL of the live update stream
-	Alert      *ui.Note // why a change was not made
+	Alert      *ui.Note // explains why a change failed
 	CutOff     *ui.Note
 	Unverified *UnverifiedNote
 	Rollout    *ui.Progress
@@ -57,6 +60,7 @@ func (r *Request) serve(route Route, template page.Template) {
 		r.stream(route, template)
 		return
 	}
+
 	var refused error
 	if r.Method == http.MethodPost {
 		var next string
@@ -69,6 +73,7 @@ func (r *Request) serve(route Route, template page.Template) {
 			return
 		}
 	}
+
 	s, err := r.buildPage(route)
 	if to, moved := errors.AsType[RedirectError](err); moved {
 		r.Redirect(string(to))
@@ -78,6 +83,7 @@ func (r *Request) serve(route Route, template page.Template) {
 		r.Fail(cmp.Or(refused, err))
 		return
 	}
+
 	status := http.StatusOK
 	if refused != nil { // show the form again with the user's input
 		status, s.Alert = fault.KindOf(refused).HTTPStatus(), alertOf(refused)
@@ -92,15 +98,18 @@ func (r *Request) buildPage(route Route) (*Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if !change.IsZero() {
 		s.Rollout, s.Live = r.rollout(change), true
 	}
+
 	s.Navigation, s.Tabs = Navigation(s.Section, r.URL.Path)
 	now := r.Now().UTC()
 	s.User = cmp.Or(r.Session.Email, r.Session.Subject) + ", " + string(r.Session.Role)
 	s.Portal = r.PortalURL().String()
 	s.Node, s.Time = r.NodeName(r.NodeID), page.Time(now, now.Format("2 January 2006, "+ui.ClockLayout))
 	s.CutOff, s.Unverified = r.cutOffNote(), Unverified(r)
+
 	if s.Live {
 		query := r.URL.Query()
 		query.Set(loadedParameter, strconv.FormatInt(now.UnixNano(), 10))
@@ -138,10 +147,10 @@ var ErrUnknownAction = fault.New(fault.Invalid, "the form does not specify an ac
 var ErrFileTooLarge = fault.New(fault.Invalid, "the console accepts files of up to %d KiB: use \"iapmesh "+
 	"diff\" and \"iapmesh apply\"", MaxUpload>>10)
 
-// ErrNoPreview marks a failed dry run, after which the page can be sure that nothing was changed.
+// ErrNoPreview indicates that a dry run failed, so the page can state that nothing was changed.
 var ErrNoPreview = errors.New("cannot generate a preview")
 
-// RedirectError is a URL that Route.Get returns to redirect the browser.
+// RedirectError is an error that Route.Get returns to redirect the browser. Its value is the target URL.
 type RedirectError string
 
 func (e RedirectError) Error() string { return "see " + string(e) }

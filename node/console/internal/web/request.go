@@ -34,10 +34,12 @@ type Request struct {
 	NoLeader bool                // a call to the leader has failed during this request
 
 	// Handlers may set these fields.
-	NeedsLeader  bool   // wait for the leader as long as a change does
-	IsPreview    bool   // the POST changes nothing, so it gives up early if the leader is known to be down
-	StatusRegion string // the region whose nodes Status lists in full; set it before calling Status
-	Result       *Page  // a page that Route.Post passes to Route.Get, such as a preview
+	NeedsLeader bool // wait up to ChangeTimeout for the leader, even in a GET request
+	// IsPreview marks a POST that changes nothing, so it can fail fast if the leader is known to be down.
+	IsPreview bool
+	// StatusRegion is the region for which Status lists every node. Set it before calling Status.
+	StatusRegion string
+	Result       *Page // a page that Route.Post passes to Route.Get, such as a preview
 
 	// These are loaded on first use.
 	status    *iapmeshv1.Status
@@ -51,6 +53,7 @@ func (env *Env) Handler(serve func(*Request)) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		r := &Request{Env: env, Writer: w, Request: req, View: env.Views.Load()}
 		host := hostOf(req)
+
 		switch site := req.Header.Get("Sec-Fetch-Site"); {
 		case r.View != nil && r.View.Problem != nil: // the view's roles and revocations may be stale
 			page.Message{Title: "The console is not available on this node", Text: []string{
@@ -62,7 +65,8 @@ func (env *Env) Handler(serve func(*Request)) http.Handler {
 				"An owner can configure the console's hosts in mesh.yaml, under console.hosts in Settings."}}.
 				Write(w, http.StatusNotFound, "unknown_host")
 		case (site == "same-site" || site == "cross-site") && req.Header.Get("Sec-Fetch-Dest") != "document":
-			// Otherwise an application's scripts could use response times as a side channel.
+			// Reject cross-site subrequests, because an application's scripts could use response times as a side
+			// channel.
 			http.Error(w, "Other sites can only link to the console.", http.StatusForbidden)
 		default:
 			owner := r.View.Config.Settings.Organization
@@ -72,7 +76,8 @@ func (env *Env) Handler(serve func(*Request)) http.Handler {
 	})
 }
 
-// hostOf returns a request's host, or "" if its port is invalid. Both become part of the redirect URI.
+// hostOf returns a request's host name, or "" if the port is invalid. The port is validated because both host
+// and port become part of the redirect URI.
 func hostOf(r *http.Request) string {
 	host, port, hasPort := strings.Cut(r.Host, ":")
 	if _, err := strconv.ParseUint(port, 10, 16); hasPort && err != nil {
@@ -98,8 +103,8 @@ func (r *Request) SourceAddress() string {
 // HasRole reports whether the session has a role. Use it to hide buttons; the leader authorizes changes.
 func (r *Request) HasRole(role keyring.AdminRole) bool { return r.Session.Role.Includes(role) }
 
-// RoleHint explains that an action, such as "revoke keys", requires a role, and says who has that role. It
-// returns "" if the session has the role.
+// RoleHint returns a message explaining that an action, such as "revoke keys", requires a role, and who has
+// that role. It returns "" if the session has the role.
 func (r *Request) RoleHint(role keyring.AdminRole, what string) string {
 	if r.HasRole(role) {
 		return ""
@@ -133,7 +138,7 @@ func (r *Request) RoleHint(role keyring.AdminRole, what string) string {
 func (r *Request) ReadForm() error {
 	r.Body = http.MaxBytesReader(r.Writer, r.Body, maxForm)
 
-	// ParseMultipartForm alone would drop the error of a URL-encoded form.
+	// Call ParseForm first, because ParseMultipartForm would discard the error for a URL-encoded form.
 	err := r.ParseForm()
 	if err == nil {
 		err = r.ParseMultipartForm(maxForm)
@@ -157,7 +162,8 @@ func (r *Request) Redirect(to string) {
 	r.Writer.WriteHeader(http.StatusSeeOther)
 }
 
-// URLWith returns the page's URL with parameters replaced by name-value pairs. An empty value removes one.
+// URLWith returns the page's URL with query parameters set from name-value pairs. An empty value removes the
+// parameter.
 func (r *Request) URLWith(pairs ...string) string {
 	query := r.URL.Query()
 	for pair := range slices.Chunk(append(pairs, loadedParameter, "", changeParameter, ""), 2) {

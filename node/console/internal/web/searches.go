@@ -34,7 +34,8 @@ func (r *Request) RecordSearch(action string, req proto.Message) {
 	}
 }
 
-// maxRecentPages is the size of one generation of recentPages. A page that is forgotten is recorded again.
+// maxRecentPages is the size of one generation of recentPages. A search whose page was evicted is recorded
+// again.
 const maxRecentPages = 4096
 
 // recentPages is a bounded set of the most recently used pages. The zero value is empty.
@@ -43,7 +44,7 @@ type recentPages struct {
 	current, previous map[[sha256.Size]byte]bool
 }
 
-// add reports whether the page was in the set already.
+// add inserts page into the set and reports whether it was already present.
 func (p *recentPages) add(page string) (seen bool) {
 	key := sha256.Sum256([]byte(page))
 

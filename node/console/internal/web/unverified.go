@@ -15,7 +15,7 @@ const maxClaimants = 10
 type UnverifiedNote struct {
 	Address  string
 	Accounts []claimant
-	More     int  // accounts that are not listed
+	More     int  // the number of additional accounts that are not listed
 	InForm   bool // the address was entered in an access form
 }
 

@@ -30,7 +30,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Env has the dependencies that all sections share. See console.Config for their meaning.
+// Env holds the dependencies that all sections share. See console.Config for their meaning.
 type Env struct {
 	NodeID string
 	Views  interface {
@@ -65,9 +65,10 @@ type SignIns interface {
 
 // Section is a group of related pages. All of its routes and downloads require a session.
 type Section struct {
-	Files     embed.FS // templates/NAME.html, and templates/NAME.js, which is served as /NAME.js
-	Routes    []Route
-	Downloads map[string]func(*Request) // by http.ServeMux pattern; these write their own responses
+	Files  embed.FS // templates/NAME.html, and templates/NAME.js, which is served as /NAME.js
+	Routes []Route
+	// Downloads maps http.ServeMux patterns to handlers that write their own responses.
+	Downloads map[string]func(*Request)
 }
 
 // Route is one page of a section.

@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// NewRequest returns an owner's GET request in a mesh that has the given nodes and no configuration. The
-// leader answers GetStatus with status, and other calls with empty responses.
+// NewRequest returns a GET request from an owner, in a mesh that has the given nodes and no configuration.
+// The fake leader responds to GetStatus with status, and to other calls with empty responses.
 func NewRequest(target string, nodes map[string]*keyring.Node, status *iapmeshv1.Status) *web.Request {
 	return &web.Request{
 		Request: httptest.NewRequestWithContext(context.Background(), "GET", target, nil),
