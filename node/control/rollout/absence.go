@@ -9,11 +9,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lateReturnFor is how long a return after more than seven days is a warning: over a weekend.
+// lateReturnFor is how long the warning lasts when a node returns after more than seven days offline. It is
+// long enough to cover a weekend.
 const lateReturnFor = 3 * 24 * time.Hour
 
-// lateReturns warns of nodes that only their key has kept from leaving. Each has proved its own key, as a
-// thief with its disk can.
+// lateReturns warns about nodes that returned after so long that only their provisioning key kept them from
+// being removed. Each node authenticated with its private key, but so could a thief who has its disk.
 func (t *Tracker) lateReturns(v *state.View) []*iapmeshv1.Warning {
 	var nodes []*keyring.Node
 	var last *keyring.Node
@@ -27,9 +28,11 @@ func (t *Tracker) lateReturns(v *state.View) []*iapmeshv1.Warning {
 			}
 		}
 	}
+
 	if last == nil {
 		return nil
 	}
+
 	return []*iapmeshv1.Warning{{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_RETURNED_NODES, Subject: last.ID, Objects: nodeRefs(nodes),
 		Since: state.Stamp(last.StateSince), Command: "iapmesh describe node " + last.Name,

@@ -20,7 +20,7 @@ const maxAffectedRoutes = 200_000
 type impact struct {
 	*Tracker
 	view      *state.View
-	lost      map[string][]string // see ways.lostRoutes
+	lost      map[string][]string // see topology.lostRoutes
 	reachable []string            // the route selectors of the proxies that users can connect to
 	cache     map[proxyFault][]string
 }
@@ -49,8 +49,8 @@ func (t *Tracker) addAffectedRoutes(v *state.View, warnings []*iapmeshv1.Warning
 	}
 }
 
-// of returns the routes that a warning affects. Clients fail over from a proxy that they cannot connect to,
-// so it affects only routes without another proxy. A proxy that responds with errors affects all its routes.
+// of returns the routes that a warning affects. An unreachable proxy affects only the routes that have no
+// other proxy, because clients fail over. A proxy that responds with errors affects all of its routes.
 func (im *impact) of(w *iapmeshv1.Warning) []string {
 	all := func(*resource.Route) bool { return true }
 

@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Register serves ClusterService. members are the nodes as this node's gossip sees them.
+// Register registers ClusterService with r. The members function returns this node's gossip membership list.
 func (t *Tracker) Register(r grpc.ServiceRegistrar, members func() []*iapmeshv1.Member) {
 	iapmeshv1.RegisterClusterServiceServer(r, &server{Tracker: t, members: members})
 }
@@ -35,7 +35,7 @@ func (s *server) GetStatus(
 	return &iapmeshv1.GetStatusResponse{Status: status}, nil
 }
 
-// status answers as the leader if this node leads, and otherwise as a follower.
+// status returns the leader's status if this node is the leader, and a follower's status otherwise.
 func (s *server) status(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
 	status, err := s.StatusFor(ctx, req)
 	if notLeader, ok := errors.AsType[*txn.NotLeaderError](err); ok && s.FollowerStatus != nil {
@@ -44,7 +44,7 @@ func (s *server) status(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*
 	return status, err
 }
 
-// minInterval bounds how often a watcher gets the status.
+// minInterval is the minimum time between two updates to a watcher.
 const minInterval = 200 * time.Millisecond
 
 // WatchStatus implements ClusterService.
@@ -68,7 +68,7 @@ func (s *server) WatchStatus(
 	return ctx.Err()
 }
 
-// ListMembers implements ClusterService: every node answers with what its own gossip says.
+// ListMembers implements ClusterService. Any node can respond, using its own gossip membership list.
 func (s *server) ListMembers(
 	ctx context.Context, _ *iapmeshv1.ListMembersRequest,
 ) (*iapmeshv1.ListMembersResponse, error) {

@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// HearAuditLogEnd notes how far a node says that its audit log reaches. An end that is nil or impossible
-// means that the node runs, and does not say. Unlike Set, it does not make the node count as live.
+// HearAuditLogEnd records the end of a node's audit log, as reported by that node. A nil or invalid end means
+// that the node is running but its log position is unknown. Unlike Set, it does not mark the node as live.
 func (r *Reports) HearAuditLogEnd(node string, said *iapmeshv1.AuditLogEnd) {
 	end := keyring.AuditLogEnd{At: r.now()}
 	_, err := audit.ParseRun(said.GetRun())
@@ -19,14 +19,15 @@ func (r *Reports) HearAuditLogEnd(node string, said *iapmeshv1.AuditLogEnd) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.ends[node].Closed != end.Closed { // the next leader must know of a shutdown, and of a restart
+	if r.ends[node].Closed != end.Closed { // the next leader must learn of shutdowns and restarts
 		r.heard.News++
 		r.notify()
 	}
 	r.ends[node] = end
 }
 
-// auditLogEnd is what a node has said last, unless that was before a time.
+// auditLogEnd returns the log end that a node last reported. It returns false if the node has reported none
+// at or after since.
 func (r *Reports) auditLogEnd(node string, since time.Time) (keyring.AuditLogEnd, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -34,15 +35,16 @@ func (r *Reports) auditLogEnd(node string, since time.Time) (keyring.AuditLogEnd
 	return end, ok && !end.At.Before(since)
 }
 
-// AuditLogEnd is the newest that the leader knows of the end of a node's audit log: what the node has told
-// this leader, or else what its record says.
+// AuditLogEnd returns the latest known end of a node's audit log. It uses the node's last report to this
+// leader, and falls back to the node's record.
 func (t *Tracker) AuditLogEnd(n *keyring.Node) keyring.AuditLogEnd {
-	_, since := t.Leading() // another leader may have heard more than this one did in an earlier term
+	// Ignore reports from an earlier term, because another leader may have received newer ones.
+	_, since := t.Leading()
 	heard, ok := t.Reports.auditLogEnd(n.ID, since)
 	switch {
 	case !ok:
 		return n.AuditLogEnd
-	case heard.Run == "": // it went back to an older release: the record is only a lower bound
+	case heard.Run == "": // downgraded to an older release, so the record is only a lower bound
 		known := n.AuditLogEnd
 		known.Closed = false
 		return known
@@ -50,7 +52,7 @@ func (t *Tracker) AuditLogEnd(n *keyring.Node) keyring.AuditLogEnd {
 	return heard
 }
 
-// NodeWithEnd is a node as the API shows it, with AuditLogEnd.
+// NodeWithEnd converts a node to its API form, with the log end that AuditLogEnd returns.
 func (t *Tracker) NodeWithEnd(n *keyring.Node) *iapmeshv1.Node {
 	newest := *n
 	newest.AuditLogEnd = t.AuditLogEnd(n)

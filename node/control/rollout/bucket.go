@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// bucketWarnings are about aggregators that have trouble with their object storage.
+// bucketWarnings returns warnings for aggregators that have a problem with their object storage.
 func (t *Tracker) bucketWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		if f := report.GetBucketTrouble(); f != nil && n.HasRole(keyring.RoleAggregator) {

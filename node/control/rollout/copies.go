@@ -11,16 +11,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// copyWarnings are about aggregators whose records no other one copies. A single aggregator gets none: that
-// is a choice, and a warning that never ends hides the others.
+// copyWarnings returns warnings for aggregators whose records no other aggregator replicates. A mesh with a
+// single aggregator gets no warning: that setup is deliberate, and a permanent warning would hide other
+// warnings.
 func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	aggregators := slices.DeleteFunc(v.Keyring.NodesByRegion(), func(n *keyring.Node) bool {
 		return !n.Trusted() || !n.HasRole(keyring.RoleAggregator)
 	})
+
 	for _, holder := range aggregators {
 		if !t.runsAggregator(holder) {
 			continue
 		}
+
 		var first *iapmeshv1.Warning
 		for _, other := range aggregators {
 			if other == holder {
@@ -32,6 +35,7 @@ func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 				break
 			}
 		}
+
 		if first != nil {
 			out = append(out, first)
 		}
@@ -39,24 +43,26 @@ func (t *Tracker) copyWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// runsAggregator reports whether a node that has the role is up, and has it in its node.yaml.
+// runsAggregator reports whether a node is live and has the aggregator role in its node.yaml.
 func (t *Tracker) runsAggregator(n *keyring.Node) bool {
 	report, _ := t.Reports.Get(n.ID)
 	return t.Reports.Live(n.ID) && slices.Contains(report.GetRoles(), iapmeshv1.Role_ROLE_AGGREGATOR)
 }
 
-// notCopying warns that the other aggregator lacks records of the holder; nil: it has them. Of one that is
-// down, the holder knows for how long: it has been unable to copy from there.
+// notCopying returns a warning if the aggregator other lacks records from holder, and nil otherwise. If other
+// is down, it uses holder's report instead, which shows how long holder has been unable to copy from other.
 func (t *Tracker) notCopying(v *state.View, holder, other *keyring.Node) *iapmeshv1.Warning {
 	reporter, about, up := holder, other, t.runsAggregator(other)
 	if up {
 		reporter, about = other, holder
 	}
+
 	report, _ := t.Reports.Get(reporter.ID)
 	for _, u := range report.GetUncopiedAggregators() {
 		if u.NodeId != about.ID {
 			continue
 		}
+
 		why := "is down"
 		if up && u.Error == "" {
 			why = "is still copying them"
@@ -65,6 +71,7 @@ func (t *Tracker) notCopying(v *state.View, holder, other *keyring.Node) *iapmes
 		} else if t.newWitnesses(v).verdict(other) == nodeCutOff {
 			why = "is running, but cut off"
 		}
+
 		return &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT_COPIES, Subject: holder.ID,
 			Objects: diag.Node.Refs(other.ID),
 			Since:   u.Since, Text: fmt.Sprintf("audit records on %s are not replicated: aggregator %s %s",

@@ -17,7 +17,7 @@ const (
 	slowGossipSettles = 2 * gossipSettles
 )
 
-// verdict is what gossip says about a node that does not report to the leader.
+// verdict is what gossip indicates about a node that does not report to the leader.
 type verdict int
 
 const (
@@ -26,9 +26,9 @@ const (
 	nodeCutOff                // gossip has kept seeing the node, so it is running
 )
 
-// witnesses tells nodes that are cut off from nodes that have stopped. The leader's own gossip covers only
-// its region, so it relies on reports: each node lists the peers that are missing from its gossip, and
-// therefore sees the others. A witnesses value serves one request, and is not safe for concurrent use.
+// witnesses distinguishes nodes that are cut off from nodes that have stopped. The leader's own gossip covers
+// only its region, so it relies on reports: each node lists the peers that are missing from its gossip, which
+// implies that it sees the others. A witnesses value serves one request, and is not safe for concurrent use.
 type witnesses struct {
 	*Tracker
 	view   *state.View
@@ -38,14 +38,15 @@ type witnesses struct {
 // witness is a node that reports to the leader and takes part in gossip.
 type witness struct {
 	node   *keyring.Node
-	missed []*keyring.Node // nil for a node that the leader does not know
+	missed []*keyring.Node // an element is nil if the leader does not know the node
 }
 
 func (t *Tracker) newWitnesses(v *state.View) *witnesses {
 	return &witnesses{Tracker: t, view: v, byPool: map[string][]witness{}}
 }
 
-// verdict asks the node's region. For a control node that has no witness there, it asks the control nodes.
+// verdict consults the witnesses in the node's region. For a control node that has no witness there, it
+// consults the other control nodes.
 func (ws *witnesses) verdict(n *keyring.Node) verdict {
 	if n.ID == ws.NodeID || n.Addresses.Gossip == "" || ws.Reports.Live(n.ID) {
 		return noEvidence
@@ -72,7 +73,7 @@ func (ws *witnesses) verdict(n *keyring.Node) verdict {
 	_, leading := ws.Leading()
 	silence := min(ws.since(report.At), ws.since(leading), ws.since(n.StateSince))
 	switch shutDown := ws.AuditLogEnd(n).Closed; {
-	case shutDown && silence < slowGossipSettles: // only later does gossip prove that it has started again
+	case shutDown && silence < slowGossipSettles: // too early for gossip to prove a restart
 		return noEvidence
 	case silence < settles:
 		return undecided
@@ -114,8 +115,8 @@ func (ws *witnesses) in(pool string) []witness {
 	return found
 }
 
-// listsGaps reports whether a node's report is sure to list the peers that are missing from its gossip.
-// Releases before 0.4 list none, and can be recognized by the missing end of the audit log.
+// listsGaps reports whether a node's report is guaranteed to list the peers that are missing from its gossip.
+// Releases before 0.4 list none, and are recognized by their reports having no audit log end.
 func listsGaps(n *keyring.Node, report Report) bool {
 	return n.Addresses.Gossip != "" && !n.Private && report.GetAuditLogEnd() != nil &&
 		report.GetProblem() == "" && len(report.GetWarnings()) < health.MaxReported
@@ -135,7 +136,7 @@ func (w witness) covers(n *keyring.Node) bool {
 	return last != nil && n.CertExpiresAt.After(last.CertExpiresAt)
 }
 
-// noteUndecided qualifies the warning that a node is down, during the seconds in which gossip cannot tell.
+// noteUndecided adds a caveat to node-down warnings during the few seconds before gossip can confirm them.
 func (ws *witnesses) noteUndecided(warnings []*iapmeshv1.Warning) {
 	for _, w := range warnings {
 		n := ws.view.Keyring.Nodes[w.Subject]

@@ -12,16 +12,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// unconnectedFor is how long a proxy that dials out may lack a connection before there is a warning. A node
-// that is down has a warning of its own before that.
+// unconnectedFor is how long a dial-out proxy may be disconnected before a warning is raised. It is long
+// enough that a node that is down gets its own warning first.
 const unconnectedFor = keyring.LiveWithin + 5*time.Second
 
-// dialOutWarnings are about proxies behind NAT that a node which runs reaches neither itself nor by a relay.
+// dialOutWarnings returns warnings for proxies behind NAT that a running node cannot reach, either directly
+// or through a relay.
 func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		if !n.Addresses.DialOut {
 			continue
 		}
+
 		var first *iapmeshv1.DialOutLink
 		var to []*keyring.Node
 		for _, l := range report.GetDialOut().GetLinks() {
@@ -35,6 +37,7 @@ func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 				first = l
 			}
 		}
+
 		if first != nil {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_DIAL_OUT, Subject: n.ID, Since: first.Since,
@@ -46,7 +49,8 @@ func (t *Tracker) dialOutWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// nameClosedEntrance adds the cause to the warning of a proxy that is down since its entrance is off.
+// nameClosedEntrance adds the cause to the warning for a proxy that is down because the tunnel endpoint is
+// disabled.
 func (t *Tracker) nameClosedEntrance(v *state.View, warnings []*iapmeshv1.Warning) {
 	if s := v.Config.Settings; s != nil && s.Entrance != "" {
 		return
@@ -61,7 +65,7 @@ func (t *Tracker) nameClosedEntrance(v *state.View, warnings []*iapmeshv1.Warnin
 	}
 }
 
-// clipDialOut shortens a report, so that a node cannot fill the leader's memory.
+// clipDialOut truncates a dial-out report, so that a node cannot exhaust the leader's memory.
 func clipDialOut(r *iapmeshv1.DialOutReport) {
 	if r == nil {
 		return

@@ -15,12 +15,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// advertised is an address that must lead to a single node. Proxy addresses are exempt, because a load
+// advertised is an address that must be unique to one node. Proxy addresses are exempt, because a load
 // balancer may serve several proxies.
 type advertised struct{ field, address string }
 
-// duplicateAddressWarnings are about running nodes that advertise the same mesh or gossip address. There is
-// one warning for each region, and one for duplicates between regions.
+// duplicateAddressWarnings returns warnings for running nodes that advertise the same mesh or gossip address.
+// There is one warning for each region, and one for duplicates between regions.
 func (t *Tracker) duplicateAddressWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	shared := t.sharedAddresses(v)
 	causes, nodes := map[string][]string{}, map[string][]*keyring.Node{}
@@ -45,8 +45,8 @@ func (t *Tracker) duplicateAddressWarnings(v *state.View) (out []*iapmeshv1.Warn
 	return out
 }
 
-// sharedAddresses returns the addresses that several running nodes report. A node counts once it has settled:
-// by then, a node whose address it has taken over is no longer live.
+// sharedAddresses returns the addresses that several running nodes report. It ignores nodes that started
+// recently, because a node whose address they took over may still appear live.
 func (t *Tracker) sharedAddresses(v *state.View) map[advertised][]*keyring.Node {
 	all := map[advertised][]*keyring.Node{}
 	for n, report := range t.liveReports(v.Keyring.NodesByRegion()) {

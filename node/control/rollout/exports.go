@@ -16,8 +16,8 @@ import (
 // Each aggregator exports only the audit records that it received directly from nodes, so a SIEM has the
 // whole log only if every aggregator's export works. See docs/decisions/0136.
 
-// HearFinal keeps the end of the audit log and the state of the exports from the report that a node sends
-// after it has stopped. Unlike Set, it does not make the node count as live.
+// HearFinal stores the audit log end and the export status from the final report that a node sends on
+// shutdown. Unlike Set, it does not mark the node as live.
 func (r *Reports) HearFinal(node string, report *iapmeshv1.NodeReport) {
 	r.HearAuditLogEnd(node, report.GetAuditLogEnd())
 	if report.GetAuditExports() == nil {
@@ -50,7 +50,8 @@ type exportingNode struct {
 	running bool
 }
 
-// exports is nil if the aggregator has not reported to this leader, or runs release 0.6 or earlier.
+// exports returns the aggregator's reported exports. It returns nil if the aggregator has not reported to
+// this leader, or runs release 0.6 or earlier.
 func (a exportingNode) exports() *iapmeshv1.AuditExports { return a.report.GetAuditExports() }
 
 func (a exportingNode) exportNames() (names []string) {
@@ -60,8 +61,9 @@ func (a exportingNode) exportNames() (names []string) {
 	return names
 }
 
-// exportingNodes lists the aggregators that have not left the mesh. One that is down or quarantined still
-// shows which exports the mesh needs, and its nodes are sending their records to the others.
+// exportingNodes lists the aggregators that have not left the mesh. It includes aggregators that are down or
+// quarantined, because they still show which exports the mesh needs while their nodes send records to other
+// aggregators.
 func (t *Tracker) exportingNodes(v *state.View) (all []exportingNode) {
 	for _, n := range v.Keyring.Nodes {
 		if !n.HasRole(keyring.RoleAggregator) || n.State.Final() {
@@ -103,7 +105,7 @@ func namesNotIn(names, other []string) []string {
 	return slices.DeleteFunc(slices.Clone(names), func(name string) bool { return slices.Contains(other, name) })
 }
 
-// exportsText is "the audit export siem" or "the audit exports siem, archive".
+// exportsText formats export names as "the audit export siem" or "the audit exports siem, archive".
 func exportsText(names []string) string {
 	if len(names) == 1 {
 		return "the audit export " + names[0]
@@ -154,8 +156,8 @@ func stalledExportWarning(n *keyring.Node, e *iapmeshv1.AuditExport) *iapmeshv1.
 		Code: diag.WarnAuditExportStalled, Subject: n.ID, Since: e.StalledSince, Text: text}
 }
 
-// ExportFindings says what the audit exports lose if these nodes leave the mesh permanently. v is the view
-// before they leave. Nodes that are not aggregators, or have already left, have no findings.
+// ExportFindings describes what the audit exports would lose if the given nodes left the mesh permanently. v
+// is the view before they leave. Nodes that are not aggregators, or have already left, have no findings.
 func (t *Tracker) ExportFindings(v *state.View, leaving ...string) (out []*iapmeshv1.Finding) {
 	all := t.exportingNodes(v)
 	leaves := func(a exportingNode) bool { return slices.Contains(leaving, a.ID) }
@@ -171,7 +173,8 @@ func (t *Tracker) ExportFindings(v *state.View, leaving ...string) (out []*iapme
 			continue
 		}
 
-		// Status can warn of a missing export only while an aggregator has it, so this is the last chance.
+		// Status can warn of a missing export only while some aggregator has it, so this is the last chance to
+		// report it.
 		missing, model := a.missingExports(all)
 		if still, _ := a.missingExports(staying); missing != nil && still == nil {
 			out = append(out, finding.New(diag.FindingExportEnds, fmt.Sprintf("without aggregator %s, nothing "+
@@ -197,7 +200,7 @@ func (t *Tracker) unexported(a exportingNode, all []exportingNode) (causes []str
 		causes = append(causes, "lacks "+exportsText(missing)+", so the records that it received are missing there")
 	}
 
-	// A final report counts only if the node has not run again since, possibly under another leader.
+	// A final report is valid only if the node has not run again since, possibly under another leader.
 	end := a.report.GetAuditLogEnd()
 	current := a.running || end.GetClosed() && end.GetRun() == t.AuditLogEnd(a.Node).Run
 	for _, e := range a.exports().Exports {

@@ -14,17 +14,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gossipSettles is how long two nodes that run may miss each other. One that has stopped counts as down
-// before that, and one that has started has tried its peers.
+// gossipSettles is how long two running nodes may fail to see each other in gossip before a warning is
+// raised. By then, a stopped node is considered down, and a newly started node has contacted its peers.
 const gossipSettles = keyring.LiveWithin + 5*time.Second
 
-// betweenRegions is the subject of a warning about the gossip of control nodes.
+// betweenRegions is the subject of warnings about cross-region gossip between control nodes.
 const betweenRegions = "the mesh"
 
-// gossipGap has the nodes of one pool between which gossip fails. missing[i] does not see missed[i].
+// gossipGap describes the gossip failures in one pool. The nodes in without have gossip disabled, and
+// missing[i] does not see missed[i].
 type gossipGap struct{ without, missing, missed []*keyring.Node }
 
-// gossipWarnings are about nodes that report to the leader, but miss each other in gossip.
+// gossipWarnings returns warnings for nodes that report to the leader but cannot see each other in gossip.
 func (t *Tracker) gossipWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	gaps := map[string]gossipGap{}
 	for _, n := range v.Keyring.TrustedNodes() {
@@ -35,10 +36,12 @@ func (t *Tracker) gossipWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 				!t.Reports.Live(n.ID) || !t.Reports.Live(peer.ID) {
 				continue
 			}
+
 			pool := n.Region
 			if peer.Region != n.Region {
 				pool = betweenRegions
 			}
+
 			gap := gaps[pool]
 			switch {
 			case n.Addresses.Gossip == "":
@@ -51,6 +54,7 @@ func (t *Tracker) gossipWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 			gaps[pool] = gap
 		}
 	}
+
 	for _, pool := range slices.Sorted(maps.Keys(gaps)) {
 		out = append(out, gaps[pool].warnings(pool)...)
 	}
@@ -98,9 +102,9 @@ func (g gossipGap) warnings(pool string) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// atFault returns the nodes that fail with the most peers, as many as it takes to explain every failure. An
-// isolated node fails with all of its peers, while each peer fails only with that node. The result is empty
-// if no node stands out, as in a pool of two.
+// atFault returns the nodes that fail with the most peers, and only as many as are needed to explain every
+// failure. An isolated node fails with all of its peers, while each peer fails only with that node. The
+// result is empty if no node stands out, as in a pool of two.
 func (g gossipGap) atFault() (faulty []*keyring.Node) {
 	peers := map[*keyring.Node]int{}
 	counted := map[[2]*keyring.Node]bool{}
@@ -112,7 +116,7 @@ func (g gossipGap) atFault() (faulty []*keyring.Node) {
 		}
 	}
 
-	// Each failure is blamed on the end with more failures.
+	// Blame each failed pair on the node with more failures.
 	threshold := math.MaxInt
 	for pair := range counted {
 		threshold = min(threshold, max(peers[pair[0]], peers[pair[1]]))

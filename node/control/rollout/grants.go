@@ -11,8 +11,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RoleMismatch says that only one of a node's record and its node.yaml has the role aggregator, and which
-// command ends that, if any does. The text is empty if they agree.
+// RoleMismatch checks whether a node's record and its node.yaml disagree about the aggregator role. It
+// returns a description of the mismatch and the command that fixes it, if there is one. The text is empty if
+// they agree.
 func RoleMismatch(n *keyring.Node, configured []keyring.Role) (text, command string) {
 	granted, runs := n.HasRole(keyring.RoleAggregator), slices.Contains(configured, keyring.RoleAggregator)
 	switch {
@@ -27,7 +28,7 @@ func RoleMismatch(n *keyring.Node, configured []keyring.Role) (text, command str
 	return "", ""
 }
 
-// roleWarnings are about nodes that are halfway to the role aggregator.
+// roleWarnings returns warnings for nodes whose record and node.yaml disagree about the aggregator role.
 func (t *Tracker) roleWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		if len(report.GetRoles()) == 0 {
@@ -41,11 +42,12 @@ func (t *Tracker) roleWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// recoveryShownFor is long enough for a weekend. Nobody can end the warning earlier, because the new owner
-// could do that, too.
+// recoveryShownFor is how long the warning about a recovered owner lasts. It covers a weekend. The warning
+// cannot be dismissed earlier, because the new owner could then dismiss it too.
 const recoveryShownFor = 72 * time.Hour
 
-// recoveredOwnerWarnings are about owners whom no administrator has issued.
+// recoveredOwnerWarnings returns warnings for owners that were created with a control node's keys rather than
+// by an administrator.
 func (t *Tracker) recoveredOwnerWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, a := range v.Keyring.Admins {
 		node, until := a.RecoveredOn(), a.CreatedAt.Add(recoveryShownFor)

@@ -9,25 +9,25 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// overdueAfter is how long after its key's leave_after a silent proxy is still expected to leave.
+// overdueAfter is how long past its key's leave_after a silent proxy is still expected to leave.
 const overdueAfter = time.Minute
 
-// scaledIn reports whether a proxy has shut down cleanly, and is going to leave by its key's leave_after.
-// That is only its last report: it may have started again without reaching the leader.
+// scaledIn reports whether a proxy has shut down cleanly and will be removed after its key's leave_after. The
+// result is based only on the last report, so the proxy may have restarted without reaching the leader.
 func (t *Tracker) scaledIn(v *state.View, n *keyring.Node) bool {
 	return n.Trusted() && v.Keyring.LeaveAfter(n) != 0 && t.AuditLogEnd(n).Closed
 }
 
-// scaledToZero reports whether all proxies of a region are scaledIn.
+// scaledToZero reports whether all proxies in a region have been scaled in.
 func (t *Tracker) scaledToZero(v *state.View, region string) bool {
 	return !slices.ContainsFunc(v.Keyring.NodesIn(region), func(n *keyring.Node) bool {
 		return n.HasRole(keyring.RoleProxy) && !n.State.Final() && !t.scaledIn(v, n)
 	})
 }
 
-// withoutLeavingProxies drops the warning that a proxy is down while it is on its way to leave by its key's
-// rule: that is how autoscaling works. It stays if the proxy has vanished and its region is down, or is only
-// cut off, and returns if the proxy does not leave.
+// withoutLeavingProxies drops the node-down warnings of proxies that are waiting to be removed by their key's
+// leave_after, which is normal with autoscaling. It keeps the warning if the proxy is only cut off, if it is
+// overdue to leave, or if it did not shut down cleanly and its region is down.
 func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning) []*iapmeshv1.Warning {
 	regionIsDown := map[string]bool{}
 	for _, w := range all {
@@ -38,6 +38,7 @@ func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning)
 			}
 		}
 	}
+
 	_, leadingSince := t.Leading()
 	return slices.DeleteFunc(all, func(w *iapmeshv1.Warning) bool {
 		n := v.Keyring.Nodes[w.Subject]
@@ -45,6 +46,7 @@ func (t *Tracker) withoutLeavingProxies(v *state.View, all []*iapmeshv1.Warning)
 			regionIsDown[n.Region] && !t.scaledIn(v, n) {
 			return false
 		}
+
 		heard := leadingSince
 		if report, _ := t.Reports.Get(n.ID); report.At.After(heard) {
 			heard = report.At

@@ -8,8 +8,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CheckedLostCommits returns the record of lost commits, or nil. A denial in it has a problem exactly if the
-// committed state does not enforce the denial now, whatever was recorded when it was recovered.
+// CheckedLostCommits returns the record of lost commits, or nil. A denial in the record has Problem set if
+// and only if the committed state does not currently enforce it, regardless of what was recorded when it was
+// recovered.
 func (t *Tracker) CheckedLostCommits(ctx context.Context) (*iapmeshv1.LostCommits, error) {
 	lost, err := t.LostCommits(ctx)
 	if err != nil || lost == nil {

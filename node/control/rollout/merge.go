@@ -18,7 +18,8 @@ import (
 // text, and the objects of all nodes.
 type reportMerger map[problemKey]*sharedWarning
 
-// problemKey includes the secret, because one route may lack several.
+// problemKey identifies a reported problem. It includes the secret, because one route may lack several
+// secrets.
 type problemKey struct {
 	kind                  iapmeshv1.WarningKind
 	code, subject, secret string
@@ -30,7 +31,8 @@ type sharedWarning struct {
 	listed map[string]bool // the set of Objects
 }
 
-// add takes ownership of w, but does not modify its slice of objects. Add a node's warnings consecutively.
+// add merges a node's warning into m. It takes ownership of w, but does not modify the slice w.Objects. The
+// caller must add a node's warnings consecutively.
 func (m reportMerger) add(v *state.View, by *keyring.Node, w *iapmeshv1.Warning) {
 	key, objects := problemKey{kind: w.Kind, code: w.Code, subject: w.Subject}, w.Objects
 	if w.Code == diag.WarnRouteSecret {

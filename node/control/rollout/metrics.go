@@ -10,10 +10,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// scrapeWait is how long a scrape waits for the engine.
+// scrapeWait is how long a metrics scrape waits for the storage engine.
 const scrapeWait = 3 * time.Second
 
-// warningMetric is the list of warnings, for alerts.
+// warningMetric is a Prometheus collector that exports the current warnings for alerting.
 type warningMetric struct {
 	tracker *Tracker
 	desc    *prometheus.Desc
@@ -32,9 +32,10 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeout(context.Background(), scrapeWait)
 	defer cancel()
 	c, status, err := m.tracker.unmergedStatus(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
-	if err != nil { // this node does not lead
+	if err != nil { // this node is not the leader
 		return
 	}
+
 	counts := map[[3]string]float64{}
 	for _, w := range c.mergeWarnings(status.Warnings, &iapmeshv1.GetStatusRequest{OmitGone: true}) {
 		severity := "warning"
@@ -47,6 +48,7 @@ func (m warningMetric) Collect(ch chan<- prometheus.Metric) {
 		}
 		counts[[3]string{health.KindName(w.Kind), subject, severity}] += float64(max(w.Count, 1))
 	}
+
 	for labels, count := range counts {
 		ch <- prometheus.MustNewConstMetric(m.desc, prometheus.GaugeValue, count, labels[:]...)
 	}

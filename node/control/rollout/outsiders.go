@@ -14,8 +14,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// outsiders tracks the nodes that may run but cannot send reports: quarantined and revoked nodes, and nodes
-// without a record. Each counts as serving until it has said, in a signed request, that it has stopped.
+// outsiders tracks the nodes that may be running but cannot send reports: quarantined and revoked nodes, and
+// nodes without a record. Each is assumed to be serving until it confirms in a signed request that it has
+// stopped.
 type outsiders struct {
 	mu sync.Mutex
 	// stopped maps a node to the time of the quarantine or revocation that it has confirmed.
@@ -31,17 +32,19 @@ type unknownNode struct {
 
 const (
 	maxUnknownNodes = 10_000 // further nodes are told to stop, but not listed
-	// How long an unknown node is named after its last request.
+	// An unknown node stays listed for this long after its last request.
 	unknownStoppedFor = 2 * time.Minute
 	unknownServingFor = time.Hour
-	// revokedServingFor is how long a revoked proxy is named. It exits, so it cannot confirm to a later leader.
+	// revokedServingFor is how long a revoked proxy stays listed. The proxy exits, so it cannot confirm to a
+	// later leader that it has stopped.
 	revokedServingFor = time.Hour
-	// leftBehindServingFor is how long a control node is named after a restore has replaced it.
+	// leftBehindServingFor is how long a control node stays listed after a restore has replaced it.
 	leftBehindServingFor = 7 * 24 * time.Hour
 )
 
-// mayServeAfterLeaving reports whether a proxy was removed without its knowledge: by its key's rule, or by a
-// restore into a new engine. Old control nodes serve again if a majority of them comes back.
+// mayServeAfterLeaving reports whether a proxy may still be serving because it was removed without its
+// knowledge, either by its key's leave_after or by a restore into a new engine. The old control nodes serve
+// again if a majority of them comes back.
 func mayServeAfterLeaving(n *keyring.Node, now time.Time) bool {
 	return n.MayStillServe(now) ||
 		leftBehind(n) && n.HasRole(keyring.RoleProxy) && now.Sub(n.StateSince) < leftBehindServingFor
@@ -49,8 +52,8 @@ func mayServeAfterLeaving(n *keyring.Node, now time.Time) bool {
 
 func leftBehind(n *keyring.Node) bool { return n.State == keyring.NodeLeft && !n.LeftInOrder() }
 
-// HearStatus notes whether a node that cannot send reports has stopped serving. n is its record or,
-// with an empty state, describes a node without a record. The caller has authenticated the node.
+// HearStatus records whether a node that cannot send reports has stopped serving. n is the node's record, or
+// has an empty State if the node has no record. The caller must have authenticated the node.
 func (t *Tracker) HearStatus(n *keyring.Node, stopped bool) {
 	o := &t.outsiders
 	o.mu.Lock()
@@ -69,8 +72,8 @@ func (t *Tracker) HearStatus(n *keyring.Node, stopped bool) {
 	}
 }
 
-// UnknownNode returns the id, name, region and key of a node without a record that HearStatus has been told
-// about, or nil.
+// UnknownNode returns the ID, name, region and key of a node that has no record but was passed to HearStatus.
+// It returns nil if there is no such node.
 func (t *Tracker) UnknownNode(id string) *keyring.Node {
 	t.outsiders.mu.Lock()
 	defer t.outsiders.mu.Unlock()
@@ -86,7 +89,7 @@ func (t *Tracker) hasStopped(n *keyring.Node) bool {
 	return ok && !n.Trusted() && since.Equal(n.StateSince)
 }
 
-// unknownNodes returns the nodes without a record that have connected lately, and forgets the others.
+// unknownNodes returns the recently connected nodes that have no record, and drops stale entries.
 func (t *Tracker) unknownNodes(v *state.View) (serving, stopped []*keyring.Node) {
 	o, now := &t.outsiders, t.Now()
 	o.mu.Lock()
@@ -119,12 +122,13 @@ func (t *Tracker) servingOutsiders(v *state.View) []*keyring.Node {
 	return out
 }
 
-// shutDown reports whether an unconfirmed node with this record, which may be nil, shut down cleanly.
+// shutDown reports whether an unconfirmed node shut down cleanly. n is the node's record, and may be nil.
 func shutDown(n *keyring.Node) bool {
 	return n != nil && (n.Trusted() || n.LeftByRule() && n.AuditLogEnd.Closed)
 }
 
-// whyUnconfirmed is NodeBehind.Problem for an unconfirmed node with this record, which may be nil.
+// whyUnconfirmed returns the NodeBehind.Problem text for an unconfirmed node. n is the node's record, and may
+// be nil.
 func whyUnconfirmed(n *keyring.Node) string {
 	switch {
 	case n == nil:
@@ -139,7 +143,8 @@ func whyUnconfirmed(n *keyring.Node) string {
 	return ""
 }
 
-// unknownWarnings has one warning for the unknown nodes that may serve, and one for those that have stopped.
+// unknownWarnings returns one warning for the unknown nodes that may still be serving, and one for the
+// unknown nodes that have stopped.
 func (t *Tracker) unknownWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	warn := func(nodes []*keyring.Node, text string) {
 		if len(nodes) == 0 {

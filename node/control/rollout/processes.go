@@ -12,10 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/txn"
 )
 
-// Processes lets only one process report for each node. If a data directory or a virtual machine was
-// copied, two processes have the keys of one node, and the first one is kept.
+// Processes ensures that only one process reports for each node. If a data directory or a virtual machine is
+// copied, two processes share one node's keys. The first process is kept and the second is refused.
 type Processes struct {
-	silence time.Duration // after which the first one counts as gone
+	silence time.Duration // timeout after which the first process is considered gone
 	now     func() time.Time
 
 	mu    sync.Mutex
@@ -24,28 +24,28 @@ type Processes struct {
 	refreshed rate.Sometimes
 }
 
-// holderSilence is how long a process may take to report after a prompt. One of 0.3 takes no prompts, and
-// reports three times meanwhile.
+// holderSilence is how long a process may take to report after a prompt. A process of release 0.3 ignores
+// prompts, but reports three times in this period.
 const holderSilence = 3500 * time.Millisecond
 
 // Process is the report stream of the process that reports for a node.
 type Process struct {
 	Address string
 	Since   time.Time
-	started time.Time // the process, by its own clock
+	started time.Time // process start time, by its own clock
 
-	prompt  chan struct{} // has room for one
-	heard   chan struct{} // closed and replaced at each report; guarded by holders.mu
-	ended   chan struct{} // closed when the stream has ended, or another one has taken its place
-	over    bool          // ended is closed; guarded by holders.mu
-	refused string        // the address of the last process that was refused; guarded by holders.mu
-	at      time.Time     // when; guarded by holders.mu
+	prompt  chan struct{} // buffered with capacity 1
+	heard   chan struct{} // closed and replaced on each report; guarded by Processes.mu
+	ended   chan struct{} // closed when the stream ends or is replaced
+	over    bool          // whether ended is closed; guarded by Processes.mu
+	refused string        // address of the last refused process; guarded by Processes.mu
+	at      time.Time     // time of the last refusal; guarded by Processes.mu
 }
 
-// SecondProcessError refuses a process because another one speaks for the same node.
+// SecondProcessError is returned when another process is already reporting for the same node.
 type SecondProcessError struct {
-	Address string    // where the first one calls from
-	Since   time.Time // since when this leader has heard it
+	Address string    // address of the first process
+	Since   time.Time // when the first process connected to this leader
 }
 
 func (e *SecondProcessError) Error() string {
@@ -54,18 +54,18 @@ func (e *SecondProcessError) Error() string {
 		"of the two processes; each additional machine must join with its own key"
 }
 
-// Unwrap gives the kind.
+// Unwrap returns an error of kind Conflict.
 func (e *SecondProcessError) Unwrap() error {
 	return fault.New(fault.Conflict, "another process is running as this node")
 }
 
-// hold makes a stream the one that speaks for a node. If there is one already, it waits: until that one has
-// ended or was silent for a while, as after a power cut, or until it has proved that its process lives. Then
-// this one is refused. The proof is a report that was made after an answer which was given after this call:
-// an older one may have waited in the network.
+// hold registers a stream as the one that reports for a node. If the node already has a stream, hold waits
+// until that stream ends or times out, as after a power cut, and then replaces it. If the existing process
+// proves to be alive, hold returns a SecondProcessError. The proof takes two reports, because the first may
+// have been delayed in the network, while the second follows a response that was sent after this call.
 //
-// A leader that is new knows of no process, and hears both again at the same time: there the one that was
-// started first takes the place of the other, as it was before.
+// A new leader knows of no process, and both processes reconnect at the same time. If newLeader is set, the
+// process that started first therefore replaces the other, as under the previous leader.
 func (h *Processes) hold(
 	ctx context.Context, node, address string, started time.Time, newLeader bool,
 ) (*Process, error) {
@@ -75,6 +75,7 @@ func (h *Processes) hold(
 		if first != nil && newLeader && started.Before(first.started) {
 			first.end()
 		}
+
 		if first == nil || first.over {
 			mine := &Process{Address: address, Since: h.now(), started: started, heard: make(chan struct{}),
 				ended: make(chan struct{}), prompt: make(chan struct{}, 1)}
@@ -86,6 +87,7 @@ func (h *Processes) hold(
 			return mine, nil
 		}
 		h.mu.Unlock()
+
 		for proofs := 0; ; proofs++ {
 			if proofs == 2 {
 				h.mu.Lock()
@@ -93,9 +95,11 @@ func (h *Processes) hold(
 				h.mu.Unlock()
 				return nil, &SecondProcessError{first.Address, first.Since}
 			}
+
 			h.mu.Lock()
 			heard := first.heard
 			h.mu.Unlock()
+
 			wait.Signal(first.prompt)
 			silent := time.NewTimer(h.silence)
 			select {
@@ -115,7 +119,8 @@ func (h *Processes) hold(
 	}
 }
 
-// Heard notes a report of that stream. It is refused if another stream has taken its place.
+// Heard records a report on the stream mine. It returns an error if the stream has timed out or been
+// replaced.
 func (h *Processes) Heard(node string, mine *Process) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -130,7 +135,7 @@ func (h *Processes) Heard(node string, mine *Process) error {
 	return nil
 }
 
-// Prompted yields whenever the process is to be asked for a report.
+// Prompted returns a channel that receives a value whenever the process should be asked for a report.
 func (h *Process) Prompted() <-chan struct{} { return h.prompt }
 
 // PromptAll asks all nodes to report now.
@@ -142,22 +147,22 @@ func (h *Processes) PromptAll() {
 	}
 }
 
-// refresh is for those who read the status until each node has reported again, as `audit verify` does: all
-// nodes of a small mesh report each second meanwhile.
+// refresh prompts all nodes of a small mesh to report, at most once a second. This speeds up clients that
+// poll the status until every node has reported again, such as `audit verify`.
 func (t *Tracker) refresh() {
 	if v := t.Source.Load(); v != nil && v.Keyring.CountTrusted() < txn.LargeMesh {
 		t.Processes.refreshed.Do(t.Processes.PromptAll)
 	}
 }
 
-// Release ends what hold has begun.
+// Release gives up a stream that was registered with Hold.
 func (h *Processes) Release(held *Process) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	held.end()
 }
 
-// end needs holders.mu.
+// end marks the stream as ended. The caller must hold Processes.mu.
 func (h *Process) end() {
 	if !h.over {
 		h.over = true
@@ -165,7 +170,8 @@ func (h *Process) end() {
 	}
 }
 
-// copied returns the nodes of which a second process was refused lately, with where both are.
+// copied returns the nodes for which a second process was recently refused, with the addresses of both
+// processes.
 func (h *Processes) copied() map[string]Process {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -178,13 +184,15 @@ func (h *Processes) copied() map[string]Process {
 	return out
 }
 
-// copiedFor is how long a refusal is reported: the second process asks again every few seconds.
+// copiedFor is how long a refused process is reported as a duplicate. A duplicate that is still running
+// retries every few seconds.
 const copiedFor = 30 * time.Second
 
-// newLeaderFor is how long after an election both processes of a node may come again.
+// newLeaderFor is how long after an election both processes of a duplicated node may still be reconnecting.
 const newLeaderFor = 10 * time.Second
 
-// Hold makes this stream the one that reports for a node. For the leader's own node, only this process may.
+// Hold registers the caller's stream as the one that reports for a node. Only the leader's own process may
+// report for the leader's node.
 func (t *Tracker) Hold(ctx context.Context, node, address string, started time.Time) (*Process, error) {
 	if node == t.NodeID && !t.started.IsZero() && !started.Equal(t.started) {
 		return nil, &SecondProcessError{"the leader", t.started}

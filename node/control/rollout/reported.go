@@ -17,9 +17,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reportable is a kind of warning that nodes find by themselves.
+// reportable describes a kind of warning that nodes detect and report themselves.
 type reportable struct {
-	// about reports whether the node may warn of this subject now.
+	// about reports whether the node is currently allowed to warn about this subject.
 	about   func(v *state.View, by *keyring.Node, subject string) bool
 	command string   // may be empty
 	codes   []string // the codes that a node may use instead of the default
@@ -41,7 +41,8 @@ func aboutProxy(v *state.View, by *keyring.Node, subject string) bool {
 	return by.HasRole(keyring.RoleControl) && n != nil && n.Trusted() && n.HasRole(keyring.RoleProxy)
 }
 
-// aboutOwnCertificate accepts the node itself, for its files, and a secret that the node may hold.
+// aboutOwnCertificate accepts two subjects: the node itself, for its certificate files, and any secret that
+// the node may hold.
 func aboutOwnCertificate(v *state.View, by *keyring.Node, subject string) bool {
 	name, isSecret := strings.CutPrefix(subject, expiry.SecretPrefix)
 	if !isSecret {
@@ -50,14 +51,14 @@ func aboutOwnCertificate(v *state.View, by *keyring.Node, subject string) bool {
 	return v.Keyring.Secrets[v.Keyring.GroupOfUserSecret(by.ID, name)+"/"+keyring.UserSecret(name)] != nil
 }
 
-// aboutJoinKey accepts any key for later joins, because a node may hold a key that it is not bound to. A
-// private node is trusted less, and may name only private keys.
+// aboutJoinKey accepts any key that is meant for future joins, because a node may hold a key that it is not
+// bound to. A private node is less trusted, and may name only private keys.
 func aboutJoinKey(v *state.View, by *keyring.Node, subject string) bool {
 	key := v.Keyring.Keys[subject]
 	return rehearsal.IsForLaterJoins(key) && (key.Private || !by.Private)
 }
 
-var reportables = map[iapmeshv1.WarningKind]reportable{ // never written
+var reportables = map[iapmeshv1.WarningKind]reportable{ // read-only
 	iapmeshv1.WarningKind_WARNING_KIND_AUDIT: {about: aboutItself},
 	iapmeshv1.WarningKind_WARNING_KIND_ROUTE: {about: aboutRoute,
 		codes: []string{diag.WarnRouteAudit, diag.WarnRouteLoop, diag.WarnRouteSecret}},
@@ -119,9 +120,9 @@ func (t *Tracker) reportedWarnings(v *state.View) []*iapmeshv1.Warning {
 	return merged.warnings()
 }
 
-// unrecognizedWarnings has one warning for each working node that reports kinds which this leader does not
-// expect from nodes. A newer node may have found a real problem, but the node may also be stolen. So only its
-// text is shown: it chooses neither the kind, nor the subject, nor a command.
+// unrecognizedWarnings returns one warning for each working node that reports warning kinds that this leader
+// does not expect from nodes. A newer node may have found a real problem, but the node may also be
+// compromised. Only its text is shown, so it cannot choose the kind, the subject or a command.
 func (t *Tracker) unrecognizedWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		var texts []string

@@ -14,54 +14,55 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Reports holds the last report of each node. Rotations and revocations are acknowledged by them. They are
-// only in the leader's memory: a new leader gets them again within a second.
+// Reports holds each node's last report. Nodes use reports to acknowledge rotations and revocations. The
+// reports are kept only in the leader's memory, because a new leader receives them again within a second.
 type Reports struct {
 	now     func() time.Time
 	mu      sync.Mutex
 	reports map[string]Report // by node id; guarded by mu
 	changed chan struct{}     // closed and replaced when heard changes; guarded by mu
 	heard   Heard             // guarded by mu
-	// Of the last report. Most nodes have the same, and one shared list is much faster to compare. Guarded by
-	// mu.
+	// features is the feature list from the last report. Most nodes have the same list, and sharing one slice
+	// makes comparisons much faster. Guarded by mu.
 	features []string
 
 	ends map[string]keyring.AuditLogEnd // by node id; guarded by mu
-	// What each stopped aggregator reported last about its exports, by node id. Guarded by mu.
+	// finals holds each stopped aggregator's final report on its exports, by node ID. Guarded by mu.
 	finals map[string]Report
 }
 
-// Heard counts the reports that somebody may wait for.
+// Heard counts the reports that callers of Changed may be waiting for.
 type Heard struct {
-	Acks uint64 // with another revision
+	Acks uint64 // reports in which a node's revision changed
 	// News counts a node's first report, its first after a silence, and reports of a shutdown or of changed
 	// features or addresses.
 	News uint64
 }
 
-// Report is the last one of a node.
+// Report is a node's most recent report.
 type Report struct {
 	*iapmeshv1.NodeReport
 	At    time.Time
-	Since time.Time  // since when it has reported without a gap
-	clock *txn.Clock // nil: it does not say
-	// NodeReport.AnsweringUpstreams, which is empty: the status has them once for all nodes.
+	Since time.Time  // when the node began reporting without a gap
+	clock *txn.Clock // nil if the node does not report its time
+	// answering holds NodeReport.AnsweringUpstreams, which is cleared because the status carries one merged
+	// copy for all nodes.
 	answering string
 }
 
-// MaxReport bounds what a node may report.
+// Size limits for a node's report.
 const (
 	MaxReport  = 64 << 10 // bytes
-	maxVersion = 64       // bytes of a node's version
+	maxVersion = 64       // bytes in the version string
 )
 
-// NewReports makes an empty table.
+// NewReports returns an empty Reports.
 func NewReports(now func() time.Time) *Reports {
 	return &Reports{now: now, reports: map[string]Report{}, changed: make(chan struct{}),
 		ends: map[string]keyring.AuditLogEnd{}, finals: map[string]Report{}}
 }
 
-// Set stores a node's report, which it may shorten.
+// Set stores a node's report. It may truncate the report in place.
 func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 	r.HearAuditLogEnd(node, report.GetAuditLogEnd())
 	clipMinted(report)
@@ -72,17 +73,21 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 		report.Version = phrase.Clip(report.Version, maxVersion)
 	}
 	clipWarnings(report)
+
 	answering := string(report.GetAnsweringUpstreams())
 	if answering != "" {
 		report.AnsweringUpstreams = nil
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if slices.Equal(report.GetFeatures(), r.features) && report != nil {
 		report.Features = r.features
 	}
 	r.features = report.GetFeatures()
 	delete(r.finals, node)
+
 	old, had := r.reports[node]
 	now := r.now()
 	returned := now.Sub(old.At) > keyring.LiveWithin
@@ -91,6 +96,7 @@ func (r *Reports) Set(node string, report *iapmeshv1.NodeReport) {
 		since = now
 	}
 	r.reports[node] = Report{report, now, since, txn.MeasureClock(report.GetClock()), answering}
+
 	before := r.heard
 	if state.RevisionOf(old.GetRevision()) != state.RevisionOf(report.GetRevision()) {
 		r.heard.Acks++
@@ -124,7 +130,7 @@ func (r *Reports) Live(node string) bool {
 	return ok && r.now().Sub(report.At) <= keyring.LiveWithin
 }
 
-// Forget drops what the leader has heard of a node that cannot report again.
+// Forget drops everything the leader has received from a node that can never report again.
 func (t *Tracker) Forget(node string) {
 	t.Reports.mu.Lock()
 	delete(t.Reports.reports, node)
@@ -138,14 +144,14 @@ func (t *Tracker) Forget(node string) {
 	}
 }
 
-// Heard returns the counts until now.
+// Heard returns the current report counts.
 func (r *Reports) Heard() Heard {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.heard
 }
 
-// Changed returns a channel that closes with the next report that Heard counts.
+// Changed returns a channel that is closed on the next report that Heard counts.
 func (r *Reports) Changed() <-chan struct{} {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -176,8 +182,9 @@ func (t *Tracker) MeasuresClocks(v *state.View) bool {
 	return 2*(others+1) > len(controls)
 }
 
-// DisputeClock keeps a jump of this clock from being confirmed while most other nodes that report have an
-// earlier time. They need not be control nodes, because they can only delay something by it.
+// DisputeClock prevents a forward jump of this node's clock from being confirmed while most other reporting
+// nodes show an earlier time. Any trusted node gets a vote, not just control nodes, because a dispute can
+// only cause a delay.
 func (t *Tracker) DisputeClock(v *state.View) {
 	if t.Clock.Read().Jump() <= 0 {
 		return
@@ -198,24 +205,26 @@ func (t *Tracker) DisputeClock(v *state.View) {
 	}
 }
 
-// LiveSessions is what all nodes report of live sessions now.
+// LiveSessions is a summary of the live sessions that the nodes currently report.
 type LiveSessions struct {
 	minted map[string]*iapmeshv1.SessionCount // by minting node
-	silent uint32                             // proxies that may serve and do not report
+	silent uint32                             // number of trusted proxies that are not reporting
 }
 
-// Sessions adds up what live nodes report.
+// Sessions sums the session counts that live proxies report.
 func (r *Reports) Sessions(v *state.View) *LiveSessions {
 	out := &LiveSessions{minted: map[string]*iapmeshv1.SessionCount{}}
 	for _, n := range v.Keyring.Nodes {
 		if !n.Trusted() || !n.HasRole(keyring.RoleProxy) {
 			continue
 		}
+
 		report, ok := r.Get(n.ID)
 		if !ok || !r.Live(n.ID) {
 			out.silent++
 			continue
 		}
+
 		for _, m := range report.GetMinted() {
 			if out.minted[m.Node] == nil {
 				out.minted[m.Node] = &iapmeshv1.SessionCount{}
@@ -237,13 +246,13 @@ func (l *LiveSessions) Count(minters ...string) *iapmeshv1.SessionCount {
 	return out
 }
 
-// The bounds of what a node's report may say of sessions.
+// Limits on the session counts in a node's report.
 const (
 	maxMinters  = 100
-	maxSessions = 1 << 32 // of one minter
+	maxSessions = 1 << 32 // per minting node
 )
 
-// clipMinted shortens a report, so that a node cannot fill the leader's memory.
+// clipMinted truncates the session counts in a report, so that a node cannot exhaust the leader's memory.
 func clipMinted(report *iapmeshv1.NodeReport) {
 	if report == nil {
 		return

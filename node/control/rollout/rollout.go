@@ -1,7 +1,7 @@
-// Package rollout knows which node serves which revision, by the reports that nodes send to the leader:
-// whether a change is in force, which nodes are behind, and what a rotation still waits for. It also
-// collects the warnings that an administrator sees. All of it is in the leader's memory: a new leader hears
-// it again within a second.
+// Package rollout tracks which revision each node serves, based on the reports that nodes send to the leader.
+// It determines whether a change is in force, which nodes are behind, and what a rotation is still waiting
+// for. It also collects the warnings that administrators see. All of this state is kept in the leader's
+// memory, and a new leader rebuilds it from reports within a second.
 package rollout
 
 import (
@@ -24,23 +24,23 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Config is what a Tracker needs beside the writer.
+// Config configures a Tracker.
 type Config struct {
-	// When this process was started, as it reports; zero: every process may speak in this node's name.
+	// Started is the start time that this process reports. If zero, any process may report for this node.
 	Started    time.Time
-	Tick       time.Duration         // how often a watched rollout is looked at without a report
-	Registerer prometheus.Registerer // nil: no metrics
-	Voters     Voters                // nil: the engine has none, and Engine says how it is
+	Tick       time.Duration         // how often a watched rollout is rechecked without a report
+	Registerer prometheus.Registerer // nil disables metrics
+	Voters     Voters                // nil if the engine has no voters; Engine then reports its health
 	Engine     func(context.Context) *iapmeshv1.EngineStatus
 }
 
-// Tracker follows what nodes report.
+// Tracker tracks rollouts and warnings using the reports that nodes send to the leader.
 type Tracker struct {
 	*txn.Writer
 	Reports   *Reports
-	Processes Processes     // which process speaks for each node
-	Voters    Voters        // nil: the engine has none
-	Tick      time.Duration // how often the leader looks
+	Processes Processes     // the process that reports for each node
+	Voters    Voters        // nil if the engine has no voters
+	Tick      time.Duration // the leader's polling interval
 	// Providers is an optional source of warnings.
 	//
 	// Deprecated: Use AddWarningSources.
@@ -53,7 +53,8 @@ type Tracker struct {
 	//
 	// Deprecated: Use AddWarningSources.
 	Silent func(*state.View) []*iapmeshv1.Warning
-	// Leaving says by id when silent nodes leave by their key's rule, or why they do not; nil: nobody does.
+	// Leaving returns, by node ID, a description of when each silent node will be removed by its key's
+	// leave_after, or why it will not be. It may be nil.
 	Leaving func(*state.View) map[string]string
 	// FollowerStatus handles status requests while this node is not the leader. If nil, they are refused.
 	FollowerStatus func(
@@ -62,7 +63,7 @@ type Tracker struct {
 
 	engine   func(context.Context) *iapmeshv1.EngineStatus
 	started  time.Time
-	controls atomic.Pointer[[]string] // ids of the control nodes, whose clocks are compared with this one
+	controls atomic.Pointer[[]string] // control node IDs, for comparing clocks
 	sources  []WarningSource
 	rules    ruleReview
 	expiry   expiry.Resources
@@ -72,10 +73,10 @@ type Tracker struct {
 	outsiders outsiders
 
 	forcing sync.Mutex
-	forced  map[string]time.Time // rotation → until when it waits for no node; guarded by forcing
+	forced  map[string]time.Time // by rotation, until when it waits for no node; guarded by forcing
 }
 
-// New makes a Tracker, which tells the writer the clocks of other control nodes.
+// New returns a Tracker, and sets w.OtherClocks to the clocks that the other control nodes report.
 func New(w *txn.Writer, cfg Config) *Tracker {
 	t := &Tracker{
 		Writer: w, Reports: NewReports(w.Now), started: cfg.Started, Tick: cfg.Tick, forced: map[string]time.Time{},
@@ -87,14 +88,15 @@ func New(w *txn.Writer, cfg Config) *Tracker {
 	return t
 }
 
-// RecordInForce records the changes that are now in force on every node that may serve.
+// RecordInForce writes an audit record for each change that has come into force on every node that may serve.
 func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
-	if err := t.CatchUp(ctx); err != nil { // it also says what this leader inherited
+	if err := t.CatchUp(ctx); err != nil { // also loads the state that this leader inherited
 		return err
 	}
 	if t.Changes.Settled() {
 		return nil
 	}
+
 	everywhere := v.Revision
 	nodes := 0
 	for _, n := range v.Keyring.Nodes {
@@ -107,6 +109,7 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 			everywhere = served
 		}
 	}
+
 	for _, ch := range t.Changes.Settle(everywhere) {
 		took := t.Now().Sub(ch.Time)
 		record := audit.Record{Kind: ch.Kind, Actor: audit.Actor{Subject: "leader"}, Detail: map[string]string{
@@ -123,7 +126,8 @@ func (t *Tracker) RecordInForce(ctx context.Context, v *state.View) error {
 	return nil
 }
 
-// Force makes the steps of a rotation wait for no node, for as long as they would wait for a stuck one.
+// Force lets a rotation proceed without waiting for any node. The effect lasts for keyring.FollowWithin,
+// which is how long the rotation would wait for a stuck node.
 func (t *Tracker) Force(ctx context.Context, by, rotation string) {
 	if _, err := t.ActConcurrently(ctx, "force a rotation", func(tx *txn.Tx) error {
 		tx.Record(action.ForceRotation, by, map[string]string{"rotation": rotation})
@@ -137,37 +141,40 @@ func (t *Tracker) Force(ctx context.Context, by, rotation string) {
 	t.forced[rotation] = t.Now().Add(keyring.FollowWithin)
 }
 
-// What can be forced.
+// Rotations that can be passed to Force.
 const (
 	CA          = "ca"
 	GossipKey   = "gossip"
 	SigningKeys = "signing-key"
 )
 
-// Facts says what each node has acknowledged, for a rotation of the named kind. Its times have their
-// monotonic part, so that no node seems silent after a jump of the clock.
+// Facts returns each node's acknowledged revision, for the named rotation. The times keep their monotonic
+// clock reading, so that a clock jump does not make nodes appear silent.
 func (t *Tracker) Facts(v *state.View, rotation string) keyring.PromoteFacts {
 	_, since := t.Leading()
 	t.forcing.Lock()
 	forced := t.Now().Before(t.forced[rotation])
 	t.forcing.Unlock()
+
 	facts := keyring.PromoteFacts{Now: t.Now(), ListeningSince: since,
 		JWKSMaxAge: jwksMaxAge(v), Force: forced}
 	for _, n := range v.Keyring.Nodes {
 		if !n.Trusted() || v.Keyring.Absent(n) {
 			continue
 		}
+
 		report, _ := t.Reports.Get(n.ID)
 		served := state.RevisionOf(report.GetRevision())
 		ack := keyring.Ack{Node: n.ID, Revision: served, ReportedAt: report.At}
 		if _, since := t.Behind(v, served); !since.IsZero() {
 			ack.BehindSince = since
-			if since.Before(report.Since) { // while it was silent, it could not follow
+			if since.Before(report.Since) { // the node could not catch up while it was disconnected
 				ack.BehindSince = report.Since
 			}
 		}
 		facts.Acks = append(facts.Acks, ack)
 	}
+
 	return facts
 }
 
@@ -178,7 +185,7 @@ func jwksMaxAge(v *state.View) time.Duration {
 	return time.Duration(v.Config.Settings.JWKSMaxAge)
 }
 
-// Stuck lists the nodes that report but take no changes. Rotations no longer wait for them.
+// Stuck lists the nodes that report but do not apply changes. Rotations no longer wait for them.
 func (t *Tracker) Stuck(v *state.View) (ids []string, since []time.Time) {
 	facts := t.Facts(v, "")
 	for _, a := range facts.Acks {
@@ -189,7 +196,7 @@ func (t *Tracker) Stuck(v *state.View) (ids []string, since []time.Time) {
 	return ids, since
 }
 
-// register makes the metrics. They are the leader's; on other nodes they stay at zero.
+// register registers the metrics. They are zero on any node but the leader.
 func (t *Tracker) register(r prometheus.Registerer) {
 	if r != nil {
 		r.MustRegister(newWarningMetric(t))

@@ -5,7 +5,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// roomWarnings says that the leader's own audit log takes no records.
+// spoolWarnings returns a warning if the leader's own audit spool is not accepting records.
 func (t *Tracker) roomWarnings() []*iapmeshv1.Warning {
 	text := ""
 	switch refusal := t.PendingRefused(); {

@@ -17,13 +17,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxRouteWarnings bounds the causes that a status lists, and so the series of their metric.
+// maxRouteWarnings limits the number of causes that a status lists, and therefore the number of metric
+// series.
 const maxRouteWarnings = 20
 
-// routeReview keeps the warnings about routes until the view changes, or which proxies work. The zero value
-// works.
+// routeReview caches the route warnings until the view or the set of working proxies changes. The zero value
+// is ready to use.
 type routeReview struct {
-	mu       sync.Mutex // guards all
+	mu       sync.Mutex // guards all fields
 	view     *state.View
 	troubles map[string]string
 	found    routeOutages
@@ -32,11 +33,11 @@ type routeReview struct {
 // routeOutages is the immutable result of a routeReview.
 type routeOutages struct {
 	warnings []*iapmeshv1.Warning
-	lost     map[string][]string // see ways.lostRoutes
+	lost     map[string][]string // see topology.lostRoutes
 }
 
-// routeWarnings are about routes that the proxies which work cannot serve. They start from what the routes
-// need, so they do not end when a proxy leaves the mesh.
+// routeWarnings returns warnings for routes that the working proxies cannot serve. The warnings are derived
+// from what the routes need, so they persist after a proxy leaves the mesh.
 func (t *Tracker) routeWarnings(v *state.View) []*iapmeshv1.Warning {
 	return t.reviewRoutes(v).warnings
 }
@@ -45,6 +46,7 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 	if len(v.Config.Routes) == 0 || v.Keyring.Unconfirmed() != nil { // a restore has its own warning
 		return routeOutages{}
 	}
+
 	troubles := map[string]string{}
 	for _, n := range v.Keyring.Nodes {
 		if !n.HasRole(keyring.RoleProxy) {
@@ -54,9 +56,11 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 			troubles[n.ID] = trouble
 		}
 	}
+
 	r := &t.routes
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.view != v || !maps.Equal(r.troubles, troubles) {
 		r.view, r.troubles = v, troubles
 		w := newWays(v, troubles)
@@ -66,7 +70,8 @@ func (t *Tracker) reviewRoutes(v *state.View) routeOutages {
 	return r.found
 }
 
-// troubleOf says why a node does not work; empty if it does, or has had no time to report to this leader.
+// troubleOf describes why a node is not working. It returns "" if the node is working, or has not yet had
+// time to report to this leader.
 func (t *Tracker) troubleOf(n *keyring.Node) string {
 	report, _ := t.Reports.Get(n.ID)
 	live := t.Reports.Live(n.ID)
@@ -87,19 +92,19 @@ func (t *Tracker) troubleOf(n *keyring.Node) string {
 	return "is down or unreachable"
 }
 
-// proxySet is the proxies that can do the same.
+// proxySet identifies a set of interchangeable proxies.
 type proxySet struct {
 	region, selector string
 	dialOut, private bool
 }
 
-// ways says how requests can get from users to applications, as planUpstreams of node/proxy has it.
+// topology models how requests get from users to applications. It mirrors planUpstreams in node/proxy.
 type ways struct {
 	view     *state.View
-	troubles map[string]string // of the proxies that do not work, by id
+	troubles map[string]string // why each failed proxy is not working, by node ID
 	relayed  map[string]bool   // see View.ProxyRegions
-	// One proxy stands for each set, and one that works if any does. Those that work come first.
-	entries  []*keyring.Node // of the sets that listen for users
+	// These lists hold one proxy for each proxySet, preferably a working proxy. Working proxies come first.
+	entries  []*keyring.Node // proxies that accept user connections
 	inRegion map[string][]*keyring.Node
 }
 
@@ -109,6 +114,7 @@ func newWays(v *state.View, troubles map[string]string) *ways {
 		return !n.HasRole(keyring.RoleProxy)
 	})
 	slices.SortStableFunc(proxies, func(a, b *keyring.Node) int { return cmp.Compare(w.rank(a), w.rank(b)) })
+
 	seen := map[proxySet]bool{}
 	for _, n := range proxies {
 		set := proxySet{n.Region, n.RouteSelector, n.Addresses.DialOut, n.Private}
@@ -121,12 +127,14 @@ func newWays(v *state.View, troubles map[string]string) *ways {
 			w.entries = append(w.entries, n)
 		}
 	}
+
 	return w
 }
 
 func (w *ways) works(n *keyring.Node) bool { return w.troubles[n.ID] == "" }
 
-// rank puts the proxies that can come back before those that are gone.
+// rank orders proxies for sorting: working proxies first, then proxies that can come back, then proxies that
+// are permanently gone.
 func (w *ways) rank(n *keyring.Node) int {
 	switch {
 	case w.works(n):
@@ -137,7 +145,7 @@ func (w *ways) rank(n *keyring.Node) int {
 	return 2
 }
 
-// warnings has one for each cause.
+// warnings returns one warning for each reason why routes cannot be served.
 func (w *ways) warnings() (out []*iapmeshv1.Warning) {
 	var causes, rest []string
 	routes := map[string][]string{}
@@ -152,12 +160,14 @@ func (w *ways) warnings() (out []*iapmeshv1.Warning) {
 			rest = append(rest, r.Name)
 		}
 	}
+
 	for _, cause := range causes {
 		out = append(out, health.RouteWarning(routes[cause], cause))
 	}
 	if len(rest) > 0 {
 		out = append(out, health.RouteWarning(rest, "more proxies are missing or not working"))
 	}
+
 	for _, warning := range out {
 		warning.Code, warning.Command = diag.WarnRouteNoProxy, "iapmesh get nodes"
 	}
@@ -191,7 +201,7 @@ func hasUpstreamIn(r *resource.Route, region string) bool {
 // entryObstacle explains why no proxy can accept a route's users, or returns "" if one can.
 func (w *ways) entryObstacle(r *resource.Route) string {
 	public := func(n *keyring.Node) bool { return !n.Private }
-	// A private proxy passes no request on, and connects only within its region.
+	// A private proxy never forwards to another proxy, and connects only within its region.
 	enters := func(n *keyring.Node) bool {
 		return w.view.Selects(n, r) && (public(n) || len(r.Upstreams) == 0 || hasUpstreamIn(r, n.Region))
 	}
@@ -218,23 +228,27 @@ func (w *ways) obstacle(r *resource.Route) string {
 			continue
 		}
 		seen[u.Region] = true
+
 		why := ""
 		delegated := u.Region != "" && w.view.Config.DelegatedZones[r.Zone] != nil
-		if w.relayed[u.Region] || delegated { // otherwise proxies connect to it directly, and report if that fails
+		if w.relayed[u.Region] || delegated { // otherwise proxies connect directly and report failures
 			why = w.lacking(w.inRegion[u.Region], serves)
 		}
+
 		switch {
 		case why != "":
 			causes = append(causes, fmt.Sprintf("no proxy can reach the upstreams in region %s: %s", u.Region, why))
-		case !r.IsFleet(): // no server of a fleet stands in for another
+		case !r.IsFleet(): // fleet servers are not interchangeable, so all must be reachable
 			return ""
 		}
 	}
+
 	slices.Sort(causes)
 	return strings.Join(slices.Compact(causes), "; ")
 }
 
-// lacking says why none of the proxies fits and works; empty if one does.
+// whyUnavailable explains why none of the proxies both matches fits and is working. It returns "" if such a
+// proxy exists.
 func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) string {
 	switch i := slices.IndexFunc(proxies, fits); {
 	case len(proxies) == 0:
@@ -247,19 +261,22 @@ func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) s
 	return ""
 }
 
-// providerSecretWarnings are about identity providers that routes use, and whose client secret is not set.
+// providerSecretWarnings returns warnings for identity providers that routes use but whose client secret is
+// not set.
 func providerSecretWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, name := range slices.Sorted(maps.Keys(v.Config.Providers)) {
 		secret := v.Config.Providers[name].OIDC.ClientSecret.Secret
 		if secret == "" || v.Keyring.Secrets[keyring.GroupProxies+"/"+keyring.UserSecret(secret)] != nil {
 			continue
 		}
+
 		var routes []string
 		for _, r := range v.Config.Routes {
 			if slices.Contains(r.IdentityProviders, name) {
 				routes = append(routes, r.Name)
 			}
 		}
+
 		if len(routes) > 0 {
 			out = append(out, &iapmeshv1.Warning{
 				Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: routes[0], Code: diag.WarnRouteSecret,
@@ -273,7 +290,7 @@ func providerSecretWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// missingProviderWarnings are about routes that are for users, and have no identity provider.
+// missingProviderWarnings returns warnings for user-facing routes that have no identity provider.
 func missingProviderWarnings(c *resource.Configuration) (out []*iapmeshv1.Warning) {
 	var rest []string
 	for _, w := range c.MissingProviders() {
@@ -282,12 +299,14 @@ func missingProviderWarnings(c *resource.Configuration) (out []*iapmeshv1.Warnin
 			rest = append(rest, name)
 			continue
 		}
+
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: name, Code: diag.WarnRouteNoProvider,
 			Command: "iapmesh get route " + name + " -o yaml",
 			Text:    fmt.Sprintf("nobody can sign in to route %s: %s", name, w.Text),
 		})
 	}
+
 	if len(rest) > 0 {
 		w := health.RouteWarning(rest, "identity_providers is also missing")
 		w.Code = diag.WarnRouteNoProvider
@@ -296,8 +315,8 @@ func missingProviderWarnings(c *resource.Configuration) (out []*iapmeshv1.Warnin
 	return out
 }
 
-// aggregatorWarnings says that the mesh has no aggregator. One that has never had any, and has no route yet,
-// is still being set up.
+// aggregatorWarnings returns a warning if the mesh has no aggregator. It stays quiet for a mesh that has no
+// routes and has never had an aggregator, because that mesh is still being set up.
 func aggregatorWarnings(v *state.View) []*iapmeshv1.Warning {
 	needed := len(v.Config.Routes) > 0
 	for _, n := range v.Keyring.Nodes {

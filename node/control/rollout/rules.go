@@ -12,29 +12,33 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxRuleWarnings bounds the warnings about rules that a status lists, and so the series of their metric.
+// maxRuleWarnings limits the number of rule warnings that a status lists, and therefore the number of metric
+// series.
 const maxRuleWarnings = 20
 
-// ruleReview keeps the warnings about the rules of the newest configuration. The zero value works.
+// ruleReview caches the rule warnings for the latest configuration. The zero value is ready to use.
 type ruleReview struct {
 	mu    sync.Mutex
 	of    *resource.Configuration
 	found []resource.RuleWarning
 }
 
-// warnings are about stored rules that are unlikely to do what their authors meant.
+// warnings returns warnings for stored rules that are unlikely to do what their authors intended.
 func (r *ruleReview) warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.of != v.Config {
 		r.of, r.found = v.Config, v.Config.RuleWarnings()
 	}
+
 	for _, w := range r.found[:min(len(r.found), maxRuleWarnings)] {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_RULE, Subject: w.Resource.String(), Text: w.String(),
 			Command: fmt.Sprintf("iapmesh get %s %s -o yaml", strings.ToLower(w.Resource.Kind), w.Resource.Name),
 		})
 	}
+
 	if more := len(r.found) - maxRuleWarnings; more > 0 {
 		var omitted []string
 		for _, w := range r.found[maxRuleWarnings:] {

@@ -10,18 +10,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// namesPerKey is how many nodes a summary names for each key: there are as many keys as nodes.
+// namesPerKey is how many nodes a summary names for each key. It is small because there are as many keys as
+// nodes.
 const namesPerKey = 5
 
-// maxNames limits how many nodes the rollouts of all signing keys name together. So many names take about
-// 512 MB, which is the largest response that our clients accept. 5,000 lagging nodes would take gigabytes.
+// maxNames limits the total number of node names in the rollouts of all signing keys. That many names take
+// about 512 MB, which is the largest response that our clients accept. Without a limit, 5,000 lagging nodes
+// would take gigabytes.
 const maxNames = 6_000_000
 
 // OfSigningKeys returns keys with the Rollout of each. A summary names a few nodes that are behind, and the
 // key's own node if it is behind and silent. The result is always a summary if it would exceed maxNames.
 func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iapmeshv1.SigningKeyStatus {
-	// Keys that the same nodes lack have the same rollout. It is computed for the newest of them, so a report
-	// that comes meanwhile cannot make a key seem in force too early.
+	// Keys that are missing from the same nodes share a rollout. It is computed for the newest of those keys,
+	// so that a concurrent report cannot make a key appear in force too early.
 	reported := t.Reports.revisions()
 	classes, newest := make([]string, len(keys)), map[string]revision.Revision{}
 	var latest revision.Revision
@@ -66,7 +68,7 @@ func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iap
 	return out
 }
 
-// nameAsBehind adds a node that a summary may have left out.
+// nameAsBehind adds a node to r.Behind if the summary left it out.
 func (t *Tracker) nameAsBehind(v *state.View, r *iapmeshv1.Rollout, id string) {
 	n := v.Keyring.Nodes[id]
 	if n == nil || slices.ContainsFunc(r.Behind, func(b *iapmeshv1.NodeBehind) bool { return b.NodeId == id }) {
@@ -76,7 +78,8 @@ func (t *Tracker) nameAsBehind(v *state.View, r *iapmeshv1.Rollout, id string) {
 	r.Behind, r.MoreBehind = slices.Concat(r.Behind, named), r.MoreBehind-1
 }
 
-// lackedBy has one byte for each reported revision, which says whether it lacks a change.
+// lackedBy returns a string with one byte for each reported revision. The byte is 1 if that revision is older
+// than change.
 func lackedBy(reported []revision.Revision, change revision.Revision) string {
 	out := make([]byte, len(reported))
 	for i, r := range reported {
@@ -87,7 +90,7 @@ func lackedBy(reported []revision.Revision, change revision.Revision) string {
 	return string(out)
 }
 
-// revisions lists the revisions that nodes have reported last, each once.
+// revisions returns the distinct revisions in the nodes' latest reports.
 func (r *Reports) revisions() (out []revision.Revision) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -13,18 +13,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// sshWarnings are about SSH CAs that servers may lack. The mesh cannot see their files, so each warning lasts
-// a day.
+// sshWarnings returns warnings for new SSH CAs that servers may not trust yet. The mesh cannot inspect the
+// servers' files, so each warning lasts a day.
 func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, k := range v.Keyring.VerifyingKeys(keyring.SigningSSH) {
 		until := k.AnnouncedAt.Add(keyring.SSHOverlap)
 		if k.State == keyring.SigningVerifyOnly || !t.Now().Before(until) {
 			continue
 		}
+
 		routes := changedFiles(v, k)
 		if len(routes) == 0 {
 			continue
 		}
+
 		when := "is already signing. This warning clears at"
 		if k.State == keyring.SigningAnnounced {
 			when = "starts signing at"
@@ -39,8 +41,8 @@ func (t *Tracker) sshWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// changedFiles lists the routes that trust a CA, and can have had a file without it. The first CAs of a route
-// are made within a minute.
+// routesNeedingCA lists the routes that trust the CA k and whose servers may have an older trust file without
+// it. CAs created within a minute of each other are treated as a route's initial set.
 func changedFiles(v *state.View, k *keyring.SigningKey) []string {
 	var earlier []*keyring.SigningKey
 	for _, o := range v.Keyring.SigningKeys {

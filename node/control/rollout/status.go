@@ -16,11 +16,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Reached reports whether the leader has reached a voter lately. Only then does it get changes, and can
-// vote.
+// Reached reports whether the leader has recently been in contact with the voter. Only then can the voter
+// receive changes and vote.
 func (v Voter) Reached() bool { return v.Silence <= keyring.LiveWithin }
 
-// Voters is what the leader needs of an engine that has voters, to add, remove and follow them; nil with an
+// Voters lets the leader list, add and remove the voting members of a storage engine. It is nil with an
 // external engine.
 type Voters interface {
 	Servers(ctx context.Context) ([]Voter, error)
@@ -30,8 +30,8 @@ type Voters interface {
 	TransferLeadershipTo(ctx context.Context, id, address string) error
 }
 
-// Demoter is Voters that can take a vote away and leave the member. With other Voters, the number of voters
-// stays even after one has left.
+// Demoter is optionally implemented by Voters to turn a voter into a non-voting member. Without it, the mesh
+// is left with an even number of voters after one leaves.
 type Demoter interface {
 	DemoteVoter(ctx context.Context, id string) error
 }
@@ -40,18 +40,19 @@ type Demoter interface {
 type Voter struct {
 	ID, Address string
 	Voter       bool
-	Silence     time.Duration // since it last answered the engine of this node, which leads
+	Silence     time.Duration // time since the member last responded to the leader
 }
 
-// maxStatusObjects limits the bytes of objects in a status. By default, gRPC clients accept 4 MiB.
+// maxStatusObjects limits the total size in bytes of the warning objects in a status. By default, gRPC
+// clients accept 4 MiB.
 const maxStatusObjects = 1 << 20
 
-// Status is the state of the mesh as the leader sees it, with every node that has ever joined.
+// Status returns the leader's status of the mesh, including every node that has ever joined.
 func (t *Tracker) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	return t.StatusFor(ctx, nil)
 }
 
-// StatusFor is Status with the nodes that a request asks for. req may be nil.
+// StatusFor is like Status, but lists only the nodes that req selects. req may be nil.
 func (t *Tracker) StatusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
 	c, out, err := t.unmergedStatus(ctx, req)
 	if err != nil {
@@ -62,7 +63,7 @@ func (t *Tracker) StatusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest
 	return out, nil
 }
 
-// NodeStatus is one node of Status.
+// NodeStatus returns the status of a single node, as Status would list it.
 func (t *Tracker) NodeStatus(ctx context.Context, n *keyring.Node) (*iapmeshv1.NodeStatus, error) {
 	c, err := t.newCensus(ctx)
 	if err != nil {
@@ -76,11 +77,13 @@ func (t *Tracker) newCensus(ctx context.Context) (*census, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &census{Tracker: t, term: uint64(term), members: map[string]Voter{}}
 	if c.view, err = t.View(); err != nil {
 		return nil, err
 	}
 	c.gossip = t.newWitnesses(c.view)
+
 	if t.Voters != nil {
 		servers, err := t.Voters.Servers(ctx)
 		if err != nil {
@@ -90,6 +93,7 @@ func (t *Tracker) newCensus(ctx context.Context) (*census, error) {
 			c.members[s.ID] = s
 		}
 	}
+
 	_, since := t.Leading()
 	c.newLeader = t.Now().Sub(since) <= keyring.LiveWithin
 	c.present = c.view.Keyring.CountTrusted()
@@ -98,10 +102,11 @@ func (t *Tracker) newCensus(ctx context.Context) (*census, error) {
 			c.present++
 		}
 	}
+
 	return c, nil
 }
 
-// unmergedStatus has a warning for each node that needs one.
+// unmergedStatus returns the status before warnings are merged, so each affected node has its own warning.
 func (t *Tracker) unmergedStatus(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (*census, *iapmeshv1.Status, error) {
@@ -109,6 +114,7 @@ func (t *Tracker) unmergedStatus(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	v := c.view
 	out := &iapmeshv1.Status{
 		MeshId: v.Keyring.Mesh.ID, TrustDomain: v.Keyring.Mesh.TrustDomain, Leader: t.NodeID, Term: c.term,
@@ -116,21 +122,24 @@ func (t *Tracker) unmergedStatus(
 		ManifestDigest: v.Config.Digest[:], Compatibility: t.compatibility(v),
 	}
 	out.Warnings = t.Warnings(ctx, v)
+
 	out.Engine = raftStatus(v, c.members, c.newLeader)
 	if t.Voters == nil && t.engine != nil {
 		out.Engine = t.engine(ctx)
 	}
+
 	c.addNodes(out, req)
 	health.AddOutages(out, c.newLeader)
 	out.Warnings = t.withoutLeavingProxies(v, out.Warnings)
 	c.gossip.noteUndecided(out.Warnings)
 	t.nameClosedEntrance(v, out.Warnings)
 	t.addAffectedRoutes(v, out.Warnings)
+
 	return c, out, nil
 }
 
-// compatibility says whether nodes can go back to the release before this one, and which features an owner
-// can enable.
+// compatibility describes whether nodes can be downgraded to the previous release, and which features an
+// owner can enable.
 func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 	previous := version.PreviousRelease
 	toEnable := feature.Missing(t.Features.Explicit(), v.FeaturesInUse())
@@ -144,7 +153,7 @@ func (t *Tracker) compatibility(v *state.View) *iapmeshv1.Compatibility {
 		CreatedAfterPreviousRelease: version.AfterPreviousRelease(v.Keyring.Mesh.CreatedWith)}
 }
 
-// raftStatus is how the embedded engine is.
+// raftStatus returns the health of the embedded Raft engine.
 func raftStatus(v *state.View, members map[string]Voter, newLeader bool) *iapmeshv1.EngineStatus {
 	out := &iapmeshv1.EngineStatus{Name: "raft"}
 	var nodes []*keyring.Node
@@ -154,6 +163,7 @@ func raftStatus(v *state.View, members map[string]Voter, newLeader bool) *iapmes
 		}
 	}
 	slices.SortFunc(nodes, keyring.CompareNodes)
+
 	for _, n := range nodes {
 		switch m := members[n.ID]; {
 		case !m.Voter:

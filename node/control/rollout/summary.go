@@ -11,33 +11,36 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// behindFor is how long a node must lack a change before a summary lists it. All nodes lack each one briefly.
+// behindFor is how long a node must lack a change before a summary lists the node. Every node lags briefly
+// after each change.
 const behindFor = 5 * time.Second
 
-// census is what one status knows of the nodes.
+// census holds the data about nodes that is gathered for one status request.
 type census struct {
 	*Tracker
 	term      uint64
 	view      *state.View
 	members   map[string]Voter
-	newLeader bool              // it has yet to reach all
-	present   int               // nodes that have neither left nor were revoked
-	leaving   map[string]string // of Leaving; nil: no node has needed it yet
+	newLeader bool              // the leader has not had time to reach all nodes
+	present   int               // number of nodes that have neither left nor been revoked
+	leaving   map[string]string // cached result of Leaving; nil until first needed
 	gossip    *witnesses
 }
 
 func (c *census) many() bool { return c.present > health.ManyNodes }
 
-// addNodes adds the nodes that a request asks for, and for a summary of many, their regions.
+// addNodes adds the requested nodes to out. For a summary of a large mesh, it also adds per-region totals.
 func (c *census) addNodes(out *iapmeshv1.Status, req *iapmeshv1.GetStatusRequest) {
 	k, omitGone, sumUp := c.view.Keyring, req.GetSummary() || req.GetOmitGone(), req.GetSummary() && c.many()
 	listed, answering := []*keyring.Node(nil), health.Upstreams{}
+
 	for _, name := range k.Regions() {
 		region := &iapmeshv1.RegionStatus{Name: name}
 		for _, n := range k.NodesIn(name) {
 			if n.State.Final() {
 				continue
 			}
+
 			report, _ := c.Reports.Get(n.ID)
 			live := c.Reports.Live(n.ID)
 			if live && n.Trusted() && n.HasRole(keyring.RoleProxy) {
@@ -51,19 +54,22 @@ func (c *census) addNodes(out *iapmeshv1.Status, req *iapmeshv1.GetStatusRequest
 			out.Regions = append(out.Regions, region)
 		}
 	}
+
 	if omitGone {
 		out.NodesGone = uint32(len(k.Nodes) + len(k.Former) - c.present)
 		slices.SortFunc(listed, keyring.CompareNodes)
 	} else {
 		listed = k.AllNodesByRegion()
 	}
+
 	for _, n := range listed {
 		out.Nodes = append(out.Nodes, c.statusOf(n))
 	}
 	out.AnsweringUpstreams = answering.Bytes()
 }
 
-// count adds a node to its region, and reports whether that says all about it: it is only a proxy, and works.
+// count adds a node to its region's totals. It reports whether the node can be omitted from the node list,
+// which is the case for a healthy node with only the proxy role.
 func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report Report, live bool) bool {
 	active := n.State == keyring.NodeActive
 	answers := active && (live || n.ID == c.NodeID)
@@ -73,17 +79,20 @@ func (c *census) count(region *iapmeshv1.RegionStatus, n *keyring.Node, report R
 		region.Sessions += report.GetSessions()
 		region.RequestsPerSecond += report.GetRequestsPerSecond()
 	}
+
 	add := func(counter *uint32, is bool) {
 		if is {
 			*counter++
 		}
 	}
+
 	add(&region.Nodes, true)
 	add(&region.Active, active)
 	add(&region.Up, answers && (n.ID == c.NodeID || !c.unreached(n)))
 	add(&region.Behind, lacks > 0)
 	add(&region.Proxies, n.HasRole(keyring.RoleProxy))
 	add(&region.Serving, n.HasRole(keyring.RoleProxy) && answers)
+
 	return n.OnlyProxy() && answers && (lacks == 0 || c.Now().Sub(since) < behindFor) &&
 		report.GetProblem() == "" && len(report.GetFailingUpstreams()) == 0 &&
 		report.GetAuditLagMs() <= uint64(auditLagToReport.Milliseconds())
@@ -96,6 +105,7 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 		Node: c.NodeWithEnd(n), Live: c.Reports.Live(n.ID), Leader: n.ID == c.NodeID, Voter: c.members[n.ID].Voter,
 		Unreached: c.unreached(n), Stopped: c.hasStopped(n), CutOff: c.gossip.verdict(n) == nodeCutOff,
 	}
+
 	if report, ok := c.Reports.Get(n.ID); ok {
 		s.Report, s.ReportedAt = report.NodeReport, state.Stamp(report.At)
 		if c.many() { // Status.Warnings lists the objects once, so thousands of reports need not repeat them
@@ -104,6 +114,7 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 		lacks, _ := c.Behind(c.view, state.RevisionOf(report.GetRevision()))
 		s.Behind = uint64(lacks)
 	}
+
 	if n.Trusted() && !s.Live && !s.Leader && c.Leaving != nil {
 		if c.leaving == nil {
 			c.leaving = c.Leaving(c.view)
@@ -113,16 +124,17 @@ func (c *census) statusOf(n *keyring.Node) *iapmeshv1.NodeStatus {
 	return s
 }
 
-// mergeWarnings keeps the warnings from growing with the dead proxies, which the list of nodes shows. Only
-// the complete status of a small mesh has them all. The summary of a large mesh also merges those about
-// regions and about proxies that run, except in the region that it asks for. Each control node and each
-// aggregator keeps its own.
+// mergeWarnings merges the warnings about dead proxies, which the node list already shows. Only the full
+// status of a small mesh is left unmerged. The summary of a large mesh also merges the warnings about regions
+// and running proxies, except in the requested region. Warnings about control nodes and aggregators are never
+// merged.
 func (c *census) mergeWarnings(
 	all []*iapmeshv1.Warning, req *iapmeshv1.GetStatusRequest,
 ) []*iapmeshv1.Warning {
 	if !c.many() && !req.GetSummary() && !req.GetOmitGone() {
 		return all
 	}
+
 	sumUp := req.GetSummary() && c.many()
 	all = health.MergeNodeWarnings(all, func(w *iapmeshv1.Warning) string {
 		n := c.view.Keyring.Nodes[w.Subject]
@@ -131,6 +143,7 @@ func (c *census) mergeWarnings(
 		}
 		return ""
 	})
+
 	if !sumUp {
 		return all
 	}
@@ -140,7 +153,7 @@ func (c *census) mergeWarnings(
 	})
 }
 
-// isDead reports whether a warning is about a node that serves nobody.
+// isDead reports whether a warning is about a node that is not serving.
 func isDead(n *keyring.Node, w *iapmeshv1.Warning) bool {
 	return n.State != keyring.NodeActive || w.Kind == iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN
 }

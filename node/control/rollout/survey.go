@@ -10,15 +10,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// survey is a snapshot of the nodes' acknowledgements. It looks up and sorts the nodes once, so that the
-// rollout of each further revision takes only linear time. A rotation needs hundreds of rollouts in each poll
-// when the nodes lag, which is when the leader can least afford the work.
+// survey is a snapshot of the nodes' acknowledgments. It looks up and sorts the nodes once, so that the
+// rollout of each further revision takes only linear time. When nodes lag, a rotation needs hundreds of
+// rollouts in each poll, which is when the leader can least afford the work.
 type survey struct {
 	tracker *Tracker
 	view    *state.View
 
-	facts    keyring.PromoteFacts // without scaledIn; the lagging nodes come first, ordered by ID
-	lagging  []laggingNode        // without scaledIn, ordered by region and name
+	facts    keyring.PromoteFacts // excludes scaledIn; the lagging nodes come first, ordered by ID
+	lagging  []laggingNode        // excludes scaledIn; ordered by region and name
 	scaledIn []laggingNode        // the lagging proxies that were scaled in
 	doubtful []*keyring.Node      // nodes that may serve although they should not
 }

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// upstreamWarnings are about applications that fail, and proxies of other regions that run but cannot be
-// reached.
+// upstreamWarnings returns warnings for failing upstreams, and for proxies in other regions that are running
+// but unreachable.
 func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	type at struct{ route, upstream, code string }
 	type failing struct {
@@ -30,7 +30,7 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		for _, f := range report.GetFailingUpstreams() {
 			code, cause := legacy.FailingUpstream(f)
 			if code == diag.WarnUpstreamLogin {
-				continue // it has a warning of its own
+				continue // reported by a separate warning
 			}
 			if code != diag.WarnUpstreamMisconfigured {
 				code = diag.WarnUpstreamDown // also for a code that this leader does not know
@@ -50,7 +50,7 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		case !isNode:
 			more = withoutProxy(v, where.route, where.upstream)
 		case running[name] == nil:
-			continue // it has its own warning, and so have the routes that no other proxy serves
+			continue // the node and any routes that depend on it have their own warnings
 		default:
 			routes := routesOver(v, running[name])
 			objects = slices.Concat(objects, diag.Node.Refs(running[name].ID), diag.Route.Refs(routes...))
@@ -73,7 +73,8 @@ func (t *Tracker) upstreamWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// withoutProxy is a further sentence if the upstream's region has no proxy: its name may be misspelt.
+// noProxyHint returns a sentence to append to the warning if the upstream's region has no proxy, which may
+// mean that the region name is misspelled.
 func withoutProxy(v *state.View, route, url string) string {
 	r := v.Config.Route(route)
 	if r == nil {
@@ -87,7 +88,8 @@ func withoutProxy(v *state.View, route, url string) string {
 	return ""
 }
 
-// routesOver returns the routes that other regions forward to a proxy. Nodes report the proxy for only one.
+// routesVia returns all routes that other regions forward to a proxy. Nodes report an unreachable proxy under
+// only one of these routes.
 func routesOver(v *state.View, proxy *keyring.Node) (routes []string) {
 	for _, r := range v.Config.Routes {
 		if v.Selects(proxy, r) && hasUpstreamIn(r, proxy.Region) {

@@ -61,7 +61,7 @@ func (t *Tracker) nodeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	stuck, since := t.Stuck(v)
 	for i, id := range stuck {
 		if report, _ := t.Reports.Get(id); report.GetProblem() != "" {
-			continue // its own warning says why
+			continue // problemWarnings reports the cause
 		}
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_BEHIND, Subject: id, Since: state.Stamp(since[i]),
@@ -99,7 +99,7 @@ func (t *Tracker) nodeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// problemWarnings are about nodes that cannot use the state.
+// problemWarnings returns warnings for nodes that cannot use the replicated state.
 func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for _, n := range v.Keyring.Nodes {
 		report, _ := t.Reports.Get(n.ID)
@@ -120,7 +120,7 @@ func (t *Tracker) problemWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// certificateWarnings are about the files of tls.certificates.
+// certificateWarnings returns warnings for problems with the files in tls.certificates.
 func (t *Tracker) certificateWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	for n, report := range t.liveReports(v.Keyring.TrustedNodes()) {
 		if report.GetCertificateProblem() != "" {
@@ -138,7 +138,8 @@ func (t *Tracker) certificateWarnings(v *state.View) (out []*iapmeshv1.Warning) 
 	return out
 }
 
-// userWarnings are about the certificates of hosts, and about sign-ins. Nodes that report the same share one.
+// userWarnings returns warnings for failing host certificates and sign-ins. Nodes that report the same
+// problem share one warning.
 func (t *Tracker) userWarnings(v *state.View) []*iapmeshv1.Warning {
 	merged := reportMerger{}
 	for n, report := range t.liveReports(v.Keyring.NodesByRegion()) {
@@ -155,6 +156,7 @@ func (t *Tracker) userWarnings(v *state.View) []*iapmeshv1.Warning {
 			w.Incomplete = w.Incomplete || f.Incomplete || len(report.FailingCertificates) == maxFailing
 			merged.add(v, n, w)
 		}
+
 		for _, f := range report.GetFailingProviders() {
 			if v.Config.Providers[f.Name] != nil {
 				merged.add(v, n, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_SIGN_IN, Subject: f.Name,
@@ -168,8 +170,8 @@ func (t *Tracker) userWarnings(v *state.View) []*iapmeshv1.Warning {
 // manyReturned is how many nodes may return within an hour before there is a warning.
 const manyReturned = 20
 
-// returnedNodes warns if many nodes returned within the last hour after more than a day; nil: few did. Each
-// one has proved its key. If nobody started them, their disks may have been stolen.
+// returnedNodes returns a warning if, within the last hour, many nodes came back after more than a day
+// offline. Each node authenticated with its private key, but its disk may have been stolen.
 func (t *Tracker) returnedNodes(v *state.View) []*iapmeshv1.Warning {
 	var returned []*keyring.Node
 	since := t.WriteTime()
@@ -182,6 +184,7 @@ func (t *Tracker) returnedNodes(v *state.View) []*iapmeshv1.Warning {
 			}
 		}
 	}
+
 	if len(returned) <= manyReturned {
 		return nil
 	}
@@ -194,18 +197,20 @@ func (t *Tracker) returnedNodes(v *state.View) []*iapmeshv1.Warning {
 	}}
 }
 
-// rotationWarning is about a key that was not rotated as scheduled, or whose rotator reports a failure;
-// nil: neither.
+// rotationWarning returns a warning if a key's scheduled rotation is overdue or its rotator reports a
+// failure, and nil otherwise.
 func (t *Tracker) rotationWarning(v *state.View, k *keyring.Key) *iapmeshv1.Warning {
 	failing := t.failingRotation(k)
 	overdue := keyring.RotationOverdue(*k, t.Now())
 	if failing == nil && !overdue {
 		return nil
 	}
+
 	rotator := k.Rotator
 	if n := v.Keyring.Node(k.Rotator); n != nil {
 		rotator = n.Name
 	}
+
 	out := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_KEY_ROTATION, Subject: k.ID,
 		Command: "iapmesh describe key " + k.ID}
 	if overdue {
@@ -217,14 +222,15 @@ func (t *Tracker) rotationWarning(v *state.View, k *keyring.Key) *iapmeshv1.Warn
 		out.Since = failing.Since
 		out.Text = fmt.Sprintf("node %s cannot rotate key %s (%s) and will retry", rotator, k.Name, k.ID)
 	}
+
 	if failing != nil {
 		out.Text += ": " + failing.Error
 	}
 	return out
 }
 
-// failingRotation is the failure that the key's own rotator reports; nil: none. Reports of other nodes do
-// not count.
+// failingRotation returns the failure that the key's own rotator reports, or nil. Reports from other nodes
+// are ignored.
 func (t *Tracker) failingRotation(k *keyring.Key) *iapmeshv1.FailingRotation {
 	if k.Rotator == "" || !t.Reports.Live(k.Rotator) {
 		return nil
@@ -238,7 +244,8 @@ func (t *Tracker) failingRotation(k *keyring.Key) *iapmeshv1.FailingRotation {
 	return nil
 }
 
-// auditLagToReport is how long a node may keep records that no aggregator takes before there is a warning.
+// auditLagToReport is how long a node may hold audit records that no aggregator accepts before a warning is
+// raised.
 const auditLagToReport = 30 * time.Second
 
 // auditRetryWithin is how long a node may take to retry a failed aggregator, and to report the result. See
@@ -258,16 +265,18 @@ func (t *Tracker) awaitsRetry(f *iapmeshv1.FailingAggregator) bool {
 	return f.Since != nil && f.Since.AsTime().Before(back) && t.Now().Sub(back) < auditRetryWithin
 }
 
-// auditWarnings are about aggregators that take no records, and nodes whose logs fill up.
+// auditWarnings returns warnings for aggregators that are not accepting records, and for nodes whose spools
+// are filling up.
 func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 	type failing struct {
 		nodes []*keyring.Node
-		first *iapmeshv1.FailingAggregator // reported by the node with the first name
+		first *iapmeshv1.FailingAggregator // as reported by the first node in sort order
 	}
 	aggregators := map[string]*failing{}
 	var waiting []*keyring.Node
 	fullest := &iapmeshv1.NodeReport{}
 	var worst *keyring.Node
+
 	for n, report := range t.liveReports(v.Keyring.NodesByRegion()) {
 		for _, f := range report.GetFailingAggregators() {
 			if a := v.Keyring.Nodes[f.NodeId]; a == nil || !a.Trusted() || !a.HasRole(keyring.RoleAggregator) {
@@ -281,6 +290,7 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 			}
 			aggregators[f.NodeId].nodes = append(aggregators[f.NodeId].nodes, n)
 		}
+
 		if report.GetAuditLagMs() > uint64(auditLagToReport.Milliseconds()) {
 			waiting = append(waiting, n)
 			if worst == nil || report.GetAuditFullness() > fullest.GetAuditFullness() {
@@ -288,6 +298,7 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 			}
 		}
 	}
+
 	var out []*iapmeshv1.Warning
 	for id, f := range aggregators {
 		out = append(out, &iapmeshv1.Warning{
@@ -298,6 +309,7 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 				f.nodes[0].Name, phrase.Count(len(f.nodes), "node"), f.first.Error),
 		})
 	}
+
 	if worst != nil {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_AUDIT, Subject: worst.ID,
@@ -312,20 +324,22 @@ func (t *Tracker) auditWarnings(v *state.View) []*iapmeshv1.Warning {
 }
 
 const (
-	maxFailing      = 16  // of each kind in a report
+	maxFailing      = 16  // entries per kind of failure in a report
 	maxFailingError = 300 // bytes
 )
 
-// clipFailures shortens what a report says of failures.
+// clipFailures truncates the failure lists and error messages in a report.
 func clipFailures(report *iapmeshv1.NodeReport) {
 	if report == nil {
 		return
 	}
+
 	report.Problem, report.CertificateProblem = clipError(report.Problem), clipError(report.CertificateProblem)
 	report.FailingAggregators = report.FailingAggregators[:min(len(report.FailingAggregators), maxFailing)]
 	for _, f := range report.FailingAggregators {
 		f.Error = clipError(f.Error)
 	}
+
 	report.UncopiedAggregators = report.UncopiedAggregators[:min(len(report.UncopiedAggregators), maxFailing)]
 	for _, f := range report.UncopiedAggregators {
 		f.Error = clipError(f.Error)
@@ -333,18 +347,22 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 	if f := report.BucketTrouble; f != nil {
 		f.Error = clipError(f.Error)
 	}
+
 	report.FailingUpstreams = report.FailingUpstreams[:min(len(report.FailingUpstreams), maxFailing)]
 	for _, f := range report.FailingUpstreams {
 		f.Error = clipError(f.Error)
 	}
+
 	report.FailingCertificates = report.FailingCertificates[:min(len(report.FailingCertificates), maxFailing)]
 	for _, f := range report.FailingCertificates {
 		f.Host, f.Error = clipError(f.Host), clipError(f.Error)
 	}
+
 	report.FailingProviders = report.FailingProviders[:min(len(report.FailingProviders), maxFailing)]
 	for _, f := range report.FailingProviders {
 		f.Error = clipError(f.Error)
 	}
+
 	report.FailingRotations = report.FailingRotations[:min(len(report.FailingRotations), maxFailing)]
 	for _, f := range report.FailingRotations {
 		f.Error = clipError(f.Error)
@@ -353,7 +371,8 @@ func clipFailures(report *iapmeshv1.NodeReport) {
 
 func clipError(text string) string { return phrase.Clip(text, maxFailingError) }
 
-// lostCommitsWarning is about commits that the mesh has lost; nil is a record that cannot be read.
+// lostCommitsWarning returns the warning about commits that the mesh has lost. lost is nil if the record of
+// those commits cannot be read.
 func lostCommitsWarning(lost *iapmeshv1.LostCommits) *iapmeshv1.Warning {
 	out := &iapmeshv1.Warning{
 		Kind: iapmeshv1.WarningKind_WARNING_KIND_LOST_COMMITS, Since: lost.GetNoticedAt(),
@@ -381,12 +400,14 @@ func restoreWarning(r *keyring.Restoration) *iapmeshv1.Warning {
 				"confirms the restore", r.Statement.NewEpoch),
 		Command: "iapmesh get restore, then iapmesh snapshot confirm",
 	}
+
 	if r.Phase == keyring.RestorationRunning {
 		out.Text = fmt.Sprintf(
 			"a snapshot is being restored under epoch %d: sign-ins, joins and sessions are blocked; if the restore "+
 				"was interrupted, run it again", r.Statement.NewEpoch)
 		out.Command = "iapmesh snapshot restore, with the same file"
 	}
+
 	if len(r.Confirmed) > 0 {
 		out.Text = fmt.Sprintf("%s confirmed the restore under epoch %d, but sign-ins, joins and sessions are "+
 			"blocked until the leader has finished. If this lasts, confirm again to see why",

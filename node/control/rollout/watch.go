@@ -12,25 +12,28 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// summaryNames is how many nodes each list of a summary has.
+// summaryNames is the maximum number of nodes in each list of a summary.
 const summaryNames = 20
 
-// Rollout says on which nodes a change is in force, and which are behind. Nodes that may not serve because
-// they left, or are absent, quarantined or revoked, do not count. Nodes that may serve nevertheless are
-// named as unconfirmed: they left by their key's rule, are distrusted or have no record, and have not said
-// that they stopped. A proxy that was scaled in is unconfirmed too, because it may have started again.
+// Rollout returns how many nodes have a change in force, and which nodes are behind. It ignores nodes that
+// are not allowed to serve because they have left, or are absent, quarantined or revoked.
+//
+// Nodes that might be serving anyway are listed as unconfirmed. These nodes were removed by their key's
+// leave_after, are distrusted or have no record, and have not confirmed that they stopped. A proxy that was
+// scaled in is also unconfirmed, because it may have restarted.
 func (t *Tracker) Rollout(at revision.Revision) *iapmeshv1.Rollout {
 	out, _ := t.rollout(at, math.MaxInt)
 	return out
 }
 
-// rollout is Rollout with at most so many nodes in each list. It also returns the ids of all that are behind.
+// rollout is like Rollout, but limits the number of nodes in each list. It also returns the IDs of all nodes
+// that are behind.
 func (t *Tracker) rollout(at revision.Revision, most int) (*iapmeshv1.Rollout, keyring.Readiness) {
 	return t.newSurvey(at).rollout(at, most)
 }
 
-// describeUnconfirmed is like describeBehind, but lists the proxies that have shut down last. Otherwise, a
-// large scale-in would push the nodes that may still serve out of a summary.
+// describeUnconfirmed is like describeBehind, but puts proxies that have shut down at the end of the list.
+// Otherwise, a large scale-in would push the nodes that may still serve out of a summary.
 func (t *Tracker) describeUnconfirmed(
 	v *state.View, nodes []*keyring.Node, most int,
 ) ([]*iapmeshv1.NodeBehind, uint32) {
@@ -70,19 +73,20 @@ func (t *Tracker) describeBehind(
 	return first, uint32(len(nodes) - len(first))
 }
 
-// lacks reports whether a node has not reported a change.
+// lacks reports whether a node's last reported revision is older than at.
 func (t *Tracker) lacks(node string, at revision.Revision) bool {
 	report, _ := t.Reports.Get(node)
 	return state.RevisionOf(report.GetRevision()).Before(at)
 }
 
-// doubted are the nodes of a snapshot that might still serve when it was first asked.
+// departedCache caches the removed nodes in a snapshot that could still be serving when the cache was filled.
 type doubted struct {
 	of            *keyring.Snapshot
 	nodes, former []*keyring.Node // nodes includes former
 }
 
-// inDoubt scans the nodes, and the former ones, only when one of them has changed.
+// departedNodes returns the removed nodes that may still be serving. It rescans the current and former nodes
+// only if they have changed.
 func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 	last, now := t.doubted.Load(), t.Clock.Confirmed()
 	among := func(nodes map[string]*keyring.Node) (out []*keyring.Node) {
@@ -93,6 +97,7 @@ func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 		}
 		return out
 	}
+
 	d := &doubted{of: s}
 	switch {
 	case last == nil || !last.of.SameFormer(s):
@@ -102,12 +107,13 @@ func (t *Tracker) inDoubt(s *keyring.Snapshot) []*keyring.Node {
 	default:
 		d.former = last.former
 	}
+
 	d.nodes = append(among(s.Nodes), d.former...)
 	t.doubted.Store(d)
 	return d.nodes
 }
 
-// WatchRollout is Watch without a summary.
+// WatchRollout is like Watch, but always sends full node lists rather than a summary.
 func (t *Tracker) WatchRollout(
 	ctx context.Context, at revision.Revision, everywhere bool, send func(*iapmeshv1.Rollout) error,
 ) error {
@@ -116,8 +122,8 @@ func (t *Tracker) WatchRollout(
 }
 
 // Watch calls send with the rollout of a revision, and again as nodes report, until every awaited node has
-// the change; with AllNodes, until every node that may serve has it. It sends five times a second at most,
-// and less often in a large mesh, but sends the end at once.
+// the change. With AllNodes, it continues until every node that may serve has the change. It sends at most
+// five updates a second, and fewer in a large mesh, but sends the final update immediately.
 func (t *Tracker) Watch(
 	ctx context.Context, req *iapmeshv1.WatchRolloutRequest, send func(*iapmeshv1.Rollout) error,
 ) error {
@@ -125,6 +131,7 @@ func (t *Tracker) Watch(
 	if req.Summary {
 		most = summaryNames
 	}
+
 	for {
 		if err := t.CatchUp(ctx); err != nil {
 			return err
@@ -136,10 +143,12 @@ func (t *Tracker) Watch(
 		if err := t.Includes(v, at); err != nil {
 			return err
 		}
+
 		rollout, r := t.rollout(at, most)
 		if err := send(rollout); err != nil || rollout.AllNodes || rollout.Complete && !req.AllNodes {
 			return err
 		}
+
 		lacking := r.Waiting
 		if req.AllNodes {
 			lacking = append(lacking, r.Behind...)
@@ -150,21 +159,22 @@ func (t *Tracker) Watch(
 	}
 }
 
-// watchInterval is how often a watcher gets the rollout, whose cost grows with the mesh: once a second with
-// 1,000 nodes or more.
+// watchInterval returns the time between rollout updates to a watcher. Updates cost more in a larger mesh, so
+// the interval grows to one second at 1,000 nodes.
 func watchInterval(v *state.View) time.Duration {
 	return min(max(time.Duration(v.Keyring.CountTrusted())*time.Millisecond, minInterval), time.Second)
 }
 
-// awaitReports returns after an interval, or when the last of some nodes has reported a change. It looks at
-// one node until that has reported, so a report costs the same in a mesh of any size.
+// awaitReports blocks until all nodes in lacking have reported revision at, or until interval has elapsed. It
+// checks one node at a time, so the cost of a report does not depend on the size of the mesh.
 func (t *Tracker) awaitReports(
 	ctx context.Context, at revision.Revision, lacking []string, interval time.Duration,
 ) error {
 	timer := time.NewTimer(interval)
 	defer timer.Stop()
+
 	for {
-		var reported <-chan struct{} // nil if no report is awaited: only time or another view helps
+		var reported <-chan struct{} // nil if there is no report to wait for
 		if len(lacking) > 0 {
 			reported = t.Reports.Changed()
 			for len(lacking) > 0 && !t.lacks(lacking[0], at) {
@@ -174,6 +184,7 @@ func (t *Tracker) awaitReports(
 				return nil
 			}
 		}
+
 		select {
 		case <-reported:
 		case <-timer.C:

@@ -13,11 +13,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// everywhereWithin is how long PutACME waits for nodes. The CA may ask one that is behind, and the leader
-// tries again.
+// everywhereWithin is how long PutACME waits for nodes to receive a file. If the ACME CA then queries a node
+// that is still behind, the leader retries.
 const everywhereWithin = 15 * time.Second
 
-// certificateFiles begins the names of certificates, their private keys, and certmagic's notes on them.
+// certificateFiles is the name prefix of certificates, their private keys, and certmagic's metadata for them.
 const certificateFiles = keyring.SecretACME + "certificates:"
 
 func isACME(s *keyring.Secret) bool {
@@ -25,8 +25,8 @@ func isACME(s *keyring.Secret) bool {
 		strings.HasPrefix(s.Name, keyring.SecretACME)
 }
 
-// PutACME writes a file of node/acme as a secret of a recipient group. With everywhere, it returns when every
-// live node has it.
+// PutACME stores a file from node/acme as a secret of a recipient group. If everywhere is true, it waits up
+// to everywhereWithin for every live node to receive the file.
 func (s *Service) PutACME(ctx context.Context, group, name string, value []byte, everywhere bool) error {
 	at, err := s.store(ctx, "store "+name, plainSecret{group, name, value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
@@ -40,6 +40,7 @@ func (s *Service) PutACME(ctx context.Context, group, name string, value []byte,
 	if err != nil || !everywhere {
 		return err
 	}
+
 	waiting, cancel := context.WithTimeout(ctx, everywhereWithin)
 	defer cancel()
 	err = s.WatchRollout(waiting, at, false, func(*iapmeshv1.Rollout) error { return nil })
@@ -49,14 +50,15 @@ func (s *Service) PutACME(ctx context.Context, group, name string, value []byte,
 	return err
 }
 
-// certifiedHost is the host whose certificate a file holds; ok is false for other files.
+// certifiedHost returns the host whose certificate the named file holds. ok is false if the file is not a
+// certificate.
 func certifiedHost(name string) (host string, ok bool) {
 	site, ok := strings.CutSuffix(name, ".crt")
 	host = strings.Replace(site[strings.LastIndexByte(site, ':')+1:], "wildcard_", "*", 1)
 	return host, ok && strings.HasPrefix(name, certificateFiles)
 }
 
-// DeleteACME deletes such secrets.
+// DeleteACME deletes files that were stored with PutACME.
 func (s *Service) DeleteACME(ctx context.Context, group string, names []string) error {
 	_, err := s.Act(ctx, "delete files of ACME", func(t *txn.Tx) error {
 		t.Upkeep(action.OfKeys)
@@ -72,9 +74,10 @@ func (s *Service) DeleteACME(ctx context.Context, group string, names []string) 
 	return err
 }
 
-// replaceCertificate has node/acme obtain a certificate anew, with another private key, because somebody else
-// may have the present one. Proxies serve that until then. certmagic does so if its notes on a certificate
-// are missing. It does nothing unless the secret is the private key of a certificate.
+// replaceCertificate makes node/acme obtain a new certificate with a new private key, because the current key
+// may be compromised. It deletes the certificate's metadata, which causes certmagic to request a new
+// certificate. Proxies serve the old certificate until then. It does nothing unless secret is a certificate's
+// private key.
 func replaceCertificate(t *txn.Tx, secret *keyring.Secret) error {
 	site, ok := strings.CutSuffix(secret.Name, ".key")
 	if !ok || !strings.HasPrefix(secret.Name, certificateFiles) {

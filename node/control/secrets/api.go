@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Register serves InternalKeyService and SSHService.
+// Register registers InternalKeyService and SSHService with r.
 func (s *Service) Register(r grpc.ServiceRegistrar) {
 	iapmeshv1.RegisterInternalKeyServiceServer(r, &server{Service: s})
 	iapmeshv1.RegisterSSHServiceServer(r, &sshServer{Service: s})
@@ -73,8 +73,8 @@ func (s *server) authorityStatus(v *state.View, a *keyring.Authority) *iapmeshv1
 	return out
 }
 
-// ListRecipientGroups implements InternalKeyService. The leader answers: it is a member of all, and so sees
-// all.
+// ListRecipientGroups implements InternalKeyService. The leader handles the request, because it is a member
+// of every group and can see them all.
 func (s *server) ListRecipientGroups(
 	ctx context.Context, _ *iapmeshv1.ListRecipientGroupsRequest,
 ) (*iapmeshv1.ListRecipientGroupsResponse, error) {
@@ -98,6 +98,7 @@ func groupStatus(v *state.View, a *keyring.RecipientGroup) *iapmeshv1.RecipientG
 		(out.NextRotation == nil || at.Before(out.NextRotation.AsTime())) {
 		out.NextRotation = state.Stamp(at)
 	}
+
 	for _, w := range a.Wraps {
 		out.Members = append(out.Members, w.Node)
 	}
@@ -106,6 +107,7 @@ func groupStatus(v *state.View, a *keyring.RecipientGroup) *iapmeshv1.RecipientG
 			out.Secrets = append(out.Secrets, s.Name)
 		}
 	}
+
 	slices.Sort(out.Members)
 	slices.Sort(out.Secrets)
 	return out

@@ -16,7 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// dropAssertionKey revokes an assertion key or an SSH CA, if it still verifies, and deletes its private half.
+// dropAssertionKey deletes the private key of an assertion key or SSH CA, and revokes the key if it is still
+// valid for verification.
 func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring.SigningKey, error) {
 	t.Delete(secret)
 	if !k.Verifies() {
@@ -34,8 +35,9 @@ func dropAssertionKey(t *txn.Tx, k *keyring.SigningKey, secret string) (*keyring
 	return &revoked, nil
 }
 
-// renewAssertionKey asks for a successor if the secret is the private half of an assertion key that signs or
-// is about to. An announced one still takes its turn: if each departure dropped it, none might ever sign.
+// renewAssertionKey requests a successor if kid names an active or announced assertion key. An announced key
+// is kept and still becomes active, because dropping it on every departure could prevent any new key from
+// ever signing.
 func renewAssertionKey(t *txn.Tx, kid string) error {
 	if k := t.View.Keyring.SigningKeys[kid]; k == nil || k.Kind != keyring.SigningAssertion ||
 		k.State != keyring.SigningActive && k.State != keyring.SigningAnnounced {
@@ -50,7 +52,7 @@ func renewAssertionKey(t *txn.Tx, kid string) error {
 	return nil
 }
 
-// announceAssertion makes an assertion key for the proxies of a region and route selector, and encrypts it
+// announceAssertion creates an assertion key for the proxies of a region and route selector, and encrypts it
 // for their recipient group.
 func (s *Service) announceAssertion(
 	t *txn.Tx, key seal.GroupKey, region, selector string, keys map[string]*keyring.SigningKey,
@@ -67,6 +69,7 @@ func (s *Service) announceAssertion(
 	if err != nil {
 		return err
 	}
+
 	k, err := keyring.AnnounceAssertionKey(region, selector, spki, keys, t.Now)
 	if err != nil {
 		return err
@@ -78,8 +81,8 @@ func (s *Service) announceAssertion(
 	return Put(t, key, k.KID, der)
 }
 
-// RotateAssertionKeys makes the next assertion key where the active one is old, is to be replaced, or is
-// missing.
+// RotateAssertionKeys announces a new assertion key wherever the active key is due for rotation, is marked
+// for replacement, or is missing.
 func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error {
 	var errs []error
 	for name := range v.Keyring.Groups {
@@ -87,6 +90,7 @@ func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error 
 		if region == "" || !s.slotWantsKey(v, region, selector) {
 			continue
 		}
+
 		_, err := s.ActWithKey(ctx, "announce assertion key for "+region, name,
 			func(t *txn.Tx, key seal.GroupKey) error {
 				t.Upkeep(action.OfKeys)
@@ -98,13 +102,14 @@ func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error 
 		if err == nil {
 			s.Logger.Info("assertion key announced", "key_region", region, "selector", selector)
 		}
-		errs = append(errs, err) // one that fails does not stop the others
+		errs = append(errs, err) // continue with the other groups
 	}
 	return errors.Join(errs...)
 }
 
-// slotWantsKey is true without proxies only if a successor was asked for: applications still trust the key,
-// and the last proxy knows it.
+// slotWantsKey reports whether a region and route selector need a new assertion key. If they have no proxies,
+// a key is needed only if a successor was requested, because applications still trust the old key and the
+// last proxy knows it.
 func (s *Service) slotWantsKey(v *state.View, region, selector string) bool {
 	period := 24 * time.Hour
 	if v.Config.Settings != nil {

@@ -19,10 +19,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RotateAuthority makes the next authority and cross-signs it with those that the mesh trusts. Nodes trust
-// it from the returned revision on, and it issues certificates once every live node has that revision.
+// RotateAuthority creates the next authority and cross-signs it with the authorities that the mesh trusts.
+// Nodes trust it as of the returned revision, and it starts issuing certificates once every live node has
+// that revision.
 //
-// With force, it waits for no node. Neither does a rotation that is under way.
+// If force is true, the rotation waits for no node. This also applies to a rotation that is already in
+// progress.
 func (s *Service) RotateAuthority(
 	ctx context.Context, by string, force bool,
 ) (serial string, at revision.Revision, err error) {
@@ -47,6 +49,7 @@ func (s *Service) RotateAuthority(
 			}
 		}
 	}
+
 	at, err = s.ActWithKey(ctx, "rotate the CA", keyring.GroupControl,
 		func(t *txn.Tx, key seal.GroupKey) error {
 			serial, err = s.prepareAuthority(t, key)
@@ -68,12 +71,15 @@ func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial strin
 	if err := keyring.CanPrepare(known); err != nil {
 		return "", err
 	}
-	// Its certificates must be valid also if the clock is ahead: nobody could reach the mesh to replace them.
+
+	// Use the confirmed time, so that the new certificates are valid even if the clock is ahead. Otherwise no
+	// one could reach the mesh to replace them.
 	since := s.Clock.Confirmed().Truncate(time.Millisecond)
 	if t.Now.Sub(since) > keyring.AuthorityLife/2 {
 		return "", fault.New(fault.Conflict, "the leader's clock has jumped by years: try again once `iapmesh "+
 			"status` no longer shows that warning")
 	}
+
 	next, key, err := keyring.NewAuthority(s.Random, since, t.View.Keyring.Mesh.TrustDomain)
 	if err != nil {
 		return "", err
@@ -84,21 +90,23 @@ func (s *Service) prepareAuthority(t *txn.Tx, group seal.GroupKey) (serial strin
 			return "", err
 		}
 	}
+
 	changed, err := keyring.PrepareAuthority(known, keys, next, since)
 	if err != nil {
 		return "", err
 	}
-	if _, err := t.Get(state.AuthorityPath(next.Serial)); err != nil { // guards that there is none yet
+	if _, err := t.Get(state.AuthorityPath(next.Serial)); err != nil { // guard against an existing record
 		return "", err
 	}
+
 	for i := range changed {
 		t.Put(state.PutAuthority(&changed[i]))
 	}
 	return next.Serial, Put(t, group, CASecret(next.Serial), key.Seed())
 }
 
-// AdvanceAuthorities activates a prepared authority once every live node has it, deletes a retired one once
-// nothing depends on it, and prepares the next one by schedule.
+// AdvanceAuthorities activates a prepared authority once every live node has it, deletes a retired authority
+// once nothing depends on it, and prepares the next authority on schedule.
 func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 	var errs []error
 	for serial, a := range v.Keyring.Authorities {
@@ -119,6 +127,7 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 			}
 		}
 	}
+
 	if due := nextAuthority(v); !due.IsZero() && !s.Clock.Confirmed().Before(due) &&
 		keyring.CanPrepare(v.Keyring.Authorities) == nil {
 		_, _, err := s.RotateAuthority(ctx, "leader", false)
@@ -127,16 +136,16 @@ func (s *Service) AdvanceAuthorities(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
-// needed reports whether anything may depend on a retired authority. What was issued after a jump of the
-// clock is valid only by the new time.
+// authorityInUse reports whether anything may still depend on a retired authority. After a clock jump it also
+// checks the new time, because credentials issued since the jump are valid only by that time.
 func (s *Service) needed(a *keyring.Authority, v *state.View) bool {
 	now := s.Clock.Read()
 	return now.Jump() < 0 || len(keyring.Holds(*a, v.Keyring.Contents, now.Confirmed)) > 0 ||
 		now.Jump() > 0 && len(keyring.Holds(*a, v.Keyring.Contents, now.Now)) > 0
 }
 
-// forgetAuthority deletes one authority. It checks the view of the commit: a provisioning key that depends
-// on it may have been issued in the meantime.
+// forgetAuthority deletes an authority. It rechecks the transaction's view, because a provisioning key that
+// depends on the authority may have been issued in the meantime.
 func (s *Service) forgetAuthority(
 	t *txn.Tx, known map[string]*keyring.Authority, serial string,
 ) ([]keyring.Authority, error) {
@@ -169,6 +178,7 @@ func (s *Service) changeAuthorities(
 		if err != nil {
 			return err
 		}
+
 		for i := range changed {
 			t.Put(state.PutAuthority(&changed[i]))
 		}
@@ -180,8 +190,8 @@ func (s *Service) changeAuthorities(
 	return err
 }
 
-// nextAuthority is when the next authority is made by schedule; zero if there is no schedule, or one is
-// prepared already.
+// nextAuthority returns the time of the next scheduled CA rotation. It returns the zero time if there is no
+// schedule, or if an authority is already prepared.
 func nextAuthority(v *state.View) time.Time {
 	period, _, _ := v.Config.Settings.SecretRotation()
 	active := v.Keyring.ActiveAuthority()
@@ -196,7 +206,8 @@ func nextAuthority(v *state.View) time.Time {
 	return active.ActiveAt.Add(period)
 }
 
-// Authority returns the active authority and its private key, opened from recipient group control.
+// Authority returns the active authority and its private key, which it decrypts with the key of the control
+// recipient group.
 func (s *Service) Authority(v *state.View) (*keyring.Authority, ed25519.PrivateKey, error) {
 	a := v.Keyring.ActiveAuthority()
 	if a == nil {
@@ -217,5 +228,5 @@ func (s *Service) authorityKey(v *state.View, serial string) (ed25519.PrivateKey
 	return ed25519.NewKeyFromSeed(seed), nil
 }
 
-// CASecret is the name of the secret with the private key of an authority.
+// CASecret returns the name of the secret that holds an authority's private key.
 func CASecret(serial string) string { return "ca-" + serial }

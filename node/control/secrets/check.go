@@ -14,15 +14,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Check returns the first secret that a node should be able to decrypt and cannot, or that is missing
-// although its public half is in use. Groups of which the node is no member are left out.
+// Check returns an error for the first secret that the node should be able to decrypt but cannot, or that is
+// missing although its public key is in use. It skips groups that the node is not a member of.
 func Check(s *keyring.Snapshot, member seal.Member) error {
 	return CheckSince(&keyring.Snapshot{}, s, member)
 }
 
-// CheckSince is Check, but does not decrypt again what is unchanged since a snapshot that has passed it.
+// CheckSince is like Check, but skips decrypting anything that is unchanged since passed, a snapshot that has
+// already passed the check.
 func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
-	keys := map[string]seal.GroupKey{} // of the groups in which something has changed
+	keys := map[string]seal.GroupKey{} // keys of the groups that have changes
 	open := func(name string) error {
 		group := s.Groups[name]
 		if _, opened := keys[name]; opened || group == nil || !seal.IsMember(*group, member.Node) {
@@ -32,6 +33,7 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 		keys[name] = key
 		return err
 	}
+
 	rekeyed := map[string]bool{}
 	for _, name := range slices.Sorted(maps.Keys(s.Groups)) {
 		if sameKeys(passed.Groups[name], s.Groups[name], member.Node) {
@@ -42,6 +44,7 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 			return err
 		}
 	}
+
 	var changed []string
 	for path, secret := range s.Secrets {
 		if passed.Secrets[path] != secret || rekeyed[secret.RecipientGroup] ||
@@ -50,6 +53,7 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 		}
 	}
 	slices.Sort(changed)
+
 	for _, path := range changed {
 		secret := s.Secrets[path]
 		if s.Groups[secret.RecipientGroup] == nil {
@@ -59,13 +63,15 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 			return err
 		}
 		if key, ok := keys[secret.RecipientGroup]; ok {
-			// A leader of 0.2 can erase the earlier key of an ACME file. The node can serve without that file.
+			// A leader of release 0.2 can erase the earlier key of an ACME file. The node can serve without that
+			// file.
 			_, err := seal.OpenSecret(key, *secret)
 			if lost := isACME(secret) && fault.Is(err, fault.Conflict); err != nil && !lost {
 				return fmt.Errorf("secret %s: %w", path, err)
 			}
 		}
 	}
+
 	for _, needed := range neededSecrets(s) {
 		path := needed.RecipientGroup + "/" + needed.Name
 		group := s.Groups[needed.RecipientGroup]
@@ -76,8 +82,8 @@ func CheckSince(passed, s *keyring.Snapshot, member seal.Member) error {
 	return nil
 }
 
-// sameKeys reports whether a node gets the same keys from two states of a recipient group, as it does when
-// only another node has joined.
+// sameKeys reports whether two states of a recipient group give a node the same keys. For example, this is
+// true if the only change is that another node has joined.
 func sameKeys(a, b *keyring.RecipientGroup, node string) bool {
 	if a == b || a == nil {
 		return a == b
@@ -95,7 +101,7 @@ func sameKeys(a, b *keyring.RecipientGroup, node string) bool {
 		})
 }
 
-// neededSecrets names those without which the members of their groups cannot work.
+// neededSecrets lists the secrets that the members of their recipient groups cannot work without.
 func neededSecrets(s *keyring.Snapshot) []keyring.Secret {
 	needed := []keyring.Secret{{RecipientGroup: keyring.GroupGossip, Name: keyring.SecretGossipRing},
 		{RecipientGroup: keyring.GroupProxies, Name: keyring.SecretHandoff}}
@@ -111,16 +117,16 @@ func neededSecrets(s *keyring.Snapshot) []keyring.Secret {
 	return needed
 }
 
-// Same reports whether Check has the same result for two snapshots of one node. Views share the records that
-// did not change.
+// Same reports whether Check has the same result for two snapshots on one node. It compares pointers, because
+// views share unchanged records.
 func Same(a, b *keyring.Snapshot) bool {
 	return maps.Equal(a.Groups, b.Groups) && maps.Equal(a.Secrets, b.Secrets) &&
 		maps.Equal(a.Authorities, b.Authorities) &&
 		(a.SameSigningKeys(b) || maps.Equal(a.SigningKeys, b.SigningKeys))
 }
 
-// checkNewGroup refuses to create a recipient group that has secrets: its record was lost, or this program
-// does not find it. A new key would make them unreadable for ever.
+// checkNewGroup refuses to create a recipient group that already has secrets. In that case the group's record
+// was lost or this binary cannot find it, and a new key would make the secrets permanently unreadable.
 func checkNewGroup(t *txn.Tx, name string) error {
 	prefix := state.SecretPath(name, "")
 	keys, err := t.Keys(prefix)
@@ -128,7 +134,8 @@ func checkNewGroup(t *txn.Tx, name string) error {
 		return err
 	}
 	for _, key := range keys {
-		if !strings.Contains(strings.TrimPrefix(key, prefix), "/") { // else it is of a group with a longer name
+		// Skip the secrets of other groups whose names start with this prefix.
+		if !strings.Contains(strings.TrimPrefix(key, prefix), "/") {
 			return fault.New(fault.Internal, "recipient group %s: its record is missing, but %s is encrypted with "+
 				"its key, so no new key will be generated. Restore a snapshot", name, key)
 		}

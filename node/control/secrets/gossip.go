@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// newRing makes the first gossip key.
+// newRing creates the first gossip key.
 func (s *Service) newRing(t *txn.Tx, group seal.GroupKey) error {
 	if err := s.makeSecret(t, group, keyring.SecretGossipRing, 32); err != nil {
 		return err
@@ -28,8 +28,8 @@ func (s *Service) newRing(t *txn.Tx, group seal.GroupKey) error {
 	return putRing(t, keyring.NewRing(t.Now))
 }
 
-// beginRing begins to replace the gossip key. from and to are the keys of its recipient group, which differ
-// if a member is being removed.
+// startRingRotation starts a rotation of the gossip key. from and to are the old and new keys of the gossip
+// recipient group, which differ if a member is being removed.
 func (s *Service) beginRing(t *txn.Tx, from, to seal.GroupKey) error {
 	fresh := make([]byte, 32)
 	if _, err := io.ReadFull(s.Random, fresh); err != nil {
@@ -52,6 +52,7 @@ func changeRing(t *txn.Tx,
 	if err != nil {
 		return err
 	}
+
 	plain, err := seal.OpenSecret(from, *secret)
 	if err != nil {
 		return err
@@ -60,6 +61,7 @@ func changeRing(t *txn.Tx,
 	if err != nil {
 		return err
 	}
+
 	ring, keys, err = change(ring, keys)
 	if err != nil {
 		return err
@@ -70,8 +72,9 @@ func changeRing(t *txn.Tx,
 	return putRing(t, ring)
 }
 
-// gossipGroupKey opens the key with which the ring is written. It refuses while a distrusted node has
-// it: the rotation that removes that node begins a new ring. So does the rotation for a departure.
+// gossipGroupKey returns the group key that encrypts the gossip ring. It returns errRingExposed while a
+// distrusted node has that key. The group rotation that removes such a node, or a departed node, starts a
+// gossip key rotation itself.
 func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
 	a, err := t.Group(keyring.GroupGossip)
 	if err != nil {
@@ -86,15 +89,16 @@ func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
 var errRingExposed = fault.New(fault.Conflict, "the gossip key is being replaced, because a node was removed")
 
 func putRing(t *txn.Tx, r keyring.GossipRing) error {
-	if _, err := t.Get(state.PathGossipRing); err != nil { // guards it
+	if _, err := t.Get(state.PathGossipRing); err != nil { // read the record to guard it
 		return err
 	}
 	t.Put(state.PutGossipRing(r))
 	return nil
 }
 
-// RotateGossipKey begins to replace the gossip key. The leader takes the other steps as nodes acknowledge
-// each one. With force, it waits for no node. Neither does a rotation that is under way.
+// RotateGossipKey starts a rotation of the gossip key. The leader performs the remaining steps as nodes
+// acknowledge each step. If force is true, the rotation waits for no node. This also applies to a rotation
+// that is already in progress.
 func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (revision.Revision, error) {
 	if at, done := receipt.Earlier(ctx, nil); done {
 		v := s.Source.Load()
@@ -113,6 +117,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return r.Revision, receipt.Save(ctx, &iapmeshv1.GossipRing{})
 		}
 	}
+
 	return s.Act(ctx, "rotate the gossip key", func(t *txn.Tx) error {
 		ring, err := t.GossipRing()
 		if err != nil {
@@ -122,6 +127,7 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 			return fault.New(fault.Conflict, "a gossip key rotation has been in progress since %s: phase %s",
 				ring.BegunAt.UTC().Format(time.RFC3339), ring.Phase)
 		}
+
 		key, err := s.gossipGroupKey(t)
 		if err != nil {
 			return err
@@ -132,18 +138,20 @@ func (s *Service) RotateGossipKey(ctx context.Context, by string, force bool) (r
 	})
 }
 
-// AdvanceGossipRing takes the next step of a rotation once every live node has taken the one before, and
-// begins a rotation by schedule.
+// AdvanceGossipRing performs the next step of a gossip key rotation once every live node has applied the
+// previous step. It also starts scheduled rotations.
 func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 	if due := nextGossipKey(v); !due.IsZero() && !s.Clock.Confirmed().Before(due) {
 		_, err := s.RotateGossipKey(ctx, "leader", false)
 		return err
 	}
+
 	ring := v.Keyring.GossipRing
 	if ring.Phase != keyring.RingInstall && ring.Phase != keyring.RingUse ||
 		!keyring.ReadyToAdvance(ring, s.Facts(v, rollout.GossipKey)).Ready {
 		return nil
 	}
+
 	step := action.UseGossipKey
 	if ring.Phase == keyring.RingUse {
 		step = action.RemoveGossipKey
@@ -154,8 +162,9 @@ func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 			return err
 		}
 		if now.Revision != ring.Revision {
-			return nil // another change began meanwhile, which nobody has acknowledged
+			return nil // the ring has changed again, and nodes have not acknowledged that yet
 		}
+
 		key, err := s.gossipGroupKey(t)
 		if err != nil {
 			return err
@@ -172,8 +181,8 @@ func (s *Service) AdvanceGossipRing(ctx context.Context, v *state.View) error {
 	return err
 }
 
-// nextGossipKey is when the gossip key is replaced by schedule; zero if there is no schedule, or a change is
-// under way.
+// nextGossipKey returns the time of the next scheduled gossip key rotation. It returns the zero time if there
+// is no schedule, or if a rotation is in progress.
 func nextGossipKey(v *state.View) time.Time {
 	_, _, period := v.Config.Settings.SecretRotation()
 	if ring := v.Keyring.GossipRing; period > 0 && ring.Phase == keyring.RingStable {

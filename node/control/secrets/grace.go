@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// gracedSecret names the secret of a recipient group with which its proxies encrypt what clients keep. Only
-// the proxies' group and those of private regions have one.
+// gracedSecret returns the name of the secret that a recipient group's proxies use to encrypt data that
+// clients store. Only the proxies group and the groups of private regions have such a secret.
 func gracedSecret(group string) string {
 	if group == keyring.GroupProxies {
 		return keyring.SecretHandoff
@@ -26,11 +26,11 @@ func gracedSecret(group string) string {
 	return keyring.SecretAffinity
 }
 
-// earlierSecrets names the list of that secret's earlier values.
+// earlierSecrets returns the name of the secret that lists the previous values of the group's gracedSecret.
 func earlierSecrets(group string) string { return grace.ListName(gracedSecret(group)) }
 
-// switchGracedSecret gives that secret a new value if a former member knows it. After departures in order,
-// the old value stays in the list.
+// switchGracedSecret re-encrypts the group's gracedSecret, and replaces its value if a former member knows
+// it. After an orderly departure, the old value stays in the list of previous values for a grace period.
 func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 	group, name := k.from.Name, gracedSecret(k.from.Name)
 	if k.urgent() {
@@ -39,13 +39,16 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 		}
 		return s.makeSecret(t, k.key, name, grace.SecretSize)
 	}
+
 	present, list, err := s.readGraces(t, k.old)
 	if err != nil {
 		return err
 	}
+
 	if k.worst == leftInOrder {
 		until := t.Now
-		if t.Require([]string{feature.DepartureGrace}) == nil { // else some proxies decrypt only with the new one
+		// Overlap only if all nodes have the feature. Older proxies decrypt only with the new value.
+		if t.Require([]string{feature.DepartureGrace}) == nil {
 			until = until.Add(grace.Overlap)
 		}
 		list.Written = t.Now
@@ -55,6 +58,7 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 			return fmt.Errorf("generate a new value: %w", err)
 		}
 	}
+
 	if err := Put(t, k.key, name, present); err != nil {
 		return err
 	}
@@ -64,7 +68,8 @@ func (s *Service) switchGracedSecret(t *txn.Tx, k *keySwitch) error {
 	return Put(t, k.key, earlierSecrets(group), list.Encode(present))
 }
 
-// readGraces returns the present value of a group's secret, and the earlier ones whose grace still runs.
+// readGraces returns the current value of a group's gracedSecret, and the previous values that are still
+// within their grace period.
 func (s *Service) readGraces(t *txn.Tx, key seal.GroupKey) (present []byte, list grace.List, err error) {
 	group := key.RecipientGroup()
 	secret, err := t.Secret(group, gracedSecret(group))
@@ -74,17 +79,20 @@ func (s *Service) readGraces(t *txn.Tx, key seal.GroupKey) (present []byte, list
 	if present, err = seal.OpenSecret(key, *secret); err != nil {
 		return nil, list, err
 	}
+
 	secret, err = t.Secret(group, earlierSecrets(group))
 	if fault.Is(err, fault.NotFound) {
 		return present, list, nil
 	} else if err != nil {
 		return nil, list, err
 	}
-	encoded, _ := seal.OpenSecret(key, *secret) // then there is no grace
+
+	encoded, _ := seal.OpenSecret(key, *secret) // an unreadable list means no grace period
 	list = grace.Decode(encoded, present)
 	if distrustedSinceRotation(t.View.Keyring, group) || list.Ended(t.View.Keyring, group) {
 		return present, grace.List{}, nil
 	}
+
 	list.Earlier = slices.DeleteFunc(list.Earlier,
 		func(e grace.Earlier) bool { return s.Clock.Confirmed().Sub(e.Until) >= time.Duration(grace.Cookie) })
 	return present, list, nil
@@ -98,7 +106,7 @@ func deleteSecret(t *txn.Tx, group, name string) error {
 	return err
 }
 
-// deleteEndedGraces deletes a list of earlier secrets that no proxy uses any more.
+// deleteEndedGraces deletes a group's list of previous secret values once no proxy uses it.
 func (s *Service) deleteEndedGraces(ctx context.Context, v *state.View, group string) error {
 	ended := func(k *keyring.Snapshot) bool {
 		list := k.Secrets[group+"/"+earlierSecrets(group)]

@@ -14,12 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// ReconcileGroups gives every recipient group the members that it should have now. If a member has to go, the
-// group gets a new key: at once, or after DepartureDelay if it has left in order.
+// ReconcileGroups brings the membership of every recipient group up to date. Removing a member gives the
+// group a new key. That happens immediately, or after DepartureDelay if the member left in an orderly way.
 func (s *Service) ReconcileGroups(ctx context.Context, v *state.View) error {
 	var errs []error
 	for _, needs := range s.survey(v.Keyring) {
-		errs = append(errs, s.reconcileGroup(ctx, v, needs)) // one that fails does not stop the others
+		errs = append(errs, s.reconcileGroup(ctx, v, needs)) // continue with the other groups after an error
 	}
 	return errors.Join(append(errs, s.deleteUnusedWraps(ctx, v))...)
 }
@@ -46,16 +46,17 @@ func (s *Service) reconcileGroup(ctx context.Context, v *state.View, needs group
 	default:
 		return s.deleteEndedGraces(ctx, v, name)
 	}
+
 	if err == nil {
 		s.Logger.Info("recipient group updated", "group", name, "removed", len(needs.gone))
 	}
 	return err
 }
 
-// AddToGroups makes a joining node a member of the recipient groups that it uses, in the commit that enrols
-// it, so that it can serve with its first view. A control node becomes a member of the others by
-// ReconcileGroups, with one commit for each: one commit for all would be too large. For the same reason a
-// join removes no member.
+// AddToGroups adds a joining node to the recipient groups that it uses. It runs in the commit that enrolls
+// the node, so that the node can serve from its first view. ReconcileGroups later adds a control node to the
+// remaining groups, one commit per group, because a single commit would be too large. For the same reason, a
+// join never removes members.
 func (s *Service) AddToGroups(t *txn.Tx, n *keyring.Node) error {
 	if !n.Trusted() {
 		return nil
@@ -76,7 +77,8 @@ func (s *Service) AddToGroups(t *txn.Tx, n *keyring.Node) error {
 	return checkRoom(t)
 }
 
-// addAffinityKey makes keyring.SecretAffinity, if a recipient group of a private region lacks it.
+// addAffinityKey creates keyring.SecretAffinity if the group belongs to a private region and does not have it
+// yet.
 func (s *Service) addAffinityKey(t *txn.Tx, group string) error {
 	region, _ := keyring.RegionOfGroup(group)
 	if !slices.Contains(slices.Collect(t.View.Keyring.PrivateRegions), region) {
@@ -101,17 +103,20 @@ func (s *Service) addMembers(t *txn.Tx, name string, members []*keyring.Node) er
 	if err != nil {
 		return err
 	}
+
 	missing := lacking(a, members)
 	if len(missing) == 0 {
 		return nil
 	}
+
 	key, err := s.Member.RecipientGroup(a)
 	if err != nil {
 		return err
 	}
-	if wrapsApart(t.View) { // the next round adds the rest
+	if wrapsApart(t.View) { // the next pass adds the rest
 		missing = missing[:min(len(missing), txn.BatchSize*wrapsPerRecord)]
 	}
+
 	wraps, err := wrapFor(key, missing)
 	if err != nil {
 		return err
@@ -130,10 +135,12 @@ func (s *Service) createGroup(t *txn.Tx, name string, members []*keyring.Node) e
 	if err != nil {
 		return err
 	}
+
 	wraps := a.Wraps
 	a.Wraps = nil
 	putWraps(t, &a, wraps)
 	t.Put(state.PutRecipientGroup(&a))
+
 	switch {
 	case name == keyring.GroupGossip:
 		return s.newRing(t, key)

@@ -11,33 +11,34 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// The limits of secrets. Sizes are those of the encrypted values, each 41 bytes longer than the value itself.
+// Limits on secrets. Sizes refer to encrypted values, which are 41 bytes longer than the plaintext.
 const (
-	// MaxSecrets is how many secrets administrators can set, for all regions and for single ones together.
+	// MaxSecrets is how many secrets administrators can set, counting both mesh-wide and regional secrets.
 	MaxSecrets = 2000
-	// MaxSecretsBytes is the size of these secrets together. Every proxy and control node holds them in memory.
+	// MaxSecretsBytes is the maximum total size of the secrets that administrators set. Every proxy and control
+	// node holds them in memory.
 	MaxSecretsBytes = 16 << 20
-	// MaxCertificatesBytes is the size of all certificates that the mesh obtains by ACME, with their private
-	// keys: about 150.
+	// MaxCertificatesBytes is the maximum total size of the certificates that the mesh obtains by ACME,
+	// including their private keys. It allows about 150 certificates.
 	MaxCertificatesBytes = 512 << 10
 
-	// FewSecrets is how many secrets administrators can set without the feature many-secrets, and
-	// FewSecretsBytes is their size together with the certificates. Nodes of 0.2 need all these secrets in the
-	// commit that replaces their key.
+	// FewSecrets is how many secrets administrators can set without the many-secrets feature, and
+	// FewSecretsBytes is their maximum total size including certificates. Nodes of release 0.2 need all of
+	// these secrets in the commit that rotates the group key.
 	FewSecrets      = 64
 	FewSecretsBytes = 512 << 10
 )
 
-// usage is what the secrets of a recipient group take.
+// usage is the number and size of a recipient group's secrets.
 type usage struct {
-	count, bytes int // of those that administrators have set
-	otherBytes   int // of the leader's own, which are nearly all certificates
+	count, bytes int // secrets set by administrators
+	otherBytes   int // secrets created by the leader, mostly certificates
 }
 
-// allGroups is every recipient group, for usageWith.
+// allGroups makes usageWith count every recipient group.
 const allGroups = ""
 
-// usageWith is the usage of a recipient group once these secrets are written.
+// usageWith returns what a recipient group's usage would be after writing the given secrets.
 func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 	var u usage
 	add := func(s *keyring.Secret, sign int) {
@@ -49,6 +50,7 @@ func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 			u.otherBytes += sign * len(s.Ciphertext)
 		}
 	}
+
 	for _, s := range v.Keyring.Secrets {
 		add(s, 1)
 	}
@@ -61,8 +63,8 @@ func usageWith(v *state.View, group string, written ...*keyring.Secret) usage {
 
 func holdsMany(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), feature.ManySecrets) }
 
-// NewFeatures lists the features that a mesh begins to use when an administrator writes these secrets of the
-// proxies.
+// NewFeatures lists the features that the mesh starts to use if an administrator writes the given proxy
+// secrets.
 func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
 	var begun []string
 	shared := func(s *keyring.Secret) bool { return s.RecipientGroup == keyring.GroupProxies }
@@ -78,8 +80,8 @@ func NewFeatures(v *state.View, written ...*keyring.Secret) []string {
 	return begun
 }
 
-// admitSecret holds an administrator to the limits. A restore can leave a mesh beyond them: then a secret can
-// still be replaced.
+// admitSecret enforces the limits on secrets set by administrators. If the mesh is already over a limit, as
+// can happen after a restore, existing secrets can still be replaced.
 func admitSecret(t *txn.Tx, s *keyring.Secret) error {
 	before, after := usageWith(t.View, allGroups), usageWith(t.View, allGroups, s)
 	const advice = "Delete secrets that you no longer need (iapmesh get secrets, iapmesh delete secret)"
@@ -95,7 +97,8 @@ func admitSecret(t *txn.Tx, s *keyring.Secret) error {
 	return nil
 }
 
-// admitACME refuses one more certificate beyond the limit. A renewal and its challenge are never refused.
+// admitACME refuses a new certificate that would exceed the size limit. A renewal and its challenge are never
+// refused.
 func admitACME(t *txn.Tx, s *keyring.Secret) error {
 	if !strings.HasPrefix(s.Name, certificateFiles) ||
 		t.View.Keyring.Secrets[s.RecipientGroup+"/"+s.Name] != nil {

@@ -9,13 +9,13 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// DepartureDelay is how long a node that has left in order keeps the keys of its recipient groups. One
-// rotation then serves all departures of that time.
+// DepartureDelay is how long a recipient group's key stays in use after a member's orderly departure. A
+// single rotation then covers all departures in that period.
 const DepartureDelay = time.Hour
 
-// membersOf lists the nodes that must have the key of a recipient group, sorted by id. Control nodes stay
-// members of a group that no other node needs any more: otherwise the node that left last could still read
-// what is written there next.
+// membersOf lists the nodes that must have the key of a recipient group, sorted by ID. Control nodes remain
+// members of a group that no other node needs anymore. Otherwise the last node to leave could still read
+// secrets that are written to the group later.
 func membersOf(s *keyring.Snapshot, group string) []*keyring.Node {
 	candidates := s.ControlNodes()
 	if region, _ := keyring.RegionOfGroup(group); region != "" {
@@ -28,7 +28,7 @@ func membersOf(s *keyring.Snapshot, group string) []*keyring.Node {
 	return slices.DeleteFunc(candidates, func(n *keyring.Node) bool { return !n.BelongsTo(group) })
 }
 
-// groupNames lists the recipient groups that there are, and those that there should be.
+// groupNames lists the recipient groups that exist or should exist.
 func groupNames(s *keyring.Snapshot) []string {
 	names := map[string]bool{keyring.GroupControl: true, keyring.GroupGossip: true, keyring.GroupProxies: true}
 	for name := range s.Groups {
@@ -42,7 +42,7 @@ func groupNames(s *keyring.Snapshot) []string {
 	return slices.Sorted(maps.Keys(names))
 }
 
-// lacking returns those of the nodes for which a recipient group has no wrap.
+// withoutWrap returns the nodes for which the recipient group has no wrapped key.
 func lacking(a *keyring.RecipientGroup, nodes []*keyring.Node) []*keyring.Node {
 	have := make(map[string]bool, len(nodes))
 	for _, n := range nodes {
@@ -56,18 +56,19 @@ func lacking(a *keyring.RecipientGroup, nodes []*keyring.Node) []*keyring.Node {
 	return slices.DeleteFunc(slices.Clone(nodes), func(n *keyring.Node) bool { return have[n.ID] })
 }
 
-// severity says how a node stopped being a member. Each level replaces all that the one before does.
+// severity classifies how a node stopped being a group member. Each level replaces at least the keys that the
+// previous level replaces.
 type severity int
 
 const (
 	stays       severity = iota
-	leftInOrder          // its keys are replaced later, and with a grace
-	distrusted           // at once, and without a grace
-	revoked              // and the signing keys that it knows are revoked
+	leftInOrder          // keys are replaced later, with a grace period
+	distrusted           // keys are replaced immediately, without a grace period
+	revoked              // like distrusted, and the signing keys that the node knows are revoked
 )
 
-// severityOf judges a node that has the key of a recipient group. The last two arguments are
-// Snapshot.DistrustedAt and Snapshot.DistrustedRevision.
+// severityOf classifies a node that has the key of a recipient group. The last two arguments are the results
+// of Snapshot.DistrustedAt and Snapshot.DistrustedRevision.
 func severityOf(n *keyring.Node, group string, distrustedAt time.Time, distrust revision.Revision) severity {
 	switch {
 	case n == nil || n.State == keyring.NodeRevoked:
@@ -80,12 +81,13 @@ func severityOf(n *keyring.Node, group string, distrustedAt time.Time, distrust 
 	return distrusted
 }
 
-// exposure says who knows secrets of a recipient group and should not.
+// exposure describes the former members that still know a recipient group's secrets.
 type exposure struct {
-	gone  []string  // nodes that have its key
-	worst severity  // of these
-	first time.Time // of the departures in order
-	// revokedAt is the last revocation since the key was made, of a node that ever was a member. Zero: none.
+	gone  []string  // former members that have the group key
+	worst severity  // highest severity among gone
+	first time.Time // time of the earliest orderly departure
+	// revokedAt is the last time that a current or former member was revoked since the key was created. It is
+	// zero if none was.
 	revokedAt time.Time
 }
 
@@ -111,28 +113,29 @@ func exposureOf(s *keyring.Snapshot, a *keyring.RecipientGroup) (e exposure) {
 	return e
 }
 
-// changedSinceRotation reports whether a node got its state after a recipient group got its key. The times
-// decide for changes by older releases, which record no revision.
+// changedSinceRotation reports whether a node's state changed after the recipient group's key was created. It
+// also compares timestamps, because older releases record no revision.
 func changedSinceRotation(s *keyring.Snapshot, n *keyring.Node, a *keyring.RecipientGroup) bool {
-	// No rotation could catch up with a revision of the future.
+	// Ignore a revision in the future, because no rotation could ever catch up with it.
 	valid := n.StateRevision.Before(s.Revision)
 	return valid && revision.MayFollow(n.StateRevision, a.KeyRevision) || n.StateSince.After(a.RotatedAt)
 }
 
-// distrustedSinceRotation reports whether a revocation or a quarantine has followed the last rotation of a
-// recipient group, and so ends the graces that the rotation has granted.
+// distrustedSinceRotation reports whether a node was revoked or quarantined after the last rotation of a
+// recipient group. That ends the grace periods that the rotation granted.
 func distrustedSinceRotation(s *keyring.Snapshot, group string) bool {
 	a := s.Groups[group]
 	return a != nil && revision.MayFollow(s.DistrustedRevision(group), a.KeyRevision)
 }
 
-// urgent reports whether the keys must be replaced at once, and without a grace.
+// urgent reports whether the keys must be replaced immediately, without a grace period.
 func (e exposure) urgent() bool { return e.worst >= distrusted || !e.revokedAt.IsZero() }
 
 // none reports whether only members know the keys.
 func (e exposure) none() bool { return e.worst == stays && !e.urgent() }
 
-// replaceAt is when departures replace the key of a group; zero if there were none.
+// replaceAt returns when the group's key is due for replacement because of orderly departures. It returns the
+// zero time if there were none.
 func (e exposure) replaceAt(a *keyring.RecipientGroup) time.Time {
 	if e.first.IsZero() {
 		return time.Time{}
@@ -147,8 +150,8 @@ func later(a, b time.Time) time.Time {
 	return b
 }
 
-// survey is what the recipient groups of a snapshot need. Most views change no node and no group, so the
-// leader keeps the last one.
+// survey holds the changes that the recipient groups in a snapshot need. The leader caches the last survey,
+// because most new views change neither nodes nor groups.
 type survey struct {
 	of     *keyring.Snapshot
 	groups []groupNeeds
@@ -158,7 +161,7 @@ type groupNeeds struct {
 	name string
 	exposure
 	lacksMembers bool
-	inline       bool // its own record has wraps
+	inline       bool // wraps are stored in the group's own record
 }
 
 func (s *Service) survey(k *keyring.Snapshot) []groupNeeds {
@@ -166,12 +169,14 @@ func (s *Service) survey(k *keyring.Snapshot) []groupNeeds {
 		maps.Equal(k.Keys, last.of.Keys) {
 		return last.groups
 	}
+
 	next := &survey{of: k}
 	for _, name := range groupNames(k) {
 		needs, members := groupNeeds{name: name}, len(membersOf(k, name))
 		if members == 0 {
 			continue
 		}
+
 		if a := k.Groups[name]; a != nil {
 			needs.exposure = exposureOf(k, a)
 			needs.inline = slices.ContainsFunc(a.Wraps, func(w keyring.Wrap) bool { return !w.Apart })
@@ -180,6 +185,7 @@ func (s *Service) survey(k *keyring.Snapshot) []groupNeeds {
 		needs.lacksMembers = members != 0
 		next.groups = append(next.groups, needs)
 	}
+
 	s.surveyed.Store(next)
 	return next.groups
 }

@@ -9,20 +9,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Name names a secret of an administrator: for all regions in recipient group proxies, or for one region in a
-// keyring.RegionGroup.
+// Name identifies a secret that an administrator sets. Group is the proxies recipient group for a mesh-wide
+// secret, or a keyring.RegionGroup for a regional secret.
 type Name struct{ Group, Name string }
 
-// NameOf checks the region and the route selector of a request.
+// NameOf returns the Name of the secret in a request, and validates its region and route selector.
 func NameOf(s *iapmeshv1.RegionSecret) (Name, error) {
 	group, err := keyring.RegionGroup(s.GetRegion(), s.GetRouteSelector())
 	return Name{group, s.GetName()}, err
 }
 
-// String is the secret as the commands take it: "orders-reader --region eu-west".
+// String formats the name as CLI arguments, such as "orders-reader --region eu-west".
 func (n Name) String() string { return n.Name + keyring.RegionFlags(keyring.RegionOfGroup(n.Group)) }
 
-// AddTo names the secret in the detail of an audit record, and returns that.
+// AddTo adds the secret's name to the detail map of an audit record, and returns the map.
 func (n Name) AddTo(detail map[string]string) map[string]string {
 	if detail["name"] = n.Name; n.Group != keyring.GroupProxies {
 		detail["group"] = n.Group
@@ -30,7 +30,7 @@ func (n Name) AddTo(detail map[string]string) map[string]string {
 	return detail
 }
 
-// OfRegions lists the secrets that are for one region, sorted.
+// OfRegions returns the names of all regional secrets, sorted.
 func OfRegions(s *keyring.Snapshot) []Name {
 	var out []Name
 	for _, secret := range s.Secrets {
@@ -45,7 +45,7 @@ func OfRegions(s *keyring.Snapshot) []Name {
 	return out
 }
 
-// KnownTo lists the secrets for one region that one of these nodes could decrypt while it was trusted.
+// KnownTo lists the regional secrets that any of the nodes could decrypt while it was trusted.
 func KnownTo(s *keyring.Snapshot, nodes ...*keyring.Node) []*iapmeshv1.RegionSecret {
 	var out []*iapmeshv1.RegionSecret
 	for _, secret := range OfRegions(s) {

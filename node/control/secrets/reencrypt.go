@@ -15,13 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// canWait reports whether a secret may stay under an earlier key when its recipient group gets a new one.
-// The mesh's own keys may not: they are few, and some of them are replaced in that commit.
+// isDeferrable reports whether a secret may stay encrypted with an earlier key after its recipient group is
+// rotated. The mesh's own keys may not: there are few of them, and some are replaced in the rotation's
+// commit.
 func canWait(s *keyring.Secret) bool {
 	return keyring.IsUserSecret(s.Name) || isACME(s)
 }
 
-// waiting lists the secrets of a recipient group that are not yet encrypted with its present key.
+// staleSecrets lists the secrets of a recipient group that are not yet encrypted with its current key.
 func waiting(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
 	var out []*keyring.Secret
 	for _, s := range v.Keyring.Secrets {
@@ -32,16 +33,19 @@ func waiting(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
 	return out
 }
 
-// Reencrypt continues what a rotation of a recipient group's key has left, with one commit for each group,
-// so that the leader's other tasks do not wait. The state says what is left: any leader can continue.
+// Reencrypt re-encrypts the secrets that a group key rotation left under an earlier key. It makes one commit
+// per group on each call, so that it does not delay the leader's other tasks. The remaining work is derived
+// from the replicated state, so any leader can continue it.
 func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 	var errs []error
 	for name, a := range v.Keyring.Groups {
-		// There are secrets without their earlier key if a leader of 0.2 has erased it. It has no region's secrets.
+		// A leader of release 0.2 may have erased an earlier key that secrets still use. That release has no
+		// regional secrets.
 		region, _ := keyring.RegionOfGroup(name)
 		if len(a.EarlierKeys) == 0 && (region != "" || len(waiting(v, a)) == 0) {
 			continue
 		}
+
 		var unreadable error
 		_, err := s.Act(ctx, "encrypt the secrets of recipient group "+name+" again", func(t *txn.Tx) error {
 			t.Upkeep(action.OfKeys)
@@ -53,6 +57,7 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 			if err != nil {
 				return err
 			}
+
 			b, earlier := batch{t: t, group: a, key: key}, len(a.EarlierKeys)
 			err = b.fill(waiting(t.View, a))
 			if unreadable = b.unreadable; len(a.EarlierKeys) != earlier {
@@ -65,27 +70,28 @@ func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 	return errors.Join(errs...)
 }
 
-// batch is the secrets that one commit encrypts with the present key of their recipient group.
+// batch re-encrypts secrets with their recipient group's current key, within one commit.
 type batch struct {
 	t          *txn.Tx
 	group      *keyring.RecipientGroup
 	key        seal.GroupKey
-	unreadable error // of the first secret that cannot be decrypted. It holds back no other
+	unreadable error // error for the first undecryptable secret, which does not block the others
 }
 
-// fill adds as many of the secrets as the commit takes. It removes the earlier keys that none of the others
-// needs from b.group, which the caller then writes.
+// fill re-encrypts as many of the secrets as fit in the commit. It then removes from b.group the earlier keys
+// that no remaining secret needs. The caller must write b.group.
 func (b *batch) fill(secrets []*keyring.Secret) error {
-	// Administrators' secrets come first, because a node of 0.2 cannot read an earlier key. Where there can be
-	// such a node, they all fit one commit. It keeps serving certificates from memory.
+	// Administrators' secrets come first, because a node of release 0.2 cannot read an earlier key. In a mesh
+	// that may have such a node, they all fit in one commit. The node keeps serving certificates from memory.
 	rank := map[bool]int{true: 1}
 	slices.SortFunc(secrets, func(x, y *keyring.Secret) int {
 		return cmp.Or(rank[isACME(x)]-rank[isACME(y)], cmp.Compare(x.Version, y.Version),
 			cmp.Compare(x.Name, y.Name))
 	})
+
 	needed, full := map[uint32]bool{}, false
 	for _, secret := range secrets {
-		if full = full || !b.t.HasRoom(2, len(secret.Ciphertext)); full { // 2: with the notes on a certificate
+		if full = full || !b.t.HasRoom(2, len(secret.Ciphertext)); full { // 2 includes certificate metadata
 			needed[secret.Version] = true
 			continue
 		}
@@ -98,6 +104,7 @@ func (b *batch) fill(secrets []*keyring.Secret) error {
 			return err
 		}
 	}
+
 	b.group.EarlierKeys = slices.DeleteFunc(slices.Clone(b.group.EarlierKeys),
 		func(e keyring.EarlierKey) bool { return !needed[e.Version] })
 	return nil
@@ -111,15 +118,17 @@ func (b *batch) add(name string) error {
 	if err != nil {
 		return err
 	}
+
 	resealed, err := seal.Reseal(b.key, b.key, *secret, b.t.Now)
 	switch {
 	case err == nil:
 		b.t.Put(state.PutSecret(&resealed))
-	case isACME(secret): // certmagic makes a missing file anew, but not one that it cannot read
+	case isACME(secret): // certmagic recreates a missing file, but not an unreadable file
 		b.t.Delete(state.SecretPath(b.group.Name, name))
 	default:
 		return err
 	}
+
 	if slices.ContainsFunc(b.group.EarlierKeys,
 		func(e keyring.EarlierKey) bool { return e.Version == secret.Version && e.Exposed }) {
 		return replaceCertificate(b.t, secret)

@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// RotateRecipientGroup gives a recipient group a new key for the members that it should have, and encrypts
-// its secrets again. What they hold stays, unless a node is removed by that.
+// RotateRecipientGroup creates a new key for a recipient group's current members, and re-encrypts the group's
+// secrets. The secrets keep their values unless the rotation removes a member.
 func (s *Service) RotateRecipientGroup(ctx context.Context, by, name string) (revision.Revision, error) {
 	if at, done := receipt.Earlier(ctx, nil); done {
 		return at, nil
@@ -36,7 +36,7 @@ func (s *Service) RotateRecipientGroup(ctx context.Context, by, name string) (re
 	})
 }
 
-// RotateGroupKeys rotates the keys of recipient groups by schedule.
+// RotateGroupKeys rotates the recipient group keys whose scheduled rotation is due.
 func (s *Service) RotateGroupKeys(ctx context.Context, v *state.View) error {
 	var errs []error
 	for name, a := range v.Keyring.Groups {
@@ -44,12 +44,13 @@ func (s *Service) RotateGroupKeys(ctx context.Context, v *state.View) error {
 			continue
 		}
 		_, err := s.RotateRecipientGroup(ctx, "leader", name)
-		errs = append(errs, err) // one that fails does not stop the others
+		errs = append(errs, err) // continue with the other groups
 	}
 	return errors.Join(errs...)
 }
 
-// nextGroupKey is when a recipient group gets its next key by schedule; zero if there is no schedule.
+// nextGroupKey returns the time of a recipient group's next scheduled rotation, or the zero time if there is
+// no schedule.
 func nextGroupKey(v *state.View, a *keyring.RecipientGroup) time.Time {
 	_, period, _ := v.Config.Settings.SecretRotation()
 	if period == 0 {
@@ -58,7 +59,7 @@ func nextGroupKey(v *state.View, a *keyring.RecipientGroup) time.Time {
 	return a.RotatedAt.Add(period)
 }
 
-// removeFormerMembers gives a recipient group a new key if others than its members know its secrets.
+// removeFormerMembers rotates a recipient group's key if any former member knows the group's secrets.
 func (s *Service) removeFormerMembers(ctx context.Context, name string) error {
 	_, err := s.rotateGroup(ctx, name, rotationCause{
 		due: func(v *state.View, a *keyring.RecipientGroup) bool { return !exposureOf(v.Keyring, a).none() },
@@ -74,20 +75,22 @@ func (s *Service) removeFormerMembers(ctx context.Context, name string) error {
 	return err
 }
 
-// maxNamedGone bounds the nodes that the audit record of a rotation names. Each has a record of its own end.
+// maxNamedGone limits how many removed nodes a rotation's audit record names. Each node's removal also has
+// its own audit record.
 const maxNamedGone = 50
 
-// rotationCause is why a recipient group gets a new key.
+// rotationCause describes why a recipient group's key is rotated, and how to audit the rotation.
 type rotationCause struct {
-	// due is asked once no other rotation runs: that one may have done the work.
+	// due reports whether the rotation is still needed. It is called with the rotation lock held, because
+	// another rotation may already have done the work.
 	due    func(*state.View, *keyring.RecipientGroup) bool
 	record func(t *txn.Tx, version uint32, e exposure)
 }
 
-// errBeginAgain never leaves rotateGroup.
+// errRestart tells rotateGroup to start over. It is never returned to callers.
 var errBeginAgain = errors.New("the new key is no longer safe, or another leader has acted meanwhile")
 
-// lockRotations waits until no rotation runs, and lets none begin until done is called.
+// lockRotations waits for any running rotation to finish, and blocks new rotations until done is called.
 func (s *Service) lockRotations(ctx context.Context) (done func(), err error) {
 	s.makeLock.Do(func() { s.rotating = make(chan struct{}, 1) })
 	select {
@@ -98,9 +101,10 @@ func (s *Service) lockRotations(ctx context.Context) (done func(), err error) {
 	}
 }
 
-// rotateGroup replaces the key of a recipient group. It encrypts the new key for the members while other
-// changes go on, writes ahead what one commit cannot hold, and then switches in one commit. Until then the
-// key is only in memory, and nothing is encrypted with it: after a failure, any leader begins again.
+// rotateGroup replaces the key of a recipient group. It wraps the new key for the members without blocking
+// other changes, writes in advance the wraps that do not fit in one commit, and then switches keys in a
+// single commit. Until the switch, the key exists only in memory and nothing is encrypted with it, so any
+// leader can start over after a failure.
 func (s *Service) rotateGroup(ctx context.Context, name string, c rotationCause) (revision.Revision, error) {
 	what := "rotate the key of recipient group " + name
 	done, err := s.lockRotations(ctx)
@@ -108,6 +112,7 @@ func (s *Service) rotateGroup(ctx context.Context, name string, c rotationCause)
 		return revision.Revision{}, fmt.Errorf("%s: %w", what, err)
 	}
 	defer done()
+
 	for {
 		r, err := s.prepareRotation(ctx, name, c)
 		if err != nil {
@@ -123,16 +128,17 @@ func (s *Service) rotateGroup(ctx context.Context, name string, c rotationCause)
 	}
 }
 
-// rotation is the next key of a recipient group.
+// rotation holds a recipient group's next key while it is being rotated.
 type rotation struct {
 	term    uint64
 	next    keyring.RecipientGroup // with all wraps, sorted
 	key     seal.GroupKey
 	apart   bool
-	written int // of the wraps, in records of their own
+	written int // number of wraps already written to separate records
 }
 
-// prepareRotation returns nil if no rotation is due.
+// prepareRotation creates the group's next key and wraps it for the members. It returns nil if no rotation is
+// due.
 func (s *Service) prepareRotation(ctx context.Context, name string, c rotationCause) (*rotation, error) {
 	term, _ := s.Leading()
 	abandoned := func(v *state.View, p state.WrapPath) bool {
@@ -144,6 +150,7 @@ func (s *Service) prepareRotation(ctx context.Context, name string, c rotationCa
 			return nil, err
 		}
 	}
+
 	v, err := s.View()
 	if err != nil {
 		return nil, err
@@ -155,15 +162,18 @@ func (s *Service) prepareRotation(ctx context.Context, name string, c rotationCa
 	if !c.due(v, a) {
 		return nil, nil
 	}
-	if _, err := s.Member.RecipientGroup(a); err != nil { // else each attempt would encrypt for all members
+
+	if _, err := s.Member.RecipientGroup(a); err != nil { // fail early, before wrapping for all members
 		return nil, err
 	}
+
 	r := &rotation{term: uint64(term), apart: wrapsApart(v)}
 	r.next, r.key, err = seal.Rotate(*a, sealingKeys(membersOf(v.Keyring, name)), time.Time{})
 	return r, err
 }
 
-// switchWraps is how many wraps the commit that switches takes along. It needs its room for secrets.
+// switchWraps is the maximum number of wraps left for the commit that switches keys. That commit needs the
+// remaining space for secrets.
 const switchWraps = 8 * wrapsPerRecord
 
 func (s *Service) commitRotation(
@@ -183,6 +193,7 @@ func (s *Service) commitRotation(
 		}
 		r.written += count
 	}
+
 	return s.Act(ctx, what, func(t *txn.Tx) error {
 		a, err := s.groupBefore(t, r)
 		if err != nil {
@@ -192,6 +203,7 @@ func (s *Service) commitRotation(
 		if err != nil {
 			return err
 		}
+
 		e := exposureOf(t.View.Keyring, a)
 		c.record(t, r.next.Version, e)
 		next := &keyring.RecipientGroup{Name: a.Name, Version: r.next.Version, RotatedAt: later(t.Now, e.revokedAt)}
@@ -200,8 +212,9 @@ func (s *Service) commitRotation(
 	})
 }
 
-// groupBefore reads the group whose key a rotation replaces, if the rotation may go on. A node that has left
-// in order meanwhile does not stop it, or departures could do so for ever: it waits for the next one.
+// checkRotation returns the group whose key r replaces, or errRestart if r is no longer valid. An orderly
+// departure during the rotation is left for the next rotation, because otherwise departures could block it
+// indefinitely.
 func (s *Service) groupBefore(t *txn.Tx, r *rotation) (*keyring.RecipientGroup, error) {
 	a, err := t.Group(r.next.Name)
 	if err != nil {

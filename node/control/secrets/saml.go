@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// MakeSAMLKey makes the mesh's key for SAML once there is a SAML identity provider. No schedule replaces it,
-// because an administrator has to give a new certificate to each provider.
+// MakeSAMLKey creates the mesh's SAML key once a SAML identity provider is configured. The key is never
+// rotated on a schedule, because an administrator has to upload the new certificate to each provider.
 func (s *Service) MakeSAMLKey(ctx context.Context, v *state.View) error {
 	needed := false
 	for _, p := range v.Config.Providers {
@@ -22,14 +22,16 @@ func (s *Service) MakeSAMLKey(ctx context.Context, v *state.View) error {
 	if !needed || v.Keyring.Secrets[at] != nil || v.Keyring.Groups[keyring.GroupProxies] == nil {
 		return nil
 	}
+
 	text, err := saml.NewKey(s.Clock.Confirmed())
 	if err != nil {
 		return err
 	}
+
 	_, err = s.ActWithKey(ctx, "make the SAML key", keyring.GroupProxies,
 		func(t *txn.Tx, key seal.GroupKey) error {
 			t.Upkeep(action.OfKeys)
-			// The view leaves out a record that it cannot read.
+			// Check the store, because the view omits records that it cannot decode.
 			path := state.SecretPath(keyring.GroupProxies, keyring.SecretSAML)
 			if have, err := t.Get(path); err != nil || have != nil {
 				return err

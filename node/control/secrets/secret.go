@@ -39,12 +39,12 @@ func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 	return nil
 }
 
-// errKeyExposed never leaves withKey.
+// errKeyExposed tells withKey to rotate the group's key and retry. It is never returned to callers.
 var errKeyExposed = errors.New("a node that is no longer trusted has the key")
 
-// ActWithKey is Act for a commit that writes secrets with the key of a recipient group. If a node that is no
-// longer trusted still has the key, it is replaced first, also if that node has left in order.
-// The group of a region that has had no proxy yet is made.
+// ActWithKey is like Act, for a commit that writes secrets with the key of a recipient group. If a former
+// member still has the key, even after an orderly departure, the key is rotated first. If the group belongs
+// to a region that has never had a proxy, the group is created.
 func (s *Service) ActWithKey(
 	ctx context.Context, what, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
@@ -53,7 +53,7 @@ func (s *Service) ActWithKey(
 	}, decide)
 }
 
-// UpdateWithKey is ActWithKey without an audit record.
+// UpdateWithKey is like ActWithKey, but writes no audit record.
 //
 // Deprecated: Use ActWithKey, which commits a change together with its audit record.
 func (s *Service) UpdateWithKey(
@@ -81,11 +81,14 @@ func (s *Service) withKey(
 			if err != nil {
 				return err
 			}
-			// In a large mesh, a proxy can leave during each rotation of their group.
+
+			// In a large mesh, a proxy may leave during every rotation of the proxies group. Tolerate orderly
+			// departures after one rotation.
 			e := exposureOf(t.View.Keyring, a)
 			if tolerated := replaced && group == keyring.GroupProxies && !e.urgent(); !e.none() && !tolerated {
 				return errKeyExposed
 			}
+
 			key, err := s.Member.RecipientGroup(a)
 			if err != nil {
 				return err
@@ -95,13 +98,14 @@ func (s *Service) withKey(
 		if !errors.Is(err, errKeyExposed) {
 			return at, err
 		}
+
 		if err := s.removeFormerMembers(ctx, group); err != nil {
 			return revision.Revision{}, err
 		}
 	}
 }
 
-// store writes a secret if admit accepts it. admit also says which action this is.
+// store writes a secret if admit accepts it. admit must also declare the commit's audit action.
 func (s *Service) store(
 	ctx context.Context, what string, v plainSecret, admit func(*txn.Tx, *keyring.Secret) error,
 ) (revision.Revision, error) {
@@ -122,15 +126,15 @@ type plainSecret struct {
 	value       []byte
 }
 
-// SetSecret stores a value for the proxies, such as an identity provider's client secret. It is never read
-// back by the API.
+// SetSecret stores a value for the proxies, such as an identity provider's client secret. The API never
+// returns the value.
 func (s *Service) SetSecret(
 	ctx context.Context, by, name string, value []byte,
 ) (revision.Revision, error) {
 	return s.SetSecretOf(ctx, by, Name{keyring.GroupProxies, name}, value)
 }
 
-// SetSecretOf is SetSecret for the members of a recipient group.
+// SetSecretOf is like SetSecret, but stores the value for the members of secret.Group.
 func (s *Service) SetSecretOf(
 	ctx context.Context, by string, secret Name, value []byte,
 ) (revision.Revision, error) {
@@ -143,6 +147,7 @@ func (s *Service) SetSecretOf(
 			"expected 1 to %d", name, len(value),
 			seal.MaxSecret)
 	}
+
 	if own := keyring.UserSecret(name); own == keyring.SecretSAML || own == keyring.SecretSAMLNext {
 		if secret.Group != keyring.GroupProxies {
 			return revision.Revision{}, fault.New(fault.Invalid,
@@ -152,9 +157,11 @@ func (s *Service) SetSecretOf(
 			return revision.Revision{}, fmt.Errorf("secret %s is the SAML key: %w", name, err)
 		}
 	}
+
 	if at, done := receipt.Earlier(ctx, nil); done {
 		return at, nil
 	}
+
 	return s.store(ctx, "set secret "+name, plainSecret{secret.Group, keyring.UserSecret(name), value},
 		func(t *txn.Tx, stored *keyring.Secret) error {
 			t.Record(action.SetSecret, by, secret.AddTo(map[string]string{}))

@@ -1,7 +1,7 @@
-// Package secrets keeps the keys that the mesh makes for itself: the CA, the keys that sign sessions and
-// assertions, the gossip key, and the keys of the recipient groups, which encrypt all secrets. Each one is
-// rotated by schedule, on request, and when a node that could read it is removed. A new key is used only
-// once every live node has it.
+// Package secrets manages the keys that the mesh creates for itself: the CA, the keys that sign sessions and
+// assertions, the gossip key, and the recipient group keys, which encrypt all secrets. Each key is rotated on
+// a schedule, on request, and when a node that could read it is removed. A new key is used only once every
+// live node has it.
 package secrets
 
 import (
@@ -18,13 +18,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Service makes and rotates these keys.
+// Service creates and rotates the mesh's keys, and stores its secrets.
 type Service struct {
 	*rollout.Tracker
-	Member seal.Member // opens, as this node, the recipient groups that it is a member of
+	Member seal.Member // decrypts the keys of the recipient groups that this node belongs to
 	Random io.Reader
 
-	// Session key that verifies only → since when its node knows; leader's loop only.
+	// stopped maps each verify-only session key to the time when its node acknowledged that the key no longer
+	// signs. Only the leader's task loop accesses it.
 	stopped map[string]time.Time
 
 	operations *operation.Runner
@@ -35,7 +36,7 @@ type Service struct {
 	wrapsDeleted time.Time     // guarded by rotating
 }
 
-// New makes a Service.
+// New returns a Service.
 func New(t *rollout.Tracker, member seal.Member, random io.Reader) *Service {
 	s := &Service{Tracker: t, Member: member, Random: random, stopped: map[string]time.Time{}}
 	if t == nil { // only for the first commit of a mesh
@@ -50,13 +51,13 @@ func New(t *rollout.Tracker, member seal.Member, random io.Reader) *Service {
 	return s
 }
 
-// FinishOperations is the leader's task to finish the rotations of signing keys and SSH CAs whose requests
-// have ended.
+// FinishOperations is a leader task that completes the signing key and SSH CA rotations whose requests have
+// ended.
 func (s *Service) FinishOperations(ctx context.Context, _ *state.View) error {
 	return s.operations.Finish(ctx)
 }
 
-// GroupKey opens the key of a recipient group.
+// GroupKey decrypts and returns the key of a recipient group.
 func (s *Service) GroupKey(t *txn.Tx, name string) (seal.GroupKey, error) {
 	group, err := t.Group(name)
 	if err != nil {

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MoveSigningKeys lets announced keys sign once every live node can verify them, and retires keys whose
+// MoveSigningKeys activates announced keys once every live node can verify them, and retires keys whose
 // tokens have all expired.
 func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 	var moves []txn.Routine
@@ -57,11 +57,11 @@ func (s *Service) MoveSigningKeys(ctx context.Context, v *state.View) error {
 	return s.ActSoon(ctx, moves)
 }
 
-// signingStep returns the keys that change with one step of a key.
+// signingStep moves a key to its next state, and returns all keys that change as a result.
 type signingStep func(*txn.Tx, *keyring.SigningKey) ([]keyring.SigningKey, error)
 
-// moveSigningKey takes a step that was found due for a key, unless its state has changed since. Only session
-// keys wait for others: there is one for each node.
+// moveSigningKey returns a routine that applies step to a key, unless the key's state has changed in the
+// meantime. Only session keys are batched, because there is one for each node.
 func moveSigningKey(due *keyring.SigningKey, records int, step signingStep) txn.Routine {
 	decide := func(t *txn.Tx) error {
 		k, err := t.SigningKey(due.KID)
@@ -72,8 +72,9 @@ func moveSigningKey(due *keyring.SigningKey, records int, step signingStep) txn.
 		if err != nil {
 			return err
 		}
+
 		for i := range moved {
-			if _, err := t.SigningKey(moved[i].KID); err != nil { // guards each key that changes with it
+			if _, err := t.SigningKey(moved[i].KID); err != nil { // guard each changed key
 				return err
 			}
 			t.Put(state.PutSigningKey(&moved[i]))
@@ -84,6 +85,7 @@ func moveSigningKey(due *keyring.SigningKey, records int, step signingStep) txn.
 		}
 		return nil
 	}
+
 	return txn.Routine{What: "move signing key " + due.KID, Records: records, Decide: decide,
 		Urgent: due.Kind != keyring.SigningSession}
 }
@@ -99,7 +101,7 @@ func (s *Service) retire(knownSince time.Time) signingStep {
 	}
 }
 
-// slotOf has the keys that take turns with k, by kid.
+// slotOf returns the keys in the same rotation slot as k, by key ID.
 func slotOf(v *state.View, k *keyring.SigningKey) map[string]*keyring.SigningKey {
 	keys := map[string]*keyring.SigningKey{}
 	for _, o := range v.Keyring.KeysInSlot(k) {
@@ -108,9 +110,9 @@ func slotOf(v *state.View, k *keyring.SigningKey) map[string]*keyring.SigningKey
 	return keys
 }
 
-// signerKnows is when the node of a session key first reported that it knows that the key signs no more. A
-// new leader has to hear that again. Assertion keys have many holders, and tokens that last minutes: there
-// the record's own time is enough.
+// signerStoppedAt returns when a session key's node first acknowledged that the key no longer signs, or the
+// zero time if it has not. A new leader waits for a new acknowledgment. For assertion keys, which have many
+// holders and tokens that last only minutes, the time in the key's record is sufficient.
 func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
 	holder := v.Keyring.Nodes[k.Node]
 	if k.Kind != keyring.SigningSession || holder == nil || !holder.Trusted() || v.Keyring.Absent(holder) {
@@ -127,8 +129,8 @@ func (s *Service) signerKnows(v *state.View, k *keyring.SigningKey) time.Time {
 	return s.AsConfirmed(s.stopped[k.KID])
 }
 
-// destroy deletes the private half of a retired assertion key or SSH CA. That of a session key is only on its
-// node, which deletes it itself.
+// destroy deletes the private key of a retired assertion key or SSH CA. A private session key is stored only
+// on its node, which deletes the key itself.
 func (s *Service) destroy(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKey, error) {
 	if k.Kind != keyring.SigningSession {
 		path := state.SecretPath(keyring.AssertionGroup(k.Region, k.RouteSelector), k.KID)
@@ -141,7 +143,7 @@ func (s *Service) destroy(t *txn.Tx, k *keyring.SigningKey) ([]keyring.SigningKe
 	return []keyring.SigningKey{gone}, err
 }
 
-// Readiness says whether an announced key may sign, and which nodes it waits for.
+// Readiness reports whether an announced key may start signing, and which nodes it is waiting for.
 func (s *Service) Readiness(v *state.View, k *keyring.SigningKey) keyring.Readiness {
 	return s.readiness(s.Facts(v, rollout.SigningKeys), k)
 }
@@ -149,7 +151,7 @@ func (s *Service) Readiness(v *state.View, k *keyring.SigningKey) keyring.Readin
 func (s *Service) readiness(facts keyring.PromoteFacts, k *keyring.SigningKey) keyring.Readiness {
 	r := keyring.ReadyToPromote(*k, facts)
 	if k.Kind == keyring.SigningSSH && s.Clock.Confirmed().Before(r.NotBefore) {
-		r.Ready = false // servers that do not have it yet would refuse all users
+		r.Ready = false // servers that do not trust the CA yet would refuse all users
 	}
 	return r
 }
@@ -174,13 +176,15 @@ func (s *Service) forgetSigningKey(t *txn.Tx, kid string) error {
 		return err
 	}
 	t.Delete(state.SigningKeyPath(kid))
-	if k.State == keyring.SigningRevoked && k.Kind == keyring.SigningAssertion { // its private half can be left
+	// The private key of a revoked assertion key may still be stored.
+	if k.State == keyring.SigningRevoked && k.Kind == keyring.SigningAssertion {
 		t.Delete(state.SecretPath(keyring.AssertionGroup(k.Region, k.RouteSelector), kid))
 	}
 	return nil
 }
 
-// AnnounceSigningKey publishes a node's next session key. The node proves that it has the private half.
+// AnnounceSigningKey publishes a node's next session key. The request must prove possession of the private
+// key.
 func (s *Service) AnnounceSigningKey(
 	ctx context.Context, nodeID string, req *iapmeshv1.AnnounceSigningKeyRequest,
 ) (revision.Revision, error) {
@@ -191,18 +195,20 @@ func (s *Service) AnnounceSigningKey(
 	}
 	v := s.Source.Load()
 	return s.ActInBatch(ctx, txn.Routine{What: "announce a session key of " + nodeID, Records: 1,
-		Urgent: v == nil || v.Keyring.ActiveSessionKey(nodeID) == nil, // the node can sign nobody in meanwhile
+		Urgent: v == nil || v.Keyring.ActiveSessionKey(nodeID) == nil, // the node cannot sign users in until then
 		Decide: func(t *txn.Tx) error { return announceSessionKey(t, nodeID, req.PublicKey) }})
 }
 
-// announceSessionKey guards only the node, so that a commit has room for twice as many keys. Signing keys are
-// made only within Act, so none appears between the look at the store and the commit.
+// announceSessionKey writes a node's announced session key. It guards only the node's record, so that twice
+// as many keys fit in a commit. This is safe because signing keys are created only within Act, so none can
+// appear between the read and the commit.
 func announceSessionKey(t *txn.Tx, nodeID string, pub ed25519.PublicKey) error {
 	t.Upkeep(action.OfNodes)
 	n, err := t.Node(nodeID)
 	if err != nil {
 		return err
 	}
+
 	kid := keyring.SigningKID(keyring.SigningSession, pub)
 	keys := slotOf(t.View, &keyring.SigningKey{Kind: keyring.SigningSession, Node: nodeID})
 	exists, err := t.Exists(state.SigningKeyPath(kid))
@@ -212,6 +218,7 @@ func announceSessionKey(t *txn.Tx, nodeID string, pub ed25519.PublicKey) error {
 	if err != nil {
 		return err
 	}
+
 	k, err := keyring.AnnounceSessionKey(*n, pub, keys, t.Now)
 	if err == nil {
 		t.Put(state.PutSigningKey(&k))
@@ -219,9 +226,9 @@ func announceSessionKey(t *txn.Tx, nodeID string, pub ed25519.PublicKey) error {
 	return err
 }
 
-// RotateSigningKeys asks for successors of the active signing keys of a kind, a node or a region, or of
-// all but the SSH CAs. It can be repeated. If the call ends after its first commit, or would not finish well
-// before its deadline, the leader asks the rest.
+// RotateSigningKeys requests successors for the active signing keys that match req's kind, node and region.
+// SSH CAs are never included. It is safe to repeat. If the call is interrupted after its first commit, or
+// would not finish well before its deadline, the leader completes the remaining keys.
 func (s *Service) RotateSigningKeys(
 	ctx context.Context, by string, req *iapmeshv1.RotateSigningKeysRequest,
 ) ([]string, revision.Revision, error) {
@@ -268,8 +275,8 @@ func orderSigningRotation(
 	return op, nil
 }
 
-// rotateCommand returns the arguments of "iapmesh rotate". flags are pairs of a name and a value, of which
-// those without a value are left out.
+// rotateCommand returns the arguments of "iapmesh rotate". flags holds name and value pairs. Pairs with an
+// empty value are omitted.
 func rotateCommand(what string, force bool, flags ...string) []string {
 	command := []string{"rotate", what}
 	for flag := range slices.Chunk(flags, 2) {
@@ -284,7 +291,7 @@ func rotateCommand(what string, force bool, flags ...string) []string {
 	return command
 }
 
-// askForSuccessors makes the commits of a rotation of signing keys.
+// askForSuccessors commits the remaining batches of a signing key rotation.
 func (s *Service) askForSuccessors(ctx context.Context, run *operation.Run) error {
 	series := s.Series()
 	defer series.End(ctx)
@@ -307,7 +314,8 @@ func (s *Service) askForSuccessors(ctx context.Context, run *operation.Run) erro
 		}
 		rotating = append(rotating, asked...)
 
-		// Thousands of keys can take longer than a client waits. Answer in time, and leave the rest to the leader.
+		// Thousands of keys can take longer than the client's deadline. Respond in time, and leave the rest to
+		// the leader.
 		if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 2*time.Since(began) {
 			break
 		}
@@ -319,11 +327,11 @@ func (s *Service) askForSuccessors(ctx context.Context, run *operation.Run) erro
 	return nil
 }
 
-// askToRotate asks the keys that still sign for successors.
+// askToRotate requests a successor for each key that is still active, and returns the IDs of those keys.
 func askToRotate(t *txn.Tx, kids []string) (asked []string, err error) {
 	for _, kid := range kids {
 		k, err := t.SigningKey(kid)
-		if fault.Is(err, fault.NotFound) { // it has ended since the rotation was ordered
+		if fault.Is(err, fault.NotFound) { // deleted since the rotation was requested
 			continue
 		}
 		if err != nil {
@@ -332,6 +340,7 @@ func askToRotate(t *txn.Tx, kids []string) (asked []string, err error) {
 		if k.State != keyring.SigningActive {
 			continue
 		}
+
 		next, err := keyring.RequestRotation(*k)
 		if err != nil {
 			return nil, err

@@ -18,8 +18,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// MakeSSHKeys makes the SSH CAs that routes lack, and the next ones by schedule. It writes nothing before
-// there is an ssh:// route. MoveSigningKeys lets an announced CA sign.
+// MakeSSHKeys creates the SSH CAs that routes need, and announces their successors on schedule. It writes
+// nothing until there is an ssh:// route. MoveSigningKeys later activates an announced CA.
 func (s *Service) MakeSSHKeys(ctx context.Context, v *state.View) error {
 	var errs []error
 	for _, group := range sshGroups(v) {
@@ -27,14 +27,14 @@ func (s *Service) MakeSSHKeys(ctx context.Context, v *state.View) error {
 			_, err := s.actOnSSH(ctx, group, func(t *txn.Tx, key seal.GroupKey) error {
 				return s.stepSSH(t, key, s.sshStepDue(t.View, group), "leader", nil)
 			})
-			errs = append(errs, err) // one that fails does not stop the others
+			errs = append(errs, err) // continue with the other groups
 		}
 	}
 	return errors.Join(errs...)
 }
 
-// sshGroups lists the recipient groups that need an SSH CA, or have one. A CA outlives its last route, so
-// that servers keep their file if the route is applied again.
+// sshGroups lists the recipient groups that need or have an SSH CA. A CA outlives its last route, so that the
+// servers' trust files remain valid if the route is applied again.
 func sshGroups(v *state.View) []string {
 	groups := map[string]bool{}
 	for _, needed := range sshca.NeedsOf(v) {
@@ -48,14 +48,14 @@ func sshGroups(v *state.View) []string {
 	return slices.Sorted(maps.Keys(groups))
 }
 
-// sshStep is what happens to the SSH CA of a recipient group.
+// sshStep is the action to take on a recipient group's SSH CA.
 type sshStep int
 
 const (
 	sshKeep     sshStep = iota
-	sshAnnounce         // unless a next one is announced already
-	sshPromote          // the next one signs now
-	sshReplace          // and all others are revoked
+	sshAnnounce         // announce a successor, unless there already is one
+	sshPromote          // activate the successor immediately
+	sshReplace          // activate the successor and revoke all other CAs
 )
 
 func (s *Service) sshStepDue(v *state.View, group string) sshStep {
@@ -71,7 +71,8 @@ func (s *Service) sshStepDue(v *state.View, group string) sshStep {
 	return sshKeep
 }
 
-// actOnSSH is ActWithKey for a commit that calls stepSSH.
+// actOnSSH is like ActWithKey, but first creates the SSH host key if needed. Use it for commits that call
+// stepSSH.
 func (s *Service) actOnSSH(
 	ctx context.Context, group string, decide func(*txn.Tx, seal.GroupKey) error,
 ) (revision.Revision, error) {
@@ -81,7 +82,8 @@ func (s *Service) actOnSSH(
 	return s.ActWithKey(ctx, "make the SSH CA of "+group, group, decide)
 }
 
-// stepSSH takes a step for the recipient group of a key. extra has further details for its audit record.
+// stepSSH applies step to the SSH CA of key's recipient group. extra holds additional details for the audit
+// record.
 func (s *Service) stepSSH(
 	t *txn.Tx, key seal.GroupKey, step sshStep, by string, extra map[string]string,
 ) error {
@@ -115,14 +117,16 @@ func (s *Service) stepSSH(
 	return nil
 }
 
-// replaceableCAs lists the CAs that a forced rotation revokes: all in force but the announced one.
+// replaceableCAs lists the CAs that a forced rotation revokes, which are all CAs in force except the
+// announced CA.
 func replaceableCAs(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
 	return slices.DeleteFunc(sshca.InForce(s, groups...),
 		func(k *keyring.SigningKey) bool { return k.State == keyring.SigningAnnounced })
 }
 
-// awaitingSuccessor lists the revoked CAs of a recipient group in which none has begun to sign since. The
-// record of a node's revocation does not name them, and an older snapshot may not know that node.
+// awaitingSuccessor lists a recipient group's revoked CAs that no new CA has replaced yet. They need their
+// own audit records, because the record of a node's revocation does not name them, and an older snapshot may
+// not contain that node.
 func awaitingSuccessor(s *keyring.Snapshot, group string) (revoked []*keyring.SigningKey) {
 	if sshca.Find(s, group, keyring.SigningActive) != nil {
 		return nil
@@ -158,13 +162,14 @@ func revokeSSHKey(t *txn.Tx, k *keyring.SigningKey) error {
 	return nil
 }
 
-// nextSSHKey returns the announced CA of a recipient group, and makes one if there is none. With signs, it
-// becomes active: the caller has made sure that no other one is.
+// nextSSHKey returns the announced CA of a recipient group, creating it if necessary. If signs is true, the
+// CA is also activated, and the caller must ensure that no other CA is active.
 func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring.SigningKey, error) {
 	group, others := key.RecipientGroup(), t.View.Keyring.SigningKeys
 	if signs {
 		others = nil
 	}
+
 	if announced := sshca.Find(t.View.Keyring, group, keyring.SigningAnnounced); announced != nil {
 		fresh, err := t.SigningKey(announced.KID)
 		if err != nil || !signs {
@@ -177,6 +182,7 @@ func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring
 		t.Put(state.PutSigningKey(&promoted[0]))
 		return &promoted[0], nil
 	}
+
 	public, private, err := ed25519.GenerateKey(s.Random)
 	if err != nil {
 		return nil, err
@@ -186,6 +192,7 @@ func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring
 	if err != nil {
 		return nil, err
 	}
+
 	t.Put(state.PutSigningKey(&k))
 	if err := Put(t, key, k.KID, private.Seed()); err != nil {
 		return nil, err
@@ -193,7 +200,7 @@ func (s *Service) nextSSHKey(t *txn.Tx, key seal.GroupKey, signs bool) (*keyring
 	return &k, s.copyHostKey(t, key)
 }
 
-// makeHostKey makes the SSH host key of all proxies, unless there is one.
+// makeHostKey creates the SSH host key that all proxies share, unless it already exists.
 func (s *Service) makeHostKey(ctx context.Context) error {
 	_, err := s.ActWithKey(ctx, "make the SSH host key", keyring.GroupProxies,
 		func(t *txn.Tx, key seal.GroupKey) error {
@@ -207,7 +214,8 @@ func (s *Service) makeHostKey(ctx context.Context) error {
 	return err
 }
 
-// copyHostKey gives the host key to the members of a recipient group: private proxies are not in proxies.
+// copyHostKey copies the SSH host key to another recipient group, because private proxies are not members of
+// the proxies group.
 func (s *Service) copyHostKey(t *txn.Tx, to seal.GroupKey) error {
 	from, err := s.GroupKey(t, keyring.GroupProxies)
 	if err != nil {

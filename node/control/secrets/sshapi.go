@@ -37,6 +37,7 @@ func (s *sshServer) GetSSHCA(
 	if err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.GetSSHCAResponse{HostKey: sshca.Line(host.PublicKey()),
 		Warnings: sshWarnings(v, req.Route)}
 	keys, newest := sshca.InForce(v.Keyring, groups...), revision.Revision{}
@@ -45,28 +46,32 @@ func (s *sshServer) GetSSHCA(
 			newest = k.Revision
 		}
 	}
+
 	out.Rollout = s.Rollout(newest)
 	out.TrustedUserCaKeys, err = sshca.File(keys)
 	return out, err
 }
 
-// sshKeysWait bounds how long a call waits for the leader's tasks.
+// sshKeysWait limits how long a request waits for the leader to create SSH CAs.
 const sshKeysWait = 20 * time.Second
 
-// awaitSSHKeys returns a view with the CAs of a route, and their recipient groups. Just after an apply or a
-// revocation, the file would lack a key, or still have the stolen one.
+// awaitSSHKeys waits until a route's SSH CAs are up to date, and returns the view and the CAs' recipient
+// groups. Without the wait, a trust file fetched just after an apply or a revocation could lack a key or
+// contain a stolen key.
 func (s *Service) awaitSSHKeys(ctx context.Context, route string) (*state.View, []string, error) {
 	ctx, cancel := context.WithTimeout(ctx, sshKeysWait)
 	defer cancel()
 	if err := s.CatchUp(ctx); err != nil {
 		return nil, nil, err
 	}
+
 	for {
 		changed := s.Source.Changed()
 		v, err := s.View()
 		if err != nil {
 			return nil, nil, err
 		}
+
 		groups, known := sshca.NeedsOf(v)[route]
 		switch {
 		case !known:
@@ -77,6 +82,7 @@ func (s *Service) awaitSSHKeys(ctx context.Context, route string) (*state.View, 
 		case !slices.ContainsFunc(groups, func(group string) bool { return !hasSSHKey(v.Keyring, group) }):
 			return v, groups, nil
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -86,8 +92,8 @@ func (s *Service) awaitSSHKeys(ctx context.Context, route string) (*state.View, 
 	}
 }
 
-// hasSSHKey reports whether a recipient group has an SSH CA that signs, and that no revocation is about to
-// replace.
+// hasSSHKey reports whether a recipient group has an active SSH CA that is not about to be replaced because
+// of a revocation.
 func hasSSHKey(s *keyring.Snapshot, group string) bool {
 	a := s.Groups[group]
 	return a != nil && sshca.Find(s, group, keyring.SigningActive) != nil &&
@@ -96,7 +102,7 @@ func hasSSHKey(s *keyring.Snapshot, group string) bool {
 		})
 }
 
-// sshWarnings says what whoever fetches the file of a route may not expect.
+// sshWarnings returns caveats for an administrator who fetches a route's trust file.
 func sshWarnings(v *state.View, route string) (out []string) {
 	at := slices.IndexFunc(v.Config.Routes, func(r *resource.Route) bool { return r.Name == route })
 	for _, u := range v.Config.Routes[at].Upstreams {
@@ -111,8 +117,8 @@ func sshWarnings(v *state.View, route string) (out []string) {
 	return out
 }
 
-// RotateSSHCA implements SSHService. Each recipient group takes a commit. If the call ends after the first,
-// the leader makes the others.
+// RotateSSHCA implements SSHService. It makes one commit per recipient group. If the call is interrupted
+// after the first commit, the leader completes the rest.
 func (s *sshServer) RotateSSHCA(
 	ctx context.Context, req *iapmeshv1.RotateSSHCARequest,
 ) (*iapmeshv1.RotateSSHCAResponse, error) {
@@ -153,7 +159,7 @@ func (s *sshServer) RotateSSHCA(
 	for _, group := range groups {
 		next := cmp.Or(sshca.Find(after, group, keyring.SigningAnnounced),
 			sshca.Find(after, group, keyring.SigningActive))
-		if next != nil { // else it was revoked just now
+		if next != nil { // nil if the CA was just revoked
 			keys, out.Keys = append(keys, next), append(out.Keys, state.SigningKeyProto(next))
 		}
 	}
@@ -170,7 +176,7 @@ func (s *Service) continueSSHRotation(ctx context.Context, run *operation.Run) e
 	return nil
 }
 
-// rotateSSHGroup rotates the CA of a recipient group, if that group is the next one of the operation.
+// rotateSSHGroup rotates the CA of a recipient group, if that group is next in the operation.
 func (s *Service) rotateSSHGroup(ctx context.Context, run *operation.Run, group string) error {
 	var key seal.GroupKey
 	act := func(ctx context.Context, _ string, decide func(*txn.Tx) error) (revision.Revision, error) {
@@ -181,7 +187,7 @@ func (s *Service) rotateSSHGroup(ctx context.Context, run *operation.Run, group 
 	}
 
 	return run.Next(ctx, "rotate the SSH CA", act, func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
-		if op.Items[op.Done] != group { // another run was faster
+		if op.Items[op.Done] != group { // another run has already handled this group
 			return true, nil
 		}
 
@@ -191,8 +197,8 @@ func (s *Service) rotateSSHGroup(ctx context.Context, run *operation.Run, group 
 	})
 }
 
-// orderedSSHStep keeps a CA that was created after the operation was ordered. Another rotation would lock
-// users out of the servers that have just been given the new CA.
+// orderedSSHStep returns the step that op requires for a group. It keeps a CA that was created after op was
+// requested, because rotating again would lock users out of the servers that have just received the new CA.
 func orderedSSHStep(s *keyring.Snapshot, op *iapmeshv1.Operation, group string) sshStep {
 	inForce := replaceableCAs(s, group)
 	isOld := func(k *keyring.SigningKey) bool { return slices.Contains(op.Replaces, k.KID) }

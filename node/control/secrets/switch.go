@@ -10,18 +10,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// keySwitch is the commit that gives a recipient group its next key.
+// keySwitch holds the state of the commit that switches a recipient group to its next key.
 type keySwitch struct {
 	from, to *keyring.RecipientGroup
 	old, key seal.GroupKey
 	exposure
-	signingKeys map[string]*keyring.SigningKey // as they are after the commit
+	signingKeys map[string]*keyring.SigningKey // the signing keys as they will be after the commit
 }
 
-// switchKey writes the group's record. What former members could read is replaced where the leader makes it
-// itself: an assertion key gets a successor, the hand-off secret a new value, the rotation of the gossip key
-// begins, and after a revocation certificates for users are obtained anew. All other secrets are encrypted
-// again: as many as fit in this commit, and the rest by Reencrypt.
+// switchKey writes the group's record with the new key. It replaces the leader-generated secrets that former
+// members could read: it requests a successor for the assertion key, generates a new hand-off secret, and
+// starts a gossip key rotation. After a revocation, it also has the user-facing certificates reissued. All
+// other secrets are re-encrypted in this commit if they fit, and by Reencrypt otherwise.
 func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 	if k.old, err = s.Member.RecipientGroup(k.from); err != nil {
 		return err
@@ -33,6 +33,7 @@ func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 	for i := range next.EarlierKeys {
 		next.EarlierKeys[i].Exposed = next.EarlierKeys[i].Exposed || k.worst == revoked || !k.revokedAt.IsZero()
 	}
+
 	stored, err := t.Secrets(next.Name)
 	if err != nil {
 		return err
@@ -41,6 +42,7 @@ func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 	if region != "" && k.worst >= distrusted {
 		k.signingKeys = maps.Clone(t.View.Keyring.SigningKeys)
 	}
+
 	var rest []*keyring.Secret
 	for _, secret := range stored {
 		if canWait(secret) {
@@ -49,13 +51,15 @@ func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 			return fmt.Errorf("recipient group %s: secret %s: %w", next.Name, secret.Name, err)
 		}
 	}
+
 	if region != "" && k.worst == revoked {
-		// No other key of these proxies is active, so the new one signs at once.
+		// These proxies have no other active key, so the new key signs immediately.
 		if err := s.announceAssertion(t, k.key, region, selector, k.signingKeys); err != nil {
 			return err
 		}
 	}
-	t.Put(state.PutRecipientGroup(&next)) // it takes room in the commit
+
+	t.Put(state.PutRecipientGroup(&next)) // reserve space for the record before filling the commit
 	b := batch{t: t, group: &next, key: k.key.WithEarlierKeys(next)}
 	if err := b.fill(rest); err != nil {
 		return err
@@ -64,15 +68,16 @@ func (s *Service) switchKey(t *txn.Tx, k keySwitch) (err error) {
 	return nil
 }
 
-// switchOwnSecret replaces one of the leader's own secrets, or encrypts it again.
+// switchOwnSecret replaces or re-encrypts a secret that the leader generated.
 func (s *Service) switchOwnSecret(t *txn.Tx, k *keySwitch, name string) error {
 	group := k.from.Name
 	switch name {
 	case gracedSecret(group):
 		return s.switchGracedSecret(t, k)
-	case earlierSecrets(group): // it goes with that secret
+	case earlierSecrets(group): // handled by switchGracedSecret
 		return nil
 	}
+
 	secret, err := t.Secret(group, name)
 	if err != nil {
 		return err
@@ -80,15 +85,17 @@ func (s *Service) switchOwnSecret(t *txn.Tx, k *keySwitch, name string) error {
 	if group == keyring.GroupGossip && name == keyring.SecretGossipRing && !k.none() {
 		return s.beginRing(t, k.old, k.key)
 	}
-	// The node has this key. An SSH CA stays unless it was revoked: servers cannot get a new file whenever a
-	// proxy leaves (docs/decisions/0062). An assertion key that has signed nothing yet does not begin to, unless
-	// the node left in order.
+
+	// The removed node knows this signing key. An SSH CA is kept unless the node was revoked, because servers
+	// cannot get a new trust file whenever a proxy leaves (docs/decisions/0062). An announced assertion key is
+	// dropped before it starts signing, unless the node's departure was orderly.
 	signing := t.View.Keyring.SigningKeys[name]
 	if signing != nil && k.signingKeys != nil && (k.worst == revoked ||
 		signing.Kind == keyring.SigningAssertion && signing.State == keyring.SigningAnnounced) {
 		k.signingKeys[name], err = dropAssertionKey(t, signing, state.SecretPath(group, name))
 		return err
 	}
+
 	resealed, err := seal.Reseal(k.old, k.key, *secret, t.Now)
 	if err != nil {
 		return err

@@ -16,16 +16,17 @@ import (
 )
 
 const (
-	// wrapsPerRecord is for a rotation. Each commit goes to every node, so there must be few; and each member
-	// gets one whole record, so that must be small.
+	// wrapsPerRecord is how many wraps a rotation stores in one record. It balances two costs: every commit is
+	// sent to every node, and each member receives the whole record that contains its wrap.
 	wrapsPerRecord = 64
-	// wrapBytes is more than a wrap takes in a record.
+	// wrapBytes is an upper bound on the encoded size of a wrap.
 	wrapBytes = 128
-	// deleteWrapsEvery spreads the commits that delete unused records. Each join leaves some.
+	// deleteWrapsEvery is the minimum time between commits that delete unused wrap records. Every join leaves
+	// some behind.
 	deleteWrapsEvery = time.Second
 )
 
-// wrapsApart reports whether wraps get records of their own.
+// separateWraps reports whether wraps are stored in their own records rather than in the group's record.
 func wrapsApart(v *state.View) bool { return slices.Contains(v.FeaturesInUse(), feature.MemberKeys) }
 
 func byID(a, b *keyring.Node) int { return cmp.Compare(a.ID, b.ID) }
@@ -52,8 +53,8 @@ func wrapFor(key seal.GroupKey, nodes []*keyring.Node) ([]keyring.Wrap, error) {
 	return wraps, nil
 }
 
-// putWraps adds wraps to a recipient group, in the layout of the mesh. It reports whether it has changed the
-// group's own record, which the caller then writes.
+// putWraps adds wraps to a recipient group, either inline or in separate records, depending on separateWraps.
+// It reports whether it changed the group's own record, which the caller must then write.
 func putWraps(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (changed bool) {
 	byNode := func(x, y keyring.Wrap) int { return cmp.Compare(x.Node, y.Node) }
 	if !wrapsApart(t.View) {
@@ -66,7 +67,8 @@ func putWraps(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (chang
 	return false
 }
 
-// putWrapsThatFit writes the first of the sorted wraps as records of their own, and returns how many.
+// putWrapsThatFit writes as many of the sorted wraps as fit in the commit to separate records, and returns
+// how many it wrote.
 func putWrapsThatFit(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap) (count int) {
 	for record := range slices.Chunk(wraps, wrapsPerRecord) {
 		if !t.HasRoom(1, len(record)*wrapBytes) {
@@ -78,7 +80,7 @@ func putWrapsThatFit(t *txn.Tx, a *keyring.RecipientGroup, wraps []keyring.Wrap)
 	return count
 }
 
-// checkRoom explains a commit that the records of recipient groups make too large.
+// checkRoom returns an error with advice if inline wraps make the commit too large.
 func checkRoom(t *txn.Tx) error {
 	if wrapsApart(t.View) || !t.TooLarge() {
 		return nil
@@ -87,7 +89,8 @@ func checkRoom(t *txn.Tx) error {
 		"this limit: iapmesh enable feature %s", t.View.Keyring.CountTrusted(), feature.MemberKeys)
 }
 
-// deleteUnusedWraps makes one commit at most, because nothing waits for it.
+// deleteUnusedWraps deletes unused wrap records. The cleanup is not urgent, so each call makes at most one
+// commit.
 func (s *Service) deleteUnusedWraps(ctx context.Context, v *state.View) error {
 	if len(v.UnusedWraps()) == 0 {
 		return nil
@@ -106,8 +109,8 @@ func (s *Service) deleteUnusedWraps(ctx context.Context, v *state.View) error {
 	return err
 }
 
-// deleteWraps deletes as many of the chosen unused records as one commit takes, and reports whether that
-// were all. The caller has locked rotations.
+// deleteWraps deletes as many of the unused records that match chosen as fit in one commit, and reports
+// whether it deleted all of them. The caller must hold the rotation lock.
 func (s *Service) deleteWraps(
 	ctx context.Context, chosen func(*state.View, state.WrapPath) bool,
 ) (all bool, err error) {
@@ -121,7 +124,9 @@ func (s *Service) deleteWraps(
 			if all = t.HasRoom(1, 0); !all {
 				break
 			}
-			// If the view lacks the switch to this version, the commit is decided again.
+
+			// Guard the group's record, so that the commit is retried if the view has missed the switch to this
+			// version.
 			if _, err := t.Get(state.RecipientGroupPath(path.Group)); err != nil {
 				return err
 			}

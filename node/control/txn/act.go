@@ -14,24 +14,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 )
 
-// Act is how the leader changes the state, or prepares an answer with secrets. It runs decide on fresh reads
-// until the commit succeeds or is refused. decide must say what it does, by Tx.Record or Tx.Upkeep: any other
-// change is refused.
+// Act runs a transaction on the leader, to change the state or to prepare a response that contains secrets.
+// It runs decide on fresh reads until the commit succeeds or is refused. decide must declare its action with
+// Tx.Record or Tx.Upkeep, and any undeclared change is refused.
 //
-// The records are part of the commit, so neither exists without the other. Act then moves them to the audit
-// log; if it cannot, any leader does so later. Without a change, they go to the audit log before Act returns.
-// An action that grants or reveals something is refused with Exhausted while that log has no room.
+// The audit records are part of the commit, so a change never exists without its records. Act then moves the
+// records to the audit log. If that fails, any leader does so later. If nothing is changed, the records are
+// written to the audit log before Act returns. An action that grants access or reveals a secret fails with
+// Exhausted while the audit log is full.
 //
-// Only one Act runs at a time. So a rule about many records holds, for example that names are unique, because
-// nobody else writes in between.
+// Calls to Act are serialized. This preserves invariants that span many records, such as the uniqueness of
+// names.
 func (w *Writer) Act(ctx context.Context, what string, decide func(*Tx) error) (store.Revision, error) {
 	s := w.Series()
 	defer s.End(ctx)
 	return s.Act(ctx, what, decide)
 }
 
-// ActConcurrently is Act for a decision that depends only on the records that it reads. It does not wait for
-// others.
+// ActConcurrently is like Act, but is not serialized with other transactions. Use it only if the decision
+// depends solely on the records that it reads.
 func (w *Writer) ActConcurrently(
 	ctx context.Context, what string, decide func(*Tx) error,
 ) (store.Revision, error) {
@@ -40,25 +41,25 @@ func (w *Writer) ActConcurrently(
 	return s.act(ctx, what, decide)
 }
 
-// declared is an action that a commit carries, with its record.
+// declared is an action that a commit has declared, with its audit record.
 type declared struct {
 	action.Row
 	record audit.Record
 }
 
-// Record says which action the commit is, and who does it. The record gets the details "action" and, if it
-// is committed and has none, "revision". It may be called for several actions.
+// Record declares the commit's action and actor for the audit log. The audit record gets an "action" detail
+// and, once committed, a "revision" detail unless it already has one. A commit may declare several actions.
 func (t *Tx) Record(a action.Action, by string, detail map[string]string) {
 	t.RecordWith(a, audit.Record{Actor: actorNamed(t.Ctx, by), Detail: detail})
 }
 
-// RecordWith is Record for a record with more fields.
+// RecordWith is like Record, but lets the caller set more fields of the audit record.
 func (t *Tx) RecordWith(a action.Action, r audit.Record) {
 	r.SourceIP = sourceOf(t.Ctx, &r)
 	t.actions = append(t.actions, declare(a, r))
 }
 
-// Upkeep says why the commit needs no record.
+// Upkeep declares that the commit is housekeeping that needs no audit record, and gives the reason.
 func (t *Tx) Upkeep(why action.Upkeep) { t.upkeep = why }
 
 func declare(a action.Action, r audit.Record) declared {
@@ -72,21 +73,21 @@ func declare(a action.Action, r audit.Record) declared {
 	return declared{row, r}
 }
 
-// Series is an action that needs several commits. The records of each commit replace those of the one before,
-// so they must say all that was done until then. The audit log gets only the last ones.
+// Series is an action that spans several commits. Each commit's audit records replace the previous commit's
+// records, so they must describe everything done so far. Only the last records reach the audit log.
 type Series struct {
 	w         *Writer
-	key       string         // where the state holds the records; empty: no commit was tried with any
-	committed []declared     // by the last commit that had records
-	at        store.Revision // of that commit
-	inDoubt   bool           // the state may hold later ones
-	wrote     bool           // a record of what grants or reveals went to the audit log without a commit
+	key       string         // store key of the pending records; empty until a commit with records is tried
+	committed []declared     // records of the last commit that had any
+	at        store.Revision // revision of the last commit that had records
+	inDoubt   bool           // the store may hold newer records than committed
+	wrote     bool           // a granting or revealing action was audited without a commit
 }
 
-// Series begins one. The caller must call End.
+// Series starts a new Series. The caller must call End.
 func (w *Writer) Series() *Series { return &Series{w: w} }
 
-// Act is Writer.Act, but leaves the records in the state.
+// Act is like Writer.Act, but leaves the audit records in the replicated state until End is called.
 func (s *Series) Act(ctx context.Context, what string, decide func(*Tx) error) (store.Revision, error) {
 	done, err := s.w.alone(ctx, what)
 	if err != nil {
@@ -112,8 +113,8 @@ func (s *Series) act(ctx context.Context, what string, decide func(*Tx) error) (
 	return at, err
 }
 
-// attach refuses a commit that does not say what it is, or may not be made now. It returns the records that
-// it has added to the commit.
+// attach adds the pending audit records to a commit, and returns the actions that it added. It returns an
+// error if the commit declares no action, or if an action is not currently allowed.
 func (s *Series) attach(t *Tx) ([]declared, error) {
 	w, actions := s.w, t.actions
 	if len(actions) == 0 && t.Writes() > 0 && t.upkeep == 0 {
@@ -122,12 +123,14 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	if err := recheckCaller(t.Ctx, actions); err != nil {
 		return nil, err
 	}
+
 	for i := range actions {
 		actions[i].record.Time = w.Now()
 		if err := w.admit(&actions[i]); err != nil {
 			return nil, err
 		}
 	}
+
 	for t.Writes() == 0 && !t.Certain && len(actions) > 0 {
 		if err := w.write(t.Ctx, actions[0].record); err != nil {
 			if actions[0].Effect == action.Grants {
@@ -142,6 +145,7 @@ func (s *Series) attach(t *Tx) ([]declared, error) {
 	if len(actions) == 0 {
 		return nil, nil
 	}
+
 	if s.key == "" {
 		s.key = pendingKey(w.Now())
 		w.pending.claim(s.key)
@@ -154,23 +158,26 @@ func errNoAction() error {
 	return fault.New(fault.Internal, "the change names no action for the audit log")
 }
 
-// End moves the records from the state to the audit log, and waits a moment until an aggregator has them. If
-// either fails, WritePending does the rest later.
+// End moves the audit records from the replicated state to the audit log, and waits briefly for an aggregator
+// to store them. If either step fails, WritePending finishes the work later.
 func (s *Series) End(ctx context.Context) { s.end(ctx, true) }
 
-// end without await leaves the records in the state, too.
+// end implements End. If await is false, it writes the records to the audit log but also leaves them in the
+// replicated state.
 func (s *Series) end(ctx context.Context, await bool) {
 	w := s.w
 	if s.wrote {
 		w.awaitShipped(ctx, w.ship())
 	}
+
 	if s.key == "" {
 		return
 	}
 	defer w.pending.release(s.key)
-	if s.inDoubt { // only the state knows which records are true
+	if s.inDoubt { // only the store knows which records were committed
 		return
 	}
+
 	for _, d := range s.committed {
 		w.log(&d.record)
 	}
@@ -181,6 +188,7 @@ func (s *Series) end(ctx context.Context, await bool) {
 	if err != nil {
 		w.Logger.Debug("an audit record waits in the replicated state", "error", err)
 	}
+
 	for i, d := range s.committed {
 		if d.Followed && (i == 0 || d.Row != s.committed[i-1].Row) { // one action can have several records
 			w.Changes.recordLater(change{Revision: s.at, Time: w.Now(), Kind: d.Kind, Action: d.Name})
@@ -196,8 +204,8 @@ func recordsOf(actions []declared) []audit.Record {
 	return records
 }
 
-// Admits returns the error with which Act would refuse an action for lack of room. An action calls it before
-// a commit of action.Step that comes before its record.
+// Admits returns the error that Act would return for the action if the audit log is full, or nil. Call it
+// before committing an action.Step that precedes the action's audit record.
 func (w *Writer) Admits(a action.Action) error {
 	d := declare(a, audit.Record{Time: w.Now()})
 	return w.admit(&d)
@@ -217,19 +225,22 @@ func (w *Writer) admit(d *declared) error {
 	return nil
 }
 
-// noRoom is not Unavailable, because a client would only repeat the call.
+// noRoom returns the error for a full audit log. Its kind is Exhausted rather than Unavailable, because
+// clients would retry in vain.
 func noRoom(err error) error {
 	return fault.New(fault.Exhausted, "the leader cannot write the audit record, so nothing was done: %w. "+
 		"Start or add an aggregator, free up space on the leader's disk, or run `iapmesh transfer leader`", err)
 }
 
-// Note records what has happened outside the state, on a node that may not lead. If the audit log does not
-// take the record, it counts a gap. It is not for actions that grant or reveal anything.
+// Note audits an event that does not change the replicated state. The node need not be the leader. If the
+// audit log rejects the record, Note records a gap. Do not use it for actions that grant access or reveal
+// secrets.
 func (w *Writer) Note(ctx context.Context, a action.Action, by string, detail map[string]string) {
 	w.note(ctx, declare(a, audit.Record{Actor: actorNamed(ctx, by), Detail: detail}).record)
 }
 
-// NoteOfRequest is Note for an action on a request or a connection. A search for that id finds the record.
+// NoteOfRequest is like Note, for an action on the request or connection with the given ID. An audit search
+// for that ID finds the record.
 func (w *Writer) NoteOfRequest(
 	ctx context.Context, a action.Action, by, id string, detail map[string]string,
 ) {
@@ -251,12 +262,13 @@ func (w *Writer) log(r *audit.Record) {
 	w.Logger.Info("control plane action", "kind", r.Kind, "by", r.Actor.Subject, "action", r.Detail["action"])
 }
 
-// sourceOf returns the address from which the actor of a record has called, or "" if it is unknown.
+// sourceOf returns the source address of a record's actor, or "" if it is unknown.
 func sourceOf(ctx context.Context, r *audit.Record) string {
 	return cmp.Or(r.SourceIP, callsource.For(ctx, r.Actor.Subject))
 }
 
-// actorNamed is all that is known of the caller, if by names them.
+// actorNamed returns the full actor from ctx if by names the caller, and otherwise an actor with only the
+// subject by.
 func actorNamed(ctx context.Context, by string) audit.Actor {
 	if Caller(ctx) == by {
 		return Actor(ctx)

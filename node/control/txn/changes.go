@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// OldestPending is the age of the oldest change that some node lacks; zero on a node that does not lead.
+// OldestPending returns the age of the oldest change that some node lacks. It returns zero if this node is
+// not the leader.
 func (w *Writer) OldestPending() time.Duration {
 	w.Changes.mu.Lock()
 	defer w.Changes.mu.Unlock()
@@ -22,23 +23,23 @@ func (w *Writer) OldestPending() time.Duration {
 	return w.Now().Sub(w.Changes.commits[0].Time)
 }
 
-// recentChanges is what the leader knows of its own commits, to say since when a node is behind. It is not
-// stored which node has which change: each node reports the revision that it serves, and a new leader hears
-// that within a second.
+// recentChanges tracks the leader's own commits, to determine how long a node has been behind. Per-node
+// progress is not stored, because each node reports the revision that it serves, and a new leader receives
+// those reports within a second.
 type recentChanges struct {
 	mu      sync.Mutex
-	commits []change // that not every node has, oldest first; guarded by mu
-	pending []change // to be recorded once they are in force on every node, oldest first; guarded by mu
+	commits []change // commits that some node lacks, oldest first; guarded by mu
+	pending []change // changes to audit once in force on every node, oldest first; guarded by mu
 }
 
 type change struct {
 	Revision revision.Revision
 	Time     time.Time
-	Kind     audit.Kind // of the record of the change
+	Kind     audit.Kind // kind of the change's audit record
 	Action   string
 }
 
-const maxChanges = 4096 // that are remembered, of each list
+const maxChanges = 4096 // maximum length of each list in recentChanges
 
 func (c *recentChanges) reset() {
 	c.mu.Lock()
@@ -52,11 +53,12 @@ func (c *recentChanges) committed(at revision.Revision, now time.Time) {
 	i := c.after(at) // commits may return in any order
 	c.commits = slices.Insert(c.commits, i, change{Revision: at, Time: now})
 	if len(c.commits) > maxChanges {
-		c.commits = slices.Delete(c.commits, 1, 2) // not the first: it tells since when the last node is behind
+		// Keep the first commit, which shows how long the slowest node has been behind.
+		c.commits = slices.Delete(c.commits, 1, 2)
 	}
 }
 
-// after is the index of the first commit after a revision; mu is held.
+// after returns the index of the first commit after revision at. The caller must hold c.mu.
 func (c *recentChanges) after(at revision.Revision) int {
 	i, _ := slices.BinarySearchFunc(c.commits, at, func(ch change, at revision.Revision) int {
 		if at.Before(ch.Revision) {
@@ -75,14 +77,15 @@ func (c *recentChanges) recordLater(ch change) {
 	}
 }
 
-// Settled reports whether Settle has nothing to forget.
+// Settled reports whether no changes are waiting to be settled.
 func (c *recentChanges) Settled() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.commits)+len(c.pending) == 0
 }
 
-// Settle forgets what every node has, and returns the changes that are to be recorded.
+// Settle drops the changes up to everywhere, the revision that all nodes have reached. It returns the dropped
+// changes that need an audit record.
 func (c *recentChanges) Settle(everywhere revision.Revision) (inForce []change) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -97,8 +100,8 @@ func (c *recentChanges) Settle(everywhere revision.Revision) (inForce []change) 
 	return inForce
 }
 
-// Behind says how many changes a node lacks that serves this revision, and since when. The time is zero if
-// it lacks none.
+// Behind returns how many changes a node at revision served lacks, and since when. The time is zero if the
+// node is up to date.
 func (w *Writer) Behind(v *state.View, served revision.Revision) (lacks int, since time.Time) {
 	if !served.Before(v.Revision) {
 		return 0, time.Time{}
@@ -110,16 +113,16 @@ func (w *Writer) Behind(v *state.View, served revision.Revision) (lacks int, sin
 	defer w.Changes.mu.Unlock()
 	commits := w.Changes.commits[w.Changes.after(served):]
 	switch {
-	case served.Before(inherited.Revision): // it lacks changes of an earlier leader, too
+	case served.Before(inherited.Revision): // the node also lacks changes from an earlier leader
 		return len(commits) + 1, leading
-	case len(commits) == 0: // the change was made this moment, and is not noted yet
+	case len(commits) == 0: // the change was just committed and is not tracked yet
 		return 1, w.Now()
 	}
 	return len(commits), commits[0].Time
 }
 
-// RecordChange is Record for a change that every node has to take. A second record follows when every node
-// has it, unless another node becomes the leader before.
+// RecordChange is like Record, for a change that every node must apply. A second record is written once every
+// node has the change, unless the leader changes first.
 //
 // Deprecated: Call Tx.Record within Act. A crash between Update and RecordChange loses the record.
 func (w *Writer) RecordChange(
@@ -130,8 +133,8 @@ func (w *Writer) RecordChange(
 	w.Changes.recordLater(change{Revision: at, Time: w.Now(), Kind: kind, Action: detail["action"]})
 }
 
-// Includes returns an error if the state lacks a revision. A leader has all commits of earlier ones, except
-// those that control nodes lost.
+// Includes returns an error if the state does not include revision at. A leader has all commits from earlier
+// leaders, except for commits that the control nodes lost.
 func (w *Writer) Includes(v *state.View, at revision.Revision) error {
 	w.mu.Lock()
 	began := w.began

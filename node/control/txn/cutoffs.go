@@ -6,8 +6,8 @@ import (
 )
 
 // closeCutoffGap handles a commit that upgrades or removes a control node of an older release. That node may
-// have led, and ended sign-ins without writing cutoffs. Once its record no longer shows this, another record
-// must keep proxies from renewing earlier tokens without a leader.
+// have been the leader and ended sign-ins without writing cutoffs. Once the node's record no longer shows
+// this, another record must prevent proxies from renewing earlier tokens while there is no leader.
 func (t *Tx) closeCutoffGap() error {
 	for _, was := range t.View.Keyring.ControlNodes() {
 		_, written := t.puts[state.NodePath(was.ID)]

@@ -11,13 +11,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// OutdatedError refuses a change that uses features which trusted nodes lack. Its kind is Denied.
+// OutdatedError is returned for a change that uses features that some trusted nodes lack. Its kind is Denied.
 type OutdatedError struct {
 	Features []string
 	Nodes    []*keyring.Node // by region and name
 }
 
-// maxNamed bounds the nodes in the text of an error.
+// maxNamed limits how many nodes an error message names.
 const maxNamed = 20
 
 func (e *OutdatedError) Error() string {
@@ -32,12 +32,13 @@ func (e *OutdatedError) Error() string {
 		"Upgrade, quarantine or remove them first", feature.Text(e.Features), strings.Join(names, ", "))
 }
 
-// Unwrap gives the kind.
+// Unwrap returns an error of kind Denied.
 func (e *OutdatedError) Unwrap() error { return fault.New(fault.Denied, "nodes lack a feature") }
 
-// Require returns an OutdatedError if a trusted node lacks one of the features. Every commit is checked for
-// what it writes; a change of several commits calls Require before the first. An absent node does not count:
-// it serves by no old view, and is quarantined if it returns without a feature.
+// Require returns an OutdatedError if a trusted node lacks one of the features. Each commit's writes are
+// checked automatically, but a change that spans several commits should call Require before the first commit.
+// Absent nodes are ignored, because they do not serve from an old view, and are quarantined if they return
+// without a feature.
 func (t *Tx) Require(features []string) error {
 	if len(features) == 0 {
 		return nil
@@ -55,21 +56,24 @@ func (t *Tx) Require(features []string) error {
 	return nil
 }
 
-// keepCompatible makes a commit safe for nodes of other releases. Each record keeps what a newer release
-// wrote into it. What a record begins to use passes the feature gate, and is noted as in use. What it used
-// before is not checked again, so that a node or a key can always be revoked.
+// keepCompatible makes a commit safe for nodes of other releases. It preserves the unknown fields that a
+// newer release wrote to each record. Features that a record newly uses must pass Require, and are marked as
+// in use. Features that the record already used are not checked again, so that a node or a key can always be
+// revoked.
 func (t *Tx) keepCompatible(features feature.Table) error {
 	if err := t.keepNameIDDefaults(); err != nil {
 		return err
 	}
+
 	begun := t.Enables
 	for key, next := range t.puts {
 		uses := state.FeaturesOf(next, features)
-		switch old, err := t.store.Get(t.Ctx, key); { // whoever depends on it has guarded it
+		// A decision that depends on this record has already guarded it.
+		switch old, err := t.store.Get(t.Ctx, key); {
 		case fault.Is(err, fault.NotFound):
 		case err != nil:
 			return err
-		case !strings.HasPrefix(key, state.PrefixBlob): // a blob is its content
+		case !strings.HasPrefix(key, state.PrefixBlob): // blobs are stored verbatim
 			t.puts[key] = state.KeepUnknown(old, next)
 			if len(uses) > 0 {
 				uses = feature.Missing(uses, state.FeaturesOf(old, features))
@@ -77,12 +81,14 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 		}
 		begun = feature.Union(begun, uses)
 	}
+
 	if err := t.Require(begun); err != nil {
 		return err
 	}
 	if len(feature.Missing(begun, t.View.FeaturesInUse())) == 0 {
 		return nil
 	}
+
 	old, err := t.Get(state.PathFormat)
 	if err != nil {
 		return err
@@ -95,8 +101,8 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 	return nil
 }
 
-// CheckFeatures returns an error if this node's program lacks a feature that is in use. It must not write
-// then: it does not know the rules of what it would change.
+// CheckFeatures returns an error if this node's binary lacks a feature that is in use. Such a node must not
+// write, because it does not know the rules for the records that it would change.
 func (w *Writer) CheckFeatures(v *state.View) error {
 	if lacks := feature.Missing(v.FeaturesInUse(), w.Features.Names()); len(lacks) > 0 {
 		return fault.New(fault.Unavailable, "cannot lead: %w", state.LacksInUse(lacks))

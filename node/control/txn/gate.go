@@ -8,15 +8,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Moved reports whether the mesh has moved to another engine, or is about to: this one takes no more changes.
-// How old its state is cannot be known then.
+// Moved reports whether the mesh has migrated, or is about to migrate, to another storage engine. The current
+// engine is then read-only, and the age of its state is unknown.
 func (w *Writer) Moved() bool {
 	v := w.Source.Load()
 	return v != nil && v.Revision.Epoch < v.Keyring.Mesh.EngineEpoch
 }
 
-// mayWrite refuses to change an engine that the mesh has left. The guard on the record lets no other commit
-// come after that one.
+// mayWrite refuses writes to an engine that the mesh has migrated away from. It guards the mesh record, so
+// that no commit can follow the commit that starts the migration.
 func (t *Tx) mayWrite() error {
 	if t.Moves || t.Writes() == 0 {
 		return nil
@@ -29,10 +29,10 @@ func (t *Tx) mayWrite() error {
 	return err
 }
 
-// restoreGate refuses, while a restore is unconfirmed, every commit that would accept again what is refused
-// now: it would bypass the list that an administrator has to confirm. A commit that refuses more is always
-// allowed. The record of the restore guards the commits that accept something, so that none can pass while
-// a restore begins.
+// restoreGate refuses any commit that reinstates denied access while a restore is unconfirmed, because it
+// would bypass the list that an administrator has to confirm. Commits that only restrict access are always
+// allowed. Commits that grant access guard the restore record, so that none can slip through while a restore
+// starts.
 func (t *Tx) restoreGate() error {
 	if t.Listed {
 		return nil
@@ -41,6 +41,7 @@ func (t *Tx) restoreGate() error {
 	if err != nil || !grantsAccess {
 		return err
 	}
+
 	r, err := t.Restoration()
 	if fault.Is(err, fault.NotFound) {
 		return nil
@@ -48,14 +49,15 @@ func (t *Tx) restoreGate() error {
 	if err != nil {
 		return err
 	}
+
 	if closed := (&keyring.Contents{Restoration: r}).Closed(); closed != nil {
-		// Not Unavailable: no program should try this again.
+		// Return Conflict rather than Unavailable, so that clients do not retry.
 		return fault.New(fault.Conflict, "the change would restore access that is currently denied: %w", closed)
 	}
 	return nil
 }
 
-// grantsAccess reports whether the commit accepts what was refused until now.
+// grantsAccess reports whether the commit allows access that is currently denied.
 func (t *Tx) grantsAccess() (bool, error) {
 	before := &t.View.Keyring.Contents
 	for path := range t.puts {
@@ -63,7 +65,7 @@ func (t *Tx) grantsAccess() (bool, error) {
 		case strings.HasPrefix(path, state.PrefixLifted):
 			return true, nil
 		case strings.HasPrefix(path, state.PrefixKey):
-			k, err := t.Key(strings.TrimPrefix(path, state.PrefixKey)) // as it is put
+			k, err := t.Key(strings.TrimPrefix(path, state.PrefixKey)) // returns the value being written
 			if err != nil || keyring.KeyGrantsAccess(before.Keys[k.ID], k) {
 				return true, err
 			}
@@ -74,6 +76,7 @@ func (t *Tx) grantsAccess() (bool, error) {
 			}
 		}
 	}
+
 	for path := range t.deletes {
 		rest, ok := strings.CutPrefix(path, state.PrefixRevocation)
 		if !ok {

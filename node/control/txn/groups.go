@@ -7,8 +7,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Group reads and guards a recipient group; NotFound if there is none. The wraps that are stored apart are
-// those of the view and of this commit, and are not guarded: only Act changes them, one commit at a time.
+// Group reads and guards a recipient group. It returns NotFound if the group does not exist. Wraps that are
+// stored in separate records come from the view and from this commit. They need no guard, because only Act
+// changes them, one commit at a time.
 func (t *Tx) Group(name string) (*keyring.RecipientGroup, error) {
 	a, err := read(t, state.RecipientGroupPath(name), "recipient group "+name,
 		func(p *iapmeshv1.RecipientGroup) (*keyring.RecipientGroup, error) {
@@ -17,6 +18,7 @@ func (t *Tx) Group(name string) (*keyring.RecipientGroup, error) {
 	if err != nil || t.View == nil {
 		return a, err
 	}
+
 	if seen := t.View.Keyring.Groups[name]; seen != nil && seen.Version == a.Version {
 		a.Wraps = append(make([]keyring.Wrap, 0, len(seen.Wraps)), a.Wraps...)
 		for _, w := range seen.Wraps {
@@ -25,6 +27,7 @@ func (t *Tx) Group(name string) (*keyring.RecipientGroup, error) {
 			}
 		}
 	}
+
 	for key, e := range t.puts {
 		if path, ok := state.ParseWrapPath(key); ok && path.Group == name && path.Version == a.Version {
 			wraps, err := state.WrapsOf(e)
@@ -37,5 +40,5 @@ func (t *Tx) Group(name string) (*keyring.RecipientGroup, error) {
 	return a, nil
 }
 
-// TooLarge reports whether the store would refuse the commit for its size, once it has its audit record.
+// TooLarge reports whether the commit would exceed the store's size limit once its audit record is added.
 func (t *Tx) TooLarge() bool { return t.size() > store.MaxBytes-4<<10 }

@@ -16,7 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Lead begins a term, which giveUp ends; term 0 means that this node leads no more.
+// Lead starts a leadership term. StopLeading calls giveUp to end the term. Term 0 means that this node is no
+// longer the leader.
 func (w *Writer) Lead(term store.Term, giveUp func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -25,7 +26,7 @@ func (w *Writer) Lead(term store.Term, giveUp func()) {
 	w.queue.refuseAll()
 }
 
-// StopLeading ends this term. It does nothing if the term has ended already.
+// StopLeading ends the current term. It does nothing if the term has already ended.
 func (w *Writer) StopLeading() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -34,19 +35,21 @@ func (w *Writer) StopLeading() {
 	}
 }
 
-// Leading returns the term that this node leads in, and since when; 0 if it does not lead.
+// Leading returns the term in which this node is the leader, and when that term started. The term is 0 if
+// this node is not the leader.
 func (w *Writer) Leading() (store.Term, time.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.term, w.since
 }
 
-// NotLeaderError says who leads, as far as this node knows. It is Unavailable, and nothing was written.
+// NotLeaderError is returned when this node is not the leader, and names the leader if it is known. Its kind
+// is Unavailable, and it guarantees that nothing was written.
 type NotLeaderError struct {
 	ID, Address string
-	Forgetful   string // control nodes that lost their state and wait for a leader; empty: none
+	Forgetful   string // names of control nodes that lost their state and await a leader, if any
 
-	etcd string // why etcd has produced no leader; empty with Raft
+	etcd string // why no leader was elected through etcd; empty with Raft
 }
 
 func (e *NotLeaderError) Error() string {
@@ -62,7 +65,7 @@ func (e *NotLeaderError) Error() string {
 	return "this node is not the leader: the leader is " + e.ID + " at " + e.Address
 }
 
-// Unwrap gives the kind and the code.
+// Unwrap returns an error of kind Unavailable with the matching diagnostic code.
 func (e *NotLeaderError) Unwrap() error {
 	err := fault.New(fault.Unavailable, "not the leader")
 	if e.ID == "" && e.etcd != "" {
@@ -74,11 +77,12 @@ func (e *NotLeaderError) Unwrap() error {
 	return fault.WithCode(err, diag.ErrorNotLeader, diag.Node.Ref(e.ID))
 }
 
-// RequireLeader returns the term in which this node leads, or who leads instead.
+// RequireLeader returns the current term if this node is the leader, and a NotLeaderError otherwise.
 func (w *Writer) RequireLeader() (store.Term, error) {
 	if term, _ := w.Leading(); term != 0 {
 		return term, nil
 	}
+
 	e := &NotLeaderError{}
 	if w.Leader != nil {
 		e.ID, e.Address = w.Leader()
@@ -86,24 +90,25 @@ func (w *Writer) RequireLeader() (store.Term, error) {
 			e.ID, e.Address = "", "" // elected, but not yet ready
 		}
 	}
+
 	if w.EtcdHealth != nil {
 		e.etcd = "an election is in progress"
 		if err := w.EtcdHealth(); err != nil {
 			e.etcd = "it cannot use etcd: " + err.Error()
 		}
 	}
+
 	e.Forgetful = w.forgetful.names(w.Now())
 	return 0, e
 }
 
-// LostLog notes that a control node has lost a part of its log, or all of it, and waits for a leader.
+// LostLog records that a control node has lost part or all of its log and is waiting for a leader.
 func (w *Writer) LostLog(name string) { w.forgetful.add(name, w.Now()) }
 
-// forgetful lists the control nodes that have lost a part of their log, or all of it, and wait for a
-// leader.
+// lostLogNodes tracks the control nodes that have lost part or all of their log and are waiting for a leader.
 type forgetful struct {
 	mu    sync.Mutex
-	asked map[string]time.Time // when each last did, by name; guarded by mu
+	asked map[string]time.Time // time of each node's last request, by name; guarded by mu
 }
 
 func (f *forgetful) add(name string, now time.Time) {
@@ -115,7 +120,7 @@ func (f *forgetful) add(name string, now time.Time) {
 	f.asked[name] = now
 }
 
-// names lists those that asked within the last seconds.
+// names returns a comma-separated list of the nodes that were added within the last 15 seconds.
 func (f *forgetful) names(now time.Time) string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -123,35 +128,36 @@ func (f *forgetful) names(now time.Time) string {
 	return strings.Join(slices.Sorted(maps.Keys(f.asked)), ", ")
 }
 
-// Clock is the clock of another node. It continues from the time that was reported, so that a step of this
-// node's own clock is noticed at once.
+// Clock estimates another node's clock. It extrapolates from the reported time using the monotonic clock, so
+// that a step in this node's own wall clock is detected immediately.
 type Clock struct{ showed, heard time.Time }
 
-// MeasureClock notes the time that another node reports now; nil if it reports none.
+// MeasureClock returns a Clock for a time that another node has just reported, or nil if the time is missing
+// or invalid.
 func MeasureClock(shows *timestamppb.Timestamp) *Clock {
 	if !shows.IsValid() {
 		return nil
 	}
-	return &Clock{shows.AsTime(), time.Now()} // for time.Since, which no step of the clock changes
+	return &Clock{shows.AsTime(), time.Now()} // keeps a monotonic reading for time.Since
 }
 
-// Ahead is how far the other clock is ahead of this node's, which shows now. It ignores the time that the
-// message took.
+// Ahead returns how far the other node's clock is ahead of now, this node's current time. It ignores network
+// latency.
 func (k *Clock) Ahead(now time.Time) time.Duration {
 	return k.showed.Add(time.Since(k.heard)).Sub(now.Round(0))
 }
 
-// CompareClocks compares this clock with those of the other control nodes. off is how far it is ahead of
-// most of them, or 0 if it may be right. agreed reports that most of them agree with it.
+// CompareClocks compares this node's clock with the other control nodes' clocks. off is how far it is ahead
+// of the majority, or 0 if it may be correct. agreed reports whether the majority agrees with it.
 func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
-	now, ahead := w.Now(), []time.Duration{0} // this clock counts as one
+	now, ahead := w.Now(), []time.Duration{0} // include this node's own clock
 	for _, clock := range w.OtherClocks() {
 		if time.Since(clock.heard) <= keyring.LiveWithin {
 			ahead = append(ahead, clock.Ahead(now))
 		}
 	}
 	slices.Sort(ahead)
-	low, high := ahead[(len(ahead)-1)/2], ahead[len(ahead)/2] // the middle; two values if their number is even
+	low, high := ahead[(len(ahead)-1)/2], ahead[len(ahead)/2] // the median; two values if the count is even
 	switch others = len(ahead) - 1; {
 	case low > keyring.Skew:
 		off = -low
@@ -163,8 +169,9 @@ func (w *Writer) CompareClocks() (off time.Duration, agreed bool, others int) {
 	return off, agreed, others
 }
 
-// CheckClock refuses to write while this clock is wrong. Keys would expire, revocations would be deleted,
-// and certificates would not be valid yet, and all that would stay when the clock is right again.
+// CheckClock returns an error while this node's clock is wrong, in which case the node must not write.
+// Otherwise keys would expire, revocations would be deleted, and certificates would not be valid yet, and the
+// damage would remain after the clock is corrected.
 func (w *Writer) CheckClock() error {
 	if off, _, _ := w.CompareClocks(); off != 0 {
 		return fault.New(fault.Unavailable, "the clock on this control node is %s: another control node must "+
@@ -174,7 +181,7 @@ func (w *Writer) CheckClock() error {
 	return nil
 }
 
-// ClockText says how far a clock is ahead of the others, or behind them.
+// ClockText describes how far a clock is ahead of or behind the other nodes.
 func ClockText(ahead time.Duration) string {
 	if ahead < 0 {
 		return (-ahead).Round(time.Second).String() + " behind the other nodes"

@@ -16,14 +16,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Audit records name the configuration by its digest. Resources are never deleted, so the manifest is enough
-// to have it again. Of a replaced manifest, only the differences from the next one are kept
+// Audit records identify the configuration by its digest. Resources are never deleted, so the manifest is
+// enough to reconstruct a configuration. A replaced manifest is stored as its differences from its successor
 // (docs/decisions/0047-a-request-can-be-decided-again.md).
 
-// hashes is what a manifest lists.
+// hashes holds a manifest's entries, by resource.
 type hashes map[resource.Ref]listed
 
-// listed is what a manifest records about one resource.
+// listed is a manifest's entry for one resource.
 type listed struct {
 	hash                  [32]byte
 	conventionalEndpoints bool
@@ -37,7 +37,7 @@ func (h hashes) digest() [32]byte {
 	return resource.Digest(sums)
 }
 
-// with changes h by entries: one without a hash takes its resource away.
+// with applies entries to h in place, and returns h. An entry without a hash removes its resource.
 func (h hashes) with(entries []*iapmeshv1.ManifestEntry) hashes {
 	for _, e := range entries {
 		if ref := (resource.Ref{Kind: e.Kind, Name: e.Name}); len(e.Hash) == 32 {
@@ -58,21 +58,21 @@ func (h hashes) entries() (out []*iapmeshv1.ManifestEntry) {
 	return out
 }
 
-// ReplaceManifest puts an encoded manifest in force, or none if it is nil, and keeps the one that it
-// replaces. If that cannot be kept, the change goes on all the same, and earlier configurations are no longer
-// known.
+// ReplaceManifest installs an encoded manifest, or deletes the manifest if value is nil, and adds the
+// replaced manifest to the history. If the replaced manifest cannot be stored, the change still succeeds, but
+// earlier configurations can no longer be reconstructed.
 func (t *Tx) ReplaceManifest(value []byte) error { return t.ReplaceManifestFor(value, nil) }
 
-// ReplaceManifestFrom is ReplaceManifest for a change that comes from exported files. exports has the ID of
-// each resource's export by kind/name, and is recorded with the replaced manifest.
+// ReplaceManifestFrom is like ReplaceManifest, for a change that comes from exported files. exports maps each
+// resource's kind/name to the ID of its export, and is recorded with the replaced manifest.
 //
 // Deprecated: Use ReplaceManifestFor, which also records the reason.
 func (t *Tx) ReplaceManifestFrom(value []byte, exports map[string]string) error {
 	return t.ReplaceManifestFor(value, &iapmeshv1.ApplyRequest{Exports: exports})
 }
 
-// ReplaceManifestFor is ReplaceManifest for an apply. It records the request's exports, reason and via with
-// the replaced manifest, and which of the request's resources are unchanged.
+// ReplaceManifestFor is like ReplaceManifest, for an apply request. Along with the replaced manifest, it
+// records the request's Exports, Reason and Via, and which of the request's resources are unchanged.
 func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error {
 	have, err := t.Get(state.PathManifest)
 	if err != nil {
@@ -84,7 +84,7 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 		t.Put(store.Entry{Key: state.PathManifest, Value: value})
 	}
 
-	// Record the empty configuration too, so that the first change can be told from a gap in the history.
+	// Record the empty configuration too, to distinguish the first change from a gap in the history.
 	if have == nil && value != nil && t.View != nil {
 		have = &store.Entry{Revision: t.View.Revision}
 	}
@@ -93,6 +93,7 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 	if have == nil || proto.Unmarshal(have.Value, &old) != nil || proto.Unmarshal(value, &next) != nil {
 		return nil //nolint:nilerr // a restore must be able to replace a damaged manifest
 	}
+
 	before := make(hashes, len(old.Entries)).with(old.Entries)
 	after := make(hashes, len(next.Entries)).with(next.Entries)
 	digest := before.digest()
@@ -102,6 +103,7 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 			past.Reapplied = append(past.Reapplied, &iapmeshv1.ManifestEntry{Kind: r.Kind, Name: r.Name})
 		}
 	}
+
 	for _, e := range next.Entries {
 		ref := resource.Ref{Kind: e.Kind, Name: e.Name}
 		if hash, had := before[ref]; !had {
@@ -119,7 +121,8 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 		e.ReplacedByExport = exports[e.Kind+"/"+e.Name]
 	}
 
-	// Unchanged resources must not cause a gap in the history. The writer's next apply records the rest.
+	// Trim the list of unchanged resources if needed, so that it cannot cause a gap in the history. The next
+	// apply by the same writer records the rest.
 	room := store.MaxBytes - recordRoom - len(value)
 	for len(past.Reapplied) > 0 && proto.Size(past) > room {
 		past.Reapplied = past.Reapplied[:len(past.Reapplied)/2]
@@ -135,9 +138,10 @@ func (t *Tx) ReplaceManifestFor(value []byte, req *iapmeshv1.ApplyRequest) error
 	return nil
 }
 
-// FindManifest returns the manifest with a digest, and when it was replaced; zero if it is in force. If it
-// was in force several times, it is the last time that began before at, or else the first time. A zero at is
-// the last time. The error is NotFound if it is not known.
+// FindManifest returns the manifest with the given digest and the time when it was replaced, which is zero if
+// it is still in force. If the manifest was in force several times, FindManifest picks the last period that
+// started before at, or else the first period. A zero at selects the last period. It returns NotFound if the
+// digest is unknown.
 func FindManifest(
 	ctx context.Context, s store.Reader, digest [32]byte, at time.Time,
 ) (found *iapmeshv1.Manifest, replaced time.Time, err error) {
@@ -146,14 +150,17 @@ func FindManifest(
 	if err != nil {
 		return nil, replaced, err
 	}
+
 	entries, _, err := s.List(ctx, state.PrefixPastManifest)
 	if err != nil {
 		return nil, replaced, err
 	}
-	if written := t.guards[state.PathManifest]; !written.IsZero() { // it may have been replaced meanwhile
+	// The manifest may have been replaced since it was read, so ignore newer history.
+	if written := t.guards[state.PathManifest]; !written.IsZero() {
 		entries = slices.DeleteFunc(slices.Clone(entries),
 			func(e store.Entry) bool { return e.Key >= state.PastManifestPath(written) })
 	}
+
 	h := hashes{}.with(m.Entries)
 	if h.digest() == digest {
 		found = m
@@ -169,12 +176,14 @@ func FindManifest(
 		if found != nil && (at.IsZero() || !state.Time(found.At).After(at)) {
 			break
 		}
+
 		m = &iapmeshv1.Manifest{By: past.By, At: past.At}
 		if h.with(past.Differences); bytes.Equal(past.Digest, digest[:]) && h.digest() == digest {
 			m.Entries = h.entries()
 			found, replaced = m, state.Time(past.ReplacedAt)
 		}
 	}
+
 	if found == nil {
 		return nil, replaced, fault.New(fault.NotFound, "the mesh has no record of configuration %x", digest[:4])
 	}

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// keepNameIDDefaults adds meta/name-id-defaults to the first commit that writes a node. The features of that
-// node would otherwise make a mesh of 0.2 look like one of 0.3.
+// keepNameIDDefaults adds the meta/name-id-defaults record to the first commit that writes a node. Without
+// it, that node's features would make a mesh from release 0.2 look as if it came from release 0.3.
 func (t *Tx) keepNameIDDefaults() error {
 	if t.View.HasNameIDDefaults() {
 		return nil
@@ -25,10 +25,11 @@ func (t *Tx) keepNameIDDefaults() error {
 	return nil
 }
 
-// RestoreNameIDDefaults is for the commit that puts the configuration of a snapshot in force. A SAML provider
-// that was deleted since is asked as it was then. The others keep the ids that they have now.
+// RestoreNameIDDefaults updates the NameID defaults in the commit that restores a snapshot's configuration. A
+// SAML provider that was deleted after the snapshot gets the NameID format that it had in the snapshot. Other
+// providers keep their current user IDs.
 func (t *Tx) RestoreNameIDDefaults(snapshot *state.View) error {
-	if _, err := t.Get(state.PathNameIDDefaults); err != nil { // guards it
+	if _, err := t.Get(state.PathNameIDDefaults); err != nil { // read the record to guard it
 		return err
 	}
 	defaults := t.View.NameIDDefaults(t.Now)

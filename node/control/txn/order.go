@@ -12,10 +12,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// stampEvents writes the revision on which the commit was decided into each record that creates a key or ends
-// trust. These commits are made one at a time, so the revisions order them whatever the leaders' clocks say.
-// The store's own revision of a record cannot do this: it changes with every write, restore and change of
-// engine.
+// stampEvents writes the transaction's view revision into each record that creates a key or ends trust. These
+// commits are serialized, so the revisions order them regardless of the leaders' clocks. A record's store
+// revision cannot be used for this, because it changes with every write, restore and engine migration.
 func (t *Tx) stampEvents() (err error) {
 	s := stamper{state.RevisionProto(t.View.Revision)}
 	for path := range t.puts {
@@ -35,10 +34,12 @@ func (t *Tx) stampEvents() (err error) {
 			return fmt.Errorf("add the revision to %s: %w", path, err)
 		}
 	}
+
 	return nil
 }
 
-// editPut changes a record that the commit writes. was is the stored record, and empty if there is none.
+// editPut modifies a record that the commit is about to write. It calls change with the stored record, which
+// is empty if there is none, and the new record.
 func editPut[T any, P interface {
 	*T
 	proto.Message
@@ -49,7 +50,7 @@ func editPut[T any, P interface {
 	}
 
 	e, was, next := t.puts[path], P(new(T)), P(new(T))
-	_ = proto.Unmarshal(stored.Value, was) // a commit may replace a damaged record
+	_ = proto.Unmarshal(stored.Value, was) // a commit may replace a corrupt record
 	if err := proto.Unmarshal(e.Value, next); err != nil {
 		return err
 	}

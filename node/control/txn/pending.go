@@ -22,27 +22,29 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// An audit record is pending from its commit until an aggregator has it (shipped.go). The state holds the
-// records of one commit under one key, as lines of JSON.
+// An audit record is pending from its commit until an aggregator has stored it (see shipped.go). The
+// replicated state holds the records of one commit under a single key, as JSON lines.
 
 const (
-	// maxPending is how many commits may wait for room in the audit log. More become a gap.
+	// maxPending is how many commits may wait for space in the audit log. Any excess is dropped and recorded as
+	// a gap.
 	maxPending = 1000
-	// forgetTogether is how many commits lose their pending records with one commit while more batches follow.
+	// minDeleteBatch is the minimum number of pending keys to delete in one commit while routine changes are
+	// still queued.
 	forgetTogether = 20
-	// recordRoom is what a commit must leave for a record that was clipped.
+	// recordRoom is the space in bytes that a commit must leave for a truncated audit record.
 	recordRoom = 16 << 10
-	// writeTimeout bounds the wait for a disk that stalls.
+	// writeTimeout limits how long an audit log write waits for a stalled disk.
 	writeTimeout = 20 * time.Second
 	gapReason    = "actions of the leader: its audit spool had no room"
 )
 
-// pendingKeys says what this process has done with each pending key, so that it writes no record twice.
+// pendingKeys tracks this process's progress on each pending key, so that no audit record is written twice.
 type pendingKeys struct {
 	mu      sync.Mutex
-	claimed map[string]bool        // somebody is working on it; guarded by mu
-	written map[string]int         // so many of its records are in the audit log; guarded by mu
-	safe    map[string]func() bool // of keys whose records are all written, see ship; guarded by mu
+	claimed map[string]bool        // keys that are being processed; guarded by mu
+	written map[string]int         // number of records already in the audit log; guarded by mu
+	safe    map[string]func() bool // result of ship for each fully written key; guarded by mu
 	refusal error                  // see PendingRefused; guarded by mu
 }
 
@@ -52,7 +54,7 @@ func (p *pendingKeys) setRefusal(err error) {
 	p.refusal = err
 }
 
-// claim reports whether the key was free.
+// claim marks a key as being processed, and reports whether it was unclaimed.
 func (p *pendingKeys) claim(key string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -72,7 +74,7 @@ func (p *pendingKeys) release(keys ...string) {
 	}
 }
 
-// count adds to the written records of a claimed key, and returns how many they are.
+// count adds more to the number of written records for a claimed key, and returns the total.
 func (p *pendingKeys) count(key string, more int) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -82,14 +84,14 @@ func (p *pendingKeys) count(key string, more int) int {
 	return p.written[key]
 }
 
-// delivered notes that all records of a claimed key are written.
+// delivered records that all audit records of a claimed key have been written.
 func (p *pendingKeys) delivered(key string, safe func() bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.safe[key] = safe
 }
 
-// safety returns what delivered has noted; nil if the key was not delivered.
+// safety returns the function that was passed to delivered for key, or nil if the key has not been delivered.
 func (p *pendingKeys) safety(key string) func() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -105,12 +107,13 @@ func (p *pendingKeys) deleted(keys []string) {
 	}
 }
 
-// pendingKey sorts by time.
+// pendingKey returns a new store key for pending records. The keys sort by time.
 func pendingKey(at time.Time) string {
 	return fmt.Sprintf("%s%016x-%s", state.PrefixAuditPending, at.UnixNano(), rand.Text()[:8])
 }
 
-// putPending encodes records. It clips those that the audit log would clip, and all if room is short.
+// putPending encodes audit records as a store entry. It truncates the records that the audit log would
+// truncate, and all records if the entry would exceed room bytes.
 func putPending(key string, records []audit.Record, room int) store.Entry {
 	encode := func(limit int) []byte {
 		var lines []byte
@@ -122,9 +125,10 @@ func putPending(key string, records []audit.Record, room int) store.Entry {
 			}
 			lines = append(append(lines, line...), '\n')
 		}
-		value, _ := proto.Marshal(wrapperspb.Bytes(lines)) // bytes always encode
+		value, _ := proto.Marshal(wrapperspb.Bytes(lines)) // marshaling bytes cannot fail
 		return value
 	}
+
 	value := encode(audit.MaxBody)
 	if len(key)+len(value) > room {
 		value = encode(0)
@@ -132,7 +136,7 @@ func putPending(key string, records []audit.Record, room int) store.Entry {
 	return store.Entry{Key: key, Value: value}
 }
 
-// pendingOf decodes an entry. What cannot be read becomes a gap.
+// pendingOf decodes the audit records in an entry. Each unreadable record is replaced with a gap record.
 func (w *Writer) pendingOf(e store.Entry) []audit.Record {
 	damaged := audit.Record{Kind: audit.KindGap, Time: w.Now(),
 		Gap: &audit.Span{Count: 1, Reason: "an action of the leader: its record is damaged"}}
@@ -151,7 +155,7 @@ func (w *Writer) pendingOf(e store.Entry) []audit.Record {
 	return records
 }
 
-// write waits until the audit log has a record, whether or not the caller still does.
+// write writes a record to the audit log. It continues even if ctx is canceled.
 func (w *Writer) write(ctx context.Context, r audit.Record) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), writeTimeout)
 	defer cancel()
@@ -183,12 +187,12 @@ func withRevision(r audit.Record, at store.Revision) audit.Record {
 	}
 
 	r = r.With("revision", at.String())
-	r.Revision = audit.Revision(at) // with the term, by which a later leader knows a lost commit
+	r.Revision = audit.Revision(at) // includes the term, so that a later leader can detect a lost commit
 	return r
 }
 
-// late marks a record that is not written with its action. With the detail "of", verifiers of all releases
-// accept that it is older than the records around it.
+// markLate marks a record that is written later than its action by adding the "of" detail. Verifiers of all
+// releases allow a record with that detail to be older than the records around it.
 func late(r audit.Record, key string) audit.Record {
 	if r.Detail["of"] != "" {
 		return r
@@ -196,8 +200,8 @@ func late(r audit.Record, key string) audit.Record {
 	return r.With("of", key)
 }
 
-// forget deletes claimed keys, and adds others. It passes no gate, because it changes nothing that is in
-// force.
+// deletePending deletes claimed keys and writes puts in one commit. It skips the usual commit checks, because
+// it changes nothing that nodes enforce.
 func (w *Writer) forget(ctx context.Context, keys []string, puts ...store.Entry) error {
 	term, err := w.RequireLeader()
 	if err != nil || len(keys) == 0 {
@@ -217,9 +221,10 @@ func (w *Writer) forget(ctx context.Context, keys []string, puts ...store.Entry)
 	return nil
 }
 
-// WritePending is the leader's task to move records to its audit log that wait in the state: there was no
-// room, or an earlier leader ended too soon. If that leader had written a record and not yet deleted it, the
-// record is in both logs, with the same time and revision.
+// WritePending is a leader task that moves pending records from the replicated state to the audit log.
+// Records stay pending if the log was full, or if an earlier leader stopped before moving them. If that
+// leader had written a record but not yet deleted it, the record appears in both leaders' logs with the same
+// time and revision.
 func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	if err := w.CatchUp(ctx); err != nil {
 		return err
@@ -228,12 +233,14 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	if err != nil {
 		return err
 	}
+
 	var done []string
 	var refusal error
 	waits := func(key string) bool {
 		safe := w.pending.safety(key)
 		return safe != nil && len(entries)-len(done) <= maxUnshipped && !safe()
 	}
+
 	for _, listed := range entries {
 		if waits(listed.Key) {
 			continue
@@ -243,6 +250,7 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 			continue
 		}
 		defer w.pending.release(e.Key)
+
 		records := w.pendingOf(e)
 		for i, r := range records {
 			records[i] = late(r, e.Key)
@@ -250,6 +258,7 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 		if refusal = w.deliver(ctx, e.Key, e.Revision, records); refusal != nil {
 			break
 		}
+
 		if !waits(e.Key) {
 			done = append(done, e.Key)
 		}
@@ -257,6 +266,7 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 			break
 		}
 	}
+
 	w.pending.setRefusal(refusal)
 	if refusal != nil && len(done) == 0 && len(entries) > maxPending {
 		return errors.Join(refusal, w.dropPending(ctx, entries))
@@ -267,7 +277,8 @@ func (w *Writer) WritePending(ctx context.Context, _ *state.View) error {
 	return errors.Join(refusal, w.forget(ctx, done))
 }
 
-// claimPending claims a key and reads it again: its action may have finished since it was listed.
+// claimPending claims a key and rereads its entry, because the action may have finished since the key was
+// listed.
 func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, bool) {
 	if !w.pending.claim(key) {
 		return store.Entry{}, false
@@ -279,9 +290,9 @@ func (w *Writer) claimPending(ctx context.Context, key string) (store.Entry, boo
 	return e, err == nil
 }
 
-// inOrderOfLoss sorts pending entries, the least missed first. Those of administrators go last: nodes and
-// users must not be able to push them out. Among equals, the action that was repeated most goes first, so
-// that a script cannot push out what happened once.
+// inDropOrder sorts pending entries so that the least valuable come first. Administrators' actions come last,
+// so that nodes and users cannot push them out. Within a rank, the most repeated action comes first, so that
+// a script cannot push out a one-time event.
 func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
 	type class struct {
 		rank   int
@@ -289,6 +300,7 @@ func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
 	}
 	type place struct{ rank, newer int }
 	places, seen := map[string]place{}, map[class]int{}
+
 	for _, e := range slices.Backward(entries) {
 		r := w.pendingOf(e)[0]
 		of := class{action: r.Detail["action"]}
@@ -301,29 +313,35 @@ func (w *Writer) inOrderOfLoss(entries []store.Entry) []store.Entry {
 		default:
 			of.rank = 2
 		}
+
 		places[e.Key] = place{of.rank, seen[of]}
 		seen[of]++
 	}
+
 	return slices.SortedStableFunc(slices.Values(entries), func(a, b store.Entry) int {
 		x, y := places[a.Key], places[b.Key]
 		return cmp.Or(cmp.Compare(x.rank, y.rank), cmp.Compare(y.newer, x.newer))
 	})
 }
 
-// dropPending replaces pending records by a gap that counts them, so that the state stays bounded.
+// dropPending replaces excess pending records with a gap record that counts them, to bound the size of the
+// replicated state.
 func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
 	entries = w.inOrderOfLoss(entries)
 	gap := audit.Span{Reason: gapReason, From: w.Now()}
 	var keys []string
+
 	for _, listed := range entries {
-		if len(keys) == min(len(entries)-maxPending+1, batchOps) { // one more, for the gap itself
+		if len(keys) == min(len(entries)-maxPending+1, batchOps) { // drop one extra to make room for the gap
 			break
 		}
+
 		e, ok := w.claimPending(ctx, listed.Key)
 		if !ok {
 			continue
 		}
 		defer w.pending.release(e.Key)
+
 		keys = append(keys, e.Key)
 		records := w.pendingOf(e)
 		for _, r := range records[min(w.pending.count(e.Key, 0), len(records)):] {
@@ -333,12 +351,15 @@ func (w *Writer) dropPending(ctx context.Context, entries []store.Entry) error {
 			gap.To = slices.MaxFunc([]time.Time{gap.To, span.To}, time.Time.Compare)
 		}
 	}
-	// Its key sorts first: the audit log keeps more room for gaps than for other records.
+
+	// Give the gap a key that sorts first, because the audit log reserves more space for gaps than for other
+	// records.
 	return w.forget(ctx, keys, putPending(pendingKey(time.Unix(0, 0)),
 		[]audit.Record{{Kind: audit.KindGap, Time: w.Now(), Gap: &gap}}, store.MaxBytes))
 }
 
-// PendingRefused says why the audit log has refused a pending record at the last attempt; nil if it has not.
+// PendingRefused returns the error from the last attempt to write a pending record to the audit log, or nil
+// if that attempt succeeded.
 func (w *Writer) PendingRefused() error {
 	w.pending.mu.Lock()
 	defer w.pending.mu.Unlock()

@@ -13,31 +13,33 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Each commit goes to every node. So in a large mesh, the changes that each node causes every day wait in a
-// queue, and share commits (docs/decisions/0081).
+// Every commit is sent to every node. In a large mesh, the routine changes that each node causes daily are
+// therefore queued and committed in batches (docs/decisions/0081).
 
-// LargeMesh is the number of trusted nodes from which the leader spreads its work over time.
+// LargeMesh is the number of trusted nodes at which the leader starts to spread its work over time.
 const LargeMesh = 100
 
-// maxBatches is how many commits one task makes of the queue, so that the other tasks do not wait for long.
+// maxBatches limits how many batches one run of a task commits from the queue, so that other tasks are not
+// delayed for long.
 const maxBatches = 5
 
-// Routine is a small change that may wait for some seconds.
+// Routine is a small change that can be delayed by a few seconds and committed in a batch.
 type Routine struct {
-	// What names the change and its subject. Only one change of this name waits at a time.
+	// What names the change and its subject. Only one change with a given name is queued at a time.
 	What string
 	// Records is how many records Decide reads or writes.
 	Records int
-	// Decide is as for Act. It shares its Tx with other changes, which Tx.View does not show.
+	// Decide makes the change, like the decide argument of Act. It shares its Tx with other changes, whose
+	// writes are not visible in Tx.View.
 	Decide func(*Tx) error
-	// Urgent changes do not wait.
+	// Urgent makes the change bypass the queue.
 	Urgent bool
 }
 
-// queued is a change that waits.
+// queued is a change in the queue.
 type queued struct {
 	Routine
-	gone <-chan struct{} // closed when its caller no longer waits; nil: it has none
+	gone <-chan struct{} // closed when the caller stops waiting; nil if there is no caller
 	done chan struct{}   // closed once at and err are set
 	at   store.Revision
 	err  error
@@ -45,11 +47,11 @@ type queued struct {
 
 type queue struct {
 	mu      sync.Mutex
-	waiting []*queued          // the oldest first; guarded by mu
-	byName  map[string]*queued // those that wait, or are being committed; guarded by mu
+	waiting []*queued          // oldest first; guarded by mu
+	byName  map[string]*queued // changes that are queued or being committed; guarded by mu
 }
 
-// add returns the change of the same name instead, if there is one.
+// add queues a change. If a change with the same name is already queued, add returns that change and false.
 func (q *queue) add(r Routine, gone <-chan struct{}) (in *queued, added bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -64,7 +66,8 @@ func (q *queue) add(r Routine, gone <-chan struct{}) (in *queued, added bool) {
 	return in, true
 }
 
-// take returns the oldest changes that fit one commit; with full, nothing unless they fill it.
+// take removes and returns the oldest changes that fit in one commit. If full is true, it returns nil unless
+// they fill a commit.
 func (q *queue) take(full bool) []*queued {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -94,7 +97,7 @@ func (q *queue) finish(c *queued, at store.Revision, err error) {
 	close(c.done)
 }
 
-// refuseAll ends the wait of all changes: their callers ask the next leader.
+// refuseAll fails all queued changes with NotLeaderError, so that their callers retry with the next leader.
 func (q *queue) refuseAll() {
 	for batch := q.take(false); len(batch) > 0; batch = q.take(false) {
 		for _, c := range batch {
@@ -103,7 +106,7 @@ func (q *queue) refuseAll() {
 	}
 }
 
-// enqueue adds a change unless the term has ended, after which nothing would take it.
+// enqueue queues a change. It returns nil if the term has ended, because nothing would commit the change.
 func (w *Writer) enqueue(r Routine, gone <-chan struct{}) (in *queued, added bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -118,12 +121,13 @@ func (w *Writer) waits(r Routine) bool {
 	return !r.Urgent && v != nil && v.Keyring.CountTrusted() >= LargeMesh
 }
 
-// ActInBatch is Act for a routine change. In a large mesh it waits until CommitBatches has committed it.
+// ActInBatch is like Act, for a routine change. In a large mesh, it queues the change and blocks until
+// CommitBatches has committed it.
 func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, error) {
 	for w.waits(r) {
 		in, added := w.enqueue(r, ctx.Done())
 		if in == nil {
-			break // Act says who leads
+			break // Act returns the NotLeaderError
 		}
 		select {
 		case <-in.done:
@@ -137,8 +141,9 @@ func (w *Writer) ActInBatch(ctx context.Context, r Routine) (store.Revision, err
 	return w.Act(ctx, r.What, r.Decide)
 }
 
-// ActSoon is ActInBatch for a task of the leader: it does not wait for the queue. A change that fails there
-// is an error of CommitBatches, and the task finds it due again.
+// ActSoon is like ActInBatch, but does not wait for queued changes to be committed. It is meant for leader
+// tasks. If a queued change fails, CommitBatches returns the error, and the task resubmits the change on its
+// next run.
 func (w *Writer) ActSoon(ctx context.Context, changes []Routine) error {
 	var now queue
 	for _, r := range changes {
@@ -155,12 +160,12 @@ func (w *Writer) ActSoon(ctx context.Context, changes []Routine) error {
 	return errors.Join(errs...)
 }
 
-// CommitFullBatches is the leader's task to commit the changes that wait, as far as they fill commits.
+// CommitFullBatches is a leader task that commits queued changes, but only in full batches.
 func (w *Writer) CommitFullBatches(ctx context.Context, _ *state.View) error {
 	return w.commitBatches(ctx, true)
 }
 
-// CommitBatches is the leader's task to commit the changes that wait.
+// CommitBatches is a leader task that commits queued changes.
 func (w *Writer) CommitBatches(ctx context.Context, _ *state.View) error {
 	return w.commitBatches(ctx, false)
 }
@@ -177,8 +182,8 @@ func (w *Writer) commitBatches(ctx context.Context, full bool) error {
 	return errors.Join(errs...)
 }
 
-// commitBatch commits changes together, and returns the errors that no caller waits for. A change that is
-// refused does not stop the others.
+// commitBatch commits changes together, and returns the errors of the changes that have no waiting caller. A
+// refused change does not affect the others.
 func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) error {
 	refused := make([]error, len(batch))
 	s := w.Series()
@@ -193,11 +198,15 @@ func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) err
 		}
 		return nil
 	})
-	s.end(ctx, q != &w.queue) // else WritePending deletes the records of many commits with one
+
+	// For the shared queue, leave the pending records to WritePending, which deletes them in bulk.
+	s.end(ctx, q != &w.queue)
+
 	var errs []error
 	for i, c := range batch {
 		switch {
-		case err != nil && len(batch) > 1 && !fault.Is(err, fault.Unavailable): // a gate may refuse only one
+		// Retry each change separately, because only one of them may have been refused.
+		case err != nil && len(batch) > 1 && !fault.Is(err, fault.Unavailable):
 			errs = append(errs, w.commitBatch(ctx, q, []*queued{c}))
 			continue
 		case err != nil:
@@ -207,6 +216,7 @@ func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) err
 		default:
 			q.finish(c, at, nil)
 		}
+
 		if c.gone == nil && !fault.Is(c.err, fault.Conflict) {
 			errs = append(errs, c.err)
 		}
@@ -214,8 +224,8 @@ func (w *Writer) commitBatch(ctx context.Context, q *queue, batch []*queued) err
 	return errors.Join(errs...)
 }
 
-// try runs decide, and takes back what it has written if it fails. It holds each decision to the rule of Act:
-// another one's action does not explain its change.
+// try runs decide, and rolls back its writes if it fails. As in Act, each decision must declare its own
+// action, and cannot rely on the action of another decision in the batch.
 func (t *Tx) try(decide func(*Tx) error) error {
 	puts, deletes, actions, upkeep := maps.Clone(t.puts), maps.Clone(t.deletes), len(t.actions), t.upkeep
 	t.upkeep = 0

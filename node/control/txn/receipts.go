@@ -6,8 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/receipt"
 )
 
-// checkReceipt stops an attempt that another attempt of the same call has overtaken. It also drops the
-// receipt of a decision that was refused.
+// checkReceipt aborts an attempt if another attempt of the same call has overtaken it. It also discards any
+// receipt left over from a refused decision.
 func (t *Tx) checkReceipt() error {
 	call := receipt.From(t.Ctx)
 	if call == nil {
@@ -25,19 +25,20 @@ func (t *Tx) checkReceipt() error {
 	return call.Check(&stored)
 }
 
-// addReceipt adds the receipt that the decision has asked for. It never causes a commit, and it passes no
-// gate, because nodes do not act on it.
+// addReceipt adds the receipt that the decision requested to the commit. A receipt never causes a commit by
+// itself, and skips the commit checks because nodes do not act on it.
 func (t *Tx) addReceipt() error {
 	call := receipt.From(t.Ctx)
 	if call == nil {
 		return nil
 	}
-	moved := t.View.Revision.Epoch < t.View.Keyring.Mesh.EngineEpoch // the engine takes no more changes
+	moved := t.View.Revision.Epoch < t.View.Keyring.Mesh.EngineEpoch // the engine is read-only
 	if t.Writes() == 0 && (!t.Certain || moved) {
 		return nil
 	}
 
-	// The audit records need one more write. A revocation without a receipt is better than none.
+	// Leave room for one more write, for the audit records. If the receipt does not fit, omit it rather than
+	// fail a commit that may be a revocation.
 	e, wanted := call.Take(batchBytes - t.size())
 	if !wanted || max(t.Writes()+2, len(t.guards)+1) > store.MaxOps {
 		return nil
@@ -51,7 +52,7 @@ func (t *Tx) addReceipt() error {
 	return call.Check(stored)
 }
 
-// noteCommit tells the call what has become of a commit.
+// noteCommit records the outcome of a commit in the current call's receipt state.
 func (t *Tx) noteCommit(at store.Revision, err error) {
 	call := receipt.From(t.Ctx)
 	refused := fault.Is(err, fault.Conflict) || fault.Is(err, fault.Invalid)

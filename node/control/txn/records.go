@@ -19,8 +19,8 @@ func (t *Tx) Secret(group, name string) (*keyring.Secret, error) {
 		func(p *iapmeshv1.Secret) (*keyring.Secret, error) { return state.SecretOf(p), nil })
 }
 
-// Secrets lists the secrets of a recipient group, also those that the view does not have yet. It guards
-// nothing, and leaves out a record that cannot be read, as the view does.
+// Secrets lists the secrets of a recipient group, including secrets that are not in the view yet. It adds no
+// guards. Like the view, it omits records that cannot be decoded.
 func (t *Tx) Secrets(group string) ([]*keyring.Secret, error) {
 	entries, _, err := t.store.List(t.Ctx, state.SecretPath(group, ""))
 	var out []*keyring.Secret
@@ -52,7 +52,7 @@ func (t *Tx) Authorities() (map[string]*keyring.Authority, error) {
 // Mesh reads and guards the record of the mesh itself.
 func (t *Tx) Mesh() (keyring.Mesh, error) { return read(t, state.PathMesh, "mesh", state.MeshOf) }
 
-// GossipRing reads and guards how far the ring is.
+// GossipRing reads and guards the rotation state of the gossip key ring.
 func (t *Tx) GossipRing() (keyring.GossipRing, error) {
 	return read(t, state.PathGossipRing, "gossip ring",
 		func(p *iapmeshv1.GossipRing) (keyring.GossipRing, error) {
@@ -60,7 +60,7 @@ func (t *Tx) GossipRing() (keyring.GossipRing, error) {
 		})
 }
 
-// LostCommits reads and guards the record; nil if there is none.
+// LostCommits reads and guards the record of lost commits. It returns nil if there is none.
 func (t *Tx) LostCommits() (*iapmeshv1.LostCommits, error) {
 	lost, err := read(t, state.PathLostCommits, "lost commits",
 		func(p *iapmeshv1.LostCommits) (*iapmeshv1.LostCommits, error) { return p, nil })
@@ -88,14 +88,14 @@ func (t *Tx) FindKey(ref string) (*keyring.Key, error) {
 	return t.Key(found.ID)
 }
 
-// Restoration reads and guards the last restoration.
+// Restoration reads and guards the record of the last restore.
 func (t *Tx) Restoration() (*keyring.Restoration, error) {
 	return read(t, state.PathRestoration, "restoration",
 		func(p *iapmeshv1.Restoration) (*keyring.Restoration, error) { return state.RestorationOf(p), nil })
 }
 
-// Lifted reads and guards when a revocation was last lifted; zero if that is not known, or too long ago to
-// matter.
+// Lifted reads and guards the time when a revocation was last lifted. It returns the zero time if that is
+// unknown or too long ago to matter.
 func (t *Tx) Lifted(kind keyring.RevocationKind, value string) (time.Time, error) {
 	p, err := read(t, state.LiftedPath(kind, value), "lift",
 		func(p *iapmeshv1.Revocation) (*iapmeshv1.Revocation, error) { return p, nil })
@@ -105,8 +105,8 @@ func (t *Tx) Lifted(kind keyring.RevocationKind, value string) (time.Time, error
 	return state.Time(p.GetAt()), err
 }
 
-// Revocation reads and guards a revocation; nil if there is none. One that cannot be read blocks, as every
-// view has it.
+// Revocation reads and guards a revocation. It returns nil if there is none. As in every view, a record that
+// cannot be decoded is treated as a block.
 func (t *Tx) Revocation(kind keyring.RevocationKind, value string) (*keyring.Revocation, error) {
 	e, err := t.Get(state.RevocationPath(kind, value))
 	if err != nil || e == nil {
@@ -114,18 +114,18 @@ func (t *Tx) Revocation(kind keyring.RevocationKind, value string) (*keyring.Rev
 	}
 	var p iapmeshv1.Revocation
 	if err := proto.Unmarshal(e.Value, &p); err != nil {
-		// Said above.
+		// Fail closed if the record is corrupt.
 		return &keyring.Revocation{Kind: kind, Value: value, Block: kind != keyring.RevokeSession}, nil
 	}
 	return state.RevocationOf(&p, e.Revision), nil
 }
 
-// Key reads and guards a provisioning key by id; NotFound if there is none.
+// Key reads and guards a provisioning key by ID. It returns NotFound if there is none.
 func (t *Tx) Key(id string) (*keyring.Key, error) {
 	return read(t, state.KeyPath(id), "provisioning key "+id, state.KeyOf, diag.Key.Ref(id))
 }
 
-// Node reads and guards a node by id, also a former one; NotFound if there is none.
+// Node reads and guards a current or former node by ID. It returns NotFound if there is none.
 func (t *Tx) Node(id string) (*keyring.Node, error) {
 	n, err := read(t, state.NodePath(id), "node "+id, state.NodeOf)
 	if fault.Is(err, fault.NotFound) {
@@ -134,7 +134,7 @@ func (t *Tx) Node(id string) (*keyring.Node, error) {
 	return n, err
 }
 
-// SigningKey reads and guards a signing key; NotFound if there is none.
+// SigningKey reads and guards a signing key. It returns NotFound if there is none.
 func (t *Tx) SigningKey(kid string) (*keyring.SigningKey, error) {
 	return read(t, state.SigningKeyPath(kid), "signing key "+kid,
 		func(p *iapmeshv1.SigningKey) (*keyring.SigningKey, error) {
@@ -142,13 +142,14 @@ func (t *Tx) SigningKey(kid string) (*keyring.SigningKey, error) {
 		})
 }
 
-// Admin reads and guards an administrator by id; NotFound if there is none.
+// Admin reads and guards an administrator by ID. It returns NotFound if there is none.
 func (t *Tx) Admin(id string) (*keyring.Admin, error) {
 	return read(t, state.AdminPath(id), "administrator "+id,
 		func(p *iapmeshv1.Admin) (*keyring.Admin, error) { return state.AdminOf(p), nil })
 }
 
-// Manifest reads and guards the list of the resources in force; empty if nothing was applied yet.
+// Manifest reads and guards the list of resources in force. The list is empty if nothing has been applied
+// yet.
 func (t *Tx) Manifest() (*iapmeshv1.Manifest, error) {
 	m, err := read(t, state.PathManifest, "manifest",
 		func(p *iapmeshv1.Manifest) (*iapmeshv1.Manifest, error) { return p, nil })
@@ -158,7 +159,8 @@ func (t *Tx) Manifest() (*iapmeshv1.Manifest, error) {
 	return m, err
 }
 
-// LostCommits is what an administrator has yet to settle; nil if there is nothing.
+// LostCommits returns the record of lost commits that an administrator has yet to resolve, or nil if there is
+// none.
 func (w *Writer) LostCommits(ctx context.Context) (*iapmeshv1.LostCommits, error) {
 	return NewTx(ctx, w.Store, nil, w.Now()).LostCommits()
 }

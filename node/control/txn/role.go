@@ -10,23 +10,24 @@ import (
 
 type roleKey struct{}
 
-// WithRole says which role the administrator has who calls.
+// WithRole returns a context that carries the calling administrator's role.
 func WithRole(ctx context.Context, role keyring.AdminRole) context.Context {
 	return context.WithValue(ctx, roleKey{}, role)
 }
 
-// HasRole reports whether the caller's role includes another role. The mesh itself has every role.
+// HasRole reports whether the caller's role includes needed. Internal calls, which carry no role, have every
+// role.
 func HasRole(ctx context.Context, needed keyring.AdminRole) bool {
 	role, known := ctx.Value(roleKey{}).(keyring.AdminRole)
 	return !known || role.Includes(needed)
 }
 
-// RequireOwner returns a Denied error if an administrator calls who is no owner. It is for calls whose role
-// depends on the records that they change.
+// RequireOwner returns a Denied error if the caller is an administrator without the owner role. It is for
+// calls whose required role depends on the records that they change.
 func RequireOwner(ctx context.Context, action string) error {
 	role, known := ctx.Value(roleKey{}).(keyring.AdminRole)
 	if !known {
-		return nil // the mesh itself
+		return nil // an internal call
 	}
 	return role.Require(keyring.Owner, Caller(ctx), action)
 }

@@ -8,19 +8,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/optional"
 )
 
-// The leader's spool is one disk, and its machine may never return. So a record stays pending until an
-// aggregator has it, and the next leader writes it again otherwise.
+// The leader's spool is on a single disk, which may be lost permanently. A record therefore stays pending
+// until an aggregator has stored it, so that the next leader can write it again if necessary.
 
 const (
-	// shipWithin is how long the answer to an action waits for an aggregator.
+	// shipWithin is how long an action's response is delayed while waiting for an aggregator to store its
+	// records.
 	shipWithin = time.Second
 	shipLook   = 2 * time.Millisecond
-	// maxUnshipped is how many commits may be pending before the leader's spool alone must do. It leaves room
-	// below maxPending for records that are in no spool.
+	// maxUnshipped is how many commits may be pending before the leader stops waiting for an aggregator and
+	// relies on its own spool. It leaves room below maxPending for records that are not in any spool.
 	maxUnshipped = 500
 )
 
-// ship returns what reports that all records written until now are as safe as they will get.
+// ship starts shipping the audit records written so far. The returned function reports whether an aggregator
+// has stored them, or whether there is no aggregator to wait for.
 func (w *Writer) ship() (safe func() bool) {
 	log, ok := w.AuditLog.(optional.AuditShipper)
 	if !ok {
@@ -35,7 +37,8 @@ func (w *Writer) hasAggregator() bool {
 	return v != nil && len(v.Keyring.Aggregators()) > 0
 }
 
-// awaitShipped reports whether safe has become true. While aggregators take nothing, it does not wait.
+// awaitShipped waits up to shipWithin for safe to return true, and reports whether it did. It does not wait
+// while the aggregators are not accepting records.
 func (w *Writer) awaitShipped(ctx context.Context, safe func() bool) bool {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), shipWithin)
 	defer cancel()

@@ -14,19 +14,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Tx gathers one commit: whatever it reads, present or absent, becomes a guard, so that the commit stands
-// only if all that was decided upon still holds.
+// Tx is an optimistic transaction that builds one commit. Every record that it reads, whether present or
+// absent, becomes a guard, so the commit succeeds only if none of those records has changed.
 type Tx struct {
 	Ctx   context.Context
 	store store.Reader
 	Now   time.Time
 	View  *state.View // at least as new as every record that is read
-	// It is part of a confirmed restore, and may accept again what the restore holds back.
+	// Listed marks a commit that is part of a confirmed restore. It may reinstate access that the restore
+	// withholds.
 	Listed bool
-	Moves  bool // it says to which engine the mesh moves, and may write although the mesh has left this one
-	// Also what writes nothing is confirmed by a commit: this node still leads, and what it read still holds.
+	// Moves marks a commit that sets the engine to which the mesh migrates. It may write even though the
+	// current engine is read-only.
+	Moves bool
+	// Certain forces a commit even if nothing is written, to confirm that this node is still the leader and
+	// that its reads are still current.
 	Certain bool
-	// Enables are features that the commit begins to use, although no record shows it.
+	// Enables lists features that the commit starts to use but that cannot be inferred from its records.
 	Enables []string
 	guards  map[string]store.Revision
 	puts    map[string]store.Entry
@@ -35,13 +39,13 @@ type Tx struct {
 	upkeep  action.Upkeep
 }
 
-// NewTx is for reads without a Writer, and for the first commit of a mesh.
+// NewTx returns a Tx for reading without a Writer, or for the first commit of a mesh.
 func NewTx(ctx context.Context, s store.Reader, v *state.View, now time.Time) *Tx {
 	return &Tx{Ctx: ctx, store: s, Now: now, View: v, guards: map[string]store.Revision{},
 		puts: map[string]store.Entry{}, deletes: map[string]bool{}}
 }
 
-// newest is the latest revision of what was read.
+// newest returns the latest revision among the records that were read.
 func (t *Tx) newest() store.Revision {
 	var newest store.Revision
 	for _, at := range t.guards {
@@ -52,7 +56,7 @@ func (t *Tx) newest() store.Revision {
 	return newest
 }
 
-// Txn is the commit as the store takes it.
+// Txn converts the transaction to a store.Txn for the given term.
 func (t *Tx) Txn(term store.Term) store.Txn {
 	txn := store.Txn{Term: term}
 	for key, at := range t.guards {
@@ -63,7 +67,7 @@ func (t *Tx) Txn(term store.Term) store.Txn {
 	return txn
 }
 
-// Get reads and guards one record; absent is nil without an error.
+// Get reads and guards a record. It returns nil and no error if the record does not exist.
 func (t *Tx) Get(key string) (*store.Entry, error) {
 	if e, ok := t.puts[key]; ok {
 		return &e, nil
@@ -105,15 +109,16 @@ func (t *Tx) Keys(prefix string) ([]string, error) {
 	return keys, err
 }
 
-// Writes is how many records the commit changes.
+// Writes returns the number of records that the commit writes or deletes.
 func (t *Tx) Writes() int { return len(t.puts) + len(t.deletes) }
 
-// HasRoom reports whether the commit can read and write that many more records, with values of that size.
+// HasRoom reports whether the commit can read and write the given number of additional records, whose values
+// total size bytes.
 func (t *Tx) HasRoom(records, size int) bool {
 	return max(len(t.guards), t.Writes())+records <= batchOps && t.size()+size <= batchBytes
 }
 
-// size is how many bytes the commit has.
+// size returns the size of the commit in bytes.
 func (t *Tx) size() (n int) {
 	for key, e := range t.puts {
 		n += len(key) + len(e.Value)
@@ -124,11 +129,13 @@ func (t *Tx) size() (n int) {
 	return n
 }
 
-// Put writes a record. That of a node moves, if it was among the former nodes or is to be there.
+// Put writes a record. If a node's record moves between the current and the former nodes, Put also deletes it
+// from the old location.
 func (t *Tx) Put(e store.Entry) {
 	delete(t.deletes, e.Key)
 	if other := state.ReplacedBy(e.Key); other != "" {
-		// Whoever writes a node has guarded it. Should both records stay, the former one does not count.
+		// The caller has already guarded the node. If this read fails and both records remain, the former-node
+		// record is ignored.
 		if old, err := t.store.Get(t.Ctx, other); err == nil {
 			t.Delete(other)
 			e = state.KeepUnknown(old, e)

@@ -12,15 +12,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Inherited is what a leader began with: all that was committed before, as far as the mesh knows it.
+// Inherited describes the state at the start of a leader's term, which includes all earlier commits that the
+// mesh knows of.
 type Inherited struct {
 	Term     store.Term
-	Revision revision.Revision // of the last commit
-	Latest   time.Time         // the latest time that a record names
-	Since    time.Time         // when it began to lead
+	Revision revision.Revision // revision of the last commit
+	Latest   time.Time         // the latest timestamp in any record
+	Since    time.Time         // when the term started
 }
 
-// Inherited is this leader's; Unavailable if it does not lead.
+// Inherited returns the state at the start of the current term. It returns Unavailable if this node is not
+// the leader.
 func (w *Writer) Inherited(ctx context.Context) (Inherited, error) {
 	if err := w.CatchUp(ctx); err != nil {
 		return Inherited{}, err
@@ -30,10 +32,10 @@ func (w *Writer) Inherited(ctx context.Context) (Inherited, error) {
 	return w.began, nil
 }
 
-// BatchSize is how many records a task of the leader changes with one commit.
+// BatchSize is how many records a leader task changes in one commit.
 const BatchSize = 50
 
-// The bounds of one large commit: some room is left below those of the store.
+// Limits for a large commit, which leave some headroom below the store's limits.
 const (
 	batchOps   = store.MaxOps - 10
 	batchBytes = store.MaxBytes - 64<<10
@@ -42,7 +44,7 @@ const (
 // FullBatch is how many small records one commit can read and write.
 const FullBatch = batchOps
 
-// FirstBatch is as many of the entries as one commit takes.
+// FirstBatch returns the longest prefix of entries that fits in one commit.
 func FirstBatch(entries []store.Entry) []store.Entry {
 	size := 0
 	for i, e := range entries {
@@ -53,7 +55,7 @@ func FirstBatch(entries []store.Entry) []store.Entry {
 	return entries
 }
 
-// attempts bounds how often a conflicting commit is decided again.
+// attempts limits how many times a conflicting transaction is run.
 const attempts = 16
 
 // Update commits whatever decide writes, without an audit record.
@@ -70,7 +72,7 @@ func (w *Writer) Update(
 	return w.UpdateConcurrently(ctx, what, decide)
 }
 
-// UpdateConcurrently is Update without waiting for other updates.
+// UpdateConcurrently is like Update, but is not serialized with other updates.
 //
 // Deprecated: Use ActConcurrently, which commits a change together with its audit record.
 func (w *Writer) UpdateConcurrently(
@@ -79,7 +81,7 @@ func (w *Writer) UpdateConcurrently(
 	return w.commit(ctx, what, decide, func(*Tx) error { return nil })
 }
 
-// alone waits until no other update runs, and lets none begin until done is called.
+// lockWrites waits for any running update to finish, and blocks new updates until done is called.
 func (w *Writer) alone(ctx context.Context, what string) (done func(), err error) {
 	select {
 	case w.writing <- struct{}{}:
@@ -89,8 +91,8 @@ func (w *Writer) alone(ctx context.Context, what string) (done func(), err error
 	}
 }
 
-// commit runs decide on fresh reads until its commit succeeds or is refused. finish sees each decision that
-// has passed all gates.
+// commit runs decide on fresh reads until the commit succeeds or is refused. It calls finish on each
+// transaction that has passed all checks, just before committing it.
 func (w *Writer) commit(
 	ctx context.Context, what string, decide, finish func(*Tx) error,
 ) (store.Revision, error) {
@@ -105,6 +107,7 @@ func (w *Writer) commit(
 		if err := w.catchUpIn(ctx, term); err != nil {
 			return store.Revision{}, fmt.Errorf("%s: %w", what, err)
 		}
+
 		view, err := w.View()
 		if err == nil {
 			err = w.CheckFeatures(view)
@@ -112,6 +115,7 @@ func (w *Writer) commit(
 		if err != nil {
 			return store.Revision{}, err
 		}
+
 		t := NewTx(ctx, w.Store, view, w.WriteTime())
 		if err = t.checkReceipt(); err == nil {
 			err = decide(t)
@@ -134,13 +138,16 @@ func (w *Writer) commit(
 		if err == nil {
 			err = t.addReceipt()
 		}
+
 		if newest := t.newest(); view.Revision.Before(newest) {
-			// The view is older than a record that was read: what was decided on both is worth nothing.
+			// The view is older than a record that was read, so the decision may be inconsistent. Wait for the view
+			// and retry.
 			if _, err := w.Source.WaitRevision(ctx, newest); err != nil {
 				return store.Revision{}, fmt.Errorf("%s: %w", what, err)
 			}
 			continue
 		}
+
 		if err == nil {
 			err = finish(t)
 		}
@@ -150,6 +157,7 @@ func (w *Writer) commit(
 		if t.Writes() == 0 && !t.Certain {
 			return view.Revision, nil
 		}
+
 		at, err := w.Store.Commit(ctx, t.Txn(term))
 		t.noteCommit(at, err)
 		switch {
@@ -164,11 +172,13 @@ func (w *Writer) commit(
 		case errors.Is(err, store.ErrInDoubt):
 			w.doubt()
 		}
+
 		if _, notLeader := w.RequireLeader(); notLeader != nil && !errors.Is(err, store.ErrInDoubt) {
 			return store.Revision{}, notLeader
 		}
 		return store.Revision{}, fmt.Errorf("%s: %w", what, err)
 	}
+
 	if _, err := w.RequireLeader(); err != nil {
 		return store.Revision{}, err
 	}
@@ -176,11 +186,11 @@ func (w *Writer) commit(
 		"%s: conflicted with concurrent changes %d times: try again", what, attempts)
 }
 
-// showTimeout bounds how long an answer waits until this node's own view holds what was committed.
+// showTimeout limits how long a response waits for a commit to appear in this node's own view.
 const showTimeout = 10 * time.Second
 
-// Show waits until this node's own view has a commit, so that the caller can read what they wrote. The
-// commit stands even if the caller goes away.
+// Show waits until this node's own view includes a commit, so that callers can read their own writes. It
+// ignores the cancellation of ctx, because the commit has already taken effect.
 func (w *Writer) Show(ctx context.Context, what string, at store.Revision) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), showTimeout)
 	defer cancel()
@@ -189,7 +199,8 @@ func (w *Writer) Show(ctx context.Context, what string, at store.Revision) {
 	}
 }
 
-// CatchUp requires that this node leads, and makes its reads and its view as new as all that was committed.
+// CatchUp waits until this node's reads and view include all commits. It returns a NotLeaderError if this
+// node is not the leader.
 func (w *Writer) CatchUp(ctx context.Context) error {
 	term, err := w.RequireLeader()
 	if err != nil {
@@ -198,7 +209,8 @@ func (w *Writer) CatchUp(ctx context.Context) error {
 	return w.catchUpIn(ctx, term)
 }
 
-// catchUpIn does so if it is not known: in a new term, and after a commit whose result is unknown.
+// catchUpIn implements CatchUp. It syncs with the store only when necessary: in a new term, and after a
+// commit whose outcome is unknown.
 func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 	w.mu.Lock()
 	caughtUp := w.caughtUp == term
@@ -206,6 +218,7 @@ func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 	if caughtUp {
 		return nil
 	}
+
 	at, err := w.Store.Sync(ctx)
 	if err != nil {
 		return err
@@ -214,10 +227,12 @@ func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 	if err != nil {
 		return err
 	}
+
 	latest := LatestTime(v)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.caughtUp = term
+
 	if w.began.Term != term {
 		w.began = Inherited{Term: term, Revision: at, Latest: latest, Since: w.since}
 	}
@@ -227,7 +242,7 @@ func (w *Writer) catchUpIn(ctx context.Context, term store.Term) error {
 	return nil
 }
 
-// LatestTime is the latest time that any leader has written.
+// LatestTime returns the latest timestamp that any leader has written to the state.
 func LatestTime(v *state.View) time.Time {
 	latest := v.Keyring.Mesh.CreatedAt
 	see := func(t time.Time) {
@@ -235,6 +250,7 @@ func LatestTime(v *state.View) time.Time {
 			latest = t
 		}
 	}
+
 	for _, n := range v.Keyring.Nodes {
 		see(n.StateSince)
 	}
@@ -246,18 +262,21 @@ func LatestTime(v *state.View) time.Time {
 			see(k.NotBefore) // when its rotation was completed
 		}
 	}
+
 	for _, k := range v.Keyring.SigningKeys {
 		see(k.StateSince)
 	}
 	for _, a := range v.Keyring.Groups {
 		see(a.RotatedAt)
 	}
+
 	for _, a := range v.Keyring.Authorities {
 		see(a.CreatedAt)
 		see(a.ActiveAt)
 		see(a.RetiredAt)
 	}
 	see(v.Keyring.GossipRing.Since)
+
 	for _, a := range v.Keyring.Admins {
 		see(a.CreatedAt)
 		see(a.RevokedAt)
@@ -267,6 +286,7 @@ func LatestTime(v *state.View) time.Time {
 			see(r.At)
 		}
 	}
+
 	return latest
 }
 

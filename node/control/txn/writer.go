@@ -1,11 +1,13 @@
-// Package txn is the only way to write the replicated state: Writer.Act runs a decision on fresh reads,
-// and commits what it decided if all that was read still holds. Only the leader writes, fenced by its term,
-// and never by a wrong clock. Each commit carries its own audit record, which then moves to the audit log.
+// Package txn is the only way to write the replicated state. Writer.Act runs a decision on fresh reads, and
+// commits its writes if nothing that it read has changed. Only the leader writes, fenced by its term, and
+// never while its clock is wrong. Each commit carries its own audit record, which is then moved to the audit
+// log.
 //
-// What may be written is decided elsewhere, by the rules of package keyring. Three rules are checked here,
-// because they hold for every commit: while a restored mesh awaits its confirmation, nothing that was
-// refused is accepted again; an engine that the mesh has left takes no more changes; and no feature is used
-// that a trusted node lacks.
+// The rules for what may be written are in package keyring. This package enforces three rules that apply to
+// every commit:
+//   - While a restore awaits confirmation, no denied access is reinstated.
+//   - An engine that the mesh has migrated away from accepts no more changes.
+//   - No feature is used that a trusted node lacks.
 //
 // While the leader cannot write its audit spool, actions that grant access or reveal secrets are refused.
 // Removing access still works, including an apply that only adds to deny or removes from allow. So does
@@ -28,8 +30,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Config is what a Writer needs. Source, Logger and Now are required everywhere; a node that never leads
-// has no store and no audit log.
+// Config configures a Writer. Source, Logger and Now are always required. A node that can never be the leader
+// has no Store or AuditLog.
 type Config struct {
 	NodeID      string
 	Store       store.Store
@@ -37,31 +39,32 @@ type Config struct {
 	AuditLog    AuditLog
 	Logger      *slog.Logger
 	Now         func() time.Time
-	Leader      func() (id, address string) // who leads, as far as the engine knows; nil: unknown
-	OtherClocks func() []*Clock             // those of the other control nodes that report; nil: none
-	Features    feature.Table               // nil: those of this program
+	Leader      func() (id, address string) // returns the leader known to the engine; may be nil
+	OtherClocks func() []*Clock             // returns the reported clocks of other control nodes; may be nil
+	Features    feature.Table               // defaults to the features of this binary
 	// EtcdHealth returns why this node cannot use etcd. It is nil with Raft.
 	EtcdHealth func() error
-	// Clock says how far Now can be relied on; nil: one that begins now. What the leader does by itself when
-	// the time has come, it decides by Clock.Confirmed.
+	// Clock tracks how far Now can be trusted. If nil, a new clock is created. The leader uses Clock.Confirmed
+	// to decide when scheduled work is due.
 	Clock *clock.Clock
 }
 
-// Writer writes the state while its node leads; on other nodes it refuses with a NotLeaderError.
+// Writer writes the replicated state while its node is the leader. On other nodes, writes fail with a
+// NotLeaderError.
 type Writer struct {
 	Config
-	Changes recentChanges // what was committed lately
+	Changes recentChanges // this leader's recent commits
 
-	writing chan struct{} // held by the one update that runs
+	writing chan struct{} // semaphore that serializes updates
 
 	mu       sync.Mutex
-	term     store.Term // 0: not leading; guarded by mu
+	term     store.Term // 0 if not the leader; guarded by mu
 	giveUp   func()     // ends this term; guarded by mu
 	since    time.Time  // when the term was won; guarded by mu
-	began    Inherited  // what this node began to lead with; guarded by mu
-	caughtUp store.Term // in which reads and view are known to hold all that was committed; guarded by mu
+	began    Inherited  // state at the start of the term; guarded by mu
+	caughtUp store.Term // term in which reads and the view are known to be current; guarded by mu
 	written  time.Time  // the latest time written; guarded by mu
-	// Since when the clock is far behind written; zero: it is not. Guarded by mu.
+	// behindSince is when the clock fell far behind written, or zero if it is not behind. Guarded by mu.
 	behindSince time.Time
 
 	forgetful forgetful // control nodes that have lost their log
@@ -69,7 +72,7 @@ type Writer struct {
 	queue     queue
 }
 
-// New makes a Writer.
+// New returns a Writer.
 func New(cfg Config) *Writer {
 	if cfg.Features == nil {
 		cfg.Features = feature.All()
@@ -80,24 +83,24 @@ func New(cfg Config) *Writer {
 
 type callerKey struct{}
 
-// WithCaller notes who asks, for the audit log: for example "admin/ana".
+// WithCaller returns a context that carries the caller's name for the audit log, such as "admin/ana".
 func WithCaller(ctx context.Context, by string) context.Context {
 	return WithActor(ctx, audit.Actor{Subject: by})
 }
 
-// WithActor is WithCaller for somebody of whom more is known than the name.
+// WithActor is like WithCaller, but carries a full audit.Actor instead of only a name.
 func WithActor(ctx context.Context, by audit.Actor) context.Context {
 	return context.WithValue(ctx, callerKey{}, by)
 }
 
-// Actor is who asks, as WithActor has noted it.
+// Actor returns the caller that WithActor stored in ctx.
 func Actor(ctx context.Context) audit.Actor {
 	by, _ := ctx.Value(callerKey{}).(audit.Actor)
 	return by
 }
 
-// Caller is who asks, as keys and revocations name them: "admin/ana", or "ana@example.com (okta/00u1x2)" at
-// the console. It is empty if that was not noted.
+// Caller returns the caller's name as it appears in keys and revocations, such as "admin/ana", or
+// "ana@example.com (okta/00u1x2)" for a console user. It returns "" if ctx carries no caller.
 func Caller(ctx context.Context) string {
 	by := Actor(ctx)
 	if name := by.Email + " (" + by.Subject + ")"; by.Email != "" && len(name) <= keyring.MaxBy {
@@ -106,7 +109,7 @@ func Caller(ctx context.Context) string {
 	return by.Subject
 }
 
-// YesNo is how the detail of a record says it.
+// YesNo formats a boolean as "yes" or "no" for the details of an audit record.
 func YesNo(b bool) string {
 	if b {
 		return "yes"
@@ -114,17 +117,19 @@ func YesNo(b bool) string {
 	return "no"
 }
 
-// AuditLog is where what the leader does is recorded.
+// AuditLog records the leader's actions.
 type AuditLog interface {
 	Record(ctx context.Context, r *audit.Record) error
 }
 
-// WriteTime is the time to write: never earlier than a time that was written before, unless that one lies
-// far ahead and was wrong. It was if this clock has taken it back, if the other control nodes agree with this
-// clock, or if this clock has stayed behind it for clock.Hold.
+// WriteTime returns the timestamp to use in a commit. It is never earlier than a previously written time,
+// unless that time is far in the future and known to be wrong. A written time is considered wrong if this
+// node's clock has since been corrected, if the other control nodes agree with this clock, or if this clock
+// has stayed behind that time for clock.Hold.
 func (w *Writer) WriteTime() time.Time {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	read := w.Clock.Read()
 	now := read.Now.Truncate(time.Millisecond)
 	if w.written.Sub(now) <= keyring.Skew {
@@ -134,9 +139,11 @@ func (w *Writer) WriteTime() time.Time {
 		}
 		return w.written
 	}
+
 	if w.behindSince.IsZero() {
 		w.behindSince = w.Now()
 	}
+
 	_, agreed, _ := w.CompareClocks()
 	if agreed || read.Misdated(w.written) || w.Now().Sub(w.behindSince) >= clock.Hold {
 		w.written = now
@@ -144,14 +151,14 @@ func (w *Writer) WriteTime() time.Time {
 	return w.written
 }
 
-// AsConfirmed converts an earlier reading of Now, so that it can be compared with Clock.Confirmed: the
-// difference is the time for which this node has run since.
+// AsConfirmed converts an earlier reading of Now so that it can be compared with Clock.Confirmed. The
+// difference between the two is then the time that has actually elapsed on this node.
 func (w *Writer) AsConfirmed(read time.Time) time.Time {
 	ran := w.Now().Sub(read)
 	return w.Clock.Confirmed().Add(-ran)
 }
 
-// View is the newest view; a node that has none cannot decide.
+// View returns the latest view. It returns Unavailable if this node has no view yet.
 func (w *Writer) View() (*state.View, error) {
 	v := w.Source.Load()
 	if v == nil {
@@ -160,7 +167,8 @@ func (w *Writer) View() (*state.View, error) {
 	return v, nil
 }
 
-// Record writes to the audit log what a program has committed by Update. If that fails, it counts a gap.
+// Record writes an audit record for a change that was committed with Update. If the write fails, it records a
+// gap.
 //
 // Deprecated: Call Tx.Record within Act. A crash between Update and Record loses the record.
 func (w *Writer) Record(ctx context.Context, kind audit.Kind, by string, detail map[string]string) {
