@@ -1,13 +1,13 @@
-// Package grace keeps readable what proxies have encrypted with the hand-off secret or an affinity secret,
-// after an orderly departure has replaced that secret (docs/decisions/0077). The leader writes the earlier
-// values into a second secret of the same recipient group, and proxies decrypt through Keys.
+// Package grace keeps data readable that proxies encrypted with the hand-off secret or an affinity secret,
+// after a node's orderly departure has rotated that secret (docs/decisions/0077). The leader stores the
+// previous values in a second secret of the same recipient group, and proxies decrypt through Keys.
 //
-// Invariants. Each reader decides by itself that a grace has ended: by its clock, by a revocation or
-// quarantine in its view, or because the secret is no longer the one that the list was written for. So a
-// leader that does not know this package can lose a grace, but not keep one.
+// Each reader decides independently when a grace period has ended: by its own clock, by a revocation or
+// quarantine in its view, or because the list was written for a different secret. A leader that predates this
+// package can therefore cut a grace period short, but cannot extend it.
 //
-// Proxies try earlier secrets in turn, because older nodes could not parse a key ID. The old secret keeps
-// encrypting for two minutes, so that a lagging proxy can finish a sign-in.
+// Proxies try previous secrets in turn, because older nodes could not parse a key ID. The old secret is still
+// used for encryption for two minutes, so that a lagging proxy can finish a sign-in.
 package grace
 
 import (
@@ -20,44 +20,47 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Window is for how long an earlier secret decrypts after it has stopped encrypting. SECURITY.md states both.
+// Window is how long a previous secret can still decrypt after it was last used for encryption. Both windows
+// are documented in SECURITY.md.
 type Window time.Duration
 
 const (
-	// SignIn is for all that lets somebody in. It is longer than the longest sign-in.
+	// SignIn is the window for anything that grants access. It is longer than the longest sign-in.
 	SignIn = Window(15 * time.Minute)
-	// Cookie is for what clients keep: the upstream of a browser, an MCP session, what a sign-out needs.
+	// Cookie is the window for state that clients store: a browser's upstream affinity, an MCP session, and
+	// sign-out data.
 	Cookie    = Window(cookieFor)
 	cookieFor = 7 * 24 * time.Hour
 )
 
 const (
-	// Overlap is for how long proxies still encrypt with the earlier secret, so that all have the new one first.
+	// Overlap is how long proxies keep encrypting with the previous secret, so that every proxy has the new
+	// secret before it is used.
 	Overlap = 2 * keyring.Skew
-	// MaxEarlier bounds the list, and so the work for a text that no secret decrypts. Departures alone add one
-	// secret an hour.
+	// MaxEarlier limits the length of the list, and thus the work spent on a ciphertext that no secret
+	// decrypts. Node departures by themselves add one secret per hour.
 	MaxEarlier = 256
 	// SecretSize is the size of the hand-off secret and of an affinity secret.
 	SecretSize = 32
 )
 
-// ListName names the secret with the earlier values of a secret.
+// ListName returns the name of the secret that stores the previous values of secret.
 func ListName(secret string) string { return secret + "-earlier" }
 
-// Earlier is a value that a secret had.
+// Earlier is a previous value of a secret.
 type Earlier struct {
 	Secret []byte
 	Until  time.Time // when proxies stop encrypting with it
 }
 
-// List is the earlier values of one secret, the newest first.
+// List holds the previous values of one secret, newest first.
 type List struct {
-	Written time.Time // when its newest value was replaced
+	Written time.Time // when the newest value in the list was replaced
 	Earlier []Earlier
 }
 
-// The encoding: the fingerprint of the present secret, Written, then each Secret and Until. Times are
-// milliseconds since 1970, big-endian.
+// A List is encoded as the fingerprint of the current secret, followed by Written and then each entry's
+// Secret and Until. Times are big-endian Unix milliseconds.
 const (
 	timeSize   = 8
 	headerSize = sha256.Size + timeSize
@@ -69,7 +72,7 @@ func fingerprint(present []byte) []byte {
 	return sum[:]
 }
 
-// Encode binds the list to the present secret.
+// Encode serializes the list and binds it to present, the current secret.
 func (l List) Encode(present []byte) []byte {
 	out := binary.BigEndian.AppendUint64(fingerprint(present), uint64(l.Written.UnixMilli()))
 	for _, e := range l.Earlier[:min(len(l.Earlier), MaxEarlier)] {
@@ -78,7 +81,7 @@ func (l List) Encode(present []byte) []byte {
 	return out
 }
 
-// Decode returns the empty list for all that Encode has not written for this secret.
+// Decode parses a list. It returns an empty list unless Encode produced the data for the same current secret.
 func Decode(encoded, present []byte) List {
 	entries := len(encoded) - headerSize
 	if entries < 0 || entries > MaxEarlier*entrySize || entries%entrySize != 0 ||
@@ -94,13 +97,13 @@ func Decode(encoded, present []byte) List {
 
 func timeOf(b []byte) time.Time { return time.UnixMilli(int64(binary.BigEndian.Uint64(b))) }
 
-// Ended reports whether a revocation or a quarantine has ended all graces of the list.
+// Ended reports whether a revocation or quarantine has ended the grace period of every secret in the list.
 func (l List) Ended(s *keyring.Snapshot, group string) bool {
 	return !l.Written.After(s.DistrustedAt(group))
 }
 
-// Decrypts reports whether the secret is within a window. A date far ahead is of a wrong clock, and must not
-// make the window longer.
+// Decrypts reports whether the secret may still be used for decryption within window w. An Until far in the
+// future comes from a wrong clock and must not extend the window.
 func (e Earlier) Decrypts(w Window, now time.Time) bool {
 	age := now.Sub(e.Until)
 	return age < time.Duration(w) && age > -time.Duration(SignIn)

@@ -15,23 +15,23 @@ type Opener interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// Cache remembers the Keys of the last snapshot: to open a secret takes an HPKE decapsulation. The zero value
-// is ready.
+// Cache caches the Keys of the latest snapshot, because opening a secret requires an HPKE decapsulation. The
+// zero value is ready to use.
 type Cache struct{ last atomic.Pointer[Keys] }
 
-// Keys are a secret and its earlier values, as one snapshot has them.
+// Keys holds a secret and its previous values, as of one snapshot.
 type Keys struct {
 	*opened
 	snapshot *keyring.Snapshot
 	ended    bool
 }
 
-// opened is shared by the snapshots that have the same records.
+// opened holds the decrypted secrets. It is shared between snapshots whose records are unchanged.
 type opened struct {
-	records [2]*keyring.Secret // the secret and its list
+	records [2]*keyring.Secret // the secret and its list of previous values
 	list    List
 	present *ciphers
-	earlier []ciphers // as in list
+	earlier []ciphers // parallel to list.Earlier
 }
 
 // Load returns the keys of a secret.
@@ -40,6 +40,7 @@ func (c *Cache) Load(from Opener, s *keyring.Snapshot, group, name string) (*Key
 	if last != nil && last.snapshot == s {
 		return last, nil
 	}
+
 	k := &Keys{snapshot: s}
 	records := [2]*keyring.Secret{s.Secrets[group+"/"+name], s.Secrets[group+"/"+ListName(name)]}
 	if last != nil && records[0] != nil && last.records == records {
@@ -51,10 +52,12 @@ func (c *Cache) Load(from Opener, s *keyring.Snapshot, group, name string) (*Key
 		}
 		k.opened = &opened{records: records, present: &ciphers{secret: present}}
 		if records[1] != nil {
-			encoded, _ := from.Open(s, group, ListName(name)) // then there is no grace, and the node reports why
+			// On error there is no grace period, and the node reports why.
+			encoded, _ := from.Open(s, group, ListName(name))
 			k.setList(Decode(encoded, present))
 		}
 	}
+
 	k.ended = len(k.earlier) == 0 || k.list.Ended(s, group)
 	c.last.Store(k)
 	return k, nil
@@ -67,13 +70,13 @@ func (o *opened) setList(l List) {
 	}
 }
 
-// Size is the length of the present secret, in bytes.
+// Size returns the length of the current secret in bytes.
 func (k *Keys) Size() int { return len(k.present.secret) }
 
-// ciphers derives each cipher of a secret at its first use.
+// ciphers lazily derives and caches the ciphers of one secret.
 type ciphers struct {
 	secret  []byte
-	byLabel sync.Map // of cipher.AEAD
+	byLabel sync.Map // maps a label to its cipher.AEAD
 }
 
 func (c *ciphers) of(label string) (cipher.AEAD, error) {
@@ -87,16 +90,16 @@ func (c *ciphers) of(label string) (cipher.AEAD, error) {
 	return aead, err
 }
 
-// Cipher is the cipher of one purpose at one moment. It chooses its own nonces.
+// Cipher encrypts and decrypts for one purpose at one point in time. It generates its own nonces.
 type Cipher struct {
-	cipher.AEAD // encrypts
+	cipher.AEAD // used for encryption
 	keys        *Keys
 	label       string
 	window      Window
 	now         time.Time
 }
 
-// Cipher returns the cipher for the purpose that a label names (HKDF-SHA-256, AES-256-GCM).
+// Cipher returns the cipher for the purpose identified by label (HKDF-SHA-256, AES-256-GCM).
 func (k *Keys) Cipher(label string, w Window, now time.Time) (Cipher, error) {
 	encrypts := k.present
 	for i := 0; !k.ended && i < len(k.earlier) && now.Before(k.list.Earlier[i].Until); i++ {
@@ -108,17 +111,18 @@ func (k *Keys) Cipher(label string, w Window, now time.Time) (Cipher, error) {
 	return Cipher{aead, k, label, w, now}, err
 }
 
-// maxText bounds what is tried with each earlier secret. A hand-off ticket, the longest text, is shorter.
+// maxText is the maximum size of a ciphertext that is tried with previous secrets. The longest valid
+// ciphertext, a hand-off ticket, is shorter.
 const maxText = 32 << 10
 
-// Open implements cipher.AEAD, with all secrets that are within the window.
+// Open implements cipher.AEAD. It tries every secret that is within the window.
 func (c Cipher) Open(dst, _, sealed, context []byte) ([]byte, error) {
 	plain, _, err := c.Decrypt(sealed, context)
 	return append(dst, plain...), err
 }
 
-// Decrypt is Open, and also says for how long the secret that fits has not encrypted any more. If that is
-// above zero, the text should be encrypted anew.
+// Decrypt is like Open, but also returns how long ago the matching secret stopped being used for encryption.
+// If retired is positive, the caller should re-encrypt the data.
 func (c Cipher) Decrypt(sealed, context []byte) (plain []byte, retired time.Duration, err error) {
 	plain, err = c.decryptWith(c.keys.present, sealed, context)
 	if err == nil || c.keys.ended || len(sealed) > maxText {

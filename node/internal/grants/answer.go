@@ -19,10 +19,10 @@ import (
 )
 
 var (
-	// Released proxies recognize an older leader by this text.
+	// Released proxies match this message to detect an older leader.
 	errNoAnswer = fault.About(fault.New(fault.Invalid, "a request can be approved, refused or withdrawn"),
 		diag.Field.Ref("state"))
-	// It names no nodes, because an approver is no administrator.
+	// This error names no nodes, because approvers need not be administrators.
 	errNoShorterGrants = fault.New(fault.Conflict, "you cannot grant less time until all nodes of the mesh "+
 		"have the feature %s. Nothing was approved: approve the whole time, or refuse", feature.ShorterGrants)
 )
@@ -39,6 +39,7 @@ func (s *Service) AnswerAccessRequest(
 	if err != nil {
 		return nil, err
 	}
+
 	var r *iapmeshv1.AccessRequest
 	at, err := s.update(ctx, "answer the request", func(t *txn.Tx) error {
 		who, err := s.userOf(t, req.Token)
@@ -60,6 +61,7 @@ func (s *Service) AnswerAccessRequest(
 		case !t.View.MayAnswer(&who.Identity, r):
 			return fault.New(fault.Denied, "you cannot answer your own request: ask another approver")
 		}
+
 		err = who.atSignInHost(t.View)
 		switch {
 		case err != nil:
@@ -74,10 +76,11 @@ func (s *Service) AnswerAccessRequest(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.AnswerAccessRequestResponse{Request: r, Revision: state.RevisionProto(at)}, nil
 }
 
-// answerIn returns the state that a call asks for.
+// answerIn validates req and returns the state that it requests.
 func answerIn(req *iapmeshv1.AnswerAccessRequestRequest) (iapmeshv1.AccessRequestState, error) {
 	switch {
 	case req.Reason != "" && req.State != refused:
@@ -90,10 +93,10 @@ func answerIn(req *iapmeshv1.AnswerAccessRequestRequest) (iapmeshv1.AccessReques
 	return 0, errNoAnswer
 }
 
-// refuse ends an open request, also one that has its first approval.
+// refuse denies an open request, even if it already has its first approval.
 func refuse(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, reason string) error {
 	switch {
-	case r.State == refused && r.Approver.GetSubject() == by.Identity.Subject: // the call was repeated
+	case r.State == refused && r.Approver.GetSubject() == by.Identity.Subject: // a retried call
 		return nil
 	case !state.IsOpen(r, t.Now):
 		return errOver
@@ -106,7 +109,8 @@ func refuse(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, reason string) error
 	return nil
 }
 
-// approve takes one approval of r for the time d. The group as it is now decides whether that is enough.
+// approve applies one approval of r for the duration d. The group's current configuration determines whether
+// a second approval is needed.
 func (s *Service) approve(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration) error {
 	isCaller := func(p *iapmeshv1.AccessPerson) bool { return p.GetSubject() == by.Identity.Subject }
 	switch asked := r.Duration.AsDuration(); {
@@ -114,10 +118,11 @@ func (s *Service) approve(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time
 		return fault.New(fault.Invalid, "you can grant between 1 second and %s, which was asked for",
 			phrase.Duration(asked))
 	case state.IsInForce(r, t.Now) && slices.ContainsFunc(state.Approvers(r), isCaller) && state.Granted(r) <= d:
-		return nil // the call was repeated
+		return nil // a retried call
 	case !state.IsOpen(r, t.Now):
 		return errOver
 	}
+
 	first, err := s.firstApproval(t, r)
 	if err != nil {
 		return err
@@ -126,20 +131,23 @@ func (s *Service) approve(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time
 	if first != nil {
 		d = min(d, first.Duration.AsDuration())
 	}
+
 	if first != nil && state.SamePerson(first.Approver, by.person()) {
 		switch {
 		case !isCaller(first.Approver):
 			return fault.New(fault.Denied, "an account with your e-mail address has approved already: the second "+
 				"approver must be another person")
 		case g.NeedsTwo() && d == first.Duration.AsDuration():
-			return nil // the call was repeated
+			return nil // a retried call
 		}
-		first = nil // their new approval takes its place
+		first = nil // the new approval replaces the same person's earlier one
 	}
+
 	err = checkApproval(t, r, by, d)
 	if err != nil {
 		return err
 	}
+
 	r.FirstApproval = first
 	if g.NeedsTwo() && first == nil {
 		r.FirstApproval, r.Nodes = approvalOf(t, r, by, d), union(r.Nodes, by.nodes)
@@ -147,12 +155,13 @@ func (s *Service) approve(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time
 		grant(t, r, by, d)
 		webhook.AnnounceOutcome(t, r)
 	}
+
 	t.Put(state.PutAccessRequest(r))
 	step{action.ApproveAccess, by.actor(), r, ""}.record(t)
 	return nil
 }
 
-// checkApproval applies the rules of the group and of the feature gate.
+// checkApproval enforces the group's rules and the feature gate.
 func checkApproval(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration) error {
 	g := t.View.Config.TemporaryGroups[r.Group]
 	switch limit := time.Duration(g.Max); {
@@ -167,8 +176,8 @@ func checkApproval(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Durati
 	return nil
 }
 
-// firstApproval returns the one that r has already, if it still counts. Beyond what each node can judge, the
-// leader knows whether the identity provider has taken the approver out of their group since.
+// firstApproval returns r's existing approval if it is still valid. In addition to the checks that every node
+// can make, the leader checks whether the identity provider has since removed the approver from their group.
 func (s *Service) firstApproval(t *txn.Tx, r *iapmeshv1.AccessRequest) (*iapmeshv1.AccessApproval, error) {
 	first := t.View.FirstApproval(r.Id, t.Now)
 	if first == nil {
@@ -197,9 +206,9 @@ func approvalOf(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration)
 	return a
 }
 
-// grant makes r a membership. The time d is added to the end of the one that runs, up to the group's max from
-// now. The request then rests on the proxies of that one, too: otherwise it would keep the time of a forged
-// approval after the proxy's revocation.
+// grant turns r into a membership. If the user already has an active membership, d is added to its end,
+// capped at the group's maximum from now. r then also depends on the proxies that vouched for that
+// membership. Otherwise, time gained through a forged approval would survive the proxy's revocation.
 func grant(t *txn.Tx, r *iapmeshv1.AccessRequest, by user, d time.Duration) {
 	from, nodes := t.Now, []string(nil)
 	if held := t.View.Extended(r, t.Now); held != nil {

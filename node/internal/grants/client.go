@@ -17,23 +17,23 @@ import (
 )
 
 const (
-	callWithin = 10 * time.Second // to find the leader, and get its answer
-	showWithin = 2 * time.Second  // until this node's view has the change
+	callWithin = 10 * time.Second // timeout for finding the leader and getting its response
+	showWithin = 2 * time.Second  // how long to wait for the change to reach this node's view
 )
 
-// Client is a proxy's way to the Service. In each method, token is that of the user's session. It returns
-// when this node's view has the change, or after two seconds without that.
+// Client calls the Service from a proxy. In each method, token is the user's session token. Methods return
+// once this node's view includes the change, waiting at most two seconds for that.
 type Client struct {
 	Link  link
 	Views session.Views
 }
 
-// link reaches the leader; leaderclient.Client is one.
+// link calls the leader. It is implemented by leaderclient.Client.
 type link interface {
 	CallConn(context.Context, func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error) error
 }
 
-// Ask asks for the temporary group of this name.
+// Ask requests membership in the named temporary group.
 func (c Client) Ask(
 	ctx context.Context, token, group, reason string, d time.Duration,
 ) (*iapmeshv1.AccessRequest, error) {
@@ -45,29 +45,30 @@ func (c Client) Ask(
 	return resp.GetRequest(), err
 }
 
-// Approve approves the request with this id, for the time that it asks for.
+// Approve approves the request with the given ID for the full requested duration.
 func (c Client) Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
 	return c.answer(ctx, &iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: approved})
 }
 
-// ApproveFor approves the request with this id for at most d.
+// ApproveFor approves the request with the given ID for at most d.
 func (c Client) ApproveFor(
 	ctx context.Context, token, id string, d time.Duration,
 ) (*iapmeshv1.AccessRequest, error) {
 	r, err := c.answer(ctx,
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), ApproveFor: durationpb.New(d)})
-	if fault.Is(err, fault.Invalid) && diag.Field.In(err) == "state" { // an older leader
+	// The leader is too old to support ApproveFor.
+	if fault.Is(err, fault.Invalid) && diag.Field.In(err) == "state" {
 		err = errNoShorterGrants
 	}
 	return r, err
 }
 
-// Refuse refuses the request with this id.
+// Refuse denies the request with the given ID.
 func (c Client) Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
 	return c.RefuseBecause(ctx, token, id, "")
 }
 
-// RefuseBecause is Refuse with a reason, which an older leader drops.
+// RefuseBecause is like Refuse but includes a reason. An older leader ignores the reason.
 func (c Client) RefuseBecause(
 	ctx context.Context, token, id, reason string,
 ) (*iapmeshv1.AccessRequest, error) {
@@ -75,7 +76,8 @@ func (c Client) RefuseBecause(
 		&iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: refused, Reason: valid(reason)})
 }
 
-// Withdraw ends an open request, or a membership with all its approvals. The requester and approvers may.
+// Withdraw ends an open request, or a membership with all its approvals. Both the requester and approvers may
+// withdraw.
 func (c Client) Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error) {
 	return c.answer(ctx, &iapmeshv1.AnswerAccessRequestRequest{Token: token, Id: valid(id), State: withdrawn})
 }
@@ -90,7 +92,8 @@ func (c Client) answer(
 	return resp.GetRequest(), err
 }
 
-// valid makes a user's text one that protobuf can carry. The leader refuses what was replaced.
+// valid replaces invalid UTF-8 in user input so that protobuf can encode it. The leader rejects text that
+// contains the replacement character.
 func valid(text string) string { return strings.ToValidUTF8(text, "\uFFFD") }
 
 func (c Client) leader() iapmeshv1.AccessRequestServiceClient {
@@ -102,5 +105,5 @@ func (c Client) leader() iapmeshv1.AccessRequestServiceClient {
 func (c Client) await(ctx context.Context, at *iapmeshv1.Revision) {
 	ctx, cancel := context.WithTimeout(ctx, showWithin)
 	defer cancel()
-	_, _ = c.Views.WaitRevision(ctx, state.RevisionOf(at)) // the change stands without that
+	_, _ = c.Views.WaitRevision(ctx, state.RevisionOf(at)) // the change is committed even if this times out
 }

@@ -1,13 +1,16 @@
-// Package grants is what the leader does for access on request: it stores the requests of users for temporary
-// groups, and the answers of approvers. Client is how a proxy calls it.
+// Package grants implements just-in-time access on the leader. It stores users' requests for temporary groups
+// and the approvers' decisions. Proxies call it through Client.
 //
-// Invariants. The leader verifies each user's session itself, and believes only proxies that serve all routes
-// anyway. Who asks for what never changes under an id, so an approver approves what they saw. Nobody answers
-// their own request. Every approval passes the same checks, and only grant makes a membership. Each step is
-// in the audit log, with the id of the request as its request id.
+// It maintains these invariants:
+//   - The leader verifies each user's session itself, and trusts only proxies that already serve all routes.
+//   - A request's user and content never change under the same ID, so approvers approve exactly what they
+//     saw.
+//   - Users cannot answer their own requests.
+//   - Every approval passes the same checks, and only grant creates a membership.
+//   - Every step is recorded in the audit log, with the access request's ID as the request ID.
 //
-// It leaves to node/state whether a request counts, to the gate what a membership opens and ends, and to
-// node/login the pages.
+// Package node/state decides whether a request is valid, the gate enforces memberships, and node/login serves
+// the pages.
 package grants
 
 import (
@@ -37,15 +40,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Limits of requests. Every node stores each of them.
+// Limits on access requests, which are stored on every node.
 const (
 	MaxReason  = 500            // bytes
-	openFor    = 24 * time.Hour // until a request without an answer lapses
-	keptFor    = 24 * time.Hour // after its end
-	maxOpen    = 5              // of one user
-	maxOfUser  = 30             // that are stored, so that nobody floods the webhook
+	openFor    = 24 * time.Hour // how long an unanswered request stays open
+	keptFor    = 24 * time.Hour // how long a request is kept after it ends
+	maxOpen    = 5              // open requests per user
+	maxOfUser  = 30             // stored requests per user, which prevents flooding the webhook
 	maxStored  = 5000
-	maxNameLen = 256 // bytes of an e-mail address beside a subject
+	maxNameLen = 256 // maximum length of an email address shown next to a subject
 )
 
 const (
@@ -55,12 +58,13 @@ const (
 	withdrawn = iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_WITHDRAWN
 )
 
-// Config is a Service's. All fields are required.
+// Config configures a Service. All fields are required.
 type Config struct {
 	Writer   *txn.Writer
-	Caller   func(context.Context) (string, error) // the id of the node that calls
+	Caller   func(context.Context) (string, error) // returns the ID of the calling node
 	Identify func(view *state.View, token string) (*session.Session, error)
-	// Latest returns what the identity provider last said of a user. Its error is NotFound if that is not known.
+	// Latest returns the most recent identity that the identity provider reported for a user. It returns
+	// NotFound if none is known.
 	Latest func(ctx context.Context, subject string) (identity.Identity, error)
 }
 
@@ -71,18 +75,19 @@ type Service struct {
 	operations *operation.Runner
 }
 
-// New makes a Service.
+// New returns a new Service.
 func New(cfg Config) *Service {
 	s := &Service{cfg: cfg}
 	s.operations = operation.NewRunner(cfg.Writer, operation.Handlers{operation.EndApproved: s.endApproved})
 	return s
 }
 
-// updateWithin bounds an update, instead of its caller.
+// updateWithin is the timeout for an update. It replaces the caller's deadline.
 const updateWithin = 30 * time.Second
 
-// update returns an error of decide as it is, because the user reads it. It goes on if the caller leaves,
-// so that a user who hangs up during the commit does not delay its audit record.
+// update runs decide in a transaction. It returns decide's error unwrapped, because the user sees it. It
+// ignores cancellation of ctx, so that a user who disconnects during the commit does not delay the audit
+// record.
 func (s *Service) update(
 	ctx context.Context, what string, decide func(*txn.Tx) error,
 ) (revision.Revision, error) {
@@ -99,15 +104,15 @@ func (s *Service) update(
 	return at, err
 }
 
-// user is who asks or answers.
+// user is an authenticated requester or approver.
 type user struct {
 	*session.Session
-	nodes []string // that vouch for this
+	nodes []string // the nodes that vouch for the session
 }
 
-// userOf verifies a session. A proxy with a route selector can sign any session, but must have no say about
-// other routes. So neither the proxy that calls nor the one that has signed may have one. A private proxy
-// always has one.
+// userOf verifies a session token. A proxy with a route selector can sign any session, but must not influence
+// other routes. Therefore neither the calling proxy nor the signing proxy may have a selector. Private
+// proxies always have one.
 func (s *Service) userOf(t *txn.Tx, token string) (user, error) {
 	caller, err := s.cfg.Caller(t.Ctx)
 	if err != nil {
@@ -127,7 +132,8 @@ func (s *Service) userOf(t *txn.Tx, token string) (user, error) {
 	return user{who, slices.Compact([]string{caller, who.MintingNode})}, nil
 }
 
-// atSignInHost refuses the session of an application's host, which that host's proxies and ingresses see.
+// atSignInHost returns an error unless the session belongs to the sign-in host. A session for an
+// application's host is visible to that host's proxies and ingresses.
 func (u user) atSignInHost(v *state.View) error {
 	if u.Host == "" || !v.Config.Settings.ForSignIn(u.Host) {
 		return fault.New(fault.Denied, "this needs a session of the sign-in host")
@@ -160,6 +166,7 @@ func (s *Service) AskForAccess(
 			r = have
 			return err
 		}
+
 		t.Put(state.PutAccessRequest(r))
 		webhook.Announce(t, r)
 		step{action.RequestAccess, who.actor(), r, r.Reason}.record(t)
@@ -171,17 +178,20 @@ func (s *Service) AskForAccess(
 	if err != nil {
 		return nil, err
 	}
+
 	return &iapmeshv1.AskForAccessResponse{Request: r, Revision: state.RevisionProto(at)}, nil
 }
 
 func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapmeshv1.AccessRequest, error) {
-	if !t.View.Config.MayAsk(&who.Identity, req.Group) { // it does not tell whether the group exists
+	if !t.View.Config.MayAsk(&who.Identity, req.Group) { // do not reveal whether the group exists
 		return nil, fault.New(fault.Denied, "you may not ask for %.80q", req.Group)
 	}
+
 	g, d := t.View.Config.TemporaryGroups[req.Group], req.Duration.AsDuration()
 	if d < time.Second || d > time.Duration(g.Max) {
 		return nil, fault.New(fault.Invalid, "the duration must be between 1s and %s", time.Duration(g.Max))
 	}
+
 	reason, err := oneLine(req.Reason)
 	if err != nil {
 		return nil, err
@@ -189,6 +199,7 @@ func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapme
 	if reason == "" {
 		return nil, fault.New(fault.Invalid, "give a reason")
 	}
+
 	var id [16]byte
 	_, _ = rand.Read(id[:]) // it never fails
 	r := &iapmeshv1.AccessRequest{
@@ -196,6 +207,7 @@ func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapme
 		Duration: durationpb.New(d), AskedAt: state.Stamp(t.Now), State: open,
 		EndsAt: state.Stamp(t.Now.Add(openFor)), Epoch: t.View.Revision.Epoch, Nodes: who.nodes,
 	}
+
 	if !g.SelfApproval {
 		return r, nil
 	}
@@ -204,8 +216,8 @@ func newRequest(t *txn.Tx, who user, req *iapmeshv1.AskForAccessRequest) (*iapme
 	return r, who.atSignInHost(t.View)
 }
 
-// oneLine joins the white space of a reason. It refuses characters that could make a page or a terminal show
-// something else than the text.
+// oneLine collapses the white space in a reason. It rejects characters that could make a page or terminal
+// display something other than the actual text.
 func oneLine(text string) (string, error) {
 	if len(text) <= 2*MaxReason {
 		text = strings.Join(strings.Fields(text), " ")
@@ -218,7 +230,8 @@ func oneLine(text string) (string, error) {
 	return text, nil
 }
 
-// admit applies the limits to a new request. It returns the open one that asks for the same, if there is one.
+// admit enforces the limits on a new request. If an identical request is already open, it returns that
+// request.
 func admit(t *txn.Tx, r *iapmeshv1.AccessRequest) (same *iapmeshv1.AccessRequest, err error) {
 	own, waiting := t.View.AccessRequestsOf(r.Requester.Subject), 0
 	for _, have := range own {
@@ -233,6 +246,7 @@ func admit(t *txn.Tx, r *iapmeshv1.AccessRequest) (same *iapmeshv1.AccessRequest
 				r.Group)
 		}
 	}
+
 	switch {
 	case waiting >= maxOpen:
 		err = fault.New(fault.Exhausted, "you have %d open requests: withdraw one first", waiting)
@@ -257,7 +271,7 @@ var (
 	errOver      = fault.New(fault.Conflict, "the request has been answered already, or has ended")
 )
 
-// read guards a request, and returns a copy of it.
+// read returns a copy of a request, and guards the transaction against concurrent changes to it.
 func read(t *txn.Tx, id string) (*iapmeshv1.AccessRequest, error) {
 	r := t.View.AccessRequest(id)
 	if r == nil {
@@ -271,7 +285,8 @@ func read(t *txn.Tx, id string) (*iapmeshv1.AccessRequest, error) {
 	return proto.CloneOf(r), nil
 }
 
-// withdraw ends an open request, or a membership with its other approvals. It returns what has changed.
+// withdraw ends an open request, or a membership together with the user's other active approvals for the
+// group. It returns the requests that it changed.
 func withdraw(t *txn.Tx, r *iapmeshv1.AccessRequest, by string) (ended []*iapmeshv1.AccessRequest, _ error) {
 	if state.IsOpen(r, t.Now) || state.IsInForce(r, t.Now) {
 		ended = append(ended, r)
@@ -285,9 +300,11 @@ func withdraw(t *txn.Tx, r *iapmeshv1.AccessRequest, by string) (ended []*iapmes
 			ended = append(ended, other)
 		}
 	}
+
 	if len(ended) == 0 && r.State != withdrawn {
 		return nil, errOver
 	}
+
 	for _, e := range ended {
 		wasOpen := e.State == open
 		e.State, e.WithdrawnBy, e.EndsAt = withdrawn, by, state.Stamp(t.Now)

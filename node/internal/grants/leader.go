@@ -24,15 +24,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// step is something that was done with a request.
+// step is an action on an access request, for the audit log.
 type step struct {
 	action  action.Action
 	by      audit.Actor
-	request *iapmeshv1.AccessRequest // afterwards
+	request *iapmeshv1.AccessRequest // the request's state after the step
 	reason  string
 }
 
-// record makes the step part of the commit.
+// record adds the step's audit record to the transaction.
 func (s step) record(t *txn.Tx) {
 	r := s.request
 	detail := map[string]string{"group": identity.TemporaryPrefix + r.Group,
@@ -42,6 +42,7 @@ func (s step) record(t *txn.Tx) {
 			detail[name] = value
 		}
 	}
+
 	if r.State == approved {
 		detail["until"], detail["self_approval"] = phrase.Time(state.Time(r.EndsAt)), txn.YesNo(r.SelfApproved)
 		detail["granted"] = state.Granted(r).String()
@@ -55,10 +56,12 @@ func (s step) record(t *txn.Tx) {
 		detail["first_approver"] = nameOf(&identity.Identity{Subject: first.Approver.GetSubject(),
 			Email: first.Approver.GetEmail()})
 	}
+
 	t.RecordWith(s.action, audit.Record{RequestID: r.Id, Actor: s.by, Detail: detail})
 }
 
-// Run deletes, while this node leads, the requests that no longer count and those that ended long ago.
+// Run deletes requests that are no longer valid or that ended long ago. It acts only while this node is the
+// leader.
 func (s *Service) Run(ctx context.Context) error {
 	w := s.cfg.Writer
 	quiet := quietlog.New(w.Logger)
@@ -76,7 +79,7 @@ func (s *Service) Run(ctx context.Context) error {
 	return nil
 }
 
-// endApproved ends the memberships that a revoked user approved, one with each commit.
+// endApproved ends the memberships that a revoked user approved, one per commit.
 func (s *Service) endApproved(ctx context.Context, run *operation.Run) error {
 	endNext := func(t *txn.Tx, op *iapmeshv1.Operation) (bool, error) {
 		next, more := operation.Take(op, 1)
@@ -106,12 +109,13 @@ func (s *Service) endApproved(ctx context.Context, run *operation.Run) error {
 	return nil
 }
 
-// OperationWarnings reports memberships that should have ended with the revocation of their approver.
+// OperationWarnings reports memberships that should have ended when their approver was revoked.
 func (s *Service) OperationWarnings(ctx context.Context, v *state.View) []*iapmeshv1.Warning {
 	return s.operations.Warnings(ctx, v)
 }
 
-// due lists the requests to delete, each with the reason why it no longer counts; empty if it is only old.
+// due returns the requests to delete, each mapped to the reason why it is no longer valid. The reason is
+// empty if the request is merely old.
 func due(v *state.View, now time.Time) map[*iapmeshv1.AccessRequest]string {
 	all := v.VoidAccessRequests()
 	for _, r := range v.AccessRequests() {
@@ -129,6 +133,7 @@ func (s *Service) sweep(ctx context.Context) error {
 	if term, _ := w.Leading(); term == 0 || v == nil || w.Moved() || len(due(v, confirmed)) == 0 {
 		return nil
 	}
+
 	_, err := w.Act(ctx, "delete access requests", func(t *txn.Tx) error {
 		t.Upkeep(action.Expiry)
 		for r, why := range due(t.View, confirmed) {
@@ -136,7 +141,9 @@ func (s *Service) sweep(ctx context.Context) error {
 				break
 			}
 			early := state.IsOpen(r, confirmed) || state.IsInForce(r, confirmed)
-			// A user can have themselves revoked, by signing out at their provider. Their warning must stay.
+
+			// Users can trigger their own revocation by signing out at their provider. Keep the request so that the
+			// self-approval warning remains.
 			if r.SelfApproved && why == state.RequesterRevoked {
 				kept := proto.CloneOf(r)
 				if kept.State, kept.WithdrawnBy = withdrawn, "leader: "+why; early {
@@ -146,6 +153,7 @@ func (s *Service) sweep(ctx context.Context) error {
 			} else {
 				t.Delete(state.PrefixAccessRequest + r.Id)
 			}
+
 			if early {
 				step{action.EndAccess, audit.Actor{Subject: "leader"}, r, why}.record(t)
 			}
@@ -155,7 +163,8 @@ func (s *Service) sweep(ctx context.Context) error {
 	return err
 }
 
-// Warnings has one for each user and group with a self-approval, until a day after the membership has ended.
+// Warnings returns one warning for each user and group with a self-approved membership. The warning lasts
+// until a day after the membership ends.
 func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	var newest []*iapmeshv1.AccessRequest
 	times := map[[2]string]int{}
@@ -169,6 +178,7 @@ func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 			newest = append(newest, r)
 		}
 	}
+
 	for _, r := range newest {
 		who, again := &identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}, ""
 		if n := times[[2]string{r.Group, who.Subject}]; n > 1 {
@@ -189,7 +199,7 @@ func Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 type Admin struct {
 	iapmeshv1.UnimplementedMembershipServiceServer
 	Tracker *rollout.Tracker
-	// Users knows their groups. Without it, no member is found who has left the requesters.
+	// Users looks up users' groups. If nil, members who have left the requester groups are not detected.
 	Users interface {
 		IdentitiesOf(ctx context.Context, subject string) ([]identity.Identity, error)
 	}
@@ -206,15 +216,17 @@ func (a Admin) ListMemberships(
 	if err != nil {
 		return nil, err
 	}
+
 	now := a.Tracker.Now()
 	out := &iapmeshv1.ListMembershipsResponse{Requests: v.AccessRequests(), At: state.Stamp(now),
 		Inactive: map[string]string{}}
 	inForce := slices.DeleteFunc(slices.Clone(out.Requests),
 		func(r *iapmeshv1.AccessRequest) bool { return !state.IsInForce(r, now) })
+
 	for _, r := range inForce {
 		var known []identity.Identity
 		if a.Users != nil {
-			// After an error the membership counts as active, which is the safe side.
+			// On error, report the membership as active, which is the safe default.
 			known, _ = a.Users.IdentitiesOf(ctx, r.Requester.GetSubject())
 		}
 		if why := v.WhyInactive(r, known...); why != "" {
@@ -232,16 +244,18 @@ func (a Admin) DeleteMembership(
 	if err != nil {
 		return nil, err
 	}
+
 	var r *iapmeshv1.AccessRequest
 	at, err := a.Tracker.Act(ctx, "delete the membership", func(t *txn.Tx) (err error) {
 		if r, err = read(t, req.Id); err != nil {
 			return err
 		}
 		ended, err := withdraw(t, r, txn.Caller(ctx))
-		if err == nil && len(ended) == 0 { // the call is repeated: an older leader may have left no record
+		if err == nil && len(ended) == 0 { // a retried call, for which an older leader may have left no record
 			ended = append(ended, r)
 			t.Put(state.PutAccessRequest(r))
 		}
+
 		for _, e := range ended {
 			step{action.WithdrawAccess, txn.Actor(ctx), e, reason}.record(t)
 		}

@@ -1,6 +1,6 @@
-// Package h2frame follows the frame boundaries of an HTTP/2 connection, so that a wrapper can count a
-// stream's bytes, or announce a smaller stream window than Go is configured for and grant the difference
-// later. It validates nothing.
+// Package h2frame tracks the frame boundaries of an HTTP/2 connection, so that a wrapper can count a stream's
+// bytes, or announce a smaller stream window than Go is configured for and grant the difference later. It
+// performs no validation.
 package h2frame
 
 import (
@@ -33,7 +33,7 @@ func (f *Frame) EndsStream() bool {
 	return (f.Kind() == http2.FrameData || f.Kind() == http2.FrameHeaders) && f.has(http2.FlagDataEndStream)
 }
 
-// DataLength is the length of a DATA frame without its padding.
+// DataLength returns the length of a DATA frame without its padding.
 func (f *Frame) DataLength() int {
 	if f.has(http2.FlagDataPadded) {
 		return max(f.length()-1-int(f[headerLength]), 0)
@@ -70,8 +70,8 @@ func WindowUpdate(stream, increment uint32) []byte {
 	return binary.BigEndian.AppendUint32(binary.BigEndian.AppendUint32(b, stream), increment)
 }
 
-// WithInitialWindow returns a copy of b with another stream window in its leading SETTINGS frame. If b does
-// not begin with a complete SETTINGS frame, it returns b.
+// WithInitialWindow returns a copy of b in which the leading SETTINGS frame has the given initial stream
+// window. If b does not begin with a complete SETTINGS frame, it returns b.
 func WithInitialWindow(b []byte, window uint32) []byte {
 	end, f := new(Scanner).Next(b)
 	if f == nil || f.Kind() != http2.FrameSettings || f.length()%settingLength != 0 {

@@ -12,35 +12,36 @@ import (
 const (
 	firstEjection = time.Second // doubles while the address keeps failing
 	lastEjection  = 30 * time.Second
-	ejectAfter    = 3                // consecutive requests that got a connection, but no response
-	slowStart     = 10 * time.Second // until a recovered address has its full weight
+	ejectAfter    = 3                // consecutive requests that connected but got no response
+	slowStart     = 10 * time.Second // time for a recovered address to reach its full weight
 )
 
-// Address is the health of one address of an upstream, and decides whether load balancing uses it. Times
-// that are int64 are Unix nanoseconds.
+// Address tracks the health of one upstream address and decides whether the load balancer uses it. Times of
+// type int64 are Unix nanoseconds.
 type Address struct {
 	Upstream string       // the URL in the configuration
 	Resolved string       // the IP address and port, if the URL has a host name
 	Log      *slog.Logger // required
 
-	reachable    State // by requests and connection probes; Unhealthy means ejected
-	checked      State // by the health check that the route configures
+	reachable    State // from requests and connection probes; Unhealthy means ejected
+	checked      State // from the route's configured health check
 	unresponsive atomic.Bool
 	lastResponse atomic.Int64
-	ejectedUntil atomic.Int64 // then one trial request is let through; zero: not ejected
+	ejectedUntil atomic.Int64 // when a trial request is allowed; zero if not ejected
 	recoveredAt  atomic.Int64
 
-	mu       sync.Mutex // for changes of reachable and ejectedUntil
-	failures int        // consecutive
+	mu       sync.Mutex // serializes changes to reachable and ejectedUntil
+	failures int        // consecutive failures
 	ejection wait.Backoff
 }
 
-// Healthy reports whether the address gets its share of requests.
+// Healthy reports whether the address is included in load balancing.
 func (a *Address) Healthy() bool {
 	return a.reachable.Status() != Unhealthy && a.checked.Status() != Unhealthy
 }
 
-// Proven reports whether the address is Healthy by evidence: it passed its last request or health check.
+// Proven reports whether the address is known to be healthy because it passed its last request or health
+// check.
 func (a *Address) Proven() bool {
 	return !a.reachable.NeedsCheck() && !a.checked.NeedsCheck() &&
 		(a.reachable.Status() == Healthy || a.checked.Status() == Healthy)
@@ -67,10 +68,11 @@ func (a *Address) Available(now int64) bool {
 	return ejectionIsOver(a.ejectedUntil.Load(), now) && a.checked.Status() != Unhealthy
 }
 
-// ejectionIsOver also ends an ejection that is far too long: it began while the clock was ahead.
+// ejectionIsOver reports whether an ejection has expired. An ejection that ends implausibly far in the future
+// also counts as expired, because it started while the clock was ahead.
 func ejectionIsOver(until, now int64) bool { return until <= now || until > now+int64(2*lastEjection) }
 
-// Share is the fraction of its weight that the address has. It is below 1 during slow start.
+// Share returns the fraction of its configured weight that the address gets. It is below 1 during slow start.
 func (a *Address) Share(now int64) float64 {
 	recovered := a.recoveredAt.Load()
 	if recovered == 0 || now-recovered >= int64(slowStart) {
@@ -79,13 +81,14 @@ func (a *Address) Share(now int64) float64 {
 	return max(0.1, float64(now-recovered)/float64(slowStart))
 }
 
-// LastResponse returns when the address last sent a response, whatever its status; zero: never.
+// LastResponse returns when the address last sent a response of any status, or zero if it never has.
 func (a *Address) LastResponse() int64 { return a.lastResponse.Load() }
 
-// SetLastResponse changes LastResponse, and nothing else.
+// SetLastResponse sets LastResponse without affecting the address's health.
 func (a *Address) SetLastResponse(at int64) { a.lastResponse.Store(at) }
 
-// Begin is called before each request. A trial request extends the ejection, so that others stay away.
+// Begin must be called before each request. A trial request extends the ejection, so that other requests keep
+// avoiding the address.
 func (a *Address) Begin() {
 	if a.ejectedUntil.Load() == 0 {
 		return
@@ -99,7 +102,7 @@ func (a *Address) Begin() {
 	}
 }
 
-// Responded notes a response, which ends any ejection.
+// Responded records a response, which ends any ejection.
 func (a *Address) Responded() {
 	a.lastResponse.Store(time.Now().UnixNano())
 	if a.reachable.Status() == Healthy {
@@ -111,7 +114,7 @@ func (a *Address) Responded() {
 	a.restore(a.reachable.Pass())
 }
 
-// Connected notes a successful connection probe. It ends an ejection for failed connections.
+// Connected records a successful connection probe. It ends an ejection that was caused by failed connections.
 func (a *Address) Connected() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -120,7 +123,7 @@ func (a *Address) Connected() {
 	}
 }
 
-// restore forgets the failures; mu is held.
+// restore clears the failure state. The caller must hold mu.
 func (a *Address) restore(was Status) {
 	a.failures = 0
 	a.unresponsive.Store(false)
@@ -131,7 +134,7 @@ func (a *Address) restore(was Status) {
 	}
 }
 
-// NoResponse notes a request that got a connection, but no response. Several in a row eject the address.
+// NoResponse records a request that connected but got no response. Several in a row eject the address.
 func (a *Address) NoResponse(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -144,14 +147,14 @@ func (a *Address) NoResponse(err error) {
 	a.eject(err)
 }
 
-// Unreachable ejects the address.
+// Unreachable records a connection failure and ejects the address.
 func (a *Address) Unreachable(err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.eject(err)
 }
 
-// eject begins an ejection, or updates its cause; mu is held.
+// eject starts an ejection, or updates the cause of the current one. The caller must hold mu.
 func (a *Address) eject(err error) {
 	now := time.Now()
 	if a.reachable.Fail(err, now) == Unhealthy {
@@ -164,7 +167,7 @@ func (a *Address) eject(err error) {
 		"error", err)
 }
 
-// Checked takes the result of the route's health check. After a failure, the address is out of load
+// Checked records the result of the route's health check. After a failure, the address is excluded from load
 // balancing until a check passes.
 func (a *Address) Checked(err error) {
 	switch {

@@ -14,29 +14,28 @@ import (
 )
 
 const (
-	maxRedirects = 10 // that a check follows
-	maxVisits    = 2  // of one URL with the same cookies; the first visit may change the application's state
+	maxRedirects = 10 // maximum number of redirects that a check follows
+	maxVisits    = 2  // per URL and cookie set; the first visit may change the application's state
 	quotedLength = 120
 )
 
-// Finding is a fault that an active check has found in the responses of an upstream.
+// Finding is a problem that an active check found in an upstream's responses.
 type Finding struct {
-	Cause, Remedy string // for administrators
-	// Misconfigured says that the upstream runs, but does not fit the route.
+	Cause, Remedy string // shown to administrators
+	// Misconfigured indicates that the upstream is running, but its configuration does not match the route.
 	Misconfigured bool
 	isLoop        bool
 }
 
 func (f *Finding) Error() string { return f.Cause }
 
-// IsMisconfigured reports whether an error is a Finding that an administrator has to repair.
+// IsMisconfigured reports whether err is a Finding that an administrator must fix.
 func IsMisconfigured(err error) bool {
 	finding, ok := errors.AsType[*Finding](err)
 	return ok && finding.Misconfigured
 }
 
-// IsOutage reports whether a status comes from a server that is out of service, or from a gateway whose
-// backend is.
+// IsOutage reports whether status indicates that a server, or the backend behind a gateway, is unavailable.
 func IsOutage(status int) bool {
 	return status >= http.StatusBadGateway && status <= http.StatusGatewayTimeout
 }
@@ -49,32 +48,32 @@ func isRedirect(status int) bool {
 // Send sends a request to one address. It sets the scheme and the host of the request's URL.
 type Send func(*http.Request) (*http.Response, error)
 
-// Inconclusive is a fault that an anonymous check has met, but that users may never meet.
+// Inconclusive is a problem that an anonymous check encountered but that may not affect users.
 type Inconclusive struct {
-	Cause, Remedy string // for administrators
+	Cause, Remedy string // shown to administrators
 }
 
 func (i *Inconclusive) Error() string { return i.Cause }
 
-// ErrClientRefused is inconclusive because the application may have an allowlist that admits users, but not
-// the client address of a check.
+// ErrClientRefused means that the application returned 403 only when the check sent forwarding headers. This
+// is inconclusive, because an allowlist may admit users but not the check's client address.
 var ErrClientRefused error = &Inconclusive{
 	Cause: "it returns 403 to a check with forwarding headers such as X-Forwarded-For, but not to a check " +
 		"without them",
 	Remedy: "access it as a user. If users also get 403, add the proxies to the application's trusted " +
 		"proxies, and check its IP allowlist"}
 
-// Visitor says how a visit begins.
+// Visitor holds the parameters of a visit's first request.
 type Visitor struct {
 	Method string // HEAD or GET
 	Host   string // without a port
 	Agent  string
 }
 
-// Visit opens the route's first page on a host as an anonymous browser would, and returns the last status. It
-// follows redirects while they stay within the route, and never contacts another server. A visit with HEAD is
-// repeated with GET if it finds a fault, because users send GET. The error is a *Finding, an *Inconclusive,
-// or an error of send.
+// Visit opens the route's start page on a host as an anonymous browser would, and returns the final status.
+// It follows redirects within the route and never contacts another server. If a HEAD visit finds a problem,
+// it is repeated with GET, because users send GET. The error is a *Finding, an *Inconclusive, or an error
+// returned by send.
 func (r *Route) Visit(ctx context.Context, send Send, who Visitor) (status int, err error) {
 	jar, _ := cookiejar.New(nil) // it never fails
 	v := &visit{route: r, send: send, agent: who.Agent, method: who.Method, cookies: jar,
@@ -107,7 +106,7 @@ type visit struct {
 	send          Send
 	agent, method string
 	cookies       *cookiejar.Jar
-	seen          map[string]int // by URL and cookies
+	seen          map[string]int // visit counts, keyed by URL and cookies
 }
 
 func (v *visit) follow(ctx context.Context, page *url.URL) (status int, err error) {
@@ -145,7 +144,7 @@ func (v *visit) follow(ctx context.Context, page *url.URL) (status int, err erro
 	}
 }
 
-// redirectTarget returns the page that a browser opens next; nil if there is none.
+// redirectTarget returns the page that a browser would open next, or nil if there is none.
 func redirectTarget(page *url.URL, location string) *url.URL {
 	next, err := page.Parse(location)
 	if err != nil || location == "" || next.Scheme != "https" && next.Scheme != "http" {
@@ -170,7 +169,7 @@ func (v *visit) request(ctx context.Context, page *url.URL) *http.Request {
 	return v.route.Forwarder.Request(ctx, v.method, page, req.Header)
 }
 
-// fetch returns the head of the response. It reads no body.
+// fetch sends req and returns the response status and headers. It does not read the body.
 func (v *visit) fetch(req *http.Request) (int, http.Header, error) {
 	req = req.Clone(req.Context())
 	req.Method = v.method
@@ -191,7 +190,7 @@ func (v *visit) fetch(req *http.Request) (int, http.Header, error) {
 	return res.StatusCode, res.Header, nil
 }
 
-// judge returns the finding for a response that is no redirect; nil if there is none.
+// diagnose returns the finding for a non-redirect response, or nil if there is no problem.
 func (v *visit) judge(req *http.Request, page *url.URL, status int) error {
 	if IsOutage(status) {
 		return &Finding{
@@ -239,5 +238,5 @@ func internalRedirect(location string) *Finding {
 		Remedy: "set the application's base URL to the route's address, or make it trust X-Forwarded-Host"}
 }
 
-// pathOf leaves out the query, which may hold a secret.
+// pathOf returns the path of page for use in messages. It omits the query, which may contain a secret.
 func pathOf(page *url.URL) string { return phrase.Clip(page.EscapedPath(), quotedLength) }

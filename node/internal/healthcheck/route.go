@@ -13,57 +13,59 @@ import (
 	"time"
 )
 
-// How many such responses in a row show that users are not being served.
+// The number of consecutive redirects or refusals that indicates that users are not being served.
 const (
-	loopStreak    = 16 // redirects; browsers give up after about 20
+	loopStreak    = 16 // browsers give up after about 20 redirects
 	refusalStreak = 4
 )
 
-// Routes finds the HTTP health of a route by its name. It returns nil if there is no such route.
+// Routes looks up a route's HTTP health by name. HTTPHealth returns nil if there is no such route.
 type Routes interface {
 	HTTPHealth(route string) *Route
 }
 
-// Forwarder treats the requests of an active check as the proxy treats a user's requests.
+// Forwarder processes an active check's requests the same way the proxy processes a user's requests.
 type Forwarder interface {
-	// Request returns what the upstream gets when an anonymous user opens a URL; nil if the route does not
-	// forward that URL. The caller sets the upstream's scheme and address.
+	// Request returns the request that the upstream receives when an anonymous user opens u, or nil if the
+	// route does not forward that URL. The caller sets the upstream's scheme and address.
 	Request(ctx context.Context, method string, u *url.URL, h http.Header) *http.Request
-	// Rewrite changes the headers of a response for a user of the host.
+	// Rewrite rewrites response headers as it would for a user of host.
 	Rewrite(host string, h http.Header)
-	// IsInternal reports whether the upstream's Location would send a user of the host to an internal name.
+	// IsInternal reports whether the upstream's Location header would redirect a user of host to an internal
+	// name.
 	IsInternal(host, location string) bool
-	// Port returns the HTTPS port that the configuration suggests, such as "8443", or "" if there is none.
+	// Port returns the HTTPS port implied by the configuration, such as "8443", or "" if there is none.
 	Port() string
 }
 
-// Route is the HTTP health of a route: one State for each address and Host. Several applications may share
-// an address, as behind an ingress controller. The fields must not change after first use.
+// Route tracks the HTTP health of a route, with one State per address and Host. Several applications may
+// share an address, for example behind an ingress controller. The fields must not change after first use.
 type Route struct {
-	// Hosts are the route's hosts without wildcards. Users choose the names below a wildcard, so all of those
-	// share one State.
+	// Hosts is the set of the route's non-wildcard hosts. Users choose the names that match a wildcard, so all
+	// those names share one State.
 	Hosts       map[string]bool
-	DefaultHost string // for checks on behalf of the wildcards
-	Path        string // at which a check starts, as users know it
+	DefaultHost string // the host that checks use for the wildcards
+	Path        string // the user-facing path at which a check starts
 	Forwarder   Forwarder
-	// HasHealthCheck says that the route's own health check decides about outages: Path may always fail.
+	// HasHealthCheck indicates that the route's own health check detects outages, so Path is allowed to fail.
 	HasHealthCheck bool
-	RequiresSignIn bool    // users have an identity, which checks lack
-	States         *States // outlive a change of the route
+	RequiresSignIn bool    // users are signed in, whereas checks are anonymous
+	States         *States // preserved when the route changes
 }
 
 // States holds the subjects of a Route. The zero value is empty.
 type States struct {
-	mu  sync.Mutex // for changes of all
+	mu  sync.Mutex // serializes updates to all
 	all atomic.Pointer[map[subjectKey]*Subject]
 
-	withPort, withoutPort atomic.Bool // a user has sent such a Host
+	withPort, withoutPort atomic.Bool // a user has sent a Host with or without a port
 }
 
-// OmitPort is a context key. A health check whose context has it gets a Host without a port.
+// OmitPort is a context key. If it is set, a health check sends a Host header without a port.
 type OmitPort struct{}
 
-// ObservePort notes whether a user's Host has a port. Users do not choose the port of checks.
+// ObservePort records whether a user's Host header has a port. The port's value is ignored, so users cannot
+// choose the port that checks use.
 func (r *Route) ObservePort(hasPort bool) {
 	seen := &r.States.withoutPort
 	if hasPort {
@@ -74,8 +76,8 @@ func (r *Route) ObservePort(hasPort bool) {
 	}
 }
 
-// Port returns what checks append to their Host, such as ":8443". It is empty if all users so far have come
-// without a port, as through a load balancer on port 443. The route may be nil.
+// Port returns the suffix that checks append to their Host header, such as ":8443". It is empty if no user so
+// far has sent a port, as happens behind a load balancer on port 443. r may be nil.
 func (r *Route) Port() string {
 	if r == nil || r.Forwarder == nil || r.States.withoutPort.Load() && !r.States.withPort.Load() {
 		return ""
@@ -90,7 +92,7 @@ func (r *Route) Port() string {
 
 type subjectKey struct {
 	address *Address
-	host    string // empty: the wildcards
+	host    string // empty for the wildcards
 }
 
 func (s *States) load() map[subjectKey]*Subject {
@@ -105,16 +107,17 @@ type Subject struct {
 	State
 	subjectKey
 
-	waiting atomic.Int64           // since when a request waits, in Unix nanoseconds; zero: none does
-	served  atomic.Pointer[string] // a name below a wildcard that has worked
-	// Since a user was last served. A refusal is status 400, or a redirect to an internal name.
+	waiting atomic.Int64           // when a pending request started, in Unix nanoseconds; zero if none
+	served  atomic.Pointer[string] // a wildcard name that was served successfully
+	// redirects and refusals count responses since a user was last served. A refusal is status 400 or a
+	// redirect to an internal name.
 	redirects, refusals atomic.Uint64
 
 	looping   atomic.Bool // the redirects have reached loopStreak, and no page has been served since
 	hasServed atomic.Bool
 }
 
-// Subject returns the subject for an address and the host that a user has asked for.
+// Subject returns the subject for an address and the host that a user requested.
 func (r *Route) Subject(a *Address, host string) *Subject {
 	key := subjectKey{a, host}
 	if !r.Hosts[host] {
@@ -129,27 +132,27 @@ func (r *Route) Subject(a *Address, host string) *Subject {
 	if s := r.States.load()[key]; s != nil {
 		return s
 	}
-	key.host = strings.Clone(key.host) // it is part of a request
+	key.host = strings.Clone(key.host) // do not retain the request's memory
 	next := map[subjectKey]*Subject{key: {subjectKey: key}}
 	maps.Copy(next, r.States.load())
 	r.States.all.Store(&next)
 	return next[key]
 }
 
-// Begin notes that a user's request waits for a response.
+// Begin records that a user's request is waiting for a response.
 func (s *Subject) Begin(now time.Time) { s.waiting.CompareAndSwap(0, now.UnixNano()) }
 
-// Abort notes that the request has got no connection, which says nothing about HTTP.
+// Abort records that the request failed to connect, which does not affect HTTP health.
 func (s *Subject) Abort() { s.waiting.Store(0) }
 
-// ObserveFailure notes that a user has got no response, or one that says the application is down.
+// ObserveFailure records that a user got no response, or a response indicating that the application is down.
 func (r *Route) ObserveFailure(s *Subject) {
 	if !r.HasHealthCheck {
 		s.Suspect()
 	}
 }
 
-// Observe notes the response that a user has received for a path of the host.
+// Observe records the response that a user received for the given host and path.
 func (r *Route) Observe(s *Subject, host, path string, res *http.Response) {
 	s.waiting.Store(0)
 	status := res.StatusCode
@@ -183,8 +186,8 @@ func (r *Route) Observe(s *Subject, host, path string, res *http.Response) {
 	}
 }
 
-// count adds a response to a streak. It starts over while the subject is Unhealthy, so that a fault which
-// returns is noticed as quickly as the first time.
+// count adds a response to a streak and returns its length. The streak stays at zero while the subject is
+// Unhealthy, so that a recurring fault is detected as quickly as the first time.
 func (s *Subject) count(streak *atomic.Uint64) uint64 {
 	if s.Status() == Unhealthy {
 		streak.Store(0)
@@ -193,8 +196,8 @@ func (s *Subject) count(streak *atomic.Uint64) uint64 {
 	return streak.Add(1)
 }
 
-// isCheckpoint reports whether n is 1, 4, 16, 64 and so on. Some healthy applications only ever redirect or
-// answer 400, so a streak of such responses gets checks less and less often.
+// isCheckpoint reports whether n is a power of four. Some healthy applications only ever redirect or return
+// 400, so a streak of such responses triggers checks less and less often.
 func isCheckpoint(n uint64) bool { return bits.OnesCount64(n) == 1 && bits.TrailingZeros64(n)%2 == 0 }
 
 // mayLoop reports whether a redirect leads back to the route.
@@ -210,15 +213,15 @@ func (r *Route) mayLoop(host, location string) bool {
 	return r.Forwarder.Request(context.Background(), http.MethodHead, next, http.Header{}) != nil
 }
 
-// isPage reports whether a response is a page. An application in a redirect loop may still serve other
-// things, such as its icon or an API.
+// isPage reports whether a response is a successfully served page. An application in a redirect loop may
+// still serve other resources, such as its icon or an API.
 func isPage(path string, res *http.Response) bool {
 	isIndex := strings.HasSuffix(path, "/")
 	isHTML := strings.HasPrefix(res.Header.Get("Content-Type"), "text/html")
 	return res.StatusCode < http.StatusBadRequest && (isIndex || isHTML)
 }
 
-// usersLoop reports whether some address has sent users of the host into a redirect loop.
+// usersLoop reports whether any address has sent users of host into a redirect loop.
 func (r *Route) usersLoop(host string) bool {
 	for key, s := range r.States.load() {
 		if s.looping.Load() && (key.host == host || key.host == "" && !r.Hosts[host]) {
@@ -228,9 +231,9 @@ func (r *Route) usersLoop(host string) bool {
 	return false
 }
 
-// Due returns the subjects that need an active check. A request that has waited for the given time makes its
-// subject Suspect, because users give up long before the route's timeout. Due also forgets the subjects whose
-// address or host the route no longer has.
+// Due returns the subjects that need an active check. A request that has been waiting longer than patience
+// makes its subject Suspect, because users give up long before the route's timeout. Due also deletes the
+// subjects whose address or host is no longer part of the route.
 func (r *Route) Due(inUse func(*Address) bool, patience time.Duration) (due []*Subject) {
 	r.States.mu.Lock()
 	defer r.States.mu.Unlock()
@@ -257,8 +260,8 @@ func (r *Route) Due(inUse func(*Address) bool, patience time.Duration) (due []*S
 // Address returns the address of the subject.
 func (s *Subject) Address() *Address { return s.address }
 
-// Host returns the host for an active check of the subject. For the wildcards, it prefers a name that has
-// worked: an ingress may answer an invented name differently.
+// Host returns the host name to use for an active check of s. For wildcards, it prefers a name that has been
+// served before, because an ingress may respond differently to a made-up name.
 func (r *Route) Host(s *Subject) string {
 	served := s.served.Load()
 	switch {
@@ -270,8 +273,9 @@ func (r *Route) Host(s *Subject) string {
 	return r.DefaultHost
 }
 
-// Refuses reports whether an upstream has refused all requests for a host, or the last few. This is no
-// failure, because the user may be at fault. A health check that the route configures takes precedence.
+// Refuses reports whether an upstream has refused all requests, or the last few requests, for some host. This
+// does not count as a failure, because the user may be at fault. It returns false if the route has its own
+// health check.
 func (r *Route) Refuses(upstream string) bool {
 	for key, s := range r.States.load() {
 		n := s.refusals.Load()
@@ -282,7 +286,7 @@ func (r *Route) Refuses(upstream string) bool {
 	return false
 }
 
-// Failure returns the oldest failure at any address of an upstream that gets requests.
+// Failure returns the oldest failure among the upstream's addresses that are receiving requests.
 func (r *Route) Failure(upstream string) (oldest Failure) {
 	for key, s := range r.States.load() {
 		f := s.Failure()

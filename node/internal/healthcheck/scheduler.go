@@ -11,34 +11,34 @@ import (
 )
 
 const (
-	idleRounds  = 4   // between two checks at PaceIdle
-	roundBudget = 400 // bounds the cost of a round, for each pace
-	// maxProbers is how many nodes with the same routes in one region check at the full PaceIdle. More nodes
-	// share that rate, so that the load on an application does not grow with the mesh.
+	idleRounds  = 4   // rounds between checks at PaceIdle
+	roundBudget = 400 // maximum total cost per round, for each pace
+	// maxProbers is how many nodes with the same routes in one region check at the full PaceIdle rate. Beyond
+	// that, the nodes share that total rate, so that the load on an application does not grow with the mesh.
 	maxProbers = 32
 )
 
-// The costs of checks.
+// Relative costs of checks, for Check.Cost.
 const (
 	CostHandshake = 1 // a TCP handshake
 	CostRequest   = 8 // a request, a TLS handshake or a DNS lookup
 )
 
-// Pace says how often a check runs. Each pace has its own budget.
+// Pace specifies how often a check runs. Each pace has its own budget.
 type Pace int
 
-// The paces.
+// The possible values of Pace.
 const (
 	PaceFast Pace = iota // every round
-	PaceIdle             // for a subject that works, or whose fault will not end by itself
-	PaceGone             // every round, for nodes that have vanished, of which there may be thousands
+	PaceIdle             // for a healthy subject, or a fault that will not resolve itself
+	PaceGone             // every round, for vanished nodes, which may number in the thousands
 	paces
 )
 
-// Check is an active check.
+// Check is an active health check.
 type Check struct {
 	Pace Pace
-	Cost int // zero: no budget delays it
+	Cost int // if zero, the budget never delays the check
 	Run  func(context.Context)
 }
 
@@ -49,16 +49,16 @@ type Scheduler[K comparable] struct {
 	round uint64
 
 	running sync.WaitGroup
-	busy    sync.Map // by K: a check may take longer than a round
+	busy    sync.Map // set of K with a check in progress, which may outlast a round
 }
 
-// NewScheduler makes a Scheduler for rounds of the given length.
+// NewScheduler returns a Scheduler whose rounds have the given length.
 func NewScheduler[K comparable](every time.Duration) *Scheduler[K] {
 	return &Scheduler[K]{every: every, seed: maphash.MakeSeed()}
 }
 
-// Round starts the checks that are due, each at a random moment of the round, and returns at once. Nodes is
-// how many nodes make the same checks.
+// Round starts each due check at a random time within the round, and returns immediately. nodes is the number
+// of nodes that run the same checks.
 func (s *Scheduler[K]) Round(ctx context.Context, checks map[K]Check, nodes int) {
 	var cost [paces]int
 	for _, c := range checks {
@@ -92,5 +92,5 @@ func (s *Scheduler[K]) start(ctx context.Context, key K, c Check) {
 	})
 }
 
-// Wait returns when all checks have ended.
+// Wait blocks until all checks have finished.
 func (s *Scheduler[K]) Wait() { s.running.Wait() }

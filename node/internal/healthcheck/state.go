@@ -1,17 +1,17 @@
-// Package healthcheck is the health model of upstreams (docs/decisions/0113-one-health-model.md). Passive
-// observations of users' requests and the results of active checks feed one state machine, State, which is
-// kept for three kinds of subject:
+// Package healthcheck is the health model for upstreams (docs/decisions/0113-one-health-model.md). Passive
+// observations of user requests and the results of active checks feed one state machine, State, which is
+// tracked for three kinds of subject:
 //
 //	subject               question                     type
 //	address               Can it be reached?           Address
 //	address and Host      Does it serve HTTP?          Route
 //	address and account   Can the mesh log in there?   probe.Monitor in node/internal/gateway/probe
 //
-// Invariants. Only an Address ejects an upstream from load balancing; the other subjects only warn. Users
-// can provoke an error response or a failed login, so for those subjects a passive observation leads at most
-// to Suspect, and an active check decides. Observing a success of a healthy subject takes no lock.
+// Only an Address ejects an upstream from load balancing. The other subjects only raise warnings. Users can
+// provoke an error response or a failed login, so a passive observation makes those subjects at most Suspect,
+// and an active check must confirm the failure. Recording a success for a healthy subject takes no lock.
 //
-// It leaves connections and load balancing to node/upstream, and building requests to node/proxy.
+// Connections and load balancing are handled by node/upstream, and requests are built by node/proxy.
 package healthcheck
 
 import (
@@ -22,10 +22,10 @@ import (
 	"time"
 )
 
-// Status is what is known about a subject.
+// Status is the health status of a subject.
 type Status uint32
 
-// The statuses.
+// The possible values of Status.
 const (
 	Unknown   Status = iota // there is no evidence yet
 	Healthy                 // the last observation or check succeeded
@@ -33,7 +33,7 @@ const (
 	Unhealthy               // a failure is confirmed
 )
 
-// Failure says why a subject is Unhealthy. It is zero for any other status.
+// Failure describes why a subject is Unhealthy. It is the zero value for any other status.
 type Failure struct {
 	Since time.Time // when the subject became Unhealthy
 	Err   error     // the latest cause
@@ -41,8 +41,8 @@ type Failure struct {
 
 const maxFailure = 512 // bytes
 
-// Reportable returns the failure with a short, valid text. The application may have written a part of the
-// text, and one invalid string would hold back a node's whole report.
+// Reportable returns the failure with its message truncated and converted to valid UTF-8. Part of the message
+// may come from the application, and one invalid string would block a node's entire report.
 func (f Failure) Reportable() Failure {
 	if f.Err != nil {
 		text := f.Err.Error()
@@ -55,7 +55,7 @@ func (f Failure) Reportable() Failure {
 type State struct {
 	status atomic.Uint32
 
-	mu      sync.Mutex // for changes of status, and for failure
+	mu      sync.Mutex // guards failure and serializes changes to status
 	failure Failure
 }
 
@@ -93,7 +93,7 @@ func (s *State) clear(next Status) Status {
 	return Status(s.status.Swap(uint32(next)))
 }
 
-// Suspect notes an unconfirmed failure. An Unhealthy subject stays Unhealthy.
+// Suspect records an unconfirmed failure. An Unhealthy subject stays Unhealthy.
 func (s *State) Suspect() {
 	if s.NeedsCheck() {
 		return
@@ -113,8 +113,8 @@ func (s *State) Fail(err error, now time.Time) Status {
 	return s.fail(err, now)
 }
 
-// Confirm is Fail for a check that follows up on a suspicion. It does nothing if a user was served while the
-// check ran.
+// Confirm is like Fail, for a check that follows up on a suspected failure. It does nothing if a user was
+// served successfully while the check ran.
 func (s *State) Confirm(err error, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -12,6 +12,7 @@ func ConfigureServer(s *http.Server) {
 	// MaxHeaderBytes remains the only limit. By default, Go 1.27 also refuses more than 500 header lines.
 	s.MaxHeaderValueCount = math.MaxInt32
 
-	// Users share the connections of other proxies, so one user's Priority header must not delay the others.
+	// Other proxies multiplex many users on one connection, so one user's Priority header must not delay the
+	// others.
 	s.DisableClientPriority = true
 }

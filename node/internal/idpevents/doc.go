@@ -1,9 +1,9 @@
-// Package idpevents handles what identity providers report by themselves: logout tokens, front-channel and
-// SAML sign-out, shared signals, and SCIM. It runs on the leader.
+// Package idpevents handles notifications that identity providers initiate: logout tokens, front-channel and
+// SAML logout, Shared Signals, and SCIM. It calls them reports, and runs on the leader.
 //
-// Invariants. A report is verified here, not by the proxy that forwarded it. It ends only sessions of the
-// provider that sent it.
+// A report is verified here, not by the proxy that forwarded it. It can end only sessions from the provider
+// that sent it.
 //
-// It leaves to others discovery (node/internal/idpclient), forwarding (node/login), and ending the sessions
-// (node/signins).
+// Discovery is handled by node/internal/idpclient, forwarding by node/login, and ending sessions by
+// node/signins.
 package idpevents

@@ -22,13 +22,13 @@ import (
 )
 
 const (
-	pollFor   = time.Minute      // how long a transmitter may wait for the next event before it answers
-	pollRetry = 10 * time.Second // the pause after a failed poll, or if an event has to be sent again
-	pollPause = time.Second      // the pause after an answer without events
-	maxEvents = 100              // in one answer
+	pollFor   = time.Minute      // how long a transmitter may hold a long poll open
+	pollRetry = 10 * time.Second // delay after a failed poll or an event that must be resent
+	pollPause = time.Second      // delay after a response without events
+	maxEvents = 100              // per response
 )
 
-// pollRequest asks for events, and acknowledges those of the last answer (RFC 8936 §2.2).
+// pollRequest requests new events and acknowledges the events in the previous response (RFC 8936 §2.2).
 type pollRequest struct {
 	MaxEvents int                  `json:"maxEvents"`
 	AtOnce    bool                 `json:"returnImmediately,omitempty"`
@@ -41,9 +41,10 @@ type pollError struct {
 	Description string `json:"description"`
 }
 
-// Run polls the transmitters that have an endpoint_url for events while this node leads, until ctx ends.
+// Run polls the transmitters that have an endpoint_url while this node is the leader. It returns when ctx is
+// canceled.
 func (rs *Reports) Run(ctx context.Context) error {
-	polled := map[string]context.CancelFunc{} // by provider and the digest of its configuration
+	polled := map[string]context.CancelFunc{} // keyed by provider name and configuration digest
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	for range wait.NowAndTicks(ctx, time.Second) {
@@ -61,6 +62,7 @@ func (rs *Reports) Run(ctx context.Context) error {
 				}
 			}
 		}
+
 		for key, cancel := range polled {
 			if !wanted[key] {
 				cancel()
@@ -68,13 +70,14 @@ func (rs *Reports) Run(ctx context.Context) error {
 			}
 		}
 	}
+
 	for _, cancel := range polled {
 		cancel()
 	}
 	return nil
 }
 
-// keepPolling polls one transmitter until ctx ends.
+// keepPolling polls one transmitter until ctx is canceled.
 func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 	next := pollRequest{MaxEvents: maxEvents}
 	for ctx.Err() == nil {
@@ -93,8 +96,8 @@ func (rs *Reports) keepPolling(ctx context.Context, provider string) {
 	}
 }
 
-// survive calls f, and recovers from a panic: the provider would repeat what caused it, and so stop one
-// leader after the other.
+// recoverPanic calls f and converts a panic to an error. Otherwise the provider would resend the input that
+// caused the panic and crash each leader in turn.
 func (rs *Reports) survive(ctx context.Context, provider string, f func() error) (err error) {
 	defer func() {
 		if why := recover(); why != nil {
@@ -106,7 +109,7 @@ func (rs *Reports) survive(ctx context.Context, provider string, f func() error)
 	return f()
 }
 
-// poll asks a transmitter once, and returns its events by their ids.
+// poll polls a transmitter once and returns the events, keyed by ID.
 func (rs *Reports) poll(ctx context.Context, provider string, ask pollRequest) (map[string]string, error) {
 	p, err := rs.transmitter(ctx, provider)
 	if err != nil {
@@ -124,10 +127,12 @@ func (s *signals) poll(ctx context.Context, secret string, ask pollRequest) (map
 	if err != nil {
 		return nil, err
 	}
+
 	body, err := json.Marshal(ask)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "poll: %w", err)
 	}
+
 	at := s.EndpointURL
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, at, bytes.NewReader(body))
 	if err != nil {
@@ -135,33 +140,36 @@ func (s *signals) poll(ctx context.Context, secret string, ask pollRequest) (map
 	}
 	r.Header.Set("Content-Type", "application/json")
 	r.Header.Set("Authorization", "Bearer "+token)
+
 	answer, err := s.client.Do(r) // reads at most a megabyte
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "poll %.200s: %w", at, fetch.WithoutAddress(err))
 	}
 	defer answer.Body.Close()
 	if answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden {
-		s.access.Store(nil) // it may have been revoked: the next poll gets another
+		s.access.Store(nil) // the token may be revoked, so the next poll fetches a new one
 	}
 	if answer.StatusCode != http.StatusOK {
 		return nil, fault.New(fault.Unavailable, "poll %.200s: the provider returned %d", at, answer.StatusCode)
 	}
+
 	var found struct {
 		Sets map[string]json.RawMessage `json:"sets"`
 	}
 	if err := json.NewDecoder(answer.Body).Decode(&found); err != nil {
 		return nil, fault.New(fault.Unavailable, "poll %.200s: not the expected JSON: %w", at, err)
 	}
+
 	sets := map[string]string{}
 	for id, raw := range found.Sets {
 		var set string
-		_ = json.Unmarshal(raw, &set) // then it is empty, and refused without the others
+		_ = json.Unmarshal(raw, &set) // on error, set stays empty and only this event is rejected
 		sets[id] = set
 	}
 	return sets, nil
 }
 
-// PollSecret names the secret that polling needs.
+// PollSecret returns the reference to the secret that polling requires.
 func PollSecret(s resource.SharedSignals) resource.SecretRef {
 	if s.TokenURL != "" {
 		return s.ClientSecret
@@ -169,21 +177,23 @@ func PollSecret(s resource.SharedSignals) resource.SecretRef {
 	return s.Token
 }
 
-// pollToken returns the bearer token for a poll: the PollSecret itself, or a short-lived one of the client
-// credentials grant (RFC 6749 §4.4).
+// pollToken returns the bearer token for a poll. This is either the PollSecret itself or a short-lived token
+// from the client credentials grant (RFC 6749 §4.4).
 func (s *signals) pollToken(ctx context.Context, secret string) (string, error) {
 	if s.TokenURL == "" {
 		return secret, nil
 	}
+
 	if token := s.access.Load(); token.Valid() {
 		return token.AccessToken, nil
 	}
+
 	client := clientcredentials.Config{ClientID: s.ClientID, ClientSecret: secret, TokenURL: s.TokenURL,
 		Scopes: strings.Fields(s.Scope)}
 	token, err := client.Token(context.WithValue(ctx, oauth2.HTTPClient, s.client))
 	var refused *oauth2.RetrieveError
 	switch {
-	case errors.As(err, &refused): // its text has the whole answer, which may name the secret
+	case errors.As(err, &refused): // the error includes the response body, which may contain the secret
 		return "", fault.New(fault.Unavailable, "shared_signals.token_url returned %d %s: check client_id, "+
 			"client_secret and scope", refused.Response.StatusCode, idpclient.Plain(refused.ErrorCode, 64))
 	case err != nil:
@@ -193,15 +203,16 @@ func (s *signals) pollToken(ctx context.Context, secret string) (string, error) 
 	return token.AccessToken, nil
 }
 
-// takeSets handles events, and returns the next request and the pause before it. An event that cannot be
-// handled yet is not acknowledged, so the transmitter sends it again.
+// handleSets handles polled events, and returns the next request and the delay before sending it. An event
+// that cannot be handled yet is not acknowledged, so the transmitter resends it.
 func (rs *Reports) takeSets(
 	ctx context.Context, provider string, sets map[string]string,
 ) (next pollRequest, pause time.Duration) {
 	next = pollRequest{MaxEvents: maxEvents, Errors: map[string]pollError{}}
 	if len(sets) == 0 {
-		return next, pollPause // some transmitters answer at once if there is no event
+		return next, pollPause // some transmitters respond immediately when there are no events
 	}
+
 	for id, raw := range sets {
 		err := rs.survive(ctx, provider, func() error {
 			p, err := rs.transmitter(ctx, provider)

@@ -25,32 +25,32 @@ import (
 )
 
 const (
-	maxReport       = 64 << 10         // bytes of a token
-	logoutLife      = 10 * time.Minute // of a logout token without exp
-	maxReports      = 100_000          // whose ids are remembered, to ignore copies
+	maxReport       = 64 << 10         // maximum token size in bytes
+	logoutLife      = 10 * time.Minute // lifetime of a logout token without an exp claim
+	maxReports      = 100_000          // number of report IDs remembered to detect duplicates
 	logEach         = time.Second
-	minFrontSession = 16 // characters: a shorter id of a session could be guessed
+	minFrontSession = 16 // characters; a shorter session ID could be guessed
 	reasonSignedOut = "signed out at the identity provider"
 	eventLogout     = "http://schemas.openid.net/event/backchannel-logout"
 )
 
-// What proxies need to know to forward reports.
+// Constants that proxies use to forward reports.
 const (
-	PathSAMLSignOut = "/saml_sign_out" // below the provider's name
+	PathSAMLSignOut = "/saml_sign_out" // relative to /<provider>
 	HeaderPort      = "X-Port"         // the port that the browser used
 	HeaderReceived  = "X-Received"     // when the proxy received a queued request, in Unix seconds
-	RetryAfter      = "10"             // seconds after which a provider should repeat a report
+	RetryAfter      = "10"             // seconds after which a provider should retry a report
 
-	// HeaderBrowserSession is the JSON of the last saml.Session in the browser that delivered a SAML logout.
+	// HeaderBrowserSession holds the latest saml.Session, as JSON, of the browser that delivered a SAML logout.
 	HeaderBrowserSession = "X-Browser-Session"
 )
 
-// views has the newest state of the mesh; state.Source is one.
+// views provides the latest view of the mesh. It is implemented by state.Source.
 type views interface {
 	Load() *state.View
 }
 
-// sessionEnder ends the sessions of the users whom a provider names; signins.SignIns is one.
+// sessionEnder ends the sessions of users that a provider identifies. It is implemented by signins.SignIns.
 type sessionEnder interface {
 	EndSessions(ctx context.Context, provider string, who signins.Who, reason string) error
 	// Users returns the users who are signed in and have one of these names at the provider.
@@ -59,19 +59,19 @@ type sessionEnder interface {
 
 // Config configures Reports. Fields are required unless their comment says otherwise.
 type Config struct {
-	Client     *idpclient.Client // has the providers and their secrets
+	Client     *idpclient.Client // provides the identity providers and their secrets
 	Views      views
 	SignIns    sessionEnder
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: no metrics
+	Registerer prometheus.Registerer // if nil, no metrics are registered
 	Now        func() time.Time
-	Leading    func() bool // whether this node leads
-	// EndLateSignIns is signins.SignIns.EndLateSignIns. If it is nil, only known sign-ins end.
+	Leading    func() bool // reports whether this node is the leader
+	// EndLateSignIns is signins.SignIns.EndLateSignIns. If nil, only sign-ins that are already known are ended.
 	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 
-// Reports handles the reports of identity providers: that a user signed out there, or that an account was
-// disabled. The leader handles them; proxies forward them to it.
+// Reports handles notifications from identity providers, such as that a user signed out or an account was
+// disabled. Proxies forward them to the leader, which runs this handler.
 type Reports struct {
 	Config
 	seen    *seen.Set
@@ -80,7 +80,7 @@ type Reports struct {
 	logs    rate.Sometimes
 }
 
-// New makes Reports.
+// New returns a new Reports handler.
 func New(cfg Config) *Reports {
 	return &Reports{Config: cfg,
 		seen: seen.New(maxReports), logs: rate.Sometimes{Interval: logEach},
@@ -92,7 +92,7 @@ func New(cfg Config) *Reports {
 		}, []string{"provider", "kind", "result"})}
 }
 
-// Handle adds the paths of Reports, below /<provider>/.
+// Handle registers the report endpoints on mux, under /<provider>/.
 func (rs *Reports) Handle(mux *http.ServeMux) {
 	mux.HandleFunc("POST /{provider}/backchannel_logout", rs.backChannelLogout)
 	mux.HandleFunc("GET /{provider}/frontchannel_logout", rs.frontChannelLogout)
@@ -103,9 +103,9 @@ func (rs *Reports) Handle(mux *http.ServeMux) {
 	mux.HandleFunc("/{provider}/scim/v2/{kind}/{id}", rs.scim)
 }
 
-// frontChannelLogout ends the sessions that came from one session at the provider (OpenID Connect
-// Front-Channel Logout 1.0 §2). The provider loads this address in a frame, and browsers send no cookies of
-// the mesh with it. What protects it is that the id of the session cannot be guessed.
+// frontChannelLogout ends the sessions that originated from one provider session (OpenID Connect
+// Front-Channel Logout 1.0 §2). The provider loads this URL in a frame, so browsers do not send the mesh's
+// cookies. The endpoint is protected only by the unguessable session ID.
 func (rs *Reports) frontChannelLogout(w http.ResponseWriter, r *http.Request) {
 	provider, query := r.PathValue("provider"), r.URL.Query()
 	p, err := rs.openID(r.Context(), provider)
@@ -123,7 +123,7 @@ func (rs *Reports) frontChannelLogout(w http.ResponseWriter, r *http.Request) {
 	w.WriteHeader(rs.outcome(r.Context(), provider, "frontchannel_logout", err))
 }
 
-// backChannelLogout ends the sessions that a logout token names (OpenID Connect Back-Channel Logout 1.0
+// backChannelLogout ends the sessions identified by a logout token (OpenID Connect Back-Channel Logout 1.0
 // §2.5).
 func (rs *Reports) backChannelLogout(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
@@ -146,11 +146,13 @@ func (rs *Reports) outcome(ctx context.Context, provider, kind string, err error
 	default:
 		result, status = "failed", http.StatusServiceUnavailable
 	}
+
 	if view := rs.Views.Load(); view == nil || view.Config.Providers[provider] == nil {
-		provider = "unknown" // a compromised proxy could invent names without end
+		provider = "unknown" // a compromised proxy could otherwise create unlimited label values
 	}
 	rs.counts.WithLabelValues(provider, kind, result).Inc()
-	// Anybody can send reports without a valid signature or token. They must not fill the log.
+
+	// Anyone can send reports without a valid signature or token, so do not let those fill the log.
 	if err != nil && !fault.Is(err, fault.Invalid) && !errors.Is(err, jwks.ErrSignature) &&
 		!errors.Is(err, errSender) && !saml.WrongKey(err) {
 		rs.logs.Do(func() {
@@ -161,7 +163,7 @@ func (rs *Reports) outcome(ctx context.Context, provider, kind string, err error
 	return status
 }
 
-// writeError answers with an error. If the report may succeed later, it tells the provider when to repeat it.
+// writeError writes an error response. If the report might succeed later, it also sets Retry-After.
 func writeError(w http.ResponseWriter, status int, body map[string]string) {
 	if status != http.StatusBadRequest {
 		w.Header().Set("Retry-After", RetryAfter)
@@ -187,7 +189,7 @@ func (rs *Reports) party(ctx context.Context, provider string) (*sender, error) 
 	return rs.sender(spec, p), nil
 }
 
-// openID is party for reports that only providers with OpenID Connect send.
+// openID is like lookupSender, but requires a provider that uses OpenID Connect.
 func (rs *Reports) openID(ctx context.Context, provider string) (*sender, error) {
 	p, err := rs.party(ctx, provider)
 	if err == nil && p.Keys == nil {
@@ -214,8 +216,9 @@ func (rs *Reports) logOut(ctx context.Context, provider, raw string, received ti
 	})
 }
 
-// receivedAt returns the time at which a logout request must have been valid. Such requests expire within
-// minutes, and may have waited longer in a proxy's outbox. Proxies do not forward the header from clients.
+// receivedAt returns the time at which to validate a logout request. Such requests expire within minutes, but
+// may have waited longer in a proxy's outbox. The header is trustworthy because proxies do not forward it
+// from clients.
 func (rs *Reports) receivedAt(r *http.Request) time.Time {
 	now := rs.Now()
 	seconds, err := strconv.ParseInt(r.Header.Get(HeaderReceived), 10, 64)
@@ -226,7 +229,7 @@ func (rs *Reports) receivedAt(r *http.Request) time.Time {
 	return received
 }
 
-// usersToEnd ends the late sign-ins of the users with these names, and returns the users who are signed in.
+// usersToEnd calls EndLateSignIns for the given names, and returns the matching users who are signed in.
 func (rs *Reports) usersToEnd(ctx context.Context, provider string, names []string) ([]string, error) {
 	if len(names) == 0 {
 		return nil, nil
@@ -239,8 +242,7 @@ func (rs *Reports) usersToEnd(ctx context.Context, provider string, names []stri
 	return rs.SignIns.Users(ctx, provider, names...)
 }
 
-// once calls f, unless it has succeeded for this token before. A provider that sends a token again gets no
-// error.
+// once calls f unless it has already succeeded for this token. A duplicate token is not an error.
 func (rs *Reports) once(provider string, token *report, f func() error) error {
 	id, now := provider+" "+token.id, rs.Now()
 	if rs.seen.Has(id, now) {
@@ -249,20 +251,20 @@ func (rs *Reports) once(provider string, token *report, f func() error) error {
 	if err := f(); err != nil {
 		return err
 	}
-	_ = rs.seen.Add(id, now, keyring.MaxSession) // if the set is full, a copy ends the sessions again
+	_ = rs.seen.Add(id, now, keyring.MaxSession) // if the set is full, a duplicate ends the sessions again
 	return nil
 }
 
 // report is a verified security event token (RFC 8417), such as a logout token.
 type report struct {
 	claims   idpclient.Claims
-	id       string // claim jti
+	id       string // the jti claim
 	audience []string
 	events   map[string]idpclient.Claims
 	issued   time.Time
 }
 
-// readReport verifies the signature and the times of a token. The caller verifies issuer and audience.
+// readReport verifies a token's signature and timestamps. The caller must verify the issuer and audience.
 func readReport(ctx context.Context, keys *jwks.Cache, raw string, now time.Time) (*report, error) {
 	if raw == "" || len(raw) > maxReport {
 		return nil, fault.New(fault.Invalid, "the token has %d bytes, must have 1 to %d", len(raw), maxReport)
@@ -279,23 +281,26 @@ func parseReport(payload []byte, now time.Time) (*report, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t := &report{claims: c, id: c.Text("jti"), audience: []string{c.Text("aud")},
 		events: map[string]idpclient.Claims{}}
 	var events map[string]json.RawMessage
-	_ = json.Unmarshal(c["events"], &events) // then there are none
+	_ = json.Unmarshal(c["events"], &events) // on error, there are no events
 	for name, raw := range events {
-		// Other members are no events. Keycloak adds "revoke_offline_access": true.
+		// Skip members that are not objects. For example, Keycloak adds "revoke_offline_access": true.
 		var about idpclient.Claims
 		if json.Unmarshal(raw, &about) == nil && about != nil {
 			t.events[name] = about
 		}
 	}
+
 	if len(t.events) == 0 {
 		return nil, fault.New(fault.Unauthenticated, "claim events: must be an object with an event")
 	}
 	if t.audience[0] == "" && json.Unmarshal(c["aud"], &t.audience) != nil {
 		return nil, fault.New(fault.Unauthenticated, "claim aud: must be a string or a list")
 	}
+
 	t.issued = c.Time("iat")
 	switch _, ends := c["exp"]; {
 	case ends && !now.Before(c.Time("exp").Add(keyring.Skew)):
@@ -308,8 +313,8 @@ func parseReport(payload []byte, now time.Time) (*report, error) {
 	return t, nil
 }
 
-// loggedOut verifies the claims of a logout token, and returns whose sessions it ends (OpenID Connect
-// Back-Channel Logout 1.0 §2.6).
+// loggedOut verifies the claims of a logout token, and returns the user or session that it identifies (OpenID
+// Connect Back-Channel Logout 1.0 §2.6).
 func (p *sender) loggedOut(t *report, now time.Time) (signins.Who, error) {
 	var none signins.Who
 	tenant, ours := p.Issued(t.claims.Text("iss"))
@@ -317,6 +322,7 @@ func (p *sender) loggedOut(t *report, now time.Time) (signins.Who, error) {
 	if sub := t.claims.Text("sub"); sub != "" {
 		who.Subject = idpclient.OwnerOf(p.Name, tenant) + "/" + sub
 	}
+
 	_, ends := t.claims["exp"]
 	switch _, nonce := t.claims["nonce"]; {
 	case !ends && now.Sub(t.issued) > logoutLife:

@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// signOutSAML ends the sessions that a SAML provider names. The response tells the proxy how the browser
-// returns to the provider: by the header Location, or by the form in the body.
+// signOutSAML ends the sessions identified by a SAML logout request. The response tells the proxy how to send
+// the browser back to the provider, using either the Location header or a form in the body.
 func (rs *Reports) signOutSAML(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
 	back, err := rs.endSAML(r, provider)
@@ -29,7 +29,8 @@ func (rs *Reports) signOutSAML(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// confirmation tells a provider that the sessions have ended. It is empty if the provider takes none.
+// confirmation is the logout response that tells a provider that the sessions have ended. It is empty if the
+// provider does not accept one.
 type confirmation struct {
 	address string
 	form    *saml.Form
@@ -44,7 +45,7 @@ func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation,
 	if p.SAML == nil {
 		return none, fault.New(fault.Invalid, "identity provider %s does not use SAML", provider)
 	}
-	// The port comes from the proxy. If it is wrong, the request does not verify.
+	// The proxy supplies the port. A wrong port only makes verification fail.
 	m, err := rs.Client.SAMLMesh(rs.Views.Load(), r.Header.Get(HeaderPort))
 	if err != nil {
 		return none, err
@@ -62,7 +63,7 @@ func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation,
 	}
 	who := signins.Who{Subject: provider + "/" + asked.NameID}
 	if p.Attributes.SubjectAttribute != "" {
-		who.Subject = "" // a NameID is not the subject
+		who.Subject = "" // the subject comes from an attribute, not from the NameID
 	}
 	err = rs.once(provider, &report{id: asked.ID}, func() error {
 		sessions, err := rs.sessionsToEnd(r, provider, asked)
@@ -91,11 +92,11 @@ func (rs *Reports) endSAML(r *http.Request, provider string) (back confirmation,
 const transientNameID = "urn:oasis:names:tc:SAML:2.0:nameid-format:transient"
 
 // sessionsToEnd returns the digests of the sessions that a verified logout request ends. An empty digest
-// stands for all of the user's sessions.
+// means all of the user's sessions.
 //
-// Providers such as SimpleSAMLphp name only their latest assertion, which may have created no sign-in: it was
-// for the console, or was refused. So the request also ends the session of the browser that delivered it,
-// unless it is known to be about another user or another browser.
+// Providers such as SimpleSAMLphp identify only their latest assertion, which may not have created a sign-in
+// because it was for the console or was refused. The request therefore also ends the session of the browser
+// that delivered it, unless the request is known to be about another user or browser.
 func (rs *Reports) sessionsToEnd(r *http.Request, provider string, asked *saml.SignOut) ([]string, error) {
 	if len(asked.Sessions) == 0 {
 		return []string{""}, nil
@@ -106,7 +107,8 @@ func (rs *Reports) sessionsToEnd(r *http.Request, provider string, asked *saml.S
 	}
 
 	var own saml.Session
-	_ = json.Unmarshal([]byte(r.Header.Get(HeaderBrowserSession)), &own) // without one, Index stays empty
+	// If the header is missing, Index stays empty.
+	_ = json.Unmarshal([]byte(r.Header.Get(HeaderBrowserSession)), &own)
 	otherUser := own.NameID != asked.NameID && own.Format != transientNameID
 	known, ok := rs.SignIns.(optional.ProviderSessions)
 	if !ok || own.Index == "" || otherUser || slices.Contains(named, own.Digest()) {

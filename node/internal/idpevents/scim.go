@@ -16,14 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// This file has the part of SCIM 2.0 (RFC 7643, 7644) with which identity providers report that an account
-// was disabled or deleted. The mesh has no directory of users: the id of a user encodes their names at the
-// provider, and a search finds only users who are signed in.
+// This file implements the subset of SCIM 2.0 (RFC 7643, 7644) that identity providers use to report disabled
+// or deleted accounts. The mesh has no user directory. A user's ID encodes their names at the provider, and a
+// search finds only users who are signed in.
 
 const (
 	scimSchema   = "urn:ietf:params:scim:schemas:core:2.0:"
 	scimMessage  = "urn:ietf:params:scim:api:messages:2.0:"
-	minSCIMToken = 20  // characters: who guesses the token can sign users out
+	minSCIMToken = 20  // characters; anyone who guesses the token can sign users out
 	maxSCIMName  = 256 // bytes
 
 	reasonDisabled = "the account was disabled or deleted at the identity provider"
@@ -35,14 +35,14 @@ var (
 		"provisioning at the identity provider")
 )
 
-// scimUser is the SCIM resource User. Attributes that are not in it are ignored.
+// scimUser is the SCIM User resource. Attributes that are not listed here are ignored.
 type scimUser struct {
 	Schemas    []string        `json:"schemas"`
 	ID         string          `json:"id"`
 	UserName   string          `json:"userName"`
 	ExternalID string          `json:"externalId,omitempty"`
 	Emails     []scimEmail     `json:"emails,omitempty"`
-	Active     json.RawMessage `json:"active,omitempty"` // Entra ID writes "False"
+	Active     json.RawMessage `json:"active,omitempty"` // raw because Entra ID sends the string "False"
 	Meta       scimMeta        `json:"meta"`
 }
 
@@ -56,7 +56,7 @@ type scimMeta struct {
 	ResourceType string `json:"resourceType"`
 }
 
-// names are the names to search sessions for.
+// names returns the identifiers by which to look up the user's sessions.
 func (u *scimUser) names() []string {
 	names := []string{u.UserName, u.ExternalID}
 	for _, e := range u.Emails {
@@ -65,7 +65,7 @@ func (u *scimUser) names() []string {
 	return names
 }
 
-// identify checks the names of a user, and sets the id that encodes them.
+// identify validates the user's names and sets u.ID to their encoding.
 func (u *scimUser) identify() error {
 	names := []string{u.UserName, u.ExternalID}
 	if len(u.Emails) > 0 && !strings.EqualFold(u.Emails[0].Value, u.UserName) {
@@ -85,7 +85,7 @@ func (u *scimUser) identify() error {
 	return nil
 }
 
-// scimUserOf decodes the id of a user.
+// scimUserOf decodes a user from a SCIM user ID.
 func scimUserOf(id string) (*scimUser, error) {
 	plain, err := base64.RawURLEncoding.DecodeString(id)
 	names := strings.Split(string(plain), "\n")
@@ -102,7 +102,7 @@ func scimUserOf(id string) (*scimUser, error) {
 	return u, nil
 }
 
-// scim answers a SCIM request if it has the provider's token.
+// scim authenticates and serves a SCIM request.
 func (rs *Reports) scim(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
 	status, body, err := http.StatusOK, any(nil), rs.authenticateSCIM(provider, r.Header.Get("Authorization"))
@@ -113,6 +113,7 @@ func (rs *Reports) scim(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		status, body, err = rs.answerSCIM(r, provider)
 	}
+
 	switch {
 	case fault.Is(err, fault.NotFound):
 		status = http.StatusNotFound
@@ -122,6 +123,7 @@ func (rs *Reports) scim(w http.ResponseWriter, r *http.Request) {
 			status = outcome
 		}
 	}
+
 	if err != nil {
 		body = map[string]any{"schemas": []string{scimMessage + "Error"}, "status": strconv.Itoa(status),
 			"detail": err.Error()}
@@ -129,6 +131,7 @@ func (rs *Reports) scim(w http.ResponseWriter, r *http.Request) {
 			w.Header().Set("Retry-After", RetryAfter)
 		}
 	}
+
 	w.Header().Set("Content-Type", "application/scim+json")
 	w.WriteHeader(status)
 	if body != nil {
@@ -136,7 +139,7 @@ func (rs *Reports) scim(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// authenticateSCIM verifies the token that an administrator has entered at the provider.
+// authenticateSCIM verifies the bearer token that an administrator configured at the provider.
 func (rs *Reports) authenticateSCIM(provider, authorization string) error {
 	view := rs.Views.Load()
 	if view == nil {
@@ -147,6 +150,7 @@ func (rs *Reports) authenticateSCIM(provider, authorization string) error {
 		return fault.New(fault.NotFound, "identity provider %s has no scim_token in the mesh's configuration",
 			provider)
 	}
+
 	want, err := rs.Client.OpenSecret(view, spec.SCIMToken)
 	if err != nil {
 		return err
@@ -155,6 +159,7 @@ func (rs *Reports) authenticateSCIM(provider, authorization string) error {
 		return fault.New(fault.Unavailable, "secret %s is too short for a token: expected at least %d characters",
 			spec.SCIMToken.Secret, minSCIMToken)
 	}
+
 	scheme, got, _ := strings.Cut(authorization, " ")
 	a, b := sha256.Sum256([]byte(strings.TrimSpace(got))), sha256.Sum256([]byte(want))
 	if !strings.EqualFold(scheme, "Bearer") || subtle.ConstantTimeCompare(a[:], b[:]) != 1 {
@@ -182,16 +187,18 @@ func (rs *Reports) answerSCIM(r *http.Request, provider string) (status int, bod
 		}
 		return rs.showSCIMUser(r.Context(), http.StatusCreated, provider, u, active, err)
 	}
+
 	u, err := scimUserOf(id)
 	if err != nil {
 		return 0, nil, err
 	}
+
 	switch r.Method {
 	case http.MethodGet:
 		return rs.showSCIMUser(r.Context(), http.StatusOK, provider, u, true, nil)
 	case http.MethodPut:
 		now, active, err := parseSCIMUser(r.Body)
-		if err == nil && !active { // the request may change the names, too
+		if err == nil && !active { // the request may also change the names
 			err = rs.disable(r.Context(), provider, now)
 		}
 		return rs.showSCIMUser(r.Context(), http.StatusOK, provider, u, active, err)
@@ -204,8 +211,8 @@ func (rs *Reports) answerSCIM(r *http.Request, provider string) (status int, bod
 	return 0, nil, errNoSCIM
 }
 
-// showSCIMUser answers with a user, unless there is an error. If the user is not active, their sessions end
-// first.
+// showSCIMUser returns the response for a user, or err if it is non-nil. If the user is inactive, it first
+// ends their sessions.
 func (rs *Reports) showSCIMUser(
 	ctx context.Context, status int, provider string, u *scimUser, active bool, err error,
 ) (int, any, error) {
@@ -237,8 +244,8 @@ func (rs *Reports) disable(ctx context.Context, provider string, u *scimUser) er
 var scimFilter = lazy.MustCompile(
 	`(?is)^\s*(?:id|userName|externalId|emails(?:\[type eq "work"\])?(?:\.value)?)\s+eq\s+(".*")\s*$`)
 
-// parseSCIMFilter returns the name that a filter looks for. RFC 7644 §3.4.2.2 has more filters, but providers
-// send only those that compare one name.
+// parseSCIMFilter returns the name that a filter searches for. RFC 7644 §3.4.2.2 defines more filters, but
+// providers send only equality filters on a single name.
 func parseSCIMFilter(filter string) (string, error) {
 	var name string
 	parts := scimFilter.FindStringSubmatch(filter)
@@ -248,8 +255,8 @@ func parseSCIMFilter(filter string) (string, error) {
 	return name, nil
 }
 
-// findSCIMUser searches the users who are signed in. Without a filter it finds nobody: the token must not be
-// enough to list all users.
+// findSCIMUser searches the users who are signed in. It returns no results without a filter, because the
+// token must not allow listing all users.
 func (rs *Reports) findSCIMUser(ctx context.Context, provider, filter string) ([]any, error) {
 	if filter == "" {
 		return nil, nil
@@ -258,10 +265,12 @@ func (rs *Reports) findSCIMUser(ctx context.Context, provider, filter string) ([
 	if err != nil {
 		return nil, err
 	}
+
 	subjects, err := rs.SignIns.Users(ctx, provider, name)
 	if err != nil || len(subjects) == 0 {
 		return nil, err
 	}
+
 	u := &scimUser{UserName: name}
 	if len(subjects) == 1 {
 		u.ExternalID = strings.TrimPrefix(subjects[0], provider+"/")
@@ -290,7 +299,8 @@ func parseSCIMUser(body io.Reader) (u *scimUser, active bool, err error) {
 	return u, active, err
 }
 
-// parseActive reads a boolean as providers write it. Without a value, the user is active.
+// parseActive parses the active attribute, which providers send as a boolean or a string. A missing value
+// means active.
 func parseActive(value json.RawMessage) (bool, error) {
 	switch strings.ToLower(strings.Trim(string(value), `"`)) {
 	case "true", "null", "":
@@ -302,7 +312,7 @@ func parseActive(value json.RawMessage) (bool, error) {
 }
 
 // parseSCIMPatch reports whether a user is active after a PATCH (RFC 7644 §3.5.2). Other changes are ignored.
-// Okta names the attribute in the value, and Entra ID in the path.
+// Okta puts the attribute name in the value, and Entra ID puts it in the path.
 func parseSCIMPatch(body io.Reader) (active bool, err error) {
 	var patch struct {
 		Operations []struct {
@@ -314,6 +324,7 @@ func parseSCIMPatch(body io.Reader) (active bool, err error) {
 	if err := json.NewDecoder(body).Decode(&patch); err != nil || len(patch.Operations) == 0 {
 		return false, fault.New(fault.Invalid, "Operations: a list of operations is required")
 	}
+
 	active = true
 	for _, o := range patch.Operations {
 		values := map[string]json.RawMessage{o.Path: o.Value}
@@ -322,6 +333,7 @@ func parseSCIMPatch(body io.Reader) (active bool, err error) {
 				return false, fault.New(fault.Invalid, "value: without a path, it must be an object")
 			}
 		}
+
 		for name, value := range values {
 			if !strings.EqualFold(strings.TrimPrefix(name, scimSchema+"User:"), "active") {
 				continue

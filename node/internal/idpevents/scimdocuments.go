@@ -1,6 +1,7 @@
 package idpevents
 
-// scimDocuments describe the SCIM service to providers (RFC 7643 §5 to §7). The map is never written.
+// scimDocuments holds the documents that describe the SCIM service to providers (RFC 7643 §5 to §7). The map
+// is read-only.
 var scimDocuments = map[string]string{
 	"ServiceProviderConfig": `{
 		"schemas": ["urn:ietf:params:scim:schemas:core:2.0:ServiceProviderConfig"],

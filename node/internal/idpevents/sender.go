@@ -9,16 +9,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// sender is a provider as a sender of reports.
+// sender is an identity provider that sends reports.
 type sender struct {
 	*idpclient.Provider
-	signals *signals // nil: it transmits no shared signals
+	signals *signals // nil if the provider does not transmit shared signals
 }
 
-// senders has the transmitter of each provider, until it is discovered again.
+// senders caches the sender for each provider until discovery runs again for that provider.
 type senders struct {
 	mu sync.Mutex
-	of map[string]*sender // by name; guarded by mu
+	of map[string]*sender // keyed by provider name; guarded by mu
 }
 
 func (rs *Reports) sender(spec *resource.IdentityProvider, p *idpclient.Provider) *sender {
@@ -28,7 +28,7 @@ func (rs *Reports) sender(spec *resource.IdentityProvider, p *idpclient.Provider
 		return s
 	}
 	s := &sender{Provider: p, signals: newSignals(spec, p.HTTP, rs.Now)}
-	if s.signals != nil { // the CA is valid
+	if s.signals != nil { // the CA has already been validated
 		s.signals.client, _ = fetch.NewClient(cmp.Or(spec.OIDC.CA, spec.SAML.CA), rs.Client.Patience()+pollFor)
 	}
 	if rs.senders.of == nil {

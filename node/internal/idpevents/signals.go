@@ -24,8 +24,8 @@ import (
 
 const kindSignal = "shared_signal"
 
-// signalled has the events that end sessions, and the reason for each (CAEP 1.0 §3, RISC 1.0 §2). Other
-// events, such as the verification of a stream, are ignored.
+// signalled maps the event types that end sessions to the reason for each (CAEP 1.0 §3, RISC 1.0 §2). Other
+// events, such as stream verification, are ignored.
 var signalled = map[string]string{
 	"https://schemas.openid.net/secevent/caep/event-type/session-revoked":       "session revoked",
 	"https://schemas.openid.net/secevent/caep/event-type/credential-change":     "credential changed",
@@ -33,9 +33,9 @@ var signalled = map[string]string{
 	"https://schemas.openid.net/secevent/risc/event-type/account-purged":        "account deleted",
 	"https://schemas.openid.net/secevent/risc/event-type/sessions-revoked":      "sessions revoked",
 	"https://schemas.openid.net/secevent/risc/event-type/credential-compromise": "credential compromised",
-} // never written
+} // read-only
 
-// These errors refuse an event. errorCode returns their codes of RFC 8935 §2.4.
+// These errors reject an event. errorCode maps them to the codes in RFC 8935 §2.4.
 var (
 	errIssuer   = fault.New(fault.Unauthenticated, "the token is from another issuer")
 	errAudience = fault.New(fault.Unauthenticated, "the token is for another audience")
@@ -56,17 +56,18 @@ func errorCode(err error) string {
 	return "invalid_request"
 }
 
-// signals is a provider as a transmitter of shared signals.
+// signals holds the state for a provider's Shared Signals transmitter.
 type signals struct {
 	resource.SharedSignals
 	configuration string   // URL of the transmitter's metadata
-	issuers       []string // what it may call itself
+	issuers       []string // accepted values of the issuer claim
 	keys          *jwks.Cache
-	client        *http.Client                 // waits for long polls
-	access        atomic.Pointer[oauth2.Token] // for polling, from TokenURL; nil: none
+	client        *http.Client                 // has a timeout that allows for long polls
+	access        atomic.Pointer[oauth2.Token] // cached polling token from TokenURL, or nil
 }
 
-// newSignals returns nil for a provider without shared_signals. client fetches the keys.
+// newSignals returns the transmitter state for p, or nil if p has no shared_signals. client is used to fetch
+// the keys.
 func newSignals(p *resource.IdentityProvider, client *http.Client, now func() time.Time) *signals {
 	if p.SharedSignals == (resource.SharedSignals{}) {
 		return nil
@@ -74,7 +75,7 @@ func newSignals(p *resource.IdentityProvider, client *http.Client, now func() ti
 	const wellKnown = "/.well-known/ssf-configuration"
 	s := &signals{SharedSignals: p.SharedSignals, client: client}
 	s.Issuer = cmp.Or(s.Issuer, p.OIDC.Issuer, p.Special().Issuer)
-	// The issuer of authentik is the address of its metadata (ssf/views/configuration.py in its source).
+	// authentik uses its metadata URL as its issuer (see ssf/views/configuration.py in its source).
 	at := *fetch.HTTPS(s.Issuer)
 	at.Path = wellKnown + strings.TrimPrefix(strings.TrimSuffix(at.Path, "/"), wellKnown) // SSF 1.0 §7.2
 	s.configuration, s.issuers = at.String(), []string{s.Issuer, at.String()}
@@ -82,7 +83,7 @@ func newSignals(p *resource.IdentityProvider, client *http.Client, now func() ti
 	return s
 }
 
-// takeSignal handles an event that a transmitter sends (RFC 8935).
+// receiveSignal handles an event that a transmitter pushes (RFC 8935).
 func (rs *Reports) takeSignal(w http.ResponseWriter, r *http.Request) {
 	provider := r.PathValue("provider")
 	p, err := rs.transmitter(r.Context(), provider)
@@ -90,14 +91,17 @@ func (rs *Reports) takeSignal(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		token, err = rs.Client.OpenSecret(rs.Views.Load(), p.signals.Token)
 	}
+
 	sent := strings.TrimPrefix(r.Header.Get("Authorization"), "Bearer ")
 	if err == nil && token != "" && subtle.ConstantTimeCompare([]byte(sent), []byte(token)) != 1 {
 		err = errSender
 	}
+
 	if err == nil {
-		body, _ := io.ReadAll(r.Body) // no error: it is in memory
+		body, _ := io.ReadAll(r.Body) // cannot fail, because the body is in memory
 		err = rs.signal(r.Context(), p, string(body))
 	}
+
 	status := rs.outcome(r.Context(), provider, kindSignal, err)
 	if err != nil {
 		writeError(w, status, map[string]string{"err": errorCode(err), "description": err.Error()})
@@ -114,7 +118,7 @@ func (rs *Reports) transmitter(ctx context.Context, provider string) (*sender, e
 	return p, err
 }
 
-// signal verifies an event, and ends the sessions of the user or session that it names.
+// signal verifies an event and ends the sessions that it identifies.
 func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	t, err := readReport(ctx, p.signals.keys, raw, rs.Now())
 	switch {
@@ -125,18 +129,22 @@ func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	case !slices.Contains(t.audience, p.signals.Audience):
 		return errAudience
 	}
-	// After the longest session, an event can end none that it is about. It may be a copy: a new leader does not
-	// know which events the former one has handled.
+
+	// Ignore events older than the maximum session lifetime, since the sessions they refer to have expired.
+	// Such an event may be a duplicate, because a new leader does not know which events its predecessor
+	// handled.
 	var named subjects
 	var reason string
 	if rs.Now().Sub(t.issued) <= keyring.MaxSession {
 		named, reason = p.concerned(t)
 	}
+
 	if len(named.who)+len(named.names) == 0 {
 		rs.Logger.InfoContext(ctx, "an identity provider transmitted an event that ends no session", "provider",
 			p.Name, "events", string(t.claims["events"][:min(len(t.claims["events"]), 300)]))
 		return nil
 	}
+
 	return rs.once(p.Name, t, func() error {
 		users, err := rs.usersToEnd(ctx, p.Name, named.names)
 		if err != nil {
@@ -149,8 +157,8 @@ func (rs *Reports) signal(ctx context.Context, p *sender, raw string) error {
 	})
 }
 
-// endAll ends the sessions of all, even if that fails for some. An error that makes the transmitter repeat
-// the event goes before one that does not.
+// endAll ends the sessions of every entry in all, continuing after failures. A retryable error takes
+// precedence over a permanent one, so that the transmitter resends the event.
 func (rs *Reports) endAll(ctx context.Context, provider string, all []signins.Who, reason string) error {
 	var err error
 	for _, who := range all {

@@ -13,11 +13,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// subjects are the users and sessions that an event names.
+// subjects holds the users and sessions that an event identifies.
 type subjects struct {
 	who []signins.Who
-	// Identifiers for which the mesh has no field. Each counts if it is the subject or the address of a user
-	// who is signed in.
+	// names holds identifiers that signins.Who has no field for. Each is matched against the subjects and email
+	// addresses of signed-in users.
 	names []string
 }
 
@@ -27,28 +27,28 @@ func (s *subjects) add(who signins.Who) {
 	}
 }
 
-// concerned returns whose sessions the events of a token end, and why.
+// affectedSubjects returns the users and sessions that a token's events sign out, and the reason.
 func (p *sender) concerned(t *report) (named subjects, reason string) {
 	for _, event := range slices.Sorted(maps.Keys(t.events)) {
 		about := t.events[event]
-		// If a credential was added, sessions that began with another one are still valid.
+		// Adding a credential does not invalidate sessions that were started with another one.
 		if signalled[event] == "" || about.Text("change_type") == "create" {
 			continue
 		}
 		reason = cmp.Or(reason, signalled[event])
 		subject := t.claims["sub_id"]
 		if subject == nil {
-			subject = about["subject"] // before SSF 1.0
+			subject = about["subject"] // the location used before SSF 1.0
 		}
 		p.subject(&named, subject, strings.HasSuffix(event, "session-revoked"))
 	}
 	return named, reason
 }
 
-// subject decodes a subject of SSF 1.0 §3. If it names a user and one of their devices or sessions, all
-// sessions of the user end, because the mesh may not know the device or session.
+// subject decodes a subject (SSF 1.0 §3). If it identifies both a user and one of their devices or sessions,
+// all of the user's sessions end, because the mesh may not know that device or session.
 func (p *sender) subject(named *subjects, raw json.RawMessage, session bool) {
-	id, _ := idpclient.ParseClaims(raw) // without claims, it names nobody
+	id, _ := idpclient.ParseClaims(raw) // on error, the subject matches no one
 	// Before SSF 1.0, a complex subject had no format.
 	if format := id.Text("format"); format != "complex" && format != "" {
 		p.aliases(named, raw, session)
@@ -61,12 +61,12 @@ func (p *sender) subject(named *subjects, raw json.RawMessage, session bool) {
 	}
 }
 
-// aliases decodes a subject identifier, which may be a list of others (RFC 9493 §3.2.8).
+// aliases decodes a subject identifier, which may be a list of aliases (RFC 9493 §3.2.8).
 func (p *sender) aliases(named *subjects, raw json.RawMessage, session bool) {
 	all := []json.RawMessage{raw}
 	if id, _ := idpclient.ParseClaims(raw); id.Text("format") == "aliases" {
 		all = nil
-		_ = json.Unmarshal(id["identifiers"], &all) // then it names nobody
+		_ = json.Unmarshal(id["identifiers"], &all) // on error, the subject matches no one
 	}
 	for _, one := range all {
 		if id, err := idpclient.ParseClaims(one); err == nil {
@@ -75,7 +75,8 @@ func (p *sender) aliases(named *subjects, raw json.RawMessage, session bool) {
 	}
 }
 
-// identifier decodes the other formats of RFC 9493 §3.2. With session, an opaque one is the id of a session.
+// identifier decodes the formats in RFC 9493 §3.2 other than aliases. If session is true, an opaque
+// identifier is a session ID.
 func (p *sender) identifier(named *subjects, id idpclient.Claims, session bool) {
 	switch id.Text("format") {
 	case "iss_sub":

@@ -17,8 +17,8 @@ import (
 
 const servicePrefix = "Service/"
 
-// editorsOf returns the sorted entries that can edit each zone. A group of Services is replaced by its
-// members, such as Service/shop-ci, so that a change to a Service's groups shows.
+// editorsOf returns the sorted editor entries for each zone. A group of Services is expanded to its members,
+// such as Service/shop-ci, so that a change to a Service's groups is detected.
 func editorsOf(config *resource.Configuration) map[string]resource.RoleEntries {
 	zones := map[string]resource.RoleEntries{}
 	if len(config.DelegatedZones) == 0 || config.Settings == nil || !config.Settings.Console.CommandLine {
@@ -49,7 +49,7 @@ func editorsOf(config *resource.Configuration) map[string]resource.RoleEntries {
 	return zones
 }
 
-// zoneEditors finds who gains or loses each zone.
+// zoneEditors reports who gains or loses the editor role for each zone.
 func (c Change) zoneEditors() (findings finding.List) {
 	before, after := editorsOf(c.Before), editorsOf(c.After)
 	for _, zone := range keysOf(before, after) {
@@ -66,7 +66,7 @@ func (c Change) zoneEditors() (findings finding.List) {
 	return findings
 }
 
-// onlyIn describes the entries that only the first list has, and the known users whom only that list matches.
+// onlyIn describes the entries that are in with but not in without, and the known users who match only with.
 // The text is empty if there are no such entries.
 func (c Change) onlyIn(with, without resource.RoleEntries) (text string, objects []string) {
 	entries := slices.DeleteFunc(slices.Clone(with), func(e string) bool { return slices.Contains(without, e) })

@@ -1,8 +1,9 @@
-// Package impact finds the consequences of a configuration change that no comparison of policies shows: who
-// gains or loses an administrative role, which keys and nodes lose routes, and which credentials get stored.
+// Package impact finds the consequences of a configuration change that comparing policies does not reveal:
+// who gains or loses an administrative role, which keys and nodes lose routes, and which credentials would be
+// stored.
 //
-// Every check is silent if nothing changes, and none does I/O. The findings name users, keys and nodes, so
-// they are only for callers who may list those.
+// The checks report nothing if nothing changes, and perform no I/O. Findings name users, keys and nodes, so
+// they must be shown only to callers who may list those objects.
 package impact
 
 import (
@@ -19,10 +20,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Limits of one finding.
+// Size limits for one finding.
 const (
-	namesShown = 10  // for each list in its text
-	maxObjects = 100 // beyond that, it is marked as incomplete
+	namesShown = 10  // names shown per list in the text
+	maxObjects = 100 // a finding with more objects is marked incomplete
 )
 
 // Change is a proposed configuration, and the state of the mesh that it would apply to.
@@ -33,7 +34,7 @@ type Change struct {
 
 	Users   []identity.Identity     // as of their last sign-in
 	Caller  string                  // the caller's subject; empty for a stored profile
-	Session *iapmeshv1.AdminSession // the caller's; nil unless it is from "iapmesh admin login"
+	Session *iapmeshv1.AdminSession // the caller's session; nil unless created by "iapmesh admin login"
 }
 
 // LiteralCredentials finds credentials in the request_headers of new and updated routes.
@@ -46,8 +47,8 @@ func (c Change) LiteralCredentials() (out finding.List) {
 	return out
 }
 
-// PrivateKeys finds private keys in new and updated resources. Package resource refuses most of them, but has
-// always accepted a key under a dotted name or later in a list.
+// PrivateKeys finds private keys in new and updated resources. Package resource rejects most private keys,
+// but has always accepted one under a dotted name or after the first item of a list.
 func (c Change) PrivateKeys() (out finding.List) {
 	for _, d := range c.After.Documents() {
 		if d.Hash != c.Before.Document(d.Ref()).Hash && privatekeys.In(d.JSON) {

@@ -52,7 +52,7 @@ func (c Change) StrandedKeys() (out finding.List) {
 	return out
 }
 
-// holder is a key or a node.
+// holder is a key or node that is affected by a change.
 type holder struct{ name, object string }
 
 func describe(holders []holder) (text string, objects []string) {
@@ -65,7 +65,8 @@ func describe(holders []holder) (text string, objects []string) {
 	return phrase.Some(names, namesShown), objects
 }
 
-// holders returns the keys of deleted Services, and the other keys and the proxies that have a selector.
+// holders returns the keys of deleted Services, grouped by Service, and the remaining keys and proxies that
+// have a route selector, grouped by selector.
 func (c Change) holders() (byService, bySelector map[string][]holder) {
 	byService, bySelector = map[string][]holder{}, map[string][]holder{}
 	hasNodes := map[string]bool{}
@@ -103,7 +104,7 @@ func (c Change) isUsable(k *keyring.Key) bool {
 	return false
 }
 
-// move says which route gets requests that another route got before. to is nil for a plain deletion.
+// move records that requests for one route now go to another. to is nil if the route is simply deleted.
 type move struct{ from, to *resource.Route }
 
 func (m move) String() string {
@@ -116,8 +117,8 @@ func (m move) String() string {
 	return "the requests that move from " + m.from.Name + " to " + m.to.Name
 }
 
-// moves follows the edited routes by name and by address, because a rename is a deletion and a creation. The
-// result is sorted by the old route's name.
+// moves matches old and new versions of the edited routes by name and by address, because a rename appears as
+// a deletion plus a creation. The result is sorted by the old route's name.
 func (c Change) moves() []move {
 	found, replaced := map[move]bool{}, map[*resource.Route]bool{}
 	for _, r := range slices.Concat(c.Before.Routes, c.After.Routes) {

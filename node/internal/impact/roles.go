@@ -17,10 +17,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// roleTable is who has which role in one configuration.
+// roleTable holds the role assignments of one configuration.
 type roleTable struct {
-	people      map[string]keyring.AdminRole // by the entry of a group or an email address
-	services    map[string]keyring.AdminRole // by name
+	people      map[string]keyring.AdminRole // keyed by group or email entry
+	services    map[string]keyring.AdminRole // keyed by Service name
 	commandLine bool
 }
 
@@ -52,14 +52,14 @@ func tableOf(config *resource.Configuration) roleTable {
 	return t
 }
 
-// RolesDiffer reports whether two configurations assign different roles, or only one allows the CLI login.
+// RolesDiffer reports whether two configurations assign different roles or differ in allowing CLI login.
 func RolesDiffer(before, after *resource.Configuration) bool {
 	a, b := tableOf(before), tableOf(after)
 	return a.commandLine != b.commandLine || !maps.Equal(a.people, b.people) ||
 		!maps.Equal(a.services, b.services) || !maps.EqualFunc(editorsOf(before), editorsOf(after), slices.Equal)
 }
 
-// transition is somebody's role before and after the change. Either may be empty.
+// transition is a role before and after the change. Either may be empty.
 type transition struct{ from, to keyring.AdminRole }
 
 // roleEvent is the gain or the loss of one role.
@@ -68,7 +68,7 @@ type roleEvent struct {
 	gained bool
 }
 
-// event returns the highest role that is gained or lost, or zero if the role stays.
+// event returns the highest role that is gained or lost, or the zero value if the role is unchanged.
 func (t transition) event() roleEvent {
 	switch {
 	case t.from == t.to:
@@ -81,7 +81,7 @@ func (t transition) event() roleEvent {
 
 func (t transition) isLoss() bool { return t.from != "" && (t.to == "" || !t.to.Includes(t.from)) }
 
-// label adds the role that remains after a demotion to a name.
+// label returns name, annotated with the remaining role if the transition is a demotion.
 func (t transition) label(name string) string {
 	if t.isLoss() && t.to != "" {
 		return name + " (demoted to " + string(t.to) + ")"
@@ -105,7 +105,7 @@ type roleReview struct {
 
 // AdminRoles finds who gains or loses an administrative role or a zone. Lockouts come first.
 func (c Change) AdminRoles() finding.List {
-	// The first Settings of a mesh that nobody has signed in to hold no surprise.
+	// Skip the first Settings of a mesh that has no users yet, since they cannot surprise anyone.
 	if c.Before.Digest == c.After.Digest || c.Before.Settings == nil && len(c.Users) == 0 {
 		return nil
 	}
@@ -147,8 +147,8 @@ func (r *roleReview) transitionOf(who *identity.Identity) transition {
 // hasUnknownGroups reports whether a user may be in more groups than the mesh has stored.
 func hasUnknownGroups(who identity.Identity) bool { return who.GroupsUnknown || who.GroupsAmong != "" }
 
-// caller returns the caller as a new sign-in would see them, and as their current session does. A session
-// keeps only the groups that had a role when it began.
+// caller returns the caller's identity after a new sign-in and in their current session. A session keeps only
+// the groups that had a role when it was created.
 func (r *roleReview) caller() (user, session identity.Identity) {
 	at := slices.IndexFunc(r.Users, func(u identity.Identity) bool { return u.Subject == r.Caller })
 	if at >= 0 {
@@ -197,7 +197,8 @@ func (r *roleReview) checkCaller() {
 		diag.User.Ref(user.Subject), sideeffect.LockedRole.Ref(string(now.from)))
 }
 
-// checkLastOwner counts only people, because a Service can do no more than its job's script.
+// checkLastOwner reports a change that removes the last owner. It counts only people, because a Service can
+// do only what its job's script does.
 func (r *roleReview) checkLastOwner() {
 	hadKnownOwner := false
 	for i := range r.Users {
@@ -221,7 +222,7 @@ func (r *roleReview) checkLastOwner() {
 	}
 }
 
-// listPeople reports the entries that gain or lose each role, with the known users whom that affects.
+// listPeople reports the entries that gain or lose each role, along with the known users who are affected.
 func (r *roleReview) listPeople() {
 	entries, users, objects := map[roleEvent][]string{}, map[roleEvent][]string{}, map[roleEvent][]string{}
 	for _, entry := range keysOf(r.before.people, r.after.people) {
@@ -250,7 +251,7 @@ func (r *roleReview) listPeople() {
 	}
 }
 
-// affects completes a finding with the known users whose role changes.
+// affects returns the suffix for a finding that lists the known users whose role changes.
 func (c Change) affects(users []string) (text string) {
 	if len(users) > 0 {
 		slices.Sort(users)

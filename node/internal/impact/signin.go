@@ -17,7 +17,8 @@ import (
 
 const remedy = ". Make sure that you have an owner's stored profile"
 
-// samlEntityID tells another provider's metadata from a routine certificate rotation.
+// samlEntityID matches the entity ID in SAML metadata, which distinguishes a change of provider from a
+// routine certificate rotation.
 var samlEntityID = lazy.MustCompile(`entityID=["'][^"']*`)
 
 func (r *roleReview) addAbout(about resource.Ref, text string, objects ...string) {
@@ -35,7 +36,7 @@ func (r *roleReview) causeFor(service string) resource.Ref {
 
 // checkOwnerSignIn finds the changes after which people keep the owner role, but may be unable to use it.
 func (r *roleReview) checkOwnerSignIn() {
-	owners := map[string][]string{} // entries, by provider
+	owners := map[string][]string{} // owner entries, keyed by provider
 	for _, entry := range slices.Sorted(maps.Keys(r.after.people)) {
 		if r.after.people[entry] == keyring.Owner {
 			provider, _, _ := strings.Cut(strings.TrimPrefix(entry, resource.ConsoleEmailPrefix), "/")
@@ -110,7 +111,7 @@ func asksFor(p *resource.IdentityProvider, scopes []string) bool {
 	return slices.Contains(scopes, "email")
 }
 
-// checkTokenRules finds the Services that keep a role, but admit other jobs.
+// checkTokenRules finds the Services that keep a role but accept a different set of jobs.
 func (r *roleReview) checkTokenRules() {
 	for _, name := range slices.Sorted(maps.Keys(r.after.services)) {
 		if r.before.services[name] != "" && !maps.Equal(jobsOf(r.Before, name), jobsOf(r.After, name)) {

@@ -13,22 +13,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 )
 
-// answers passes the database's messages to the user.
+// answers relays the database's messages to the user.
 type answers struct {
 	in     reader
-	ahead  readAhead // below in, and below TLS
+	ahead  readAhead // the buffered connection underneath TLS
 	out    *bufio.Writer
 	queue  *queue
-	broken bool  // the user has only a part of a message
-	unread int64 // bytes of the current message
+	broken bool  // the user has received only part of a message
+	unread int64 // bytes left in the current message
 
-	stopped  atomic.Bool // see stop
-	relaying bool        // the login is over
+	stopped  atomic.Bool // set by stop
+	relaying bool        // the login has completed
 	notice   atomic.Pointer[[]byte]
 }
 
-// notify has run send a NoticeResponse, unless the user is in the middle of a long message. An expired read
-// deadline wakes run up, so that other messages need no lock.
+// notify asks run to send a NoticeResponse. The notice is dropped if the user has received only part of a
+// long message. notify wakes run by expiring the read deadline, so that relaying other messages needs no
+// lock.
 func (a *answers) notify(notice []byte) {
 	a.notice.Store(&notice)
 	_ = a.ahead.SetReadDeadline(time.Now()) // it fails only if the connection is closed
@@ -40,8 +41,8 @@ func (a *answers) stop() {
 	_ = a.ahead.SetReadDeadline(time.Now()) // it fails only if the connection is closed
 }
 
-// serverReader reads the database's messages. After the login, it sends the notices of notify, and marks its
-// errors for gateway.IsDisconnect.
+// serverReader reads the database's messages. After the login, it also sends the notices queued by notify,
+// and marks read errors for gateway.IsDisconnect.
 type serverReader struct {
 	from    io.Reader
 	answers *answers
@@ -65,7 +66,7 @@ func (r serverReader) Read(p []byte) (int, error) {
 		_ = a.ahead.SetReadDeadline(time.Time{})
 		notice := a.notice.Swap(nil)
 		if notice != nil && !a.broken {
-			_, _ = a.out.Write(*notice) // Flush returns its error
+			_, _ = a.out.Write(*notice) // Flush reports any write error
 		}
 		if err := a.out.Flush(); err != nil || n > 0 {
 			return n, err
@@ -73,7 +74,8 @@ func (r serverReader) Read(p []byte) (int, error) {
 	}
 }
 
-// readAhead lets us see that more has arrived. TLS returns one short record at a time.
+// readAhead buffers a connection so that we can tell whether more data has arrived. Reading through TLS would
+// not show this, because it returns one short record at a time.
 type readAhead struct {
 	net.Conn
 	buffer *bufio.Reader
@@ -81,9 +83,9 @@ type readAhead struct {
 
 func (c readAhead) Read(p []byte) (int, error) { return c.buffer.Read(p) }
 
-// idle sends what has been read, unless more is there already: small writes make a dump slow.
+// idle flushes the output unless more input is already buffered, because small writes slow down dumps.
 func (a *answers) idle() error {
-	const surelyData = 4 << 10 // less could be messages of TLS itself
+	const surelyData = 4 << 10 // smaller amounts could be TLS control messages
 	if a.out.Buffered() == 0 || a.ahead.buffer.Buffered() >= surelyData {
 		return nil
 	}
@@ -91,13 +93,14 @@ func (a *answers) idle() error {
 }
 
 func (a *answers) run() error {
-	var rows int64 // since the last other answer
+	var rows int64 // rows since the last non-row response
 	for {
 		kind, size, err := a.in.next()
 		if err != nil {
 			return err
 		}
-		// Most messages are passed on only when they are complete, so that an error of ours can follow them.
+		// Buffer the complete message if it fits, so that the user never gets a partial message and we can still
+		// send our own error afterward.
 		begin, err := a.in.Peek(int(min(size, bufferSize)))
 		if err != nil {
 			return err
@@ -113,9 +116,9 @@ func (a *answers) run() error {
 		switch kind {
 		case 'D': // DataRow
 			rows++
-		case 'A': // NotificationResponse: a listener is in use, although it sends nothing
+		case 'A': // NotificationResponse: a LISTEN client is active even if it sends nothing
 			a.queue.idleTimer.Touch()
-		case 'd', 'c', 'N', 'S': // of COPY; notices and settings come at any time
+		case 'd', 'c', 'N', 'S': // COPY data, and notices and settings, which can arrive at any time
 		default:
 			if err := a.queue.answer(kind, begin[pgwire.HeaderSize:], rows); err != nil {
 				return err
@@ -131,8 +134,8 @@ func (a *answers) run() error {
 	}
 }
 
-// discard continues after run has returned, but passes nothing on to the user. It returns nil once the
-// pending requests have failed or completed, and can be called again after os.ErrDeadlineExceeded.
+// discard keeps reading responses after run has returned, without relaying them to the user. It returns nil
+// once the pending requests have failed or completed. It can be called again after os.ErrDeadlineExceeded.
 func (a *answers) discard(within time.Duration) error {
 	a.relaying = false
 	a.out.Reset(io.Discard)
@@ -155,7 +158,7 @@ func (a *answers) discard(within time.Duration) error {
 		switch kind {
 		case 'E': // queue.close records the statement as interrupted
 			return nil
-		case 'D', 'A', 'd', 'c', 'N', 'S': // as in run, they answer no request
+		case 'D', 'A', 'd', 'c', 'N', 'S': // as in run, these are not responses to a request
 		default:
 			if err := a.queue.answer(kind, begin[pgwire.HeaderSize:], 0); err != nil {
 				return err
@@ -165,7 +168,7 @@ func (a *answers) discard(within time.Duration) error {
 	return nil
 }
 
-// replaceError tells the user that their statement is cancelled, and not how it was made to fail.
+// replaceError replaces the error that the gateway provoked with a standard query cancellation error.
 func (a *answers) replaceError(size int64) error {
 	if err := a.in.copyTo(io.Discard, size); err != nil {
 		return err
@@ -178,5 +181,6 @@ func (a *answers) replaceError(size int64) error {
 	return err
 }
 
-// whole reports, after run, whether the user has got whole messages.
+// flushComplete flushes the output and reports whether the user has received only complete messages. It must
+// be called after run has returned.
 func (a *answers) whole() bool { return a.out.Flush() == nil && !a.broken }

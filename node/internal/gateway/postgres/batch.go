@@ -9,41 +9,43 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// batch is the last statement, while its event is held and nothing else has followed it. If the user runs it
-// again, that event counts it. A record for each row of an import would cost more than the row itself.
+// batch tracks the last statement while its event is still buffered and no other statement has followed. If
+// the user runs the statement again, the same event counts the repetition. A separate record for each row of
+// an import would cost more than the row itself.
 type batch struct {
-	statement *statement // nil: there is none
+	statement *statement // nil if there is no batch
 	event     map[string]string
-	parse     []byte // the message, if the event has its whole text
+	parse     []byte // the Parse message, if the event contains its full SQL
 }
 
-// continuesBatch reports whether a message can be a part of a batch.
+// continuesBatch reports whether a message of the given type can be part of a batch.
 func continuesBatch(kind byte) bool { return kind == 'P' || kind == 'B' || kind == 'D' || kind == 'E' }
 
-// repeatsParse reports whether a Parse prepares the unnamed statement of the batch again.
+// repeatsParse reports whether a Parse message prepares the batch's unnamed statement again.
 func (r *requests) repeatsParse(message []byte) bool {
 	return r.repeatsBind("", "") && bytes.Equal(message, r.batch.parse)
 }
 
-// repeatsBind reports whether a Bind runs the statement of the batch again.
+// repeatsBind reports whether a Bind message runs the batch's statement again.
 func (r *requests) repeatsBind(portal, name string) bool {
 	s := r.batch.statement
 	return s != nil && r.bound == nil && portal == "" && name == s.name
 }
 
-// repeat counts another Bind of the batch.
+// repeat counts one more execution of the batch's statement and returns the statement.
 func (b *batch) repeat() *statement {
 	b.statement.repeats++
 	b.event["times"] = strconv.Itoa(1 + b.statement.repeats)
 	return b.statement
 }
 
-// addParameters holds a piece of the parameters of a statement. Those of a batch share events.
+// addParameters buffers a chunk of a statement's parameters for recording. The executions in a batch share
+// parameter events.
 func (r *requests) addParameters(s *statement, piece []byte) {
-	last := &r.events[len(r.events)-1] // the statement has one
+	last := &r.events[len(r.events)-1] // the statement has at least one event
 	if last.Detail[audit.DetailEvent] == sqllog.Parameters && len(last.Content)+len(piece) <= audit.MaxContent {
 		last.Content = append(last.Content, piece...)
-		r.eventBytes += 2 * len(piece) // it grows by doubling
+		r.eventBytes += 2 * len(piece) // append may double the capacity
 		return
 	}
 	r.events = append(r.events, recording.Event{

@@ -10,17 +10,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
-// The database ignores a cancel request while it waits for a statement. So the request goes to the connection
-// that has its key, and what that still holds is replaced by messages that fail. The database then rolls back
-// as it would for a statement that it has cancelled itself.
+// The database ignores a cancel request while it is waiting for a statement. The gateway therefore routes the
+// request to the connection that owns the key, and replaces that connection's held messages with messages
+// that fail. The database then rolls back as if it had canceled the statement itself.
 
-// eventCancelRequest says only that a user has asked. The connection that is meant records the outcome.
+// eventCancelRequest records only that a user requested a cancellation. The target connection records the
+// outcome.
 const eventCancelRequest = "cancel_request"
 
-// MaxCancelKey is the size of the longest key of a cancel request: the process id, and a secret.
+// MaxCancelKey is the maximum size of a cancel key, which consists of a process ID and a secret.
 const MaxCancelKey = 4 + 256
 
-// processOf returns the details of an event with the database's process id. The rest of the key is a secret.
+// processOf returns event details with the process ID from a cancel key. The rest of the key is secret.
 func processOf(key []byte) map[string]string {
 	if len(key) < 4 {
 		return nil
@@ -28,14 +29,14 @@ func processOf(key []byte) map[string]string {
 	return map[string]string{"process": strconv.Itoa(int(binary.BigEndian.Uint32(key)))}
 }
 
-// Gateway has the open connections of one node.
+// Gateway serves PostgreSQL connections on one node and tracks the open ones for cancel requests.
 type Gateway struct {
-	// AskOthers passes a cancel request to Cancel of the other nodes that may have its connection, and reports
-	// whether one had. Nil: there are none.
+	// AskOthers forwards a cancel request to Cancel on the other nodes that might own the target connection,
+	// and reports whether one of them did. If nil, there are no other nodes.
 	AskOthers func(ctx context.Context, route string, key []byte) bool
 
-	open    sync.Map // *connection by cancelKey
-	poolers sync.Map // has the URLs of the upstreams that isPooler has recognized
+	open    sync.Map // maps cancelKey to *connection
+	poolers sync.Map // set of upstream URLs that isPooler has identified as poolers
 }
 
 type cancelKey struct{ route, key string }
@@ -46,8 +47,8 @@ func (g *Gateway) find(route string, key []byte) *connection {
 	return c
 }
 
-// Cancel serves a cancel request that another node has got and recorded. It reports whether this node has the
-// connection, and has passed the request on to the database.
+// Cancel handles a cancel request that another node has received and recorded. It reports whether this node
+// owns the target connection and forwarded the request to the database.
 func (g *Gateway) Cancel(route string, key []byte) bool {
 	c := g.find(route, key)
 	if c == nil {
@@ -57,10 +58,10 @@ func (g *Gateway) Cancel(route string, key []byte) bool {
 	return c.cancel(nil) == nil
 }
 
-// serveCancel serves a connection that is a CancelRequest.
+// serveCancel handles a connection whose first message is a CancelRequest.
 func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	target := c.gateway.find(c.Route.Name, key)
-	if target != nil { // before the record: the statement may be waiting for the same sync
+	if target != nil { // cancel before recording, since the statement may be waiting for the same fsync
 		defer target.cancelHeld()()
 	}
 	if err := c.recorder.Urgent(eventCancelRequest, processOf(key)); err != nil {
@@ -70,7 +71,7 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	switch ask := c.gateway.AskOthers; {
 	case target != nil && target.Server.RemoteAddr().String() == c.Server.RemoteAddr().String():
 		return target.cancel(c.Server)
-	case target != nil: // the upstream's name has several addresses
+	case target != nil: // the upstream's host name resolves to several addresses
 		return target.cancel(nil)
 	case ask != nil && ask(ctx, c.Route.Name, key):
 		return nil
@@ -82,9 +83,9 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	return c.sendCancel(ctx, c.Server, key)
 }
 
-// cancelHeld has all statements fail that have not left this node. The database gets no statement until the
-// returned function is called. Otherwise the user could read the error and send their next statement, before
-// the database has got the cancel request.
+// cancelHeld fails all statements that have not left this node yet, and pauses sending until resume is
+// called. Without the pause, the user could read the error and send the next statement before the database
+// has received the cancel request.
 func (c *connection) cancelHeld() (resume func()) {
 	resume = c.queue.pause()
 	c.requests.inbox.cancel()
@@ -107,27 +108,28 @@ func (c *connection) cancelRunning(conn net.Conn) error {
 	return c.sendCancel(ctx, conn, c.key)
 }
 
-// sendCancel sends a CancelRequest over a new connection. It returns when the database has closed that, and
-// so has acted.
+// sendCancel sends a CancelRequest over conn, which must be a new connection. It returns when the database
+// closes conn, which means that the request has been processed.
 func (c *connection) sendCancel(ctx context.Context, conn net.Conn, key []byte) error {
 	conn, err := secure(ctx, conn, c.TLS)
 	if err == nil {
 		_, err = conn.Write(pgwire.First(pgwire.CancelRequest, key))
 	}
 	if err == nil {
-		_, _ = conn.Read(make([]byte, 1)) // there is no answer
+		_, _ = conn.Read(make([]byte, 1)) // no response is sent, so wait for the close
 	}
 	return err
 }
 
 const (
-	cancelledText = "canceling statement due to user request" // as PostgreSQL says it
+	cancelledText = "canceling statement due to user request" // PostgreSQL's own wording
 	failingSQL    = "iapmesh has cancelled a statement for its user\x00"
-	// failingName is needed because a Parse without a name would drop the unnamed statement of the user.
+	// failingName names the failing statement, because an unnamed Parse would drop the user's unnamed
+	// statement.
 	failingName = "cancelled by iapmesh"
 )
 
-// replaceHeld replaces the messages that are held by ones that run nothing.
+// replaceHeld replaces the held messages with messages that fail without executing anything.
 func (r *requests) replaceHeld() {
 	var messages []byte
 	for _, req := range r.queue.takeBack() {
@@ -157,13 +159,14 @@ func (r *requests) replaceHeld() {
 		r.queue.add(req)
 		messages = append(messages, message...)
 	}
+
 	r.held.Reset()
 	r.held.Write(messages)
 	r.bound, r.replaced = nil, true
 }
 
-// drops reports whether the database would skip the next message, because a cancel request has failed one
-// before it.
+// drops reports whether the database would skip the next message because a cancel request has failed an
+// earlier message.
 func (r *requests) drops(kind byte) bool {
 	if kind == 'S' {
 		r.dropping = false

@@ -11,13 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
-// PostgreSQL never acknowledges a cancel request, and a load balancer may send it to a server that does not
-// know its key. Such a server ignores it. So the gateway repeats the request until the statement ends, and
-// records only what it has seen: "cancel" after the error 57014, and otherwise "not_cancelled".
+// PostgreSQL never acknowledges a cancel request, and a load balancer may route it to a server that does not
+// know the key and ignores it. The gateway therefore resends the request until the statement ends, and
+// records only what it observes: "cancel" after error 57014, and "not_cancelled" otherwise.
 
 const (
 	resendAfter = 500 * time.Millisecond
-	// maxCancelSpread is how many connections are open together, so that a balancer spreads them.
+	// maxCancelSpread is the maximum number of cancel connections to hold open at the same time, which makes a
+	// load balancer spread them across its servers.
 	maxCancelSpread = 8
 
 	endedUncancelled = "the statement ended before the cancel request took effect"
@@ -25,8 +26,8 @@ const (
 		"they may have reached other servers behind the same address"
 )
 
-// cancel serves a user's cancel request for this connection. It sends the first one over conn, which may be
-// nil, and repeats it in the background.
+// cancel handles a user's cancel request for this connection. It sends the first request over conn, which may
+// be nil, and resends it in the background.
 func (c *connection) cancel(conn net.Conn) error {
 	running := c.queue.watchCancel(processOf(c.key)["process"])
 	err := c.cancelRunning(conn)
@@ -36,7 +37,8 @@ func (c *connection) cancel(conn net.Conn) error {
 	return err
 }
 
-// resendCancel repeats the cancel request until running ends, and tells the user if it does not.
+// resendCancel resends the cancel request until running is done. It warns the user if the statement is still
+// running after the last attempt.
 func (c *connection) resendCancel(running context.Context) {
 	for _, count := range []int{2, maxCancelSpread / 2, maxCancelSpread, maxCancelSpread} {
 		if wait.Sleep(running, resendAfter) != nil {
@@ -50,7 +52,8 @@ func (c *connection) resendCancel(running context.Context) {
 	}
 }
 
-// spreadCancel sends cancel requests over count connections, until ctx ends or needed reports false.
+// spreadCancel sends cancel requests over count connections. It stops early if ctx is done or needed returns
+// false.
 func (c *connection) spreadCancel(ctx context.Context, count int, needed func() bool) {
 	ctx, stop := context.WithTimeout(ctx, endWithin)
 	defer stop()
@@ -68,20 +71,20 @@ func (c *connection) spreadCancel(ctx context.Context, count int, needed func() 
 	for _, conn := range conns {
 		resume := c.queue.pause() // the request must not hit the user's next statement
 		if ctx.Err() == nil && needed() {
-			_ = c.sendCancel(ctx, conn, c.key) // another one may get through
+			_ = c.sendCancel(ctx, conn, c.key) // another request may get through
 		}
 		resume()
 	}
 }
 
-// cancelWatch waits for the end of a statement that the user has cancelled.
+// cancelWatch tracks a statement that the user has canceled, until the statement ends.
 type cancelWatch struct {
 	process string
 	stop    context.CancelFunc
 }
 
-// watchCancel returns a context that ends with the statement that the database is working on. It returns nil
-// if there is none, or if an earlier cancel request still watches it.
+// watchCancel returns a context that is canceled when the running statement ends. It returns nil if no
+// statement is running, or if an earlier cancel request is already watching it.
 func (q *queue) watchCancel(process string) context.Context {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -94,7 +97,8 @@ func (q *queue) watchCancel(process string) context.Context {
 	return ctx
 }
 
-// endWatch records the outcome of the cancel request; mu is held. The failure is empty after a success.
+// endWatch records the outcome of the cancel request. An empty failure means success. The caller must hold
+// mu.
 func (q *queue) endWatch(failure string) {
 	event, detail := sqllog.Cancel, map[string]string{"process": q.watch.process}
 	if failure != "" {
@@ -106,9 +110,11 @@ func (q *queue) endWatch(failure string) {
 	q.watch = nil
 }
 
-// watchAnswer looks at a message of the database while a cancel request is watched; mu is held.
+// watchAnswer checks whether a database message decides the outcome of the watched cancel request. The caller
+// must hold mu.
 func (q *queue) watchAnswer(kind byte, body []byte) {
-	// statement_timeout has the same code. Only the message differs, and a translated one is not recognized.
+	// statement_timeout uses the same error code. Only the message differs, and we do not recognize translated
+	// messages.
 	cancelled := kind == 'E' && bytes.Contains(body, []byte("\x00C"+pgwire.QueryCanceled+"\x00")) &&
 		!bytes.Contains(body, []byte("\x00Mcanceling statement due to statement timeout\x00"))
 
@@ -131,7 +137,7 @@ func (q *queue) giveUpCancel() bool {
 	return watched
 }
 
-// isWatched reports whether the statement that the user has cancelled is still running.
+// isWatched reports whether the statement that the user canceled is still running.
 func (q *queue) isWatched() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
-// When a connection ends, the gateway cancels its statement before it closes the connection to the server. A
-// pooler only knows the keys of connected clients, and only that connection shows whether the statement has
-// stopped (docs/decisions/0114-cancels-are-proved-and-handshakes-finished.md).
+// When a connection ends, the gateway cancels the running statement before it closes the server connection. A
+// pooler knows only the keys of connected clients, and only the original connection can show whether the
+// statement has stopped (docs/decisions/0114-cancels-are-proved-and-handshakes-finished.md).
 
 const (
 	// confirmWithin is short because PgBouncer ignores cancel requests for a statement that waits for a pool
@@ -27,11 +27,12 @@ var errUnconfirmed = errors.New("the server did not confirm that the statement h
 type pendingWork struct {
 	exists    bool
 	canCommit bool // the server needs no further message to commit and answer them
-	pipelined bool // cancelling the running statement would start the next statement
+	pipelined bool // canceling the running statement would start the next one
 }
 
-// closeServer stops the pending work, closes the connection to the server, and records the outcome.
-// disconnected says that the server has closed it already. relayed is closed when c.answers is free to use.
+// closeServer stops the pending work, closes the server connection, and records the outcome. disconnected
+// indicates that the server has already closed the connection. relayed is closed once c.answers is safe to
+// use.
 func (c *connection) closeServer(pending pendingWork, disconnected bool, relayed <-chan struct{}) {
 	var err error
 	switch {
@@ -63,16 +64,16 @@ func (c *connection) closeServer(pending pendingWork, disconnected bool, relayed
 	}
 }
 
-// cancelEverywhere sends enough cancel requests to reach each server behind a load balancer. It does not look
-// for an answer in between: reading a statement's rows would help that statement to complete.
+// cancelEverywhere sends enough cancel requests to reach every server behind a load balancer. It does not
+// read responses in between, because consuming a statement's rows would help the statement complete.
 func (c *connection) cancelEverywhere() error {
 	err := c.cancelRunning(nil)
 	c.spreadCancel(context.WithoutCancel(c.Permit.Context()), maxCancelSpread, func() bool { return true })
 	return err
 }
 
-// confirmStopped waits for the statement to end. It repeats the cancel request, the last time just before it
-// gives up, because the statement may have started only after the previous request.
+// confirmStopped waits for the statement to end. It resends the cancel request periodically and once more
+// before giving up, because the statement may have started only after the previous request.
 func (c *connection) confirmStopped() error {
 	c.resending.Wait() // resendCancel can change the read deadline
 

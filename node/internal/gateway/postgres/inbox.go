@@ -9,27 +9,27 @@ import (
 	"sync"
 )
 
-// maxAhead is how much is read from the user while the messages before it wait.
+// maxAhead is how many bytes are read ahead from the user while earlier messages are waiting.
 const maxAhead = 256 << 10
 
-// smallInbox is the part of an inbox that every connection has.
+// smallInbox is the inbox capacity that every connection gets without using the user's quota.
 const smallInbox = 2 * bufferSize
 
 var errCancelled = errors.New("the user has cancelled")
 
-// inbox has what the user has sent, and knows which part of that came before their last cancel request.
+// inbox buffers the user's input and tracks how much of it arrived before the user's last cancel request.
 type inbox struct {
 	parent    context.Context
-	delivered int64 // bytes; only for the caller of Read
+	delivered int64 // bytes returned by Read; accessed only by its caller
 
 	mu       sync.Mutex
 	changed  sync.Cond
 	data     bytes.Buffer
-	meter    meter // of data, beyond smallInbox
-	err      error // comes after data
+	meter    meter // accounts for the capacity of data beyond smallInbox
+	err      error // returned once data is drained
 	received int64
-	mark     int64           // what received was at the last cancel request
-	ctx      context.Context // ends with the next one, and with err
+	mark     int64           // value of received at the last cancel request
+	ctx      context.Context // canceled by the next cancel request, or when err is set
 	stop     context.CancelCauseFunc
 }
 
@@ -40,7 +40,7 @@ func newInbox(ctx context.Context, quota quota) *inbox {
 	return b
 }
 
-// fill reads until that fails, or close is called, and returns the reason.
+// fill reads from user into the inbox until a read fails or close is called, and returns the error.
 func (b *inbox) fill(user io.Reader) error {
 	buffer := make([]byte, bufferSize)
 	for more := true; more; {
@@ -53,15 +53,16 @@ func (b *inbox) fill(user io.Reader) error {
 	return b.err
 }
 
-// put returns when there is room again, and reports whether more can come.
+// put appends data and blocks until the inbox has room again. It reports whether more input can follow.
 func (b *inbox) put(data []byte, err error) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.err != nil {
 		return false
 	}
+
 	const short = 256
-	over := len(data) < short // an import ends so
+	over := len(data) < short // a short read suggests that an import has ended
 	if b.data.Len() == 0 && b.data.Cap() > smallInbox && (over || b.meter.isTight()) {
 		b.data = bytes.Buffer{}
 	}
@@ -69,19 +70,22 @@ func (b *inbox) put(data []byte, err error) bool {
 	if full := b.meter.set(max(0, b.data.Cap()-smallInbox)); full != nil {
 		err = full
 	}
+
 	b.received += int64(len(data))
 	b.err = err
 	if err != nil {
 		b.stop(err)
 	}
 	b.changed.Broadcast()
+
 	for b.err == nil && b.isFull() {
 		b.changed.Wait()
 	}
 	return b.err == nil
 }
 
-// isFull lets the inbox grow only while the user has room; mu is held.
+// isFull reports whether the inbox has reached maxAhead or cannot grow within the user's quota. The caller
+// must hold mu.
 func (b *inbox) isFull() bool {
 	return b.data.Len() >= maxAhead || b.data.Len() > 0 && b.meter.quota.MustWait(smallInbox+b.data.Len())
 }
@@ -95,7 +99,7 @@ func (b *inbox) Read(p []byte) (int, error) {
 	if b.data.Len() == 0 {
 		return 0, b.err
 	}
-	n, _ := b.data.Read(p) // it is not empty
+	n, _ := b.data.Read(p) // cannot fail on a non-empty buffer
 	b.delivered += int64(n)
 	b.changed.Broadcast()
 	return n, nil
@@ -107,7 +111,7 @@ func (b *inbox) isEmpty() bool {
 	return b.data.Len() == 0
 }
 
-// close drops what has not been read.
+// close closes the inbox and discards unread data.
 func (b *inbox) close() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -116,7 +120,7 @@ func (b *inbox) close() {
 	b.changed.Broadcast()
 }
 
-// cancel marks all that has arrived.
+// cancel marks all input received so far as canceled.
 func (b *inbox) cancel() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -127,8 +131,8 @@ func (b *inbox) cancel() {
 	}
 }
 
-// cancelled reports whether the byte at an offset came before a cancel request. The context ends with the
-// next one, and when the user has left.
+// cancelled reports whether the byte at offset arrived before a cancel request. The returned context is
+// canceled by the next cancel request, or when the user disconnects.
 func (b *inbox) cancelled(offset int64) (context.Context, bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

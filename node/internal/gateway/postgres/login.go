@@ -27,12 +27,14 @@ import (
 
 const maxGreeting = 256 << 10
 
-// open answers the user's first messages. Unless they only cancel, it logs in and sets c.server.
+// open handles the user's startup messages. Unless they are a cancel request, it logs in to the database and
+// sets c.server.
 func (c *connection) open() error {
 	ctx, stop := context.WithTimeout(c.Permit.Context(), loginWithin)
 	defer stop()
 	_ = c.Client.SetDeadline(time.Now().Add(loginWithin))
 	defer context.AfterFunc(ctx, func() { _ = c.Client.SetReadDeadline(time.Now()) })()
+
 	for asked := 0; ; asked++ {
 		code, f, err := c.requests.in.first()
 		if err != nil {
@@ -40,7 +42,7 @@ func (c *connection) open() error {
 		}
 		switch {
 		case (code == pgwire.TLSRequest || code == pgwire.GSSRequest) && f.ended() && asked < 2:
-			if _, err := c.Client.Write([]byte{'N'}); err != nil { // the tunnel is encrypted
+			if _, err := c.Client.Write([]byte{'N'}); err != nil { // decline, since the tunnel is already encrypted
 				return err
 			}
 		case code == pgwire.CancelRequest && len(f.rest) > 4 && len(f.rest) <= MaxCancelKey:
@@ -54,7 +56,7 @@ func (c *connection) open() error {
 	}
 }
 
-// readSettings reads a StartupMessage. Options are those of the protocol: we know none.
+// readSettings parses a StartupMessage. It returns protocol extension options separately; none are supported.
 func readSettings(f *fields) (settings map[string]string, options []string, err error) {
 	settings = map[string]string{}
 	for name := f.text(); name != ""; name = f.text() {
@@ -73,21 +75,26 @@ func readSettings(f *fields) (settings map[string]string, options []string, err 
 	return settings, options, nil
 }
 
-// start serves a StartupMessage. The database gets a new one, so it cannot read another role than we did.
+// start handles a StartupMessage. It builds a new message for the database, so that the database cannot parse
+// a different role than the one we authorized.
 func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	settings, options, err := readSettings(f)
 	if err != nil {
 		return err
 	}
+
 	role := settings["user"]
 	if err := c.Permit.Authorize(policy.Operation{Account: role}); err != nil {
 		return told{err, pgwire.Fatal(pgwire.NotAuthorized, c.Refusal(err))}
 	}
+
 	password, err := c.Secret(c.Route.Postgres.Accounts[role])
 	if err != nil {
 		return err
 	}
-	// Settings change what statements mean, and a login can run a trigger.
+
+	// Record the settings before logging in, because they change what statements mean and a login can fire a
+	// trigger.
 	var text []string
 	for _, name := range slices.Sorted(maps.Keys(settings)) {
 		text = append(text, sqllog.Setting(name, settings[name]))
@@ -96,6 +103,7 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	if err := c.recorder.Events(ctx, events...); err != nil {
 		return err
 	}
+
 	g := &greeting{version: pgwire.Protocol30, auth: &authentication{}}
 	if asked >= pgwire.Protocol32 {
 		g.version = pgwire.Protocol32
@@ -106,10 +114,12 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	if err != nil {
 		return c.loginFailed(err, role, database, g)
 	}
+
 	c.LoggedIn(role, database)
 	if err := c.recorder.Event(sqllog.LoggedIn, processOf(g.key)); err != nil {
 		return err
 	}
+
 	var b []byte
 	if g.version != asked || len(options) > 0 {
 		body := binary.BigEndian.AppendUint32(nil, g.version)
@@ -120,9 +130,11 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 		b = pgwire.Append(b, 'v', body)
 	}
 	b = pgwire.Append(b, 'R', make([]byte, 4)) // AuthenticationOk
+
 	c.key = g.key
 	c.queue.pooled = c.gateway.isPooler(c.Upstream.URL, c.key)
-	c.gateway.open.Store(cancelKey{c.Route.Name, string(c.key)}, c) // before the user knows the key
+	c.gateway.open.Store(cancelKey{c.Route.Name, string(c.key)}, c) // before the user learns the key
+
 	if _, err := c.Client.Write(append(b, g.kept...)); err != nil {
 		return err
 	}
@@ -130,7 +142,8 @@ func (c *connection) start(ctx context.Context, asked uint32, f *fields) error {
 	return errors.Join(c.Client.SetDeadline(time.Time{}), server.SetDeadline(time.Time{}))
 }
 
-// unset overrides what pgconn would take from the node's environment and its files.
+// baseConnString overrides the settings that pgconn would otherwise read from the node's environment and
+// files.
 const unset = "host=127.0.0.1 port=5432 user=- password=- passfile='' sslmode=disable sslrootcert='' " +
 	"sslcert='' sslkey='' sslcertmode=allow sslnegotiation=postgres connect_timeout=0 " +
 	"target_session_attrs=any channel_binding=prefer require_auth='' min_protocol_version=3.0 " +
@@ -153,7 +166,7 @@ func (c *connection) login(
 	})
 }
 
-// loginFailed reports the failure unless the user has caused it, and returns the error for them.
+// loginFailed reports a failed login unless the user caused it, and returns the error to show to the user.
 func (c *connection) loginFailed(err error, role, database string, g *greeting) error {
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	if refused == nil || !g.auth.accepted || !isAboutDatabase(refused, g.auth) {
@@ -161,19 +174,20 @@ func (c *connection) loginFailed(err error, role, database string, g *greeting) 
 	}
 	if refused != nil {
 		err = fmt.Errorf("the database refused the login: %s", sqllog.Clip(refused.Error(), sqllog.MaxDetail))
-		if g.auth.risk(refused) != probe.Harmless { // its own words would blame the user's password
+		if g.auth.risk(refused) != probe.Harmless { // the server's message would blame the user's password
 			return told{err, pgwire.Fatal(refused.Code, c.Refusal(gateway.ErrSetup))}
 		}
 		return told{err, g.last}
 	}
-	text := sqllog.Clip(err.Error(), sqllog.MaxDetail) // not wrapped: it must not count as a normal end
+	// Not wrapped, so it cannot be mistaken for a normal close.
+	text := sqllog.Clip(err.Error(), sqllog.MaxDetail)
 	if gateway.IsTLSFault(err) {
 		return fmt.Errorf("%w: %s", gateway.ErrSetup, text)
 	}
 	return errors.New("log in to the database: " + text)
 }
 
-// logIn sends the StartupMessage, and reads up to the end of the login by the reader that open makes.
+// logIn sends the StartupMessage and reads until the login completes, using the reader that open returns.
 func (g *greeting) logIn(
 	ctx context.Context, server net.Conn, settings map[string]string, password string,
 	open func(io.Reader) reader,
@@ -182,6 +196,7 @@ func (g *greeting) logIn(
 	if err != nil {
 		return err
 	}
+
 	cfg.User, cfg.Password = settings["user"], password
 	cfg.Database, cfg.RuntimeParams = settings["database"], settings
 	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return server, nil }
@@ -189,6 +204,7 @@ func (g *greeting) logIn(
 		g.in = open(r)
 		return pgproto3.NewFrontend(g, w)
 	}
+
 	conn, err := pgconn.ConnectConfig(ctx, cfg)
 	if err == nil {
 		_, err = conn.Hijack()
@@ -196,16 +212,16 @@ func (g *greeting) logIn(
 	return err
 }
 
-// greeting gives pgconn one message at a time, so that it reads nothing beyond the login. It keeps what the
-// user gets of them, which is all but the authentication.
+// greeting feeds pgconn one message at a time, so that pgconn does not read past the login. It keeps the
+// messages that are later forwarded to the user, which excludes the authentication exchange.
 type greeting struct {
 	in      reader
-	version uint32 // of the protocol
+	version uint32 // protocol version
 	auth    *authentication
 	kept    []byte
 	key     []byte
-	last    []byte // message
-	rest    []byte // of last
+	last    []byte // the most recent message
+	rest    []byte // the unread part of last
 }
 
 func (g *greeting) Read(p []byte) (int, error) {
@@ -220,8 +236,9 @@ func (g *greeting) Read(p []byte) (int, error) {
 		if err != nil {
 			return 0, err
 		}
+
 		switch body := g.last[pgwire.HeaderSize:]; kind {
-		case 'v': // it knows no version between the two
+		case 'v': // NegotiateProtocolVersion: there is no version between 3.0 and 3.2
 			g.version = pgwire.Protocol30
 			continue
 		case 'R':
@@ -236,12 +253,13 @@ func (g *greeting) Read(p []byte) (int, error) {
 		}
 		g.rest = g.last
 	}
+
 	n := copy(p, g.rest)
 	g.rest = g.rest[n:]
 	return n, nil
 }
 
-// secure begins TLS on a new connection to the database, unless the route says plaintext.
+// startTLS negotiates TLS on a new database connection, unless the route is configured for plaintext.
 func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, error) {
 	deadline, _ := ctx.Deadline()
 	if err := conn.SetDeadline(deadline); err != nil || config == nil {
@@ -250,7 +268,7 @@ func secure(ctx context.Context, conn net.Conn, config *tls.Config) (net.Conn, e
 	if _, err := conn.Write(pgwire.First(pgwire.TLSRequest, nil)); err != nil {
 		return nil, err
 	}
-	var answer [1]byte // all that follows must go through TLS (CVE-2021-23222)
+	var answer [1]byte // read only one byte, since the rest must go through TLS (CVE-2021-23222)
 	if _, err := io.ReadFull(conn, answer[:]); err != nil {
 		return nil, err
 	}

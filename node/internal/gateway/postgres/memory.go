@@ -2,15 +2,15 @@ package postgres
 
 import "github.com/iapmesh/iapmesh/node/internal/recording"
 
-// The memory of things, beside their texts.
+// Estimated memory overhead of each object in bytes, excluding its SQL text.
 const (
-	requestSize   = 256 // with its name, in a slice that has just grown
+	requestSize   = 256 // includes the name and the slice's spare capacity
 	statementSize = 256
 	preparedSize  = 192
 	eventSize     = 640
 )
 
-// shortQueue is how many requests a queue keeps room for.
+// shortQueue is the number of requests for which an empty queue may keep capacity.
 const shortQueue = 16
 
 // quota is the user's gate.Quota.
@@ -20,13 +20,14 @@ type quota interface {
 	MustWait(bytes int) bool
 }
 
-// meter counts one buffer that grows against the user's quota. Its owner guards it.
+// meter charges one growing buffer to the user's quota. The buffer's owner must synchronize access.
 type meter struct {
 	quota quota
 	bytes int
 }
 
-// set returns gate.ErrTooManyBytes if the buffer may not grow to this size. The connection must end then.
+// set updates the buffer's size. It returns gate.ErrTooManyBytes if the quota does not allow the new size, in
+// which case the connection must be closed.
 func (m *meter) set(bytes int) error {
 	if more := bytes - m.bytes; more < 0 {
 		m.quota.Add(more)
@@ -39,10 +40,10 @@ func (m *meter) set(bytes int) error {
 	return nil
 }
 
-// isTight reports whether the buffer should not grow if it can wait instead.
+// isTight reports whether the quota is low, so that the caller should wait rather than grow the buffer.
 func (m *meter) isTight() bool { return m.quota.MustWait(m.bytes) }
 
-// count counts the messages that are held, their events, and the message that is being read.
+// count updates the quota usage for the held messages, their events, and the message being read.
 func (r *requests) count() error {
 	for _, e := range r.events[r.counted:] {
 		r.eventBytes += sizeOf(e)
@@ -53,8 +54,8 @@ func (r *requests) count() error {
 
 func sizeOf(e recording.Event) int { return eventSize + len(e.Detail["sql"]) + cap(e.Content) }
 
-// count counts the requests and the prepared statements; mu is held. The slice of the requests shrinks only
-// when it is empty.
+// count updates the quota usage for the requests and prepared statements. The request slice shrinks only when
+// it is empty. The caller must hold mu.
 func (q *queue) count() error {
 	q.longest = max(q.longest, len(q.waiting))
 	if len(q.waiting) == 0 && q.longest > shortQueue {
@@ -63,7 +64,7 @@ func (q *queue) count() error {
 	return q.meter.set(q.longest*requestSize + q.statementBytes + q.preparedBytes)
 }
 
-// remember keeps the text of a prepared statement; mu is held.
+// remember stores the text of a prepared statement. The caller must hold mu.
 func (q *queue) remember(name string, t text) {
 	if len(q.prepared) >= maxPrepared || q.meter.quota.MustWait(q.preparedBytes) {
 		q.forgetAll()

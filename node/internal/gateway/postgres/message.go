@@ -13,11 +13,11 @@ import (
 const (
 	bufferSize = 32 << 10
 
-	maxMessage = 4 << 20 // of those that are held in memory
-	maxCopied  = 1 << 31 // of the others: the length has a sign
+	maxMessage = 4 << 20 // limit for messages buffered in memory
+	maxCopied  = 1 << 31 // limit for streamed messages; the length field is a signed int32
 )
 
-// refusal is an error that the user reads.
+// refusal is an error that is shown to the user.
 type refusal struct{ code, text string }
 
 func (r *refusal) Error() string { return r.text }
@@ -26,10 +26,11 @@ func malformed(kind byte) error {
 	return &refusal{pgwire.ProtocolViolation, fmt.Sprintf("a message of type %q is malformed or unknown", kind)}
 }
 
-// reader reads the messages of one side.
+// reader reads protocol messages from the user or the database.
 type reader struct{ *bufio.Reader }
 
-// source calls idle before each Read, which may wait. So what has come together is passed on together.
+// source calls idle before each Read, which may block. This lets messages that arrived together be forwarded
+// together.
 type source struct {
 	io.Reader
 	idle func() error
@@ -46,7 +47,7 @@ func newReader(r io.Reader, idle func() error) reader {
 	return reader{bufio.NewReaderSize(source{r, idle}, bufferSize)}
 }
 
-// next returns the type and the whole size of the next message, and consumes nothing.
+// next returns the type and total size of the next message without consuming it.
 func (r reader) next() (kind byte, size int64, err error) {
 	header, err := r.Peek(pgwire.HeaderSize)
 	if err != nil {
@@ -59,7 +60,7 @@ func (r reader) next() (kind byte, size int64, err error) {
 	return kind, size, nil
 }
 
-// whole reads a message into memory, which grows only with what arrives.
+// readMessage reads a complete message into memory. The buffer grows only as data arrives.
 func (r reader) whole(size int64) ([]byte, error) {
 	if size > maxMessage {
 		return nil, &refusal{pgwire.LimitExceeded, fmt.Sprintf("a message has %d bytes, and the limit is %d MiB; "+
@@ -72,13 +73,14 @@ func (r reader) whole(size int64) ([]byte, error) {
 
 func (r reader) copyTo(w io.Writer, size int64) error { return r.copyRest(w, &size) }
 
-// copyRest copies *rest bytes and counts them down, so that the caller can continue after an error.
+// copyRest copies *rest bytes to w, decrementing *rest as it goes so that the caller can resume after an
+// error.
 func (r reader) copyRest(w io.Writer, rest *int64) error {
 	for *rest > 0 {
 		if _, err := r.Peek(1); err != nil {
 			return err
 		}
-		part, _ := r.Peek(int(min(*rest, int64(r.Buffered())))) // it is in the buffer
+		part, _ := r.Peek(int(min(*rest, int64(r.Buffered())))) // already buffered, so this cannot fail
 		if _, err := w.Write(part); err != nil {
 			return err
 		}
@@ -88,13 +90,13 @@ func (r reader) copyRest(w io.Writer, rest *int64) error {
 	return nil
 }
 
-// first reads the user's first message, and returns its code and what follows that.
+// first reads the user's first message and returns its request code and the remaining fields.
 func (r reader) first() (code uint32, rest *fields, err error) {
 	message, code, err := pgwire.ReadFirst(r)
 	switch {
 	case errors.As(err, new(*pgwire.LengthError)):
 		return 0, nil, &refusal{pgwire.ProtocolViolation, "the startup message has an " + err.Error()}
-	case errors.Is(err, io.ErrUnexpectedEOF): // the user has left
+	case errors.Is(err, io.ErrUnexpectedEOF): // the user disconnected
 		return 0, nil, io.EOF
 	case err != nil:
 		return 0, nil, err
@@ -102,7 +104,7 @@ func (r reader) first() (code uint32, rest *fields, err error) {
 	return code, &fields{rest: message[8:]}, nil
 }
 
-// fields reads the body of a message. Beyond its end, it returns zero values, and ended is false.
+// fields parses a message body. Reading past the end returns zero values and makes ended return false.
 type fields struct {
 	rest  []byte
 	short bool
@@ -118,7 +120,7 @@ func (f *fields) bytes(n int) []byte {
 	return b
 }
 
-// number reads one of n bytes.
+// number reads an n-byte big-endian integer.
 func (f *fields) number(n int) (v uint32) {
 	for _, b := range f.bytes(n) {
 		v = v<<8 | uint32(b)
@@ -132,7 +134,8 @@ func (f *fields) text() string {
 	return string(text)
 }
 
-// name reads that of a prepared statement or a portal, of which PostgreSQL compares only the beginning.
+// name reads the name of a prepared statement or portal. It truncates the name to maxName bytes, because
+// PostgreSQL compares only that prefix.
 func (f *fields) name() string {
 	text := f.bytes(bytes.IndexByte(f.rest, 0))
 	f.bytes(1)

@@ -7,15 +7,16 @@ import (
 )
 
 // A cancel request fails the messages up to the next sync point, and the database then runs whatever follows.
-// A reset before the cancel request prevents that, but makes a pooler such as PgBouncer forget the key. So a
-// pooler gets a pipeline one sync point at a time, and the rest waits in the gateway, which can drop it.
+// Resetting the connection first prevents that, but makes a pooler such as PgBouncer forget the key. The
+// gateway therefore sends a pipeline to a pooler one sync point at a time, and holds the rest so that it can
+// drop it.
 
 // maxProcessID is Linux's PID_MAX_LIMIT.
 const maxProcessID = 1 << 22
 
-// isPooler reports whether an upstream makes up its own cancel keys. PostgreSQL's keys begin with a process
-// ID, whereas PgBouncer's are random. The result is remembered, because a few random keys look like a process
-// ID too. Mistaking a database for a pooler only slows down pipelines.
+// isPooler reports whether an upstream generates its own cancel keys. PostgreSQL's keys begin with a process
+// ID, whereas PgBouncer's are random. The result is cached, because a few random keys look like a process ID
+// too. Mistaking a database for a pooler only slows down pipelines.
 //
 // Detection is automatic because a setting could be forgotten, and a query at login would need a pool slot.
 func (g *Gateway) isPooler(upstream string, key []byte) bool {
@@ -26,18 +27,21 @@ func (g *Gateway) isPooler(upstream string, key []byte) bool {
 	return known
 }
 
-// isSyncPoint reports whether a message ends with ReadyForQuery, and so can commit an implicit transaction.
+// isSyncPoint reports whether the response to a message ends with ReadyForQuery. Such a message can commit an
+// implicit transaction.
 func isSyncPoint(kind byte) bool { return kind == 'Q' || kind == 'F' || kind == 'S' }
 
-// startsWork is false for the messages that only conclude earlier messages, such as Sync and CopyDone.
+// startsWork reports whether a message starts new work. It returns false for messages that only complete
+// earlier ones, such as Sync and CopyDone.
 func startsWork(kind byte) bool { return kind == 'Q' || kind == 'F' || isOpen(kind) }
 
-// holdsBack reports whether the next request must wait for the answer to a sync point; mu is held.
+// holdsBack reports whether the next request must wait for the response to a sync point. The caller must hold
+// mu.
 func (q *queue) holdsBack() bool {
 	if !q.pooled || q.sent == len(q.waiting) || !startsWork(q.waiting[q.sent].kind) {
 		return false
 	}
-	if q.copying && q.sent == 1 { // no answer will come, and advance refuses the request
+	if q.copying && q.sent == 1 { // no response will come, and advance rejects the request
 		return false
 	}
 
@@ -82,7 +86,7 @@ func (q *queue) awaitTurn() error {
 	return q.inputErr
 }
 
-// endInput tells awaitTurn that the user has left.
+// endInput tells awaitTurn that the user has disconnected.
 func (q *queue) endInput(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

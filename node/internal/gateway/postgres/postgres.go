@@ -1,12 +1,15 @@
-// Package postgres is the gateway for postgres:// routes. It logs in to the database for the user, passes
-// messages on unchanged, and records statements (docs/postgresql.md).
+// Package postgres is the gateway for postgres:// routes. It logs in to the database on the user's behalf,
+// relays messages unchanged, and records statements (docs/postgresql.md).
 //
-// Invariants. The database's password never reaches the user. A message that can run code reaches the
-// database only after its record is on disk. Results are recorded later, and nobody waits for them. Rows,
-// long parameters and the data of COPY are not held in memory. If a connection ends while the database works,
-// that is cancelled. A statement that is still held when the user cancels does not run.
+// It maintains these invariants:
+//   - The database password never reaches the user.
+//   - A message that can run code reaches the database only after its record is on disk. Results are recorded
+//     asynchronously.
+//   - Rows, long parameters and COPY data are streamed rather than held in memory.
+//   - If a connection ends while a statement is running, the statement is canceled.
+//   - A statement that the gateway still holds when the user cancels does not run.
 //
-// It leaves to the database what a role may do, and parses no SQL
+// The gateway does not parse SQL, and leaves role privileges to the database
 // (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 package postgres
 
@@ -26,11 +29,11 @@ import (
 )
 
 const (
-	loginWithin = time.Minute     // from the opening of the tunnel
-	endWithin   = 5 * time.Second // for the last message, and for a cancel request
+	loginWithin = time.Minute     // login timeout, measured from when the tunnel opens
+	endWithin   = 5 * time.Second // timeout for the final message and for a cancel request
 )
 
-// connection is one of a user.
+// connection is a user's connection to a database through the gateway.
 type connection struct {
 	*gateway.Stream
 	gateway  *Gateway
@@ -38,13 +41,13 @@ type connection struct {
 	queue    *queue
 	requests requests
 	answers  answers
-	server   net.Conn // Server, with TLS
-	key      []byte   // cancels what the database does for this connection
+	server   net.Conn // Server, wrapped in TLS if the route uses it
+	key      []byte   // the database's cancel key for this connection
 
-	resending sync.WaitGroup // see resendCancel
+	resending sync.WaitGroup // tracks the resendCancel goroutines
 }
 
-// Serve is a gateway.Func.
+// Serve serves one user connection. It is a gateway.Func.
 func (g *Gateway) Serve(s *gateway.Stream) error {
 	c := &connection{Stream: s, gateway: g, recorder: recording.New(s.Permit)}
 	defer c.recorder.Close()
@@ -73,10 +76,10 @@ func (c *connection) stopReading() {
 	_ = c.Client.SetReadDeadline(time.Now())
 }
 
-// relay passes messages on until one side ends, or access does.
+// relay relays messages in both directions until either side closes or the user's access ends.
 func (c *connection) relay() error {
-	// After a reset, the database fails at its next answer. After an orderly end, it would go on with the
-	// statements that wait behind the cancelled one.
+	// Close with a TCP reset, which makes the database fail at its next write. After a graceful close, it would
+	// continue with the statements queued behind the canceled one.
 	setLinger(c.Server, 0)
 	c.requests.out = bufio.NewWriterSize(serverWriter{c.server}, bufferSize)
 	c.answers.relaying = true
@@ -87,7 +90,7 @@ func (c *connection) relay() error {
 	c.OnInterrupt(stop)
 	passing.Go(func() {
 		err := c.requests.run()
-		if gateway.IsDisconnect(err) { // the server may have said why, so answers reads to the end first
+		if gateway.IsDisconnect(err) { // let answers read to EOF first, since the server may have sent a reason
 			_ = wait.Sleep(ctx, endWithin)
 		}
 		ended <- err
@@ -104,7 +107,7 @@ func (c *connection) relay() error {
 	_ = c.Server.SetWriteDeadline(time.Now())
 	c.answers.stop()
 
-	// A user who reads slowly must not delay the cancel request.
+	// A slow reader on the user's side must not delay the cancel request.
 	var ending sync.WaitGroup
 	disconnected, relayed := gateway.IsDisconnect(err), make(chan struct{})
 	ending.Go(func() { c.closeServer(pending, disconnected, relayed) })
@@ -140,7 +143,7 @@ func setLinger(c net.Conn, seconds int) {
 	}
 }
 
-// tell says to the user why the connection ends, and returns the reason for the audit log.
+// reportEnd tells the user why the connection is ending, and returns the reason for the audit log.
 func (c *connection) tell(err error) error {
 	var message []byte
 	var own *refusal
@@ -161,12 +164,13 @@ func (c *connection) tell(err error) error {
 	default:
 		message = pgwire.Fatal(pgwire.ConnectionFailure, c.Refusal(err))
 	}
+
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
 	_, _ = c.Client.Write(message) // the user may be gone
 	return err
 }
 
-// told is an error with its ErrorResponse.
+// clientError pairs an error with the ErrorResponse to send to the user.
 type told struct {
 	error
 	message []byte

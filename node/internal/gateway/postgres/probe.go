@@ -19,24 +19,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
-// checkQuery needs no privilege, and changes nothing.
+// checkQuery is the probe's test query. It needs no privileges and has no side effects.
 const checkQuery = "SELECT 1"
 
-// PgBouncer gives all its errors the code for a protocol violation, so only their texts tell them apart.
+// PgBouncer reports all its errors as protocol violations, so only the messages distinguish them.
 var (
 	poolerPassword = lazy.MustCompile(`(?i)auth(entication)? failed|wrong password|^no such user`)
 	poolerOutage   = lazy.MustCompile(`\((max_\w+|server down)\)$|cannot connect|shutting down|starting up`)
 )
 
-// Probe is a probe.Func. It runs checkQuery if the role may use the database.
+// Probe is a probe.Func. It logs in and runs checkQuery if the role may use the database.
 //
-// A route names no database, and pg_hba.conf may admit a role only to some. So the probe tries several names,
-// until the server accepts one. It takes the name that a user has failed with last of all.
+// A route does not specify a database, and pg_hba.conf may restrict a role to some databases. Probe therefore
+// tries several names until the server accepts one. The name from a user's failed login is tried last.
 func Probe(ctx context.Context, t *probe.Trial) error {
 	password, err := t.Secret(t.Route.Postgres.Accounts[t.Account])
 	if err != nil {
 		return err
 	}
+
 	var tried []string
 	var rejected *pgconn.PgError
 	for _, database := range []string{t.Worked, "postgres", t.Account, t.Failed} {
@@ -69,7 +70,7 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 			"once as a user"}
 }
 
-// prober probes with one database.
+// prober probes the login to a single database.
 type prober struct {
 	*probe.Trial
 	password, database string
@@ -80,7 +81,8 @@ func (p *prober) run(ctx context.Context) error {
 	if len(p.Refused) == 0 {
 		return p.logIn(ctx, &authentication{})
 	}
-	// A new password has a new salt. A pooler may make one up for each connection, so it must come twice.
+	// A changed password has a new salt. A pooler may generate a salt for each connection, so send the password
+	// only after seeing the same new salt twice.
 	first := &authentication{allows: func(string) bool { return false }}
 	err := p.logIn(ctx, first)
 	if first.salt == "" || slices.Contains(p.Refused, first.salt) {
@@ -96,10 +98,12 @@ func (p *prober) logIn(ctx context.Context, a *authentication) error {
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	server, err := secure(ctx, conn, p.TLS)
 	if err != nil {
 		return p.judge(ctx, err, a)
 	}
+
 	g := &greeting{version: pgwire.Protocol30, auth: a}
 	settings := map[string]string{"user": p.Account, "database": p.database,
 		"application_name": "iapmesh login check " + p.RequestID}
@@ -142,7 +146,7 @@ func runCheckQuery(server io.Writer, answers reader) error {
 	}
 }
 
-// judgeQuery says what the result of checkQuery proves.
+// classifyQuery converts the result of checkQuery to a probe result.
 func (p *prober) judgeQuery(err error) error {
 	if err == nil {
 		return nil
@@ -150,7 +154,8 @@ func (p *prober) judgeQuery(err error) error {
 	cause := fmt.Sprintf("the role %s can log in, but %s fails in the database %s: %s", p.Account, checkQuery,
 		sqllog.Clip(p.database, maxName), sqllog.Clip(err.Error(), sqllog.MaxDetail))
 
-	// A pooler accepts the login by itself, and only now finds out that the role cannot use this database.
+	// A pooler accepts the login itself, and discovers only at the first query that the role cannot use this
+	// database.
 	const unknownDatabase, noPrivilege = "3D000", "42501"
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	if refused != nil && p.database != p.Worked &&
@@ -161,7 +166,7 @@ func (p *prober) judgeQuery(err error) error {
 	return &probe.Failure{Cause: cause, Remedy: "check the database log"}
 }
 
-// judge says what a failed login proves.
+// classifyLogin converts a login error to a probe result.
 func (p *prober) judge(ctx context.Context, err error, a *authentication) error {
 	refused, _ := errors.AsType[*pgconn.PgError](err)
 	f := &probe.Failure{Risk: a.risk(refused), AllAccounts: true, Remedy: "check the database log"}
@@ -196,11 +201,11 @@ func (p *prober) judge(ctx context.Context, err error, a *authentication) error 
 	return f
 }
 
-// isAboutDatabase reports whether a login that was not refused for its password might work with another
-// database, or other settings.
+// isAboutDatabase reports whether a login that was refused for a reason other than the password might succeed
+// with a different database or different settings.
 func isAboutDatabase(refused *pgconn.PgError, a *authentication) bool {
 	switch refused.Code {
-	case pgwire.NotAuthorized: // before the password, by pg_hba.conf; after it, the role may not log in
+	case pgwire.NotAuthorized: // a pg_hba.conf rejection before authentication, or NOLOGIN after it
 		return !a.accepted && !strings.Contains(refused.Message, "certificate")
 	case pgwire.TooManyConnections:
 		return refused.Routine == "CheckMyDatabase"
@@ -210,17 +215,17 @@ func isAboutDatabase(refused *pgconn.PgError, a *authentication) bool {
 	return refused.Code != pgwire.CannotConnectNow
 }
 
-// authentication follows what the server says in the messages of type R.
+// authentication tracks the server's authentication messages (type R) during a login.
 type authentication struct {
-	allows func(salt string) bool // whether the server may get the password; nil: it may
+	allows func(salt string) bool // reports whether the password may be sent; nil always allows it
 
-	salt     string // with SCRAM
-	sent     bool   // the server has got the password, or a proof of it
+	salt     string // set only for SCRAM
+	sent     bool   // the password, or a proof of it, was sent to the server
 	verified bool   // SCRAM has succeeded; a pooler may still refuse the login
 	accepted bool
 }
 
-// read returns an error if the message must not be answered.
+// read processes an authentication message. It returns an error if the client must not respond to it.
 func (a *authentication) read(body []byte) error {
 	f := &fields{rest: body}
 	switch f.number(4) {
@@ -237,6 +242,7 @@ func (a *authentication) read(body []byte) error {
 	default:
 		return nil
 	}
+
 	if a.allows != nil && !a.allows(a.salt) {
 		return probe.ErrUnchanged
 	}
@@ -244,10 +250,10 @@ func (a *authentication) read(body []byte) error {
 	return nil
 }
 
-// risk returns the risk of repeating a failed login. Refused is nil if the server has sent no error.
+// risk returns the risk of repeating a failed login. refused is nil if the server sent no error.
 //
 // Unlike PostgreSQL, a pooler reports an unknown database, a full pool or an unreachable server between the
-// password and AuthenticationOk. An unfamiliar error counts as a wrong password, to avoid a lockout.
+// password and AuthenticationOk. An unrecognized error is treated as a wrong password, to avoid a lockout.
 func (a *authentication) risk(refused *pgconn.PgError) probe.Risk {
 	wrongPassword := !a.verified
 	if refused != nil {

@@ -13,53 +13,55 @@ import (
 )
 
 const (
-	// PostgreSQL holds up to 8 KiB of answers back, of five bytes or more each. So with this many
-	// requests under way, some answers will come.
+	// maxWaiting limits the number of pending requests. PostgreSQL buffers up to 8 KiB of responses, each at
+	// least five bytes long, so this many requests always force some responses out.
 	maxWaiting  = 8192
-	maxPrepared = 4096 // texts that are remembered
+	maxPrepared = 4096 // maximum number of prepared statements to remember
 )
 
-// request is a message of the user, other than the data of a COPY.
+// request is a message from the user, other than COPY data.
 type request struct {
 	kind      byte
-	statement *statement // nil: it runs nothing
+	statement *statement // nil if the message executes nothing
 	name      string
-	named     bool // a Close is that of a prepared statement
+	named     bool // a Close targets a prepared statement rather than a portal
 	size      int
-	memory    int  // of its statement, unless the request before it has the same
-	continues bool // a sequence
-	cancelled bool // it was made to fail
+	memory    int  // memory used by statement; zero if the previous request shares it
+	continues bool // the message continues a sequence
+	cancelled bool // the gateway altered the message to make it fail
 }
 
-// queue matches answers with requests, which the database serves in order, and records the results. See
+// queue matches responses to requests, which the database serves in order, and records the results. See
 // https://www.postgresql.org/docs/18/protocol-flow.html.
 type queue struct {
 	recorder  *recording.Recorder
 	idleTimer *gateway.IdleTimer
-	pooled    bool // the server is a connection pooler; set at the login
+	pooled    bool // the server is a connection pooler; set at login
 
 	mu       sync.Mutex
 	changed  sync.Cond
 	waiting  []request
-	sent     int             // of waiting
-	prepared map[string]text // as the database has confirmed them
-	last     *statement      // the last one that was executed since ReadyForQuery
+	sent     int             // how many requests in waiting have been sent
+	prepared map[string]text // prepared statements that the database has confirmed
+	last     *statement      // the last statement executed since ReadyForQuery
 	skipping bool            // after an error, the database ignores everything up to the next Sync
-	copying  bool            // it reads the data of a COPY, and ignores Sync
-	unsure   bool            // a Sync came during the COPY of an Execute. If that fails early, the Sync counts
-	parses   int             // among waiting
-	pauses   int             // cancel requests on their way to the database
-	watch    *cancelWatch    // nil: no cancel request waits for its outcome
-	busy     bool            // see setBusy
-	closed   bool
+	copying  bool            // the database is reading COPY data and ignores Sync
+	// unsure is set if a Sync arrived during a COPY started by Execute. The database honors that Sync only if
+	// the COPY fails early.
+	unsure bool
+	parses int          // number of Parse requests in waiting
+	pauses int          // number of cancel requests in flight to the database
+	watch  *cancelWatch // nil unless a cancel request is awaiting its outcome
+	busy   bool         // see setBusy
+	closed bool
 
-	inputErr  error // why the user sends nothing more
-	failed    bool  // the last answer was an error
-	committed bool  // the last answer was a ReadyForQuery that followed no error and left no transaction open
+	inputErr  error // the error that ended the user's input
+	failed    bool  // the last response was an error
+	committed bool  // the last response was a ReadyForQuery with no preceding error or open transaction
 
 	meter                         meter
-	longest                       int        // that waiting has been
-	added                         *statement // the last one
+	longest                       int        // high-water mark of len(waiting)
+	added                         *statement // the most recently added statement
 	statementBytes, preparedBytes int
 }
 
@@ -86,17 +88,18 @@ func (q *queue) add(r request) {
 	if r.kind == 'P' {
 		q.parses++
 	}
-	_ = q.count() // send fails, if there is still no room then
+	_ = q.count() // send fails if the quota is still exceeded by then
 }
 
-// holds reports whether there are requests that were not sent.
+// hasUnsent reports whether any requests have not been sent yet.
 func (q *queue) holds() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.sent < len(q.waiting)
 }
 
-// send says that the database is about to get the next requests, until they have least bytes.
+// send marks the next requests as sent, until their total size reaches least bytes. The caller must then
+// write them to the database.
 func (q *queue) send(least int) (size int, last request, err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -110,7 +113,7 @@ func (q *queue) send(least int) (size int, last request, err error) {
 	return size, last, q.advance()
 }
 
-// takeBack removes the requests that were not sent.
+// removeUnsent removes and returns the requests that have not been sent.
 func (q *queue) takeBack() []request {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -128,12 +131,12 @@ func (q *queue) takeBack() []request {
 func (q *queue) cancelLastSent() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.sent > 0 { // otherwise the database skips it
+	if q.sent > 0 { // otherwise the database is skipping the request
 		q.waiting[q.sent-1].cancelled = true
 	}
 }
 
-// pause makes the condition isResumed false, until resume is called.
+// pause suspends sending. isResumed returns false until resume is called.
 func (q *queue) pause() (resume func()) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -148,7 +151,7 @@ func (q *queue) pause() (resume func()) {
 
 func (q *queue) isResumed() bool { return q.pauses == 0 }
 
-// await waits for a condition, which it calls with mu held.
+// await blocks until condition returns true or the queue is closed. It calls condition with mu held.
 func (q *queue) await(condition func() bool) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -167,10 +170,11 @@ func (q *queue) full() bool {
 	return len(q.waiting) >= maxWaiting
 }
 
-// hasRoom is a condition. It leaves room for many requests, so that they share a sync.
+// hasRoom is a condition for await. It requires half of the queue to be free, so that many requests can share
+// an fsync.
 func (q *queue) hasRoom() bool { return len(q.waiting) < maxWaiting/2 }
 
-// parsing returns the index of the last Parse of a name that has no answer yet, or -1; mu is held.
+// parsing returns the index of the last pending Parse for name, or -1. The caller must hold mu.
 func (q *queue) parsing(name string) int {
 	if q.parses == 0 {
 		return -1
@@ -183,7 +187,8 @@ func (q *queue) parsing(name string) int {
 	return -1
 }
 
-// lookUp returns what a Bind of this name will run. It is not sure if that depends on an answer.
+// lookUp returns the statement that a Bind of name will run. sure is false if that depends on a pending
+// response.
 func (q *queue) lookUp(name string) (_ text, sure bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -196,14 +201,15 @@ func (q *queue) lookUp(name string) (_ text, sure bool) {
 	return q.waiting[i].statement.text, !synced
 }
 
-// isOwnError reports whether an ErrorResponse is that of a request that was made to fail.
+// isOwnError reports whether an ErrorResponse belongs to a request that the gateway made fail.
 func (q *queue) isOwnError(body []byte) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.sent > 0 && q.waiting[0].cancelled && bytes.Contains(body, []byte("\x00VERROR\x00"))
 }
 
-// answer takes the beginning of a message of the database, and the number of rows before it.
+// answer matches a database message to the oldest pending request. body is the start of the message's body,
+// and rows is the number of rows that preceded it.
 func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -212,9 +218,11 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	if kind == 'Z' {
 		q.skipping, q.unsure = false, false
 	}
+
 	if q.sent == 0 {
-		return nil // such as the error with which the database shuts down
+		return nil // unsolicited, such as the error sent when the database shuts down
 	}
+
 	head := q.waiting[0]
 	s, simple := head.statement, head.kind == 'Q' || head.kind == 'F'
 	switch pair := string([]byte{head.kind, kind}); pair {
@@ -245,12 +253,12 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 		q.setLast(nil)
 		q.pop()
 	case "QZ", "FZ":
-		if s.answered { // otherwise it is for a Sync during a COPY that failed before it read anything
+		if s.answered { // otherwise this responds to a Sync sent during a COPY that failed before reading
 			q.finish(s)
 			q.setLast(nil)
 			q.pop()
 		}
-	case "SE": // the commit has failed
+	case "SE": // the commit failed
 		if q.last != nil {
 			q.finish(q.last)
 			s = &statement{text: q.last.text, private: true, began: time.Now(), commands: "COMMIT"}
@@ -277,7 +285,7 @@ func (q *queue) answer(kind byte, body []byte, rows int64) error {
 	return err
 }
 
-// setLast also ends a batch whose last Bind has had no Execute.
+// setLast sets q.last and finishes the previous statement. This ends a batch whose last Bind had no Execute.
 func (q *queue) setLast(s *statement) {
 	if q.last != s {
 		q.finish(q.last)
@@ -294,7 +302,7 @@ func (q *queue) pop() {
 	q.waiting, q.sent = q.waiting[1:], q.sent-1
 }
 
-// advance drops the requests that will get no answer, and notes when the next statement begins.
+// advance drops the requests that will get no response, and records the start time of the next statement.
 func (q *queue) advance() error {
 	defer q.changed.Broadcast()
 	for q.copying && q.sent > 1 {
@@ -310,6 +318,7 @@ func (q *queue) advance() error {
 		q.waiting[1], q.waiting[0].memory = q.waiting[0], 0
 		q.pop()
 	}
+
 	for ; q.sent > 0; q.pop() {
 		head := q.waiting[0]
 		s := head.statement
@@ -340,13 +349,13 @@ func (q *queue) isWorking() bool {
 	return q.sent > 0
 }
 
-// stopSending lets no more requests through, and describes the requests that the database has not answered.
+// stopSending blocks further requests and describes the ones that the database has not answered.
 func (q *queue) stopSending() pendingWork {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.closed = true
 	q.changed.Broadcast()
-	if q.watch != nil { // the end of the connection has a cancel request of its own
+	if q.watch != nil { // closing the connection sends its own cancel request
 		q.watch.stop()
 		q.watch = nil
 	}
@@ -362,8 +371,8 @@ func (q *queue) stopSending() pendingWork {
 	return pending
 }
 
-// close follows stopSending, and records the end of the requests that have no answer. It reports whether the
-// database has instead completed and committed them.
+// close records the unanswered requests as interrupted. It reports whether the database instead completed and
+// committed them. It must be called after stopSending.
 func (q *queue) close() (committed bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -14,52 +14,54 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// requests passes the user's messages to the database. Those that come together are recorded with one sync.
+// requests relays the user's messages to the database. Messages that arrive together are recorded with a
+// single fsync.
 type requests struct {
 	inbox    *inbox
-	in       reader // of inbox
+	in       reader // reads from inbox
 	out      *bufio.Writer
 	recorder *recording.Recorder
 	queue    *queue
-	content  bool // parameters are recorded
+	content  bool // whether to record parameters
 	masking  sqlmask.Session
 
-	meter      meter // of held, events and the message that is read
-	counted    int   // how many events are in eventBytes
+	meter      meter // accounts for held, events and the message being read
+	counted    int   // number of events included in eventBytes
 	eventBytes int
-	reading    int // bytes for the message that is not held yet
+	reading    int // bytes reserved for the message being read
 
-	held   bytes.Buffer      // messages that wait for the next record
-	events []recording.Event // theirs
-	fresh  []*statement      // of the events
-	due    bool              // the user may be waiting for an answer to them
-	number int               // of the last statement
+	held   bytes.Buffer      // messages waiting for their events to be recorded
+	events []recording.Event // events for the held messages
+	fresh  []*statement      // statements that the events belong to
+	due    bool              // the user may be waiting for a response to the held messages
+	number int               // number of the last statement
 
-	// Offsets in the inbox. A sequence is the messages up to one for whose answer the user waits. A cancel
-	// request fails the rest of each sequence that has begun.
-	since     int64 // of the current sequence
-	heldSince int64 // of the sequence of the first message that is held
+	// A sequence is a run of messages that ends with one whose response the user waits for. A cancel request
+	// fails the rest of every sequence that has started.
+	since     int64 // inbox offset of the current sequence
+	heldSince int64 // inbox offset of the sequence that contains the first held message
 	open      bool  // the next message continues the sequence
-	replaced  bool  // a cancel request has failed the last message
-	dropping  bool  // a cancel request has failed a message, and no Sync has come since
+	replaced  bool  // the last message was replaced because of a cancel request
+	dropping  bool  // a cancel request failed a message, and no Sync has arrived since
 
-	// Parse, Bind and Execute in a row are one statement in the audit log.
+	// Consecutive Parse, Bind and Execute messages form one statement in the audit log.
 	//
 	// Parse and Bind count as execution, because both can call functions.
-	parsed *statement // by the last message, whose events begin at events[from]
+	parsed *statement // statement parsed by the last message; its events start at events[from]
 	from   int
-	bound  *statement // to portal, since the last Sync, and not executed yet
+	bound  *statement // statement bound to portal since the last Sync and not yet executed
 	portal string
-	parse  []byte // the message of parsed
+	parse  []byte // the Parse message that created parsed
 	batch  batch
 }
 
-// isOpen reports whether the user sends more after a message, before they wait for an answer.
+// isOpen reports whether a message leaves its sequence open, meaning that the user sends more messages before
+// waiting for a response.
 func isOpen(kind byte) bool {
 	return kind == 'P' || kind == 'B' || kind == 'D' || kind == 'E' || kind == 'C'
 }
 
-// run returns nil when the user has said Terminate.
+// run relays the user's messages. It returns nil when the user sends Terminate.
 func (r *requests) run() error {
 	for {
 		kind, size, err := r.in.next()
@@ -69,6 +71,7 @@ func (r *requests) run() error {
 		if !r.open {
 			r.since = r.inbox.delivered - int64(r.in.Buffered())
 		}
+
 		switch kind {
 		case 'd': // CopyData
 			err = r.copyData(size)
@@ -86,7 +89,8 @@ func (r *requests) run() error {
 	}
 }
 
-// terminate passes on a Terminate message, unless a statement is running: a pooler would forget its key.
+// terminate forwards a Terminate message unless a statement is running, in which case a pooler would forget
+// the cancel key.
 func (r *requests) terminate(size int64) error {
 	if err := r.flush(); err != nil || r.queue.isWorking() {
 		return err
@@ -108,28 +112,30 @@ func (r *requests) copyData(size int64) error {
 	return err
 }
 
-// take reads a message, and holds it unless a cancel request has made it void.
+// receive reads a message and holds it for recording, unless it is dropped because of a cancel request.
 func (r *requests) take(kind byte, size int64) error {
-	if size > maxKeepAlive { // it may arrive slowly
+	if size > maxKeepAlive { // a large message may arrive slowly
 		r.queue.idleTimer.Begin()
 		defer r.queue.idleTimer.End()
 	}
 
-	var rest int64 // of long parameters, which are not held
+	var rest int64 // bytes of long parameters that are streamed rather than held
 	if kind == 'B' || kind == 'F' {
 		rest = max(0, size-maxHeld)
 	}
+
 	if r.meter.isTight() {
 		if err := r.flush(); err != nil {
 			return err
 		}
 	}
 	if size-rest <= maxMessage {
-		r.reading = 2 * int(size-rest) // its buffer grows by doubling
+		r.reading = 2 * int(size-rest) // the buffer grows by doubling
 	}
 	if err := r.count(); err != nil {
 		return err
 	}
+
 	message, err := r.in.whole(size - rest)
 	if err != nil {
 		return err
@@ -137,7 +143,8 @@ func (r *requests) take(kind byte, size int64) error {
 	if err := r.makeWay(kind, message); err != nil {
 		return err
 	}
-	r.open = r.open && !r.dropping // it has failed already
+
+	r.open = r.open && !r.dropping // the sequence has already failed
 	r.reading = 0
 	if r.drops(kind) {
 		return r.in.copyTo(io.Discard, rest)
@@ -148,9 +155,10 @@ func (r *requests) take(kind byte, size int64) error {
 	return r.sendRest(kind, rest)
 }
 
-// makeWay does all that must happen before a message is held.
+// prepareToHold flushes canceled messages, waits for room in the queue and, for a Bind, waits until it is
+// known which statement will run.
 func (r *requests) makeWay(kind byte, message []byte) error {
-	if r.held.Len() > 0 && r.isCancelled() { // this message may have come after the cancel request
+	if r.held.Len() > 0 && r.isCancelled() { // the new message may have arrived after the cancel request
 		if err := r.flush(); err != nil {
 			return err
 		}
@@ -160,10 +168,12 @@ func (r *requests) makeWay(kind byte, message []byte) error {
 			return err
 		}
 	}
+
 	if kind != 'B' || r.dropping {
 		return nil
 	}
-	// A Parse that fails leaves the name to the statement that had it before.
+
+	// If a pending Parse fails, the name still refers to the previous statement.
 	f := &fields{rest: message[pgwire.HeaderSize:]}
 	f.name()
 	name := f.name()
@@ -176,7 +186,8 @@ func (r *requests) makeWay(kind byte, message []byte) error {
 	return r.await(func() bool { return r.queue.parsing(name) < 0 })
 }
 
-// hold holds a message with its events. Of a partial one, the database checks the rest.
+// hold parses a message and buffers it with its events. If the message is partial, validating the rest is
+// left to the database.
 func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	f, parsed := &fields{rest: message[pgwire.HeaderSize:]}, r.parsed
 	req := request{kind: kind, size: len(message), continues: r.open}
@@ -184,14 +195,15 @@ func (r *requests) hold(kind byte, message []byte, partial bool) error {
 	if !continuesBatch(kind) {
 		r.batch = batch{}
 	}
+
 	switch kind {
 	case 'Q': // Query
 		req.statement = r.withText(sqllog.Statement, "", f.text())
 	case 'P': // Parse
 		req.name = f.name()
 		req.statement = r.prepare(req.name, f.text(), message)
-		f.bytes(4 * int(f.number(2))) // types
-	case 'B': // Bind. It can run functions, also without an Execute.
+		f.bytes(4 * int(f.number(2))) // parameter types
+	case 'B': // Bind, which can run functions even without an Execute
 		req.statement = r.bind(f, parsed)
 	case 'E': // Execute
 		portal := f.name()
@@ -200,26 +212,29 @@ func (r *requests) hold(kind byte, message []byte, partial bool) error {
 			req.statement.private = true // the portal may have parameters
 			r.batch = batch{}
 		}
-		f.number(4) // how many rows
+		f.number(4) // row limit
 	case 'F': // FunctionCall
 		req.statement = r.add(eventFunction, map[string]string{"oid": strconv.Itoa(int(f.number(4)))})
 		r.values(f, req.statement)
-		f.number(2) // the format of the result
+		f.number(2) // result format
 	case 'D', 'C': // Describe, Close
 		req.named = f.number(1) == 'S'
 		req.name = f.name()
 	case 'f': // CopyFail
 		f.text()
 	}
+
 	if !partial && !f.ended() {
 		return malformed(kind)
 	}
-	if kind == 'S' || kind == 'Q' || kind == 'F' || kind == 'C' { // they can end a portal
+	if kind == 'S' || kind == 'Q' || kind == 'F' || kind == 'C' { // these messages can close a portal
 		r.bound = nil
 	}
+
 	if r.held.Len() == 0 {
 		r.heldSince = r.since
 	}
+
 	r.queue.add(req)
 	r.held.Write(message)
 	r.replaced = false
@@ -244,11 +259,11 @@ func (r *requests) bind(f *fields, parsed *statement) *statement {
 		r.bound = r.bindAnother(name, parsed)
 	}
 	r.values(f, r.bound)
-	f.bytes(2 * int(f.number(2))) // the formats of the result
+	f.bytes(2 * int(f.number(2))) // result formats
 	return r.bound
 }
 
-// bindAnother holds the event of a Bind that does not repeat the statement before it.
+// bindAnother buffers the event for a Bind that does not repeat the previous statement.
 func (r *requests) bindAnother(name string, parsed *statement) *statement {
 	r.batch = batch{}
 	s := parsed
@@ -256,7 +271,7 @@ func (r *requests) bindAnother(name string, parsed *statement) *statement {
 		r.events[r.from].Detail[audit.DetailEvent] = sqllog.Statement
 		r.batch.parse = r.parse
 	} else {
-		prepared, _ := r.queue.lookUp(name) // makeWay has made it sure
+		prepared, _ := r.queue.lookUp(name) // prepareToHold waited until the result was certain
 		r.from = len(r.events)
 		detail := map[string]string{"name": sqllog.Clip(name, sqllog.MaxDetail)}
 		if prepared.number != "" {
@@ -266,6 +281,7 @@ func (r *requests) bindAnother(name string, parsed *statement) *statement {
 		s.masked, s.empty = prepared.masked, prepared.empty
 		s.name, s.sql, s.private = name, prepared.sql, prepared.secret || prepared.number == ""
 	}
+
 	if r.portal != "" {
 		r.events[r.from].Detail["portal"] = sqllog.Clip(r.portal, sqllog.MaxDetail)
 	} else {
@@ -281,7 +297,7 @@ func (r *requests) next() *statement {
 	return s
 }
 
-// add holds the event of a new statement.
+// add creates a statement and buffers its event.
 func (r *requests) add(event string, detail map[string]string) *statement {
 	s := r.next()
 	detail[audit.DetailEvent], detail["statement"] = event, s.number
@@ -289,7 +305,7 @@ func (r *requests) add(event string, detail map[string]string) *statement {
 	return s
 }
 
-// withText holds the events of a new statement that comes with its SQL.
+// withText creates a statement from its SQL text and buffers its events.
 func (r *requests) withText(event, name, sql string) *statement {
 	s := r.next()
 	text := r.masking.Mask(sqlmask.PostgreSQL, sql)
@@ -307,7 +323,7 @@ func (r *requests) withText(event, name, sql string) *statement {
 	return s
 }
 
-// values holds the events for the parameters of a statement.
+// values reads a statement's parameters and buffers their events.
 func (r *requests) values(f *fields, s *statement) {
 	count, lines := readValues(f, r.content)
 	s.private = s.private || count > 0 || f.short

@@ -8,26 +8,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/pgwire"
 )
 
-// maxHeld is how much shares one sync, if more is there already. It is also how much is held of a message
-// with parameters: enough for their formats, and for sqllog.MaxParameters.
+// maxHeld is how many bytes of messages share one fsync when more input is already waiting. It also limits
+// how much of a message with parameters is buffered, and is large enough for the format codes plus
+// sqllog.MaxParameters.
 const maxHeld = 256 << 10
 
-// smallHeld is the buffer for messages that a connection keeps when an import is over.
+// smallHeld is the message buffer capacity that a connection keeps after an import ends.
 const smallHeld = 8 << 10
 
-// idle is called before each read from the inbox.
+// idle is called before each read from the inbox. It flushes the held messages unless more can be batched
+// with them.
 func (r *requests) idle() error {
 	switch {
 	case r.held.Len() >= maxHeld:
 	case !r.inbox.isEmpty():
 		return nil
-	case !r.due && r.held.Len() < bufferSize: // the rest of the statement can share the sync
+	case !r.due && r.held.Len() < bufferSize: // the rest of the statement can share the fsync
 		return nil
 	}
 	return r.flush()
 }
 
-// await waits for answers, until the queue meets a condition.
+// await flushes the held messages and waits for responses until condition is true.
 func (r *requests) await(condition func() bool) error {
 	if err := r.flush(); err != nil {
 		return err
@@ -35,18 +37,20 @@ func (r *requests) await(condition func() bool) error {
 	return r.queue.await(condition)
 }
 
-// isCancelled reports whether a cancel request came after the messages that are held.
+// isCancelled reports whether a cancel request arrived after the held messages.
 func (r *requests) isCancelled() bool {
 	_, cancelled := r.inbox.cancelled(r.heldSince)
 	return cancelled
 }
 
-// flush is the only way for a statement to the database: it records first.
+// flush records the buffered events and then sends the held messages. It is the only path by which a
+// statement reaches the database.
 func (r *requests) flush() error {
 	if err := r.record(); err != nil {
 		return err
 	}
-	over := r.held.Len() <= smallHeld && r.inbox.isEmpty() // an import ends so
+
+	over := r.held.Len() <= smallHeld && r.inbox.isEmpty() // a small batch suggests that an import has ended
 	for r.queue.holds() {
 		if err := r.awaitTurn(); err != nil {
 			return err
@@ -61,6 +65,7 @@ func (r *requests) flush() error {
 			return err
 		}
 	}
+
 	if r.held.Cap() > 4*maxHeld || r.held.Cap() > smallHeld && (over || r.meter.isTight()) {
 		r.held = bytes.Buffer{}
 	}
@@ -70,7 +75,8 @@ func (r *requests) flush() error {
 	return r.out.Flush()
 }
 
-// record returns nil when the events are on disk, or their messages are cancelled.
+// record writes the buffered events to the audit log. It returns nil once they are on disk, or if their
+// messages were canceled.
 func (r *requests) record() error {
 	events, fresh := r.events, r.fresh
 	r.events, r.fresh, r.due = nil, nil, false
@@ -86,12 +92,12 @@ func (r *requests) record() error {
 		}
 	}
 	for _, s := range fresh {
-		s.done = true // results do not wait for the budget, so they would be a way around it
+		s.done = true // record no result, since results do not wait for the audit budget and could bypass it
 	}
 	return nil
 }
 
-// sendPart sends some of the messages that are held. A cancel request can still reach the others.
+// sendPart sends some of the held messages. The rest can still be stopped by a cancel request.
 func (r *requests) sendPart() error {
 	size, last, err := r.queue.send(bufferSize)
 	if err != nil {
@@ -108,7 +114,7 @@ func (r *requests) sendPart() error {
 	return r.conclude(last.kind, part[size-1])
 }
 
-// sendRest sends a message whose beginning is held. The rest of it passes as it arrives.
+// sendRest sends a message whose first part is held, and streams the remainder as it arrives.
 func (r *requests) sendRest(kind byte, rest int64) error {
 	if err := r.flush(); err != nil {
 		return err
@@ -127,7 +133,8 @@ func (r *requests) sendRest(kind byte, rest int64) error {
 	return r.conclude(kind, last)
 }
 
-// conclude sends the last byte of a long message. Until then, the database ignores cancel requests.
+// sendLastByte sends the last byte of a long message. The database ignores cancel requests until it has that
+// byte.
 func (r *requests) conclude(kind, last byte) error {
 	if err := r.out.Flush(); err != nil {
 		return err
@@ -139,8 +146,8 @@ func (r *requests) conclude(kind, last byte) error {
 	case !r.isCancelled():
 	case kind == 'Q':
 		r.queue.cancelLastSent()
-		last = ' ' // the database refuses a text without an end
-	case kind == 'F': // no last byte makes it fail before it runs
+		last = ' ' // the database rejects an unterminated string
+	case kind == 'F': // no final byte can make a function call fail before it runs
 		return &refusal{pgwire.QueryCanceled, cancelledText}
 	}
 	return r.out.WriteByte(last)

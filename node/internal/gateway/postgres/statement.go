@@ -9,32 +9,32 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
-// text is what is remembered of a prepared statement.
+// text is the information kept about a prepared statement.
 type text struct {
-	number string // of the statement that had it; empty: it is not known
-	sql    string // its beginning
-	secret bool   // the message of an error could repeat a password
-	masked bool   // the literals of sql are masked
-	empty  bool   // it runs nothing: a keep-alive
+	number string // number of the statement that supplied the SQL; empty if unknown
+	sql    string // truncated SQL
+	secret bool   // an error message could echo a password
+	masked bool   // the literals in sql are masked
+	empty  bool   // the statement is an empty keep-alive
 }
 
-// statement is what has one number in the audit log.
+// statement is a unit of execution that has its own number in the audit log.
 type statement struct {
 	text
-	name    string // under which it is prepared
-	private bool   // the message of an error could repeat a password or a parameter
-	repeats int    // in a batch
+	name    string // prepared statement name
+	private bool   // an error message could echo a password or a parameter
+	repeats int    // additional executions in a batch
 
 	// Guarded by queue.mu.
 	began          time.Time
-	commands       string // their tags
+	commands       string // command tags from CommandComplete
 	rows           int64
-	succeeded      int    // executions
-	code, message  string // of the error
+	succeeded      int    // number of successful executions
+	code, message  string // error code and message
 	answered, done bool
 }
 
-// complete takes CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
+// complete updates s from a CommandComplete, EmptyQueryResponse, PortalSuspended or FunctionCallResponse.
 func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
 	s.answered = true
 	if kind == 'C' {
@@ -45,14 +45,14 @@ func (q *queue) complete(s *statement, kind byte, body []byte, rows int64) {
 		if s.succeeded == 0 && len(s.commands) <= sqllog.MaxDetail {
 			s.commands = strings.TrimPrefix(s.commands+"; "+tag, "; ")
 		}
-		if tag == "PREPARE" { // SQL has taken a name, and we do not know which
+		if tag == "PREPARE" { // an SQL PREPARE has defined a name, and we do not know which
 			q.forgetAll()
 		}
 	}
 	s.rows += rows
 }
 
-// fail takes an ErrorResponse.
+// fail updates s from an ErrorResponse.
 func (s *statement) fail(body []byte) {
 	s.answered = true
 	f := &fields{rest: body}

@@ -14,16 +14,16 @@ import (
 )
 
 const (
-	tick       = 2 * time.Second  // only while a login fails
-	probeWait  = 10 * time.Second // for a probe that doctor does not wait for
-	maxRunning = 64               // of those, at once
+	tick       = 2 * time.Second  // polling interval while any login is failing
+	probeWait  = 10 * time.Second // timeout for a background probe
+	maxRunning = 64               // maximum number of concurrent background probes
 )
 
-// Login names one way in which the mesh logs in.
+// Login identifies one login that the mesh performs on an upstream server.
 type Login struct {
 	Route, Upstream string
-	Account         string // empty if the protocol has none
-	Address         string // empty unless the upstream's name has several addresses
+	Account         string // empty if the protocol has no accounts
+	Address         string // empty unless the upstream's host name resolves to several addresses
 }
 
 // sameAccount reports whether two logins differ at most in their address.
@@ -32,32 +32,33 @@ func (l Login) sameAccount(other Login) bool {
 	return l == other
 }
 
-// Target is a Login by the present configuration.
+// Target describes how to probe a Login under the current configuration.
 type Target struct {
 	Probe Func
-	Trial Trial // without RequestID and Hints
-	// Record returns when the record of a probe is on disk. The caller is empty unless doctor asks. End records
-	// the result.
+	Trial Trial // RequestID and Hints are filled in later
+	// Record writes the probe's audit record and returns once it is on disk. caller is empty unless the probe
+	// was requested through doctor. The returned end function records the result.
 	Record func(ctx context.Context, caller string) (id string, end func(error), err error)
 	Terms
 }
 
-// Terms are what the pace of a login depends on.
+// Terms holds the configuration that determines how often a login may be probed.
 type Terms struct {
-	// Digests. Credential covers what the mesh shows to the server, and Route all else that it is told.
+	// Credential is a digest of the credential that the mesh presents to the server. Route is a digest of the
+	// login's other settings.
 	Credential, Route [32]byte
-	Proxies           int // how many make this login
+	Proxies           int // number of proxies that perform this login
 }
 
-// Config is a Monitor's. All is required.
+// Config configures a Monitor. All fields are required.
 type Config struct {
-	Find    func(Login) *Target // nil: this node makes no such login
-	Changed func() bool         // whether Find may answer otherwise than at the last call of Changed
+	Find    func(Login) *Target // returns nil if this node does not perform the login
+	Changed func() bool         // reports whether Find's results may have changed since the last call
 	Now     func() time.Time
 }
 
-// Monitor keeps the health of one proxy's logins, the third subject of package healthcheck. It schedules its
-// own probes, because their pace depends on the failed logins that a server has already counted.
+// Monitor tracks the health of one proxy's logins, using package healthcheck. It schedules its own probes,
+// because their rate depends on how many failed logins a server has already counted.
 type Monitor struct {
 	cfg  Config
 	wake chan struct{}
@@ -65,38 +66,39 @@ type Monitor struct {
 	mu      sync.Mutex
 	servers map[string]*server
 	entries map[Login]*entry
-	watched map[Login]*entry // includes all entries that are active
-	added   bool             // to watched, since Run has last looked
+	watched map[Login]*entry // includes all active entries
+	added   bool             // an entry was added to watched since Run last checked
 }
 
-// entry is what is known of a login. The Monitor's mutex guards it.
+// entry is the state of one login. It is guarded by Monitor.mu.
 type entry struct {
 	login  Login
 	server *server
-	terms  *Terms // of its last Target; nil until the first probe
+	terms  *Terms // from the latest Target; nil until the first probe
 
 	worked, failed string // see Hints
-	// Suspect after a user's failure, Unhealthy after a probe's. Its error is then a *Failure.
+	// health is Suspect after a user's login fails and Unhealthy after a probe fails. When it is Unhealthy, its
+	// error is a *Failure.
 	health healthcheck.State
 
 	queued        bool
-	next          time.Time // before which the mesh makes no probe by itself
-	newCredential bool      // it has changed since the last probe
-	streak        int       // refusals in a row
-	refusal       *Failure  // the last of them
+	next          time.Time // earliest time for the next background probe
+	newCredential bool      // the credential has changed since the last probe
+	streak        int       // number of consecutive refusals
+	refusal       *Failure  // the most recent refusal
 	pauseEnds     time.Time
 	challenges    []string
 }
 
 func (e *entry) active() bool { return e.health.NeedsCheck() }
 
-// NewMonitor makes a Monitor.
+// NewMonitor returns a Monitor. Call Run to start background probes.
 func NewMonitor(cfg Config) *Monitor {
 	return &Monitor{cfg: cfg, wake: make(chan struct{}, 1), servers: map[string]*server{},
 		entries: map[Login]*entry{}, watched: map[Login]*entry{}}
 }
 
-// entry returns the entry of a login; mu is held.
+// entry returns the entry for l, creating it if necessary. The caller must hold mu.
 func (m *Monitor) entry(l Login) *entry {
 	if m.servers[l.Upstream] == nil {
 		m.servers[l.Upstream] = &server{turn: make(chan struct{}, 1)}
@@ -109,21 +111,21 @@ func (m *Monitor) entry(l Login) *entry {
 	for _, other := range m.entries {
 		if l.sameAccount(other.login) {
 			e.worked = cmp.Or(e.worked, other.worked)
-			m.refresh(other) // forgets an address that the name no longer has
+			m.refresh(other) // drops the entry if DNS no longer returns its address
 		}
 	}
 	m.entries[l] = e
 	return e
 }
 
-// watch has Run look at an entry; mu is held.
+// watch adds e to the entries that Run monitors. The caller must hold mu.
 func (m *Monitor) watch(e *entry) {
 	m.added = m.added || m.watched[e.login] != e
 	m.watched[e.login] = e
 	wait.Signal(m.wake)
 }
 
-// Failed notes that the login has failed for a user, in a scope as Hints has it. A probe follows.
+// Failed records that a user's login failed, and schedules a probe. See Hints for the meaning of scope.
 func (m *Monitor) Failed(l Login, scope string, risk Risk) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -131,16 +133,18 @@ func (m *Monitor) Failed(l Login, scope string, risk Risk) {
 	if e.active() {
 		return
 	}
-	// Only the first counts, or users could keep all probes away.
+
+	// Count only the first refusal, or users could postpone all probes indefinitely.
 	if risk != Harmless && len(e.server.counted(l, now)) == 0 {
 		e.server.refusals = append(e.server.refusals, refusal{l, risk, now})
 	}
+
 	e.failed = scope
 	e.health.Suspect()
 	m.watch(e)
 }
 
-// Worked notes that the server has accepted the credential for a user.
+// Worked records that the server accepted the credential for a user's login.
 func (m *Monitor) Worked(l Login, scope string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -149,14 +153,14 @@ func (m *Monitor) Worked(l Login, scope string) {
 	e.accepted()
 }
 
-// Failing is a login that has failed its last probe.
+// Failing is a login whose last probe failed.
 type Failing struct {
 	Login
 	Cause string
 	Since time.Time
 }
 
-// Failing lists them in the order of their routes.
+// Failing returns the logins whose last probe failed, sorted by route.
 func (m *Monitor) Failing() (out []Failing) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -172,21 +176,23 @@ func (m *Monitor) Failing() (out []Failing) {
 	return out
 }
 
-// Run probes the logins that fail, until ctx ends. While none does, it does nothing.
+// Run probes failing logins until ctx is canceled. It is idle while no login is failing.
 func (m *Monitor) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	slots := make(chan struct{}, maxRunning)
+
 	for ctx.Err() == nil {
 		due, idle := m.due()
 		for _, e := range due {
 			running.Go(func() {
-				_ = m.try(ctx, e, attempt{wait: probeWait, slots: slots}) // the entry has the result
+				_ = m.try(ctx, e, attempt{wait: probeWait, slots: slots}) // the result is stored in the entry
 				m.mu.Lock()
 				defer m.mu.Unlock()
 				e.queued = false
 			})
 		}
+
 		if idle {
 			_ = wait.For(ctx, m.wake)
 		} else {
@@ -195,7 +201,7 @@ func (m *Monitor) Run(ctx context.Context) {
 	}
 }
 
-// due returns the entries that get a probe now, and whether none is active.
+// due returns the entries that are due for a probe, and reports whether no entry is active.
 func (m *Monitor) due() (due []*entry, idle bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -214,7 +220,8 @@ func (m *Monitor) due() (due []*entry, idle bool) {
 	return due, len(m.watched) == 0
 }
 
-// refresh returns the present target of an entry, and forgets the entry if there is none; mu is held.
+// refresh returns the current target for e. If there is none, it deletes the entry and returns nil. The
+// caller must hold mu.
 func (m *Monitor) refresh(e *entry) *Target {
 	was, is := e.terms, m.cfg.Find(e.login)
 	if is == nil {
@@ -222,7 +229,7 @@ func (m *Monitor) refresh(e *entry) *Target {
 		delete(m.entries, e.login)
 		return nil
 	}
-	e.terms = new(is.Terms) // a copy: the target holds a whole view
+	e.terms = new(is.Terms) // copy, because the target references an entire view
 	if was != nil && was.Credential != is.Credential {
 		e.newCredential, e.streak, e.challenges = true, 0, nil
 	}
@@ -232,8 +239,9 @@ func (m *Monitor) refresh(e *entry) *Target {
 	return is
 }
 
-// Check probes a login for doctor, which caller runs. It gives the server a limited time, and then returns
-// context.DeadlineExceeded. During a pause, it returns what is known. Otherwise its errors are a Func's.
+// Check probes a login on behalf of caller, who is running doctor. It returns context.DeadlineExceeded if the
+// server does not respond within limit. While probes are paused, it returns the last known result. Otherwise
+// it returns the same errors as a Func.
 func (m *Monitor) Check(ctx context.Context, l Login, caller string, limit time.Duration) error {
 	m.mu.Lock()
 	e := m.entry(l)
@@ -241,11 +249,11 @@ func (m *Monitor) Check(ctx context.Context, l Login, caller string, limit time.
 	return m.try(ctx, e, attempt{caller: caller, wait: limit})
 }
 
-// attempt says how a probe is made.
+// attempt holds the options for one probe.
 type attempt struct {
-	caller string // empty: the mesh makes it by itself
+	caller string // empty for a background probe
 	wait   time.Duration
-	slots  chan struct{} // of which it takes one; nil: none
+	slots  chan struct{} // semaphore that limits concurrent probes; nil for no limit
 }
 
 func (m *Monitor) try(ctx context.Context, e *entry, a attempt) error {
@@ -260,15 +268,18 @@ func (m *Monitor) try(ctx context.Context, e *entry, a attempt) error {
 			return ctx.Err()
 		}
 	}
+
 	target, hints, err := m.begin(e, a)
 	if err != nil {
 		return err
 	}
+
 	id, end, err := target.Record(ctx, a.caller)
 	if err != nil {
 		return &Unproved{"the login check cannot run without an audit record: " + err.Error(),
 			"fix this node's audit log first"}
 	}
+
 	trial := target.Trial
 	trial.RequestID, trial.Hints = id, hints
 	ctx, cancel := context.WithTimeout(ctx, a.wait)
@@ -280,13 +291,14 @@ func (m *Monitor) try(ctx context.Context, e *entry, a attempt) error {
 		err = &named
 	}
 	end(err)
-	// The deadline of a connection may pass just before the context ends.
+
+	// A connection's deadline may expire just before the context does.
 	deadline, _ := ctx.Deadline()
 	late := err != nil && a.caller != "" && (ctx.Err() != nil || !time.Now().Before(deadline))
 	return m.finish(e, err, late)
 }
 
-// begin returns an error if the server may not get a probe now.
+// begin prepares a probe. It returns an error if the server must not be probed now.
 func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -294,6 +306,7 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 	if target == nil || a.caller == "" && !e.active() {
 		return nil, Hints{}, &Unproved{"the route changed during the check", "try again"}
 	}
+
 	now, hints := m.cfg.Now(), Hints{Worked: e.worked, Failed: e.failed}
 	if e.pausedUntil(now).After(now) {
 		if len(e.challenges) == 0 {
@@ -301,6 +314,7 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 		}
 		hints.Refused = slices.Clone(e.challenges)
 	}
+
 	if a.caller == "" || e.active() {
 		e.next = now.Add(often)
 	}
@@ -308,7 +322,7 @@ func (m *Monitor) begin(e *entry, a attempt) (*Target, Hints, error) {
 	return target, hints, nil
 }
 
-// known is the result during a pause.
+// pausedResult returns the result to report while probes are paused.
 func (e *entry) known(now time.Time) error {
 	later := fmt.Sprintf("To avoid a lockout, the next login is delayed until %s",
 		e.pausedUntil(now).UTC().Format(time.RFC3339))
@@ -322,17 +336,19 @@ func (e *entry) known(now time.Time) error {
 	return &f
 }
 
-// finish notes the result of a probe. Late says that doctor has given up on it.
+// finish records the result of a probe. late indicates that doctor's time limit expired.
 func (m *Monitor) finish(e *entry, err error, late bool) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.entries[e.login] != e { // its route is gone
+	if m.entries[e.login] != e { // the route was removed
 		return err
 	}
+
 	now := m.cfg.Now()
 	f, failed := errors.AsType[*Failure](err)
 	if failed && f.Risk != Harmless {
-		// The addresses of a name may lead to one server or directory, so those that fail share one pace.
+		// A host name's addresses may lead to the same server or directory service, so the failing addresses
+		// share one rate limit.
 		sharers := 1
 		for l, other := range m.watched {
 			if other != e && other.active() && l.sameAccount(e.login) {
@@ -349,7 +365,7 @@ func (m *Monitor) finish(e *entry, err error, late bool) error {
 	switch {
 	case err == nil:
 		e.accepted()
-	case failed && late: // users wait longer, so a probe with more time decides
+	case failed && late: // users have a longer timeout, so let a background probe decide
 		e.health.Suspect()
 		m.watch(e)
 		return context.DeadlineExceeded

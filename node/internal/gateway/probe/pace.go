@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// The pace of one proxy's probes. It avoids address bans and account lockouts.
+// These constants limit the rate of one proxy's probes, to avoid address bans and account lockouts.
 const (
-	often = 30 * time.Second // between the probes of a login that the mesh makes by itself
-	soon  = 50 * time.Second // after the first refusals, so that a prompt repair shows within a minute
+	often = 30 * time.Second // between background probes of a login
+	soon  = 50 * time.Second // after the first refusals, so a quick fix shows within a minute
 
-	// By default, fail2ban bans an address at its fifth failure in ten minutes. Directories forget the failures
-	// of an account after 10 to 30 minutes without one.
+	// By default, fail2ban bans an address after five failures in ten minutes. Directory services reset an
+	// account's failure count after 10 to 30 minutes without a failure.
 	banWindow   = 10 * time.Minute
 	lockWindow  = time.Hour
-	maxRefusals = 4 // in a window
+	maxRefusals = 4 // per window
 )
 
 func (r Risk) window() time.Duration {
@@ -24,8 +24,8 @@ func (r Risk) window() time.Duration {
 	return banWindow
 }
 
-// pause is the time after the nth refusal in a row. A server counts the failures of an address, but those of
-// an account from all proxies together.
+// pause returns how long to wait after the nth consecutive refusal. A server counts failures per client
+// address for bans, but across all proxies for account lockouts.
 func (r Risk) pause(n, proxies int) time.Duration {
 	switch {
 	case r != LocksAccount && n <= 2, r == LocksAccount && n == 1 && proxies <= 1:
@@ -36,7 +36,7 @@ func (r Risk) pause(n, proxies int) time.Duration {
 	return lockWindow * time.Duration(max(proxies, 1))
 }
 
-// refusal is a failed login that a server may count.
+// refusal is a failed login that the server may count toward a ban or lockout.
 type refusal struct {
 	login Login
 	risk  Risk
@@ -54,13 +54,13 @@ func (r refusal) countsAgainst(l Login) bool {
 	}
 }
 
-// server is what all routes to one upstream share, at all its addresses.
+// server is the state shared by all routes to one upstream, across all its addresses.
 type server struct {
-	turn     chan struct{} // full during a probe, so that each knows the refusals of those before it
-	refusals []refusal     // the oldest first
+	turn     chan struct{} // serializes probes, so that each sees the refusals of earlier ones
+	refusals []refusal     // oldest first
 }
 
-// counted returns the refusals that the server may hold against a login now.
+// counted returns the refusals that the server may still count against l.
 func (s *server) counted(l Login, now time.Time) (out []refusal) {
 	s.refusals = slices.DeleteFunc(s.refusals, func(r refusal) bool { return now.Sub(r.at) >= r.risk.window() })
 	for _, r := range s.refusals {
@@ -71,14 +71,14 @@ func (s *server) counted(l Login, now time.Time) (out []refusal) {
 	return out
 }
 
-// pausedUntil returns when the server may get the credential again. It may now unless that is in the future.
+// pausedUntil returns the earliest time at which the credential may be sent to the server again.
 func (e *entry) pausedUntil(now time.Time) time.Time {
 	if e.newCredential {
 		return time.Time{}
 	}
 	room := maxRefusals
 	if !e.active() {
-		room-- // doctor leaves one, with which the mesh can notice the repair
+		room-- // doctor leaves one attempt for the background probe that detects a fix
 	}
 	counted := e.server.counted(e.login, now)
 	if len(counted) < room {
@@ -88,10 +88,11 @@ func (e *entry) pausedUntil(now time.Time) time.Time {
 	return slices.MaxFunc([]time.Time{e.pauseEnds, oldest.at.Add(oldest.risk.window())}, time.Time.Compare)
 }
 
-// maxChallenges bounds what is kept of a server whose password changes again and again.
+// maxChallenges limits how many challenges are kept for a server whose password keeps changing.
 const maxChallenges = 8
 
-// refused begins a pause. Sharers is the number of addresses at which the login fails.
+// recordRefusal records a refused login and starts a pause. sharers is the number of addresses at which the
+// login is failing.
 func (e *entry) refused(f *Failure, now time.Time, sharers int) {
 	e.streak, e.refusal = e.streak+1, f
 	e.pauseEnds = now.Add(f.Risk.pause(e.streak, max(e.terms.Proxies, 1)*sharers))
@@ -101,7 +102,7 @@ func (e *entry) refused(f *Failure, now time.Time, sharers int) {
 	}
 }
 
-// accepted forgets the failures of a login that works.
+// recordSuccess clears the failure history of a login that succeeded.
 func (e *entry) accepted() {
 	e.health.Pass()
 	e.streak, e.pauseEnds, e.challenges = 0, time.Time{}, nil

@@ -1,11 +1,12 @@
-// Package probe finds out whether the mesh can log in at the server of a route. Each protocol has one Func in
-// its own package. A Monitor runs them, for doctor and after a user's login has failed
+// Package probe checks whether the mesh can log in to a route's upstream server. Each protocol provides a
+// Func in its own package. A Monitor runs the probes, on request from doctor and after a user's login fails
 // (docs/decisions/0056).
 //
-// Invariants. A server gets a probe only after its record is on disk. Only a probe begins a warning, never a
-// user's failure. Probes that a server can count as failed logins keep a pace, whoever asks for them.
+// A probe is sent only after its audit record is on disk. Only a failed probe raises a warning, never a
+// user's failed login. Probes that a server may count as failed logins are rate limited, no matter who
+// requests them.
 //
-// It leaves to node/proxy the routes, the connections and the secrets.
+// Routes, connections and secrets are provided by node/proxy.
 package probe
 
 import (
@@ -20,88 +21,89 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Func checks the server's certificate or host key, logs in, changes nothing, and logs out. It returns nil
-// if the login is usable, and otherwise a *Failure, an *Unproved or ErrUnchanged. Any other error says that
-// it has not got as far as a login. It returns soon after ctx has ended.
+// Func probes a server. It verifies the server's certificate or host key, logs in, and logs out without
+// changing anything. It returns nil if the login is usable, and otherwise a *Failure, an *Unproved or
+// ErrUnchanged. Any other error means that the probe failed before it could attempt a login. It must return
+// promptly once ctx is done.
 type Func func(context.Context, *Trial) error
 
-// Trial is what a Func gets.
+// Trial is the input to a Func.
 type Trial struct {
 	Route     *resource.Route
 	Upstream  resource.Upstream
-	Account   string // empty if the protocol has none
-	RequestID string // of the record
+	Account   string // empty if the protocol has no accounts
+	RequestID string // request ID of the probe's audit record
 	Hints
 
-	// For protocols that arrive through a tunnel, as in gateway.Stream.
+	// Dial, TLS and Secret are for tunneled protocols, and work as in gateway.Stream.
 	Dial   func(context.Context) (net.Conn, error)
 	TLS    *tls.Config
 	Secret func(name string) (string, error)
 	// SetSecret returns the command that stores a secret where this proxy looks for it.
 	SetSecret func(name string) string
 
-	// Send is for protocols over HTTP. It adds the upstream's address, and the route's headers with its
-	// credential. It returns the head of the response, without the body if limit is 0.
+	// Send sends a request for protocols that use HTTP. It adds the upstream's address and the route's headers,
+	// including the credential. If limit is 0, the response has no body.
 	Send func(r *http.Request, limit int64) (*Response, error)
 }
 
-// Response is that of a server to Trial.Send.
+// Response is a server's response to Trial.Send.
 type Response struct {
 	Status int
 	Header http.Header
 	Body   []byte
-	Risk   Risk // if the status is 401
+	Risk   Risk // applies if Status is 401
 	// SetSecrets are the commands that replace the route's secret_headers.
 	SetSecrets []string
 }
 
-// Hints are what earlier logins have shown.
+// Hints holds information from earlier logins.
 type Hints struct {
-	// The scope of the last login of a user that has worked, and of the last that has failed. A user has chosen
-	// each. For PostgreSQL, it is the database.
+	// Worked and Failed are the scopes of the last successful and the last failed user login. Both values are
+	// chosen by users. For PostgreSQL, the scope is the database name.
 	Worked, Failed string
-	// Refused is not empty during a pause. Then the Func must not send the credential, unless the server has a
-	// lasting Failure.Challenge that is not among these. Otherwise it returns ErrUnchanged.
+	// Refused is non-empty while probes are paused. The Func must then return ErrUnchanged without sending the
+	// credential, unless the server presents a stable Failure.Challenge that is not in this list.
 	Refused []string
 }
 
-// ErrUnchanged says that the server would refuse the credential as before.
+// ErrUnchanged indicates that the server would refuse the credential again, so it was not sent.
 var ErrUnchanged = errors.New("the server has the same password as before, so the mesh has not sent its own")
 
-// Risk says what can happen if a failure is repeated.
+// Risk describes what can happen if a failed login is repeated.
 type Risk int
 
-// The risks.
+// The possible values of Risk.
 const (
-	Harmless     Risk = iota // no credential was refused, or only a token, which names no account
-	BansAddress              // a key was refused: a tool such as fail2ban may shut the proxy out
+	Harmless     Risk = iota // nothing was refused, or only a token that identifies no account
+	BansAddress              // a key was refused, so a tool such as fail2ban may ban the proxy
 	LocksAccount             // a password was refused
-	// AbortsLogin says that the mesh has given up before it sent a credential, and that the server logs this
-	// as a failed login. It has the pace of BansAddress, but does not hold back the probes of other routes.
+	// AbortsLogin means that the mesh gave up before sending a credential, and that the server logs this as a
+	// failed login. It has the same rate limit as BansAddress, but does not delay the probes of other routes.
 	AbortsLogin
 )
 
-// Failure says that no user can log in with this account.
+// Failure indicates that no user can log in with this account.
 type Failure struct {
-	Cause, Remedy string // for administrators
+	Cause, Remedy string // shown to administrators
 	Risk          Risk
-	// Challenge is what the server has shown of its password before it got ours, such as the salt. It may be
-	// empty.
+	// Challenge is what the server revealed about its stored password before receiving ours, such as the salt.
+	// It may be empty.
 	Challenge   string
-	AllAccounts bool // the other accounts of the route would fail alike
-	NoSecret    bool // a secret cannot be used, of which the mesh warns without a login
+	AllAccounts bool // the route's other accounts would fail in the same way
+	NoSecret    bool // a secret is unusable, which the mesh already warns about separately
 }
 
 func (f *Failure) Error() string { return f.Cause }
 
-// Unproved says that the login may work for users, or not.
+// Unproved indicates that the probe was inconclusive: the login may or may not work for users.
 type Unproved struct {
-	Cause, Remedy string // for administrators
+	Cause, Remedy string // shown to administrators
 }
 
 func (u *Unproved) Error() string { return u.Cause }
 
-// Err is what a response proves that is not a success. The mesh has sent what.
+// Err converts an unsuccessful response to a probe result. what describes the request that was sent.
 func (r *Response) Err(what string) error {
 	answer := fmt.Sprintf("it answers %d to %s", r.Status, what)
 	switch r.Status {

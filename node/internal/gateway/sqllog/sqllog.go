@@ -1,9 +1,9 @@
-// Package sqllog makes the events of the gateways for databases, so that one search finds a statement in all
-// of them (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
+// Package sqllog builds the audit events of the database gateways, so that one search finds a statement
+// regardless of the database type (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 //
-// Invariants. No byte of a text is lost, whatever its length and encoding.
+// No byte of a statement is lost, regardless of its length and encoding.
 //
-// It leaves to each gateway when an event is recorded, and to sqlmask which part of a text is a password.
+// Each gateway decides when to record an event, and package sqlmask identifies the passwords in a statement.
 package sqllog
 
 import (
@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// Events, as docs/postgresql.md lists them.
+// Event names, as listed in docs/postgresql.md.
 const (
 	Connect      = "connect"
 	LoggedIn     = "logged_in"
@@ -35,7 +35,7 @@ const (
 	eventFullText = "full_text"
 )
 
-// Flag adds the detail masked=true to an event whose sql is masked, and returns the details.
+// Flag adds masked=true to an event's details if its SQL is masked, and returns the details.
 func Flag(detail map[string]string, masked bool) map[string]string {
 	if masked {
 		detail["masked"] = "true"
@@ -43,9 +43,9 @@ func Flag(detail map[string]string, masked bool) map[string]string {
 	return detail
 }
 
-// FullText returns the events with the full text of a masked statement. The text is their content, so only
-// owners can read it. It is recorded even if the route records no other content: otherwise a user could hide
-// a statement by having it masked.
+// FullText returns the events that hold the full text of a masked statement. The text is stored as event
+// content, so only owners can read it. It is recorded even if the route records no other content, because a
+// user could otherwise hide a statement by getting it masked.
 func FullText(statement, sql string) (events []recording.Event) {
 	for piece := range slices.Chunk([]byte(sql), audit.MaxContent) {
 		events = append(events, recording.Event{Content: piece, KeepContent: true,
@@ -54,16 +54,16 @@ func FullText(statement, sql string) (events []recording.Event) {
 	return events
 }
 
-// Sizes, in bytes.
+// Size limits, in bytes.
 const (
-	MaxPiece      = 7 << 10  // of a text, in one event
-	MaxDetail     = 1 << 10  // of what is repeated, and of the database's texts
-	MaxParameters = 64 << 10 // of one statement, as text
-	MaxRepeated   = 200      // of a statement's text, in its result
+	MaxPiece      = 7 << 10  // text in one event
+	MaxDetail     = 1 << 10  // repeated details and messages from the database
+	MaxParameters = 64 << 10 // one statement's parameters, formatted as text
+	MaxRepeated   = 200      // SQL repeated in a statement's result
 )
 
-// Text returns an event with the whole text in a detail; a long one goes on in further events. Records
-// are UTF-8, so a text in another encoding is quoted, and no byte is lost.
+// Text returns an event that holds text in the detail named key. Long text continues in More events. Records
+// are UTF-8, so text in any other encoding is quoted to preserve every byte.
 func Text(name string, detail map[string]string, key, text string) (events []recording.Event) {
 	quoted := !utf8.ValidString(text)
 	if quoted {
@@ -82,7 +82,7 @@ func Text(name string, detail map[string]string, key, text string) (events []rec
 	return events
 }
 
-// Cut is Prefix, but ends between two words if it can, so that a search finds each word.
+// Cut is like Prefix, but cuts at a word boundary if possible, so that every word remains searchable.
 func Cut(text string, n int) string {
 	piece := Prefix(text, n)
 	if end := strings.LastIndexAny(piece, " \t\n,;("); len(piece) < len(text) && end >= n/2 {
@@ -91,7 +91,7 @@ func Cut(text string, n int) string {
 	return piece
 }
 
-// Prefix returns at most n bytes, without a part of a character.
+// Prefix returns at most the first n bytes of text, without splitting a character.
 func Prefix(text string, n int) string {
 	if len(text) <= n {
 		return text
@@ -102,7 +102,7 @@ func Prefix(text string, n int) string {
 	return text[:n]
 }
 
-// Clip returns the beginning of a text as UTF-8, in memory of its own.
+// Clip truncates text to n bytes and returns it as valid UTF-8. The result does not share memory with text.
 func Clip(text string, n int) string {
 	short := Prefix(text, n)
 	if !utf8.ValidString(short) {
@@ -117,7 +117,7 @@ func Clip(text string, n int) string {
 
 var plainWord = lazy.MustCompile(`^[\w.]+$`)
 
-// Setting is one word of the detail settings of Connect.
+// Setting formats one name=value pair for the "settings" detail of a Connect event.
 func Setting(name, value string) string {
 	if !plainWord.MatchString(name) {
 		name = strconv.Quote(name)
@@ -128,17 +128,17 @@ func Setting(name, value string) string {
 	return name + "=" + value
 }
 
-// Result is how a statement has ended.
+// Result is the outcome of a statement.
 type Result struct {
 	Number, SQL   string
 	Took          time.Duration
 	Rows          int64
-	Code, Message string // of an error; Code is the SQLSTATE, or a word
-	Private       bool   // the message could repeat a password or a parameter
-	Masked        bool   // the literals of SQL are masked
+	Code, Message string // set on error; Code is the SQLSTATE or a word such as "skipped"
+	Private       bool   // Message could echo a password or a parameter
+	Masked        bool   // the literals in SQL are masked
 }
 
-// Record writes the result with the next event. Empty values of more are left out.
+// Record queues the result to be written with the next event. Empty values in more are omitted.
 func (r Result) Record(to *recording.Recorder, more map[string]string) {
 	detail := map[string]string{
 		"statement": r.Number, "rows": strconv.FormatInt(r.Rows, 10), "sql": Clip(r.SQL, MaxRepeated),

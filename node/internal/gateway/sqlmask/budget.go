@@ -2,8 +2,9 @@ package sqlmask
 
 import "strings"
 
-// A text can have 36 readings and three levels of nested SQL, and each is lexed several times. So the work on
-// one text has a budget, in steps of about one token. A text that exhausts it is masked almost whole.
+// SQL text can have up to 36 readings and three levels of nested SQL, and each is lexed several times. The
+// work per text is therefore limited by a budget, where one step is about one token. Text that exhausts the
+// budget is masked almost entirely.
 
 const (
 	baseSteps    = 128 << 10
@@ -11,8 +12,8 @@ const (
 	maxSteps     = 16 << 20
 )
 
-// budget is the number of steps that are left. Once it is exhausted, lexers return only endOfText, and their
-// results mean nothing.
+// budget is the number of steps remaining. Once it is exhausted, lexers return only endOfText and their
+// results must be ignored.
 type budget int
 
 func budgetFor(sql string) budget { return budget(min(baseSteps+stepsPerByte*len(sql), maxSteps)) }
@@ -21,18 +22,18 @@ func (b *budget) spend(steps int) { *b -= budget(steps) }
 
 func (b *budget) isExhausted() bool { return *b < 0 }
 
-// maskAllButKeywords needs no lexer, and so is safe in every reading. Apart from keywords, it shows only the
-// start of the text, up to where a literal or a comment could begin.
+// maskAllButKeywords masks everything except keywords and the start of the text, up to where a literal or
+// comment could begin. It uses no lexer, so it is safe under every reading.
 func maskAllButKeywords(sql string) string {
 	start := max(strings.IndexAny(sql, "'\"$#-/"), 0)
-	if hasHint(sql[:start]) { // a password without quotes may follow
+	if hasHint(sql[:start]) { // an unquoted password may follow
 		start = 0
 	}
 
 	var masked strings.Builder
 	masked.WriteString(sql[:start])
 
-	// The words between two keywords become one star.
+	// Collapse the words between two keywords into one asterisk.
 	wroteStar := false
 	for start < len(sql) {
 		end := start

@@ -2,10 +2,10 @@ package sqlmask
 
 import "strings"
 
-// Comments are prose, so the rules for SQL miss most passwords in them. Many tools also put the name of a
-// query or a controller into a comment, and such a name must not flag the statement.
+// SQL comments are prose, so the rules for SQL would miss most passwords in them. Many tools also put a query
+// or controller name in a comment, and such a name must not cause the statement to be masked.
 
-// afterPasswordWord returns the text after the first word for passwords.
+// afterPasswordWord returns the text after the first word that isPasswordWord accepts.
 func afterPasswordWord(text string) (rest string, found bool) {
 	for start := 0; start < len(text); start++ {
 		end := start
@@ -21,7 +21,7 @@ func afterPasswordWord(text string) (rest string, found bool) {
 	return "", false
 }
 
-// statesPassword reports whether a comment gives a value for a password.
+// statesPassword reports whether an SQL comment appears to contain a password value.
 func statesPassword(comment string) bool {
 	const window = 128
 
@@ -39,13 +39,15 @@ func statesPassword(comment string) bool {
 	}
 }
 
-// startsWithColonValue accepts the rest of password: x and "password": x, but not of password::text.
+// startsWithColonValue reports whether the text after a password word is a colon and a value. It matches
+// password: x and "password": x, but not password::text.
 func startsWithColonValue(text string) bool {
 	value, found := strings.CutPrefix(strings.TrimLeft(text, "'\"`)"), ":")
 	return found && !strings.HasPrefix(value, ":") && trimSpace(value) != ""
 }
 
-// clauseHasValue reads the words after "password", as in "was 'x'", "is hunter2" and "for ana: x".
+// clauseHasValue reports whether the words after "password" give a value, as in "was 'x'", "is hunter2" and
+// "for ana: x".
 func clauseHasValue(text string) bool {
 	const mostWords = 6
 
@@ -68,7 +70,8 @@ func clauseHasValue(text string) bool {
 	return false
 }
 
-// looksLikeValue tells a value from a word of prose: it is quoted, or has a digit and is long enough.
+// looksLikeValue reports whether w looks like a value rather than prose: it is quoted, or it contains a digit
+// and is long enough.
 func looksLikeValue(w string) bool {
 	const shortest = 6
 

@@ -2,14 +2,16 @@ package sqlmask
 
 import "strings"
 
-// maxNesting is how deep SQL within a literal or a comment is read. A literal below that is masked whole.
+// maxNesting is the maximum depth to which SQL inside literals and comments is examined. Deeper literals are
+// masked entirely.
 const maxNesting = 3
 
-// hasPassword reports whether a text has a password in any of its readings.
+// hasPassword reports whether sql contains a password under any of the readings.
 func hasPassword(sql string, readings []reading) bool {
 	for i, r := range readings {
-		// A user can mistype a statement, so the default reading counts to the end. Another reading that leads to
-		// a syntax error takes data for code, and would find passwords in ordinary text.
+		// Users can mistype a statement, so scan the whole text under the default reading. Under other readings,
+		// stop at a syntax error: such a reading mistakes data for code and would find passwords in ordinary
+		// text.
 		text := sql
 		if i > 0 {
 			text = sql[:r.validEnd(sql)]
@@ -22,14 +24,14 @@ func hasPassword(sql string, readings []reading) bool {
 	return false
 }
 
-// findsPassword looks at the tokens of a text, and into its literals and comments.
+// findsPassword reports whether sql contains a password, including inside its literals and comments.
 func (r reading) findsPassword(sql string, depth int) bool {
 	s := newScanner(r, sql)
 	for {
 		t, role := s.scan()
 		switch {
 		case t.kind == endOfText:
-			// A program appends the password: CONCAT('ALTER USER a IDENTIFIED BY ', QUOTE('x'))
+			// The password may be appended at run time: CONCAT('ALTER USER a IDENTIFIED BY ', QUOTE('x'))
 			return depth > 0 && s.expects && isLetter(s.last[0]) && isSpace(sql[len(sql)-1])
 		case role == asPassword && (t.body != "" && t.body != stars || t.unterminated):
 			return true
@@ -41,8 +43,8 @@ func (r reading) findsPassword(sql string, depth int) bool {
 	}
 }
 
-// holdsPassword reports whether a literal or a comment has a connection string or SQL with a password,
-// or whether a comment states one.
+// holdsPassword reports whether a literal or comment contains a connection string or SQL with a password, or
+// whether a comment states a password in prose.
 func (r reading) holdsPassword(t *token, role role, depth int) bool {
 	if !hasHint(t.body) {
 		return false
@@ -57,13 +59,14 @@ func (r reading) holdsPassword(t *token, role role, depth int) bool {
 	case depth == maxNesting:
 		hasWord := containsFold(t.body, "password") || containsFold(t.body, "identified")
 		return hasWord && strings.ContainsAny(t.body, `'"$`)
-	case t.kind == comment: // nothing is appended to it, and ##### is only decoration
+	case t.kind == comment: // trim, since nothing is appended to a comment and ##### is decoration
 		return r.findsPassword(strings.Trim(t.body, "#- \t\r\n"), depth+1)
 	}
 	return r.findsPassword(t.decoded(), depth+1)
 }
 
-// hasConnectionPassword finds password=x, Pwd=x and scheme://user:x@host.
+// hasConnectionPassword reports whether text contains a pattern such as password=x, Pwd=x or
+// scheme://user:x@host.
 func hasConnectionPassword(text string) bool {
 	for i := range len(text) {
 		if text[i] == ':' && startsCredentials(text[i:]) {
@@ -81,7 +84,7 @@ func hasConnectionPassword(text string) bool {
 	return false
 }
 
-// startsCredentials reports whether a text begins like ://user:password@.
+// startsCredentials reports whether text starts with the pattern ://user:password@.
 func startsCredentials(text string) bool {
 	const window = 512
 

@@ -9,33 +9,33 @@ type kind uint8
 
 const (
 	endOfText  kind = iota
-	word            // a keyword, a name without quotes, or a number
+	word            // a keyword, an unquoted name, or a number
 	symbol          // one byte of punctuation
-	literal         // a string; in MySQL also "…", which can be a name, and 0x2a
+	literal         // a string; in MySQL also 0x2a and "…", which can be a name
 	quotedName      // `…` in MySQL, and "…" in PostgreSQL
-	comment         // also the delimiters of a versioned comment that runs, which have no body
+	comment         // includes the empty-bodied delimiters of an executed versioned comment
 )
 
-// token is a part of a text. Only white space lies between two tokens.
+// token is a lexical token. Only white space occurs between two tokens.
 type token struct {
 	kind       kind
 	start, end int
 	body       string // without quotes and comment delimiters; escapes are not decoded
 	bodyStart  int
 
-	quote        byte // stands for itself if it is doubled in the body; 0: none
+	quote        byte // the quote character, which is escaped by doubling; 0 if unquoted
 	escapes      bool // a backslash escapes the next byte of the body
 	unterminated bool
 }
 
-// lexer divides a text into tokens, in one reading. It accepts any bytes, and allocates nothing.
+// lexer splits SQL into tokens under one reading. It accepts arbitrary bytes and does not allocate.
 type lexer struct {
 	reading
 	sql string
 	at  int
 
 	inVersioned bool // within /*! … */
-	escapesNext bool // in PostgreSQL: the next string follows an E, or continues such a string
+	escapesNext bool // PostgreSQL only: the next string starts or continues an E'…' string
 }
 
 func isSpace(c byte) bool  { return c == ' ' || c >= '\t' && c <= '\r' }
@@ -73,10 +73,10 @@ func (l *lexer) next() token {
 	return t
 }
 
-// follows reports whether the text goes on with a prefix, directly after the last token.
+// follows reports whether prefix comes immediately after the last token.
 func (l *lexer) follows(prefix string) bool { return strings.HasPrefix(l.sql[l.at:], prefix) }
 
-// take consumes a token whose opening delimiter, body and closing delimiter have these sizes.
+// take consumes a token, given the sizes of its opening delimiter, body and closing delimiter.
 func (l *lexer) take(k kind, opening, body, closing int) token {
 	t := token{kind: k, start: l.at, bodyStart: l.at + opening, end: l.at + opening + body + closing}
 	t.body, l.at = l.sql[t.bodyStart:t.bodyStart+body], t.end
@@ -141,7 +141,7 @@ func (l *lexer) wordOrSymbol(rest string) token {
 	return l.take(word, 0, n, 0)
 }
 
-// hexLiteral reads 0x2a, or a name that begins like it.
+// hexLiteral reads a hex literal such as 0x2a, or a name that starts with 0x.
 func (l *lexer) hexLiteral(rest string) token {
 	after := strings.TrimLeft(rest[2:], "0123456789abcdefABCDEF")
 	digits := len(rest) - 2 - len(after)
@@ -158,7 +158,7 @@ func (l *lexer) quoted(k kind, quote byte, escapes bool) token {
 		switch c := rest[n]; {
 		case c == '\\' && escapes && l.dialect == MySQL:
 			n += 2
-		case c == '\\' && escapes: // PostgreSQL has converted the characters before it reads escapes
+		case c == '\\' && escapes: // PostgreSQL converts the encoding before it parses escapes
 			n += 1 + l.charset.width(rest[n+1:])
 		case escapes && l.charset == shiftJIS2004 && strings.HasPrefix(rest[n:], wideBackslash):
 			n += 2 + l.charset.width(rest[n+2:])
@@ -176,7 +176,7 @@ func (l *lexer) quoted(k kind, quote byte, escapes bool) token {
 	return t
 }
 
-// dollarQuoted reads $tag$…$tag$, or else the dollar sign alone, as in $1.
+// dollarQuoted reads a $tag$…$tag$ string. If there is none, as in $1, it reads only the dollar sign.
 func (l *lexer) dollarQuoted(rest string) token {
 	n := 1
 	for n < len(rest) && rest[n] != '$' && isWordByte(rest[n]) && !isDigit(rest[1]) {
@@ -206,7 +206,7 @@ func (l *lexer) lineComment(opening int, lineEnds string) token {
 	return l.take(comment, opening, n, 0)
 }
 
-// blockComment reads /* … */, in which comments nest up to a depth.
+// blockComment reads a /* … */ comment, allowing comments to nest up to maxDepth.
 func (l *lexer) blockComment(maxDepth int) token {
 	rest, depth := l.sql[l.at+2:], 1
 	for n := 0; n+1 < len(rest); n++ {
@@ -222,7 +222,8 @@ func (l *lexer) blockComment(maxDepth int) token {
 	return l.take(comment, 2, len(rest), 0)
 }
 
-// versionedComment reads the start of /*!50700 … */, or all of it if this server skips it.
+// versionedComment reads the opening of /*!50700 … */, or the entire comment if the server ignores it under
+// this reading.
 func (l *lexer) versionedComment(rest string) token {
 	version := rest[strings.IndexByte(rest, '!')+1:]
 	code := strings.TrimLeft(version, "0123456789")
@@ -234,7 +235,7 @@ func (l *lexer) versionedComment(rest string) token {
 	return l.take(comment, len(rest)-len(code), 0, 0)
 }
 
-// decodeAt returns the byte that a body stands for at an offset, and the size of its escape.
+// decodeAt returns the decoded byte at offset i of the body, and the number of bytes that encode it.
 func (t *token) decodeAt(i int) (c byte, size int) {
 	c = t.body[i]
 	switch {
@@ -254,7 +255,7 @@ func (t *token) decodeAt(i int) (c byte, size int) {
 	return c, 2
 }
 
-// decoded returns the body without its escapes.
+// decoded returns the body with its escape sequences decoded.
 func (t *token) decoded() string {
 	hasQuote := t.quote != 0 && strings.IndexByte(t.body, t.quote) >= 0
 	if !hasQuote && (!t.escapes || !strings.Contains(t.body, `\`)) {

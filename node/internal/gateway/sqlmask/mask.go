@@ -2,18 +2,18 @@ package sqlmask
 
 import "strings"
 
-// rank says what a byte is in one reading. Where readings disagree about a byte, the highest rank decides
-// whether it is masked. In
+// rank classifies a byte under one reading. When readings disagree about a byte, the highest rank decides
+// whether it is masked. For example, in
 //
 //	SET PASSWORD = 'x\'; DROP TABLE t; -- y'
 //
-// all of the rest is the password by default, but with NO_BACKSLASH_ESCAPES the DROP runs. So x and y are
-// masked, and the DROP is shown.
+// everything after the first quote is the password by default, but with NO_BACKSLASH_ESCAPES the DROP runs.
+// So x and y are masked, and the DROP is shown.
 type rank uint8
 
 const (
 	rankBroken    rank = iota + 1 // masked: follows a quote in a statement with a syntax error
-	rankComment                   // shown: a comment, or a keyword among broken text
+	rankComment                   // shown: a comment, or a keyword in text with a syntax error
 	rankLiteral                   // masked
 	rankCode                      // shown
 	rankPassword                  // masked
@@ -22,7 +22,7 @@ const (
 
 func (r rank) isMasked() bool { return r == rankBroken || r == rankLiteral || r == rankPassword }
 
-// ranks has the highest rank so far for each byte of a text.
+// ranks holds the highest rank seen so far for each byte of the SQL text.
 type ranks []rank
 
 func (all ranks) raise(from, to int, r rank) {
@@ -31,7 +31,7 @@ func (all ranks) raise(from, to int, r rank) {
 	}
 }
 
-// maskLiterals replaces the content of literals by stars. It returns nothing if the budget is exhausted.
+// maskLiterals replaces the contents of literals with asterisks. It returns "" if the budget is exhausted.
 func maskLiterals(sql string, readings []reading) string {
 	all := make(ranks, len(sql))
 	for _, r := range readings {
@@ -41,7 +41,7 @@ func maskLiterals(sql string, readings []reading) string {
 		}
 	}
 
-	// A long text of short literals must not grow to three times its size.
+	// Use a short mask for long text, which could otherwise triple in size if it has many short literals.
 	mask := stars
 	if len(sql) > maxThorough {
 		mask = "*"
@@ -59,12 +59,12 @@ func maskLiterals(sql string, readings []reading) string {
 	return masked.String()
 }
 
-// rankText raises the ranks of a text to what they are in this reading.
+// rankText raises the rank of each byte of sql to its rank under this reading.
 func (r reading) rankText(sql string, all ranks, depth int) {
 	valid := r.validEnd(sql)
 	r.rankBrokenText(sql[valid:], all[valid:])
 
-	// An unusual reading that ends in a syntax error is probably wrong, so its passwords must not hide code.
+	// A non-default reading that ends in a syntax error is probably wrong, so its passwords must not hide code.
 	password := rankPassword
 	if valid < len(sql) && !r.isDefault() {
 		password = rankLiteral
@@ -76,7 +76,7 @@ func (r reading) rankText(sql string, all ranks, depth int) {
 		from := s.at
 		t, role := s.scan()
 
-		// White space and delimiters go with their token.
+		// White space and delimiters get the rank of their token.
 		shown := h.rankOf(&t, role)
 		all.raise(from, t.bodyStart, shown)
 		all.raise(t.bodyStart+len(t.body), t.end, shown)
@@ -98,18 +98,18 @@ func (r reading) rankText(sql string, all ranks, depth int) {
 	}
 }
 
-// head follows the start of each statement, from its first keyword up to its first literal. Other readings
-// cannot hide that part. After a literal, the tokens may be the rest of a password that another reading sees.
+// head tracks the start of each statement, from its first keyword to its first literal. Other readings cannot
+// hide that part. Tokens after a literal may be part of a password under another reading.
 type head struct{ begun, ended bool }
 
-// rankOf returns the rank of the next token, if that is shown.
+// rankOf returns the rank that t gets if it is not masked.
 func (h *head) rankOf(t *token, role role) rank {
 	switch {
 	case t.kind == endOfText, t.kind == comment && t.body != "":
 		return rankComment
 	case t.kind == comment, t.kind == symbol && t.body == "(" && !h.begun:
 		return rankCode
-	case t.kind == quotedName && strings.ContainsAny(t.body, `'"`): // in another reading, it has a literal
+	case t.kind == quotedName && strings.ContainsAny(t.body, `'"`): // contains a literal under another reading
 		h.ended = true
 		return rankComment
 	}
@@ -128,8 +128,9 @@ func (h *head) rankOf(t *token, role role) rank {
 	return shown
 }
 
-// rankBrokenText masks everything from the first literal on: with a quote too few or too many, any part can
-// be a password. Keywords stay, because a setting that changes within the text can make it valid.
+// rankBrokenText ranks text with a syntax error. It masks everything from the first literal on, because a
+// missing or extra quote can make any part a password. Keywords stay visible, because a setting changed
+// earlier in the text can make the rest valid.
 func (r reading) rankBrokenText(sql string, all ranks) {
 	s := newScanner(r, sql)
 	t, role := s.scan()
@@ -155,8 +156,8 @@ func (r reading) rankBrokenText(sql string, all ranks) {
 	}
 }
 
-// rankCommentBody masks a comment that has a password. The text is masked anyway, so a word for passwords is
-// enough here. In any other comment, it masks what is in quotes.
+// rankCommentBody masks a comment that contains a password. The statement is being masked anyway, so merely
+// mentioning a password is enough. In other comments, it masks only quoted text.
 func (r reading) rankCommentBody(t *token, body ranks, depth int) {
 	body.raise(0, len(body), rankComment)
 	r.budget.spend(len(t.body) / 4)
@@ -178,7 +179,7 @@ func (r reading) rankCommentBody(t *token, body ranks, depth int) {
 
 // rankNested ranks a literal that the server runs as SQL, so that only the literals within it are masked.
 func (r reading) rankNested(t *token, body ranks, depth int) {
-	r.budget.spend(len(t.body) / 2) // this also bounds the memory of the copies
+	r.budget.spend(len(t.body) / 2) // this also limits the memory used by the copies
 	if r.budget.isExhausted() {
 		return
 	}

@@ -6,19 +6,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// A plain statement is one account statement without a comment, in which every server finds the strings where
-// these patterns do. Its password is not stored at all. A looser rule would let users hide statements in what
-// we take for a password.
+// A plain statement is a single account statement without comments, whose strings every server delimits
+// exactly as these patterns do. Its password is never stored. A looser rule would let users hide statements
+// inside what we treat as a password.
 
-// maxPlain is the size of the longest plain statement, in bytes.
+// maxPlain is the maximum size of a plain statement, in bytes.
 const maxPlain = 7 << 10
 
 const (
 	space        = `[ \t\r\n]`
 	statementEnd = ` *;? *$`
 
-	// In MySQL, only strings may have bytes outside ASCII: in some character sets, a character can end with the
-	// byte of a backtick.
+	// For MySQL, non-ASCII bytes are allowed only in strings, because in some character sets the last byte of a
+	// character can be a backtick.
 	mysqlLiteral = `(?:(?:'[^']*')+|(?:"[^"]*")+)`
 	mysqlName    = mysqlLiteral + "|`[ -_a-~]*`|[\\w$]+"
 	mysqlToken   = mysqlName + `|[@%,.*()]`
@@ -27,8 +27,8 @@ const (
 	postgresToken = `[eE]?(?:'[^']*')+|"[^"]*"|[\w\x{80}-\x{10ffff}]+|,|-\d`
 )
 
-// spaced compiles a pattern in which a space stands for any white space, and LITERAL, NAME and TOKEN for the
-// patterns of MySQL.
+// spaced compiles a pattern in which a space matches any white space, and LITERAL, NAME and TOKEN expand to
+// the corresponding MySQL patterns.
 func spaced(pattern string) *lazy.Regexp {
 	parts := strings.NewReplacer(" ", space, "LITERAL", mysqlLiteral, "NAME", mysqlName, "TOKEN", mysqlToken)
 	return lazy.MustCompile(`(?i)` + parts.Replace(pattern))
@@ -37,7 +37,8 @@ func spaced(pattern string) *lazy.Regexp {
 var (
 	accountStatement = spaced(`^ *(?:(?:create(?: +or +replace)?|alter) +user|grant)\b(?:TOKEN| )*` +
 		statementEnd)
-	// SET can also give a text to a variable, from which PREPARE makes a statement.
+	// setPassword is strict because SET can also assign a string to a variable, which PREPARE can turn into a
+	// statement.
 	setPassword = spaced(`^ *set +password\b(?: +for(?:NAME|[@%.()]| )+)? *= *` +
 		`(?:LITERAL|(?:old_)?password *\( *LITERAL *\))(?: *replace *LITERAL)?` +
 		`(?: +retain +current +password)?` + statementEnd)
@@ -47,7 +48,7 @@ var (
 	roleToken     = lazy.MustCompile(postgresToken)
 )
 
-// hidePlain replaces the passwords of a plain statement, and reports whether there was one.
+// hidePlain replaces the passwords in a plain statement, and reports whether it replaced any.
 func hidePlain(d Dialect, sql string) (string, bool) {
 	start := trimSpace(sql)
 	mayMatch := hasPrefixFold(start, "create") || hasPrefixFold(start, "alter") ||
@@ -68,7 +69,7 @@ func hidePlainMySQL(sql string) (string, bool) {
 		return sql, false
 	}
 
-	// Whether a backslash keeps a string from ending depends on sql_mode. At the last quote it does not matter.
+	// Whether a backslash escapes a quote depends on sql_mode. This does not matter for the last quote.
 	inner := sql[:max(strings.LastIndexAny(sql, `'"`), 0)]
 	if strings.Contains(inner, `\'`) || strings.Contains(inner, `\"`) {
 		return sql, false
@@ -77,7 +78,7 @@ func hidePlainMySQL(sql string) (string, bool) {
 	var removed, identified, follows bool
 	sql = accountToken.ReplaceAllStringFunc(sql, func(token string) string {
 		switch word := strings.ToLower(token); {
-		case follows && (token[0] == '\'' || token[0] == '"'): // a string can go on in the next one
+		case follows && (token[0] == '\'' || token[0] == '"'): // adjacent strings are concatenated
 			removed = true
 			return hidden
 		case word == "identified", word == "=":
@@ -94,13 +95,14 @@ func hidePlainMySQL(sql string) (string, bool) {
 	return sql, removed
 }
 
-// hidePlainPostgres handles CREATE and ALTER of a ROLE or a USER.
+// hidePlainPostgres handles CREATE ROLE, ALTER ROLE, CREATE USER and ALTER USER.
 func hidePlainPostgres(sql string) (string, bool) {
 	if !roleStatement.MatchString(sql) {
 		return sql, false
 	}
 
-	// Whether \' ends a string depends on settings and on the encoding. At the last quote it does not matter.
+	// Whether \' ends a string depends on settings and on the encoding. This does not matter for the last
+	// quote.
 	inner := sql[:max(strings.LastIndexByte(sql, '\''), 0)]
 	if strings.Contains(inner, `\'`) || strings.Contains(inner, wideBackslash+"'") {
 		return sql, false
@@ -108,7 +110,7 @@ func hidePlainPostgres(sql string) (string, bool) {
 
 	var removed, follows bool
 	sql = roleToken.ReplaceAllStringFunc(sql, func(token string) string {
-		if follows && strings.HasSuffix(token, "'") { // a string can go on in the next line
+		if follows && strings.HasSuffix(token, "'") { // a string can continue on the next line
 			removed = true
 			return hidden
 		}

@@ -2,16 +2,16 @@ package sqlmask
 
 import "strings"
 
-// reading is one way in which a server may divide a text into strings, comments and code. Which one applies
-// depends on the server's version and on settings that a user can change at any time. The zero value, apart
-// from the dialect and the budget, is the default of the servers.
+// reading is one way in which a server may split SQL into strings, comments and code. The actual reading
+// depends on the server version and on settings that a user can change at any time. Apart from dialect and
+// budget, the zero value describes the server's default behavior.
 type reading struct {
 	dialect Dialect
 	budget  *budget // shared by all readings of a text
 	charset charset
 
-	// A backslash in '…' does the opposite of the default: NO_BACKSLASH_ESCAPES in MySQL, and
-	// standard_conforming_strings=off in PostgreSQL.
+	// otherEscapes inverts the default handling of backslashes in '…'. It corresponds to NO_BACKSLASH_ESCAPES
+	// in MySQL and standard_conforming_strings=off in PostgreSQL.
 	otherEscapes bool
 	ansiQuotes   bool // ANSI_QUOTES in MySQL: a backslash escapes nothing in "…"
 	brackets     bool // sql_mode=MSSQL in MariaDB: […] is a name
@@ -33,7 +33,7 @@ const (
 
 const wideBackslash = "\x81\x5f"
 
-// width is the size of the character at the start of a text, as far as it matters: 1 or 2.
+// width returns the size of the first character of text for lexing purposes, which is 1 or 2 bytes.
 func (c charset) width(text string) int {
 	if c == asciiSafe || len(text) < 2 || text[0] <= 0x80 || text[0] == 0xff {
 		return 1
@@ -47,19 +47,19 @@ func (c charset) width(text string) int {
 }
 
 const (
-	maxReadings = 36 // MySQL's: 3 kinds of escapes, 3 character sets, brackets and versions
+	maxReadings = 36 // for MySQL: 3 escape modes × 3 character sets × 2 bracket modes × 2 versions
 
-	// maxThorough is the size of the longest text that is read in every way, in bytes. A longer one gets only
-	// the two most common readings, so that a large dump stays within its budget.
+	// maxThorough is the maximum size, in bytes, of text that is checked under every reading. Longer text is
+	// checked only under the two most common readings, so that a large dump stays within its budget.
 	maxThorough = 256 << 10
 )
 
-// appendReadings appends the default reading, and then each other one that can make a difference.
+// appendReadings appends the default reading, followed by every other reading that could lex sql differently.
 func appendReadings(all []reading, base reading, sql string) []reading {
 	d := base.dialect
 	all = append(all, base)
 
-	// vary adds a changed copy of each of the first n readings.
+	// vary appends a modified copy of each of the first n readings.
 	vary := func(n int, change func(reading) reading) {
 		for _, r := range all[:n] {
 			all = append(all, change(r))
@@ -94,7 +94,8 @@ func appendReadings(all []reading, base reading, sql string) []reading {
 	return all
 }
 
-// mayEndCharacterWithSyntax reports whether a byte with a meaning in SQL follows a byte outside ASCII.
+// mayEndCharacterWithSyntax reports whether a non-ASCII byte is followed by a byte that is significant in
+// SQL.
 func mayEndCharacterWithSyntax(sql string) bool {
 	for i := 1; i < len(sql); i++ {
 		if sql[i-1] > 0x80 && (strings.IndexByte("\\`[]", sql[i]) >= 0 || sql[i-1:i+1] == wideBackslash) {
@@ -104,9 +105,9 @@ func mayEndCharacterWithSyntax(sql string) bool {
 	return false
 }
 
-// validEnd returns where the first statement begins that is a syntax error in this reading, because it has a
-// quote without an end or a stray backslash. Servers run nothing from there on. If there is no such
-// statement, it returns the length of the text.
+// validEnd returns the offset of the first statement that has an unterminated quote or a stray backslash
+// under this reading, or len(sql) if there is none. Such a statement is a syntax error, so servers run
+// nothing from that offset on.
 func (r reading) validEnd(sql string) int {
 	end := 0
 	for l := (lexer{reading: r, sql: sql}); ; {

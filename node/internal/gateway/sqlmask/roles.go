@@ -6,33 +6,33 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// role is what a token is for, as far as the tokens before it tell.
+// role is the purpose of a token, as inferred from the preceding tokens.
 type role uint8
 
 const (
 	asCode     role = iota // a word, a symbol or a comment
 	asName                 // a quoted name, or a literal that names an account or a table
 	asValue                // any other literal
-	asPassword             // a literal, or what was typed in its place
+	asPassword             // a password literal, or whatever was typed in its place
 	asSQL                  // a literal that the server runs, such as the body of DO
 )
 
-// scanner gives each token of a text its role.
+// scanner assigns a role to each token.
 type scanner struct {
 	lexer
 	statement
 }
 
-// statement is what a scanner knows of the tokens since the last semicolon.
+// statement is the scanner's state since the last semicolon.
 type statement struct {
-	first, before, last string // words or symbols; a literal counts as '
+	first, before, last string // first, second-to-last and last token; a literal is stored as '
 
-	account    bool // it is CREATE USER, ALTER ROLE, GRANT, SET PASSWORD or the like
-	identified bool // it has had IDENTIFIED BY, WITH or VIA
-	routine    bool // it names a function or a procedure
-	inserts    bool // it inserts into a column for passwords
-	expects    bool // a literal at this place is a password
-	unquoted   bool // a password without quotes has begun; that is a syntax error, so the rest does not run
+	account    bool // CREATE USER, ALTER ROLE, GRANT, SET PASSWORD or similar
+	identified bool // IDENTIFIED BY, WITH or VIA has been seen
+	routine    bool // FUNCTION or PROCEDURE has been seen
+	inserts    bool // the statement inserts into a password column
+	expects    bool // a literal at this position is a password
+	unquoted   bool // an unquoted password has started; this is a syntax error, so the rest does not run
 }
 
 func newScanner(r reading, sql string) scanner { return scanner{lexer: lexer{reading: r, sql: sql}} }
@@ -75,7 +75,7 @@ func (s *scanner) scan() (token, role) {
 	return t, r
 }
 
-// comesNext reports whether the next byte after white space is one of these.
+// comesNext reports whether the next non-space byte is one of bytes.
 func (s *scanner) comesNext(bytes string) bool {
 	rest := trimSpace(s.sql[s.at:])
 	return rest != "" && strings.IndexByte(bytes, rest[0]) >= 0
@@ -141,12 +141,14 @@ func (s *scanner) startsAccountStatement(w string) bool {
 	return isOneOf(s.last, "set") && startsStatement(s.before) && hasPrefixFold(w, "pas") && isPasswordWord(w)
 }
 
-// startsStatement reports whether a statement can begin after a word, also within a stored program.
+// startsStatement reports whether a statement can start after the given word, including inside a stored
+// program.
 func startsStatement(after string) bool {
 	return isOneOf(after, "", "begin", "atomic", "then", "else", "loop")
 }
 
-// startsUnquotedPassword finds a password without quotes, or with the wrong ones: PASSWORD "x".
+// startsUnquotedPassword reports whether t starts a password that is unquoted or wrongly quoted, as in
+// PASSWORD "x".
 func (s *scanner) startsUnquotedPassword(t *token) bool {
 	isPlaceholder := t.kind == symbol && strings.Contains("?%=(),", t.body)
 	if !s.account || !s.expects || t.kind == literal || isPlaceholder {
@@ -161,7 +163,7 @@ func (s *scanner) startsUnquotedPassword(t *token) bool {
 		return s.last == "=" && t.kind == word && (s.comesNext(";") || trimSpace(s.sql[s.at:]) == "")
 	}
 
-	// A role or a server can have the name password.
+	// A role or server can itself be named password.
 	isName := isOneOf(s.before, "role", "user", "group", "admin", "to", "for", "server", "database", "exists",
 		"reset", ",", ".")
 	return isOneOf(s.last, "password") && !isName && !isOneOf(t.body, "null")
@@ -181,7 +183,7 @@ func (s *scanner) roleOfLiteral(t *token) role {
 		return asPassword
 	case (s.account || s.identified) && s.isAccountDetail():
 		return asName
-	case s.account || s.identified: // this also covers misspelt keywords
+	case s.account || s.identified: // this also covers misspelled keywords
 		return asPassword
 	case t.quote == '"' && isOneOf(s.last, "table", "from", "into", "update", "join", "database", "schema",
 		"exists", "truncate", "call", "."):
@@ -194,7 +196,7 @@ func (s *scanner) roleOfLiteral(t *token) role {
 	return asValue
 }
 
-// runsLiteral reports whether the server runs a literal at this place.
+// runsLiteral reports whether the server executes a literal at this position as SQL.
 func (s *scanner) runsLiteral() bool {
 	if s.dialect == MySQL {
 		return isOneOf(s.last, "immediate") && isOneOf(s.before, "execute") ||
@@ -204,7 +206,8 @@ func (s *scanner) runsLiteral() bool {
 		isOneOf(s.before, "language") && isOneOf(s.first, "do")
 }
 
-// isAccountDetail reports whether a literal at this place of an account statement is known to be no secret.
+// isAccountDetail reports whether a literal at this position in an account statement is known not to be
+// secret.
 func (s *scanner) isAccountDetail() bool {
 	switch rest := trimSpace(s.sql[s.at:]); {
 	case isOneOf(s.last, "with", "via"): // the name of a plugin
@@ -218,10 +221,10 @@ func (s *scanner) isAccountDetail() bool {
 		"attribute", "subject", "issuer", "cipher", "@", ",", ".")
 }
 
-// isIdentified also accepts typos, such as IDENTIFED.
+// isIdentified reports whether w is IDENTIFIED or a typo of it, such as IDENTIFED.
 func isIdentified(w string) bool { return hasPrefixFold(w, "ident") }
 
-// isPasswordWord reports whether a keyword, an option or a column stands for a password or its hash.
+// isPasswordWord reports whether w is a keyword, option or column name that denotes a password or its hash.
 func isPasswordWord(w string) bool {
 	if hasSuffixFold(w, "password") || hasSuffixFold(w, "pwd") ||
 		isOneOf(w, "authentication_string", "wsrep_sst_auth") {
@@ -231,7 +234,7 @@ func isPasswordWord(w string) bool {
 		return false
 	}
 
-	// passwd, and typos such as MASTER_PASWORD
+	// Match passwd and typos such as MASTER_PASWORD.
 	w = w[strings.LastIndexByte(w, '_')+1:]
 	return len(w) <= len("passsword") && hasPrefixFold(w, "pas") && strings.ContainsAny(w, "wW")
 }
@@ -242,7 +245,7 @@ var sqlStart = lazy.MustCompile(`(?is)^\s*(?:` +
 	`procedure|trigger|event|server|system|extension)\s|insert\s+into\s|delete\s+from\s|update\s+\S+\s+set\s|` +
 	`set\s+(?:password|global)\s|(?:select|revoke)\s.*\sfrom\s|grant\s.*\sto\s)`)
 
-// looksLikeSQL reports whether a literal begins like a statement, which a program may run later.
+// looksLikeSQL reports whether a literal starts like a statement, which could be executed later.
 func (s *scanner) looksLikeSQL(body string) bool {
 	const window = 256
 
@@ -257,8 +260,8 @@ func (s *scanner) looksLikeSQL(body string) bool {
 	return sqlStart.MatchString(body)
 }
 
-// keywords start a statement, or say what a statement does and to which rows.
-var keywords = func() map[string]bool { // never written
+// keywords is the set of words that start a statement, or that show what it does and which rows it affects.
+var keywords = func() map[string]bool { // read-only
 	set := map[string]bool{}
 	for w := range strings.FieldsSeq(`
 		abort alter analyze begin binlog call case change check checkpoint clone close cluster comment

@@ -1,19 +1,20 @@
-// Package sqlmask keeps passwords out of the SQL text that the audit log shows
+// Package sqlmask keeps passwords out of the SQL text shown in the audit log
 // (docs/decisions/0115-owners-get-the-text-of-a-masked-statement.md).
 //
-// A text has one of three outcomes:
+// There are three possible outcomes:
 //
-//	SELECT 'a'                                     no password: recorded as it is
-//	ALTER USER a IDENTIFIED BY 'x'                 a plain account statement: the password is removed for good
+//	SELECT 'a'                                     no password: recorded as is
+//	ALTER USER a IDENTIFIED BY 'x'                 a plain account statement: the password is discarded
 //	ALTER USER a IDENTIFIED BY 'x'; DROP TABLE t   anything else with a password: all literals are masked,
 //	                                               and the full text is kept for owners
 //
-// Invariants. Bytes are removed for good only from a string that every server reads as a password, so no user
-// can hide a statement from owners. The package has a lexer but no parser, and knows no setting of the
-// session: it tries each way in which a server may read the text. A text without a password is not copied.
-// The work on one text is bounded, and a text that needs more is masked more, never less.
+// Bytes are discarded only from a string that every server reads as a password, so a user cannot hide a
+// statement from owners. The package has a lexer but no parser, and does not know the session's settings.
+// Instead, it tries every way in which a server might lex the text; each is called a reading. Text without a
+// password is not copied. The work per text is limited, and text that exceeds the limit is masked more, never
+// less.
 //
-// It leaves to the gateways how the outcome is recorded.
+// The gateways decide how to record the outcome.
 //
 // Keywords and names normally stay visible, including inside DO blocks and function bodies. Quoted text in
 // comments is masked, as is any comment that mentions a password.
@@ -21,10 +22,10 @@ package sqlmask
 
 import "strings"
 
-// Dialect is the SQL of one family of servers.
+// Dialect identifies the SQL dialect of a database server.
 type Dialect uint8
 
-// The dialects.
+// The supported dialects.
 const (
 	MySQL Dialect = iota // also MariaDB
 	PostgreSQL
@@ -35,25 +36,27 @@ const (
 	hidden = "'" + stars + "'" // replaces the password of a plain statement
 )
 
-// Text is a statement as the audit log gets it.
+// Text is a statement in the form that the audit log records.
 type Text struct {
-	SQL     string // what every administrator and every export may read
-	Full    string // what only owners may read; empty unless SQL is masked
+	SQL     string // visible to all administrators and in exports
+	Full    string // visible only to owners; empty unless SQL is masked
 	Private bool   // the server's error message could quote a password
 }
 
-// Masked reports whether SQL lacks literals that Full has.
+// Masked reports whether the literals in SQL are masked, in which case Full contains them.
 func (t Text) Masked() bool { return t.Full != "" }
 
-// Session masks the statements of one connection, in their order. The zero value is ready for use.
+// Session masks the statements of one connection, which must be passed in order. The zero value is ready to
+// use.
 type Session struct {
-	// A masked text can leave a password in a variable or a prepared statement.
+	// mayHoldPassword is set once a statement is masked, because it may have left a password in a variable or a
+	// prepared statement.
 	mayHoldPassword bool
 
-	budget budget // for the current text; it is here so that Mask need not allocate it
+	budget budget // for the current text; stored here to avoid an allocation in Mask
 }
 
-// Mask returns what to record of a text, which may have several statements.
+// Mask returns the text to record for sql, which may contain several statements.
 func (s *Session) Mask(d Dialect, sql string) Text {
 	t := Text{SQL: sql}
 	if s.mayHoldPassword {
@@ -66,7 +69,7 @@ func (s *Session) Mask(d Dialect, sql string) Text {
 	plain, removed := hidePlain(d, sql)
 	t.SQL, t.Private = plain, t.Private || removed
 
-	// A plain statement can still have another password, for example after a misspelt keyword.
+	// A plain statement can still contain another password, for example after a misspelled keyword.
 	var buffer [maxReadings]reading
 	s.budget = budgetFor(t.SQL)
 	readings := appendReadings(buffer[:0], reading{dialect: d, budget: &s.budget}, t.SQL)
@@ -84,8 +87,8 @@ func (s *Session) Mask(d Dialect, sql string) Text {
 	return t
 }
 
-// hasHint reports whether a text has a word that comes with passwords. Every statement passes
-// through it, so it does little for each byte. Only a text with a hint is lexed.
+// hasHint reports whether sql contains a hint, which is a word that typically accompanies a password. Only
+// text with a hint is lexed. hasHint runs on every statement, so it does minimal work per byte.
 func hasHint(sql string) bool {
 	var last uint32 // the last three bytes, in lower case
 	for i := range len(sql) {
@@ -97,17 +100,17 @@ func hasHint(sql string) bool {
 	return false
 }
 
-// isHintAt reports whether a hint begins at an offset.
+// isHintAt reports whether a hint starts at the given offset.
 func isHintAt(sql string, at int) bool {
 	text := sql[at:]
 	if hasPrefixFold(text, "user") || hasPrefixFold(text, "role") {
-		// Many tables and columns have these names, so they count only in an account statement.
+		// These are common table and column names, so they are hints only in an account statement.
 		before := strings.TrimRight(sql[:at], " \t")
 		return hasSuffixFold(before, "create") || hasSuffixFold(before, "alter") ||
 			hasSuffixFold(before, "replace") || strings.HasSuffix(before, "\n") || strings.HasSuffix(before, "*/")
 	}
 
-	// Data is full of words such as passport and identifier, so the whole word counts.
+	// Match the whole word, because data often contains words such as passport and identifier.
 	const longestWord = len("authentication_string")
 	size := 0
 	for size < min(len(text), longestWord) && isWordByte(text[size]) {
@@ -117,7 +120,7 @@ func isHintAt(sql string, at int) bool {
 	switch word := text[:size]; {
 	case word == "":
 		return startsCredentials(text)
-	case isIdentified(word): // a typo counts before BY, a comment, or escaped white space
+	case isIdentified(word): // accept a typo only before BY, a comment, or escaped white space
 		rest := trimSpace(text[size:])
 		return isOneOf(word, "identified") ||
 			isOneOf(rest[:min(len(rest), 2)], "by", "/*", "*/", "--", `\n`, `\r`, `\t`) || hasPrefixFold(rest, "#")
@@ -127,8 +130,8 @@ func isHintAt(sql string, at int) bool {
 	}
 }
 
-// hintTable is a hash table of the first three bytes of each hint. No two of them have the same slot.
-var hintTable = func() (table [256]uint32) { // never written
+// hintTable is a collision-free hash table of the first three bytes of each hint.
+var hintTable = func() (table [256]uint32) { // read-only
 	for _, hint := range []string{"use", "rol", "gra", "pas", "pwd", "ide", "aut", "://"} {
 		key := uint32(hint[0])<<16 | uint32(hint[1])<<8 | uint32(hint[2])
 		table[hintSlot(key)] = key
@@ -146,7 +149,7 @@ func hasSuffixFold(text, suffix string) bool {
 	return len(text) >= len(suffix) && strings.EqualFold(text[len(text)-len(suffix):], suffix)
 }
 
-// containsFold looks for a word of lower-case letters, in any letter case.
+// containsFold reports whether text contains word, ignoring case. word must consist of lowercase letters.
 func containsFold(text, word string) bool {
 	for i := range len(text) {
 		if text[i]|0x20 == word[0] && hasPrefixFold(text[i:], word) {
@@ -156,7 +159,7 @@ func containsFold(text, word string) bool {
 	return false
 }
 
-// isOneOf compares without regard to letter case.
+// isOneOf reports whether word is one of words, ignoring case.
 func isOneOf(word string, words ...string) bool {
 	for _, w := range words {
 		if len(w) == len(word) && strings.EqualFold(w, word) {
@@ -166,7 +169,7 @@ func isOneOf(word string, words ...string) bool {
 	return false
 }
 
-// IsEmpty reports whether a text has only white space, comments and semicolons.
+// IsEmpty reports whether sql contains only white space, comments and semicolons.
 func IsEmpty(d Dialect, sql string) bool {
 	steps := budgetFor(sql)
 	l := lexer{reading: reading{dialect: d, budget: &steps}, sql: sql}

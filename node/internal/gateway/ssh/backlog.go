@@ -11,39 +11,40 @@ import (
 )
 
 const (
-	stallWait = 30 * time.Second // for a connection that must wait to pass anything on
+	stallWait = 30 * time.Second // how long a connection may wait for quota without making progress
 	lookEach  = 20 * time.Millisecond
 
-	// After a packet of more than usualPacket, the library keeps buffers of up to 256 KiB for reading and for
-	// writing, on both sides. They count as largeConnections.
+	// After a packet larger than usualPacket, the SSH library keeps read and write buffers of up to 256 KiB on
+	// both sides. The connection then counts as largeConnections connections in the user's quota.
 	usualPacket      = 36 << 10
 	largeConnections = 6
 )
 
-// backlog is the connection to the user or to the server. It counts what the library holds of its data
-// against the user's quota, and stops reading while the quota says so.
+// backlog wraps the connection to the user or to the server. It charges the data buffered in the SSH library
+// to the user's quota, and stops reading while the quota is exhausted.
 //
-// The library does not tell how much it holds. It is at most what it has read from the connection, less what
-// was read from its channels. The difference also has headers, requests and the data of closed channels.
-// These take memory while they wait, so they count until settle has seen that they are gone.
+// The library does not report how much it buffers. An upper bound is the bytes read from the connection minus
+// the bytes read from its channels. That difference also includes headers, requests and the data of closed
+// channels. These use memory while they are queued, so they are charged until settle confirms that they are
+// gone.
 type backlog struct {
 	net.Conn
 	c       *connection
 	closed  chan struct{}
 	closing sync.Once
 	grown   chan struct{} // wakes settle
-	large   bool          // it has had such a packet; only for Read
+	large   bool          // a packet larger than usualPacket has been seen; accessed only by Read
 
 	mu       sync.Mutex
 	held     int
 	passed   time.Time // when a channel was last read
-	sent     int64     // bytes
+	sent     int64     // total bytes written
 	sources  map[*source]struct{}
 	released bool
 
-	fresh   int           // the part of held that may have arrived in this round of settle
-	busy    int           // writes and requests under way. The library may be waiting for them
-	busyFor time.Duration // their time since settle has last looked
+	fresh   int           // the part of held that may have arrived during the current settle round
+	busy    int           // writes and requests in progress, which may be blocking the library
+	busyFor time.Duration // time spent in those calls since settle last checked
 }
 
 func (c *connection) newBacklog(conn net.Conn) *backlog {
@@ -51,16 +52,18 @@ func (c *connection) newBacklog(conn net.Conn) *backlog {
 		sources: map[*source]struct{}{}}
 }
 
-// Read sees the size of a large packet, because the library reads most of it at once.
+// Read reads from the connection and charges the bytes to the quota. It detects a large packet from len(p),
+// because the library reads most of a packet in one call.
 func (b *backlog) Read(p []byte) (int, error) {
 	if len(p) > usualPacket && !b.large {
 		b.large = true
 		if err := b.c.Quota.Widen(largeConnections); err != nil {
 			b.c.fail(&gateway.Notice{Text: err.Error(), Err: err})
-			<-b.closed // the channels say why until then
+			<-b.closed // give the channels time to report the reason
 			return 0, net.ErrClosed
 		}
 	}
+
 	n, err := b.Conn.Read(p)
 	if n > 0 && !b.take(n) {
 		return 0, net.ErrClosed
@@ -68,11 +71,12 @@ func (b *backlog) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// memory is the most that packets of this size take in the library. The worst is a packet with one byte: 36
-// bytes on the connection, and 48 in memory. A full one is rounded up from 32 to 40 KiB.
+// memory returns the worst-case memory that the library uses for the given number of packet bytes. The worst
+// case is a one-byte payload, which takes 36 bytes on the wire and 48 in memory. A full packet is rounded up
+// from 32 to 40 KiB.
 func memory(bytes int) int { return bytes + bytes/3 }
 
-// take counts bytes when there is room for them. It returns false if the connection ends first.
+// reserve waits for quota and then charges n bytes. It returns false if the connection closes first.
 func (b *backlog) take(n int) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -81,18 +85,19 @@ func (b *backlog) take(n int) bool {
 			b.c.fail(gateway.ErrStalled)
 		}
 		b.mu.Unlock()
-		open := b.pause(lookEach) // it polls, because room can come from any connection of the user
+		open := b.pause(lookEach) // poll, because any of the user's connections can free quota
 		b.mu.Lock()
 		if !open {
 			return false
 		}
 	}
+
 	b.fresh += n
 	b.hold(b.held + n)
 	return true
 }
 
-// pause returns false when the connection is closed.
+// pause sleeps for d. It returns false if the connection closes first.
 func (b *backlog) pause(d time.Duration) bool {
 	select {
 	case <-b.closed:
@@ -102,7 +107,7 @@ func (b *backlog) pause(d time.Duration) bool {
 	}
 }
 
-// hold sets held; mu is held.
+// hold sets b.held and adjusts the quota to match. The caller must hold mu.
 func (b *backlog) hold(bytes int) {
 	if b.released {
 		bytes = 0
@@ -122,13 +127,16 @@ func (b *backlog) Write(p []byte) (n int, err error) {
 	return n, err
 }
 
-// while calls something that can hold up the library, so that packets wait where no source shows them.
+// trackBusy calls f and marks the backlog as busy meanwhile. Use it for calls that can block the library,
+// which makes packets queue up where no source can see them.
 func (b *backlog) while(f func()) {
 	began := time.Now()
 	b.mu.Lock()
 	b.busy++
 	b.mu.Unlock()
+
 	f()
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.busy--
@@ -141,13 +149,13 @@ func (b *backlog) sentBytes() int64 {
 	return b.sent
 }
 
-// Close leaves the bytes counted: the channels still have them.
+// Close closes the connection. The bytes remain charged to the quota, because the channels still buffer them.
 func (b *backlog) Close() error {
 	b.closing.Do(func() { close(b.closed) })
 	return b.Conn.Close()
 }
 
-// release gives all bytes back, when the connection has ended.
+// release returns all bytes to the quota. It is called after the connection has ended.
 func (b *backlog) release() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -155,8 +163,8 @@ func (b *backlog) release() {
 	b.hold(0)
 }
 
-// sink writes to a channel, and returns when the data has left the library. During a key exchange, the
-// library takes 2 MiB without sending it, and the other side says how long that lasts.
+// sink writes to a channel and blocks until the data has left the SSH library. During a key exchange, the
+// library buffers up to 2 MiB without sending it, and the peer controls how long the exchange lasts.
 type sink struct {
 	to io.Writer
 	of *backlog

@@ -12,41 +12,41 @@ import (
 )
 
 const (
-	maxHost    = 255 // bytes in the name of a host to forward to
+	maxHost    = 255 // maximum length of a forwarding target's host name, in bytes
 	maxPort    = 1<<16 - 1
-	maxOpening = 1 << 10     // bytes that come with the opening of a channel. The library keeps them
-	bufferSize = 32<<10 - 64 // with the rest of its packet, it fills a message of the tunnel
+	maxOpening = 1 << 10     // limit for a channel open request's data, which the library retains
+	bufferSize = 32<<10 - 64 // with packet overhead, this fills exactly one tunnel message
 )
 
-// channelConnections is how many connections of the user a channel counts as, for its buffers.
+// channelConnections is how many connections a channel counts as in the user's quota, to cover its buffers.
 const channelConnections = 2
 
-// endOfWrite is a request whose sender can write no more of what it receives.
+// endOfWrite is the request that a peer sends when it can no longer write out the data it receives.
 const endOfWrite = "eow@openssh.com"
 
-// channel joins a channel of the user to one of the server.
+// channel connects one of the user's SSH channels to the corresponding channel on the server.
 type channel struct {
 	*connection
-	number                int  // within the connection, from 1
-	isSession             bool // otherwise it is a forwarding
-	byServer              bool // the server has opened it
+	number                int  // 1-based index within the connection
+	isSession             bool // false for a forwarding channel
+	byServer              bool // the server opened the channel
 	user, server          ssh.Channel
 	inputs, outputs       sync.WaitGroup
-	userOpen              sync.WaitGroup // until the user has closed the channel
+	userOpen              sync.WaitGroup // done when the user has closed the channel
 	stdin, stdout, stderr *source
-	unused                *source                 // the standard error of the user
-	refused               atomic.Pointer[refusal] // why the channel is closed
+	unused                *source                 // stderr data sent by the user, which is discarded
+	refused               atomic.Pointer[refusal] // the reason for closing the channel
 
-	mu       sync.Mutex // held while a request of the user is served: its reply must come before the close
-	types    bool       // the user has asked for a terminal, so their input is keystrokes
-	terminal bool       // the server has given one
-	started  bool       // no program starts any more
-	ran      bool       // the server has started one
+	mu       sync.Mutex // held while serving a user's request, so that the reply precedes the close
+	types    bool       // the user requested a terminal, so the input is keystrokes
+	terminal bool       // the server allocated a terminal
+	started  bool       // no further program may be started
+	ran      bool       // the server started a program
 }
 
-// serveCounted serves the channel as more connections of the user. It sends to closed when the channel no
-// longer needs the connection. The channel counts until the user has closed it, because the library takes
-// data until then.
+// serveCounted serves the channel and charges it to the user's quota as additional connections. It sends on
+// closed when the channel no longer needs the connection. The charge lasts until the user closes the channel,
+// because the library accepts data until then.
 func (ch *channel) serveCounted(asked ssh.NewChannel, closed chan<- struct{}) {
 	quota, err := ch.Quota.Another()
 	if err == nil {
@@ -58,28 +58,31 @@ func (ch *channel) serveCounted(asked ssh.NewChannel, closed chan<- struct{}) {
 		closed <- struct{}{}
 		return
 	}
+
 	ch.stdin, ch.unused = ch.fromUser.newSource(), ch.fromUser.newSource()
 	ch.stdout, ch.stderr = ch.fromServer.newSource(), ch.fromServer.newSource()
 	defer ch.stdin.close()
 	defer ch.unused.close()
 	defer ch.stdout.close()
 	defer ch.stderr.close()
+
 	ch.serve(asked)
 
-	// ssh closes the channel once it has written all output, and discards the rest if the connection ends
-	// first. So the connection waits for that close, unless access has ended.
+	// The ssh client closes the channel once it has written all output, and discards the rest if the connection
+	// ends first. So keep the connection open until that close, unless access has ended.
 	release := sync.OnceFunc(func() { closed <- struct{}{} })
 	defer context.AfterFunc(ch.ctx, release)()
 	ch.userOpen.Wait()
 	release()
 }
 
-// serve returns when the server has closed its channel, and the user has got all that it has sent.
+// serve relays the channel until the server has closed it and the user has received all its output.
 func (ch *channel) serve(asked ssh.NewChannel) {
 	user, server, ok := ch.join(asked)
 	if !ok {
 		return
 	}
+
 	ch.user, ch.server = user.Channel, server.Channel
 	fromUser, fromServer := user.requests, server.requests
 	ch.stdin.from, ch.unused.from = ch.user, ch.user.Stderr()
@@ -88,6 +91,7 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 	if !ch.isSession {
 		ch.start(io.Discard, io.Discard)
 	}
+
 	ch.userOpen.Go(func() {
 		for r := range fromUser {
 			ch.fromUser.while(func() { ch.request(r) })
@@ -95,28 +99,30 @@ func (ch *channel) serve(asked ssh.NewChannel) {
 		ch.inputs.Wait()
 		_ = ch.server.Close()
 	})
+
 	var exit *ssh.Request
 	for r := range fromServer {
 		pass := r.Type == "xon-xoff" || r.Type == endOfWrite
 		if r.Type == "exit-status" || r.Type == "exit-signal" {
 			exit = r
-			pass = ch.refused.Load() == nil // else a program whose input was cut off could report success
+			pass = ch.refused.Load() == nil // otherwise a program with truncated input could report success
 		}
 		if pass {
 			ch.fromServer.while(func() { _, _ = ch.user.SendRequest(r.Type, false, r.Payload) })
 		}
-		_ = r.Reply(false, nil) // a keep-alive takes any reply
+		_ = r.Reply(false, nil) // any reply satisfies a keep-alive
 	}
+
 	ch.finish(exit)
 }
 
-// side is the user's or the server's part of a channel.
+// side is the user's or the server's end of a channel.
 type side struct {
 	ssh.Channel
 	requests <-chan *ssh.Request
 }
 
-// join opens the channel at the other side, and then accepts it.
+// join opens the channel on the other side and then accepts the request.
 func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 	ch.Idle.Begin()
 	defer ch.Idle.End()
@@ -125,6 +131,7 @@ func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 	if ch.byServer {
 		admit, other, asking, answering = ch.admitOffered, ch.downstream, &server, &user
 	}
+
 	err := admit(asked)
 	if err == nil {
 		answering.Channel, answering.requests, err = other.OpenChannel(asked.ChannelType(), asked.ExtraData())
@@ -137,6 +144,7 @@ func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 		_ = asked.Reject(why.Reason, why.Message)
 		return user, server, false
 	}
+
 	if asking.Channel, asking.requests, err = asked.Accept(); err != nil {
 		_ = answering.Close()
 		ssh.DiscardRequests(answering.requests)
@@ -144,16 +152,18 @@ func (ch *channel) join(asked ssh.NewChannel) (user, server side, ok bool) {
 	return user, server, err == nil
 }
 
-// finish closes the user's channel after the server's. exit may be nil.
+// finish closes the user's channel after the server's channel has closed. exit may be nil.
 func (ch *channel) finish(exit *ssh.Request) {
 	ch.mu.Lock()
 	ch.started = true
 	ran, terminal := ch.ran, ch.terminal
 	ch.mu.Unlock()
+
 	ch.outputs.Wait()
 	if ran && exit != nil {
 		ch.recordExit(exit)
 	}
+
 	line := ""
 	if err := ch.ended(); err != nil {
 		line = ch.Refusal(err)
@@ -166,14 +176,14 @@ func (ch *channel) finish(exit *ssh.Request) {
 		}
 		_, _ = io.WriteString(ch.user.Stderr(), line+"\n")
 	} else if ch.isSession {
-		// Not earlier: ssh would answer with a close, which the library confirms at once. The exit status
-		// could not be sent after that.
+		// Send EOF only now. The ssh client responds to EOF with a close, which the library confirms immediately,
+		// and the exit status could not be sent after that.
 		_ = ch.user.CloseWrite()
 	}
 	_ = ch.user.Close()
 }
 
-// destination comes with the opening of a forwarding (RFC 4254, section 7.2).
+// destination is the payload of a request to open a forwarding channel (RFC 4254, section 7.2).
 type destination struct {
 	Host       string
 	Port       uint32
@@ -181,7 +191,7 @@ type destination struct {
 	OriginPort uint32
 }
 
-// admit returns nil if the server may be asked for the channel.
+// admit checks whether the user may open the channel on the server, and returns nil if so.
 func (ch *channel) admit(asked ssh.NewChannel) error {
 	refuse := func(text string) error {
 		return &ssh.OpenChannelError{Reason: ssh.Prohibited, Message: ch.line("%s", text)}
@@ -202,8 +212,8 @@ func (ch *channel) admit(asked ssh.NewChannel) error {
 	return ch.record("forward", "target", hostPort(to.Host, to.Port))
 }
 
-// request serves a request of the user. One that ends the channel gets no reply: ssh would exit after a
-// refusal, before it has shown why.
+// request handles a channel request from the user. A request that ends the channel gets no reply, because the
+// ssh client would exit on a refusal before showing the reason.
 func (ch *channel) request(r *ssh.Request) {
 	ch.mu.Lock()
 	defer ch.mu.Unlock()
@@ -215,6 +225,7 @@ func (ch *channel) request(r *ssh.Request) {
 		Text string
 		Rest []byte `ssh:"rest"`
 	}
+
 	hasText, pass := ssh.Unmarshal(r.Payload, &named) == nil, false
 	switch r.Type {
 	case "shell", "exec", "subsystem":
@@ -222,7 +233,7 @@ func (ch *channel) request(r *ssh.Request) {
 			ch.run(r, named.Text)
 			return
 		}
-	case "pty-req": // not later: the output would not be recorded as that of a terminal
+	case "pty-req": // only before the start, or the output would not be recorded as terminal output
 		pass = !ch.started && hasText && ssh.Unmarshal(named.Rest, &size) == nil
 	case "window-change":
 		pass = ch.terminal && ssh.Unmarshal(r.Payload, &size) == nil
@@ -231,10 +242,11 @@ func (ch *channel) request(r *ssh.Request) {
 	case "env", "signal", "break", endOfWrite:
 		pass = true
 	default:
-		if strings.HasPrefix(r.Type, "keepalive") { // as from Dropbear, while it has a channel
+		if strings.HasPrefix(r.Type, "keepalive") { // Dropbear sends these on an open channel
 			r.Type, r.Payload, pass = keepAlive, nil, true
 		}
 	}
+
 	if pass && r.Type != keepAlive {
 		ch.Idle.Touch()
 	}
@@ -243,6 +255,7 @@ func (ch *channel) request(r *ssh.Request) {
 			ch.fail(err)
 		}
 	}
+
 	if ch.ended() != nil {
 		return
 	}
@@ -253,10 +266,11 @@ func (ch *channel) request(r *ssh.Request) {
 			ch.types, ch.terminal = true, ch.terminal || pass
 		}
 	}
+
 	_ = r.Reply(pass, nil)
 }
 
-// stop ends the channel after a refusal, and the connection after any other error.
+// stop closes the channel if err is a refusal, and the entire connection otherwise.
 func (ch *channel) stop(err error) {
 	if why, ok := errors.AsType[refusal](err); !ok {
 		ch.fail(err)
@@ -266,8 +280,8 @@ func (ch *channel) stop(err error) {
 	}
 }
 
-// start has data copied in both directions. What the user sends goes to sent first, and what the server
-// sends to shown.
+// start begins copying data in both directions. The user's input is first written to sent, and the server's
+// output to shown.
 func (ch *channel) start(sent, shown io.Writer) {
 	ch.started = true
 	ch.inputs.Go(func() {
@@ -275,11 +289,13 @@ func (ch *channel) start(sent, shown io.Writer) {
 			_ = ch.server.CloseWrite()
 		}
 	})
+
 	output := func(to io.Writer, from *source) {
 		if !ch.copy(sink{to, ch.fromUser}, from, shown) {
-			_ = ch.server.Close() // also if input is left: the program may not read it while nobody takes its output
+			_ = ch.server.Close() // close even if input remains, since a program blocked on output may never read it
 		}
 	}
+
 	terminal := ch.terminal
 	ch.outputs.Go(func() {
 		var errorOutput io.Writer = ch.user.Stderr()
@@ -297,7 +313,7 @@ func (ch *channel) start(sent, shown io.Writer) {
 	})
 }
 
-// copy reports whether it has passed on all that there was.
+// copy records and forwards data until EOF. It reports whether all the data was forwarded.
 func (ch *channel) copy(to sink, from *source, recording io.Writer) bool {
 	buffer := make([]byte, bufferSize)
 	for {
@@ -311,8 +327,8 @@ func (ch *channel) copy(to sink, from *source, recording io.Writer) bool {
 	}
 }
 
-// forward records data and passes it on, and reports whether that worked. The connection is not idle while
-// the data waits for the audit log or for a slow receiver.
+// forward records data, forwards it, and reports whether both succeeded. The connection does not count as
+// idle while the data waits for the audit log or for a slow receiver.
 func (ch *channel) forward(to sink, data []byte, recording io.Writer) bool {
 	ch.Idle.Begin()
 	defer ch.Idle.End()

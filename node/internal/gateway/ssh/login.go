@@ -21,16 +21,18 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// certificateLife is how long a certificate lasts. It begins earlier, for a server whose clock is behind.
+// certificateLife is how long a user certificate is valid. Its start time is backdated to allow for clock
+// skew on the server.
 const certificateLife = time.Minute
 
 var errHostKey = errors.New("the route's host_key does not match")
 
-// logIn sets c.upstream. With an error, it returns the line for the user.
+// logIn logs in to the server and sets c.upstream. On error, it also returns the message to show to the user.
 func (c *connection) logIn(account string) (line string, err error) {
 	if err := c.Permit.Authorize(policy.Operation{Account: account}); err != nil {
 		return c.Refusal(err), err
 	}
+
 	permits := map[string]string{"permit-pty": "", "permit-user-rc": ""}
 	if c.Route.SSH.Forward || c.Route.SSH.ForwardRemote {
 		permits["permit-port-forwarding"] = ""
@@ -44,6 +46,7 @@ func (c *connection) logIn(account string) (line string, err error) {
 		c.LoginFailed(account, "", probe.Harmless)
 		return c.line("%v", err), err
 	}
+
 	h := handshake{upstream: c.Upstream, account: account, signer: signer}
 	_ = c.Server.SetDeadline(time.Now().Add(loginWait))
 	server, err := h.run(c.Server)
@@ -66,24 +69,27 @@ func (c *connection) logIn(account string) (line string, err error) {
 	default:
 		line = c.Refusal(err)
 	}
+
 	c.LoginFailed(account, "", h.risk)
 	return line, fmt.Errorf("log in to the server: %w", err)
 }
 
-// isRefusal reports whether the server has not accepted the certificate. The library has no type for that.
+// isRefusal reports whether the server rejected the certificate. The library has no error type for this.
 func isRefusal(err error) bool { return strings.Contains(err.Error(), "unable to authenticate") }
 
-// certify makes a key and its certificate, for one login.
+// certify generates a key and a certificate for a single login.
 func certify(openCA func() (ssh.Signer, error), account, id string, may ssh.Permissions) (ssh.Signer, error) {
 	ca, err := openCA()
 	if err != nil {
 		return nil, err
 	}
+
 	_, private, _ := ed25519.GenerateKey(nil) // it never fails
 	key, err := ssh.NewSignerFromKey(private)
 	if err != nil {
 		return nil, fmt.Errorf("make a key: %w", err)
 	}
+
 	now := time.Now()
 	cert := &ssh.Certificate{
 		Key: key.PublicKey(), CertType: ssh.UserCert, ValidPrincipals: []string{account}, KeyId: id,
@@ -96,12 +102,12 @@ func certify(openCA func() (ssh.Signer, error), account, id string, may ssh.Perm
 	return ssh.NewCertSigner(cert, key)
 }
 
-// handshake is one login at a server.
+// handshake is one login attempt on a server.
 type handshake struct {
 	upstream resource.Upstream
 	account  string
 	signer   ssh.Signer
-	risk     probe.Risk // if it has failed
+	risk     probe.Risk // the risk of repeating the attempt, if it failed
 }
 
 func (h *handshake) run(conn net.Conn) (*client, error) {
@@ -113,6 +119,7 @@ func (h *handshake) run(conn net.Conn) (*client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	offer := func() ([]ssh.Signer, error) {
 		h.risk = probe.BansAddress
 		return []ssh.Signer{h.signer}, nil
@@ -125,20 +132,21 @@ func (h *handshake) run(conn net.Conn) (*client, error) {
 			return hostKeys(keys).check(address.Hostname(), key, h.upstream.Server == resource.AnyServer)
 		},
 	})
-	if err != nil && isRefusal(err) { // also by a server that takes no keys at all
+
+	if err != nil && isRefusal(err) { // includes servers that accept no public keys at all
 		h.risk = probe.BansAddress
 	}
 	return &c, err
 }
 
-// client is a connection to a server, after the login.
+// client is an authenticated connection to a server.
 type client struct {
 	ssh.Conn
 	opened   <-chan ssh.NewChannel
 	requests <-chan *ssh.Request
 }
 
-// refuseAll refuses what the server asks for, until the connection has ended.
+// refuseAll rejects all channels and requests from the server until the connection ends.
 func (c *client) refuseAll() {
 	var both sync.WaitGroup
 	both.Go(func() { ssh.DiscardRequests(c.requests) })
@@ -146,11 +154,13 @@ func (c *client) refuseAll() {
 	both.Wait()
 }
 
-// hostKeys are those of host_key. Each is a key of the server, or a CA of its host certificate.
+// hostKeys holds the keys from the route's host_key. Each is a server key or a CA that signs host
+// certificates.
 type hostKeys []ssh.PublicKey
 
-// algorithms makes a server with several keys show one that can be checked: a certificate for a key of a
-// known type, then any certificate, then such a key. The others come last, for a clear error.
+// algorithms orders the host key algorithms so that a server with several keys presents one that we can
+// verify. It prefers a certificate for a known key type, then any certificate, then a plain key of a known
+// type. The remaining algorithms come last, so that a mismatch produces a clear error.
 func (h hostKeys) algorithms() []string {
 	rank := func(algorithm string) (rank int) {
 		plain, certified := strings.CutSuffix(algorithm, "-cert-v01@openssh.com")
@@ -174,8 +184,8 @@ func (h hostKeys) has(key ssh.PublicKey) bool {
 	return slices.ContainsFunc(h, func(k ssh.PublicKey) bool { return bytes.Equal(k.Marshal(), key.Marshal()) })
 }
 
-// check checks what the server of this name has shown. With onlyCA, a user has chosen the name, so a key
-// without a certificate proves nothing.
+// check verifies the key or certificate that host presented. onlyCA requires a certificate. It is set when
+// the user chose the host name, because a plain key proves nothing about that name.
 func (h hostKeys) check(host string, key ssh.PublicKey, onlyCA bool) error {
 	cert, certified := key.(*ssh.Certificate)
 	if certified {

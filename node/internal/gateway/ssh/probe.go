@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-// Probe is a probe.Func, but for the CA. It opens no channel. Its certificate permits nothing, and has a
-// forced command that does nothing.
+// Probe is a probe.Func with an additional CA parameter. It opens no channel. Its certificate grants no
+// permissions and forces a command that does nothing.
 func Probe(ctx context.Context, t *probe.Trial, ca func() (ssh.Signer, error)) error {
 	signer, err := certify(ca, t.Account, fmt.Sprintf("request=%s login check", t.RequestID),
 		ssh.Permissions{CriticalOptions: map[string]string{"force-command": "false"}})
@@ -20,12 +20,14 @@ func Probe(ctx context.Context, t *probe.Trial, ca func() (ssh.Signer, error)) e
 		return &probe.Failure{Cause: err.Error(), AllAccounts: true,
 			Remedy: "check that a trusted proxy is running in the upstream's region"}
 	}
+
 	conn, err := t.Dial(ctx)
 	if err != nil {
 		return err
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()
+
 	h := handshake{upstream: t.Upstream, account: t.Account, signer: signer}
 	server, err := h.run(conn)
 	switch {

@@ -13,12 +13,12 @@ import (
 )
 
 const (
-	maxCommand = 128 << 10 // Linux runs no longer one
-	maxPart    = 8 << 10   // bytes of text in one event
-	maxSignal  = 32        // bytes that are kept of the name of a signal
+	maxCommand = 128 << 10 // Linux cannot run a longer command
+	maxPart    = 8 << 10   // maximum bytes of text in one event
+	maxSignal  = 32        // maximum recorded length of a signal name
 )
 
-// refusal is a sentence for the user. As an error, it ends one channel, and not the connection.
+// refusal is a message for the user. Returned as an error, it closes one channel but not the connection.
 type refusal string
 
 func (r refusal) Error() string { return string(r) }
@@ -28,7 +28,7 @@ const (
 	errNoTerminal = refusal("This route does not allow a shell without a terminal. Name a command instead.")
 )
 
-// run records a request that starts a program, and then passes it on.
+// run records a request that starts a program, and then forwards it to the server.
 func (ch *channel) run(r *ssh.Request, text string) {
 	ch.Idle.Begin()
 	defer ch.Idle.End()
@@ -49,30 +49,33 @@ func (ch *channel) run(r *ssh.Request, text string) {
 	default:
 		err = ch.record(event, event, text)
 	}
+
 	if err != nil {
 		ch.stop(err)
 		return
 	}
+
 	ok, _ := ch.server.SendRequest(r.Type, true, r.Payload)
 	_ = r.Reply(ok, nil)
 	if !ok {
 		return
 	}
+
 	ch.ran = true
 	output := ch.recorder.Output(ch.terminal)
-	if isSFTP && !ch.terminal { // nobody could read it
+	if isSFTP && !ch.terminal { // binary SFTP output is not worth recording
 		output = io.Discard
 	}
 	ch.start(ch.input(isSFTP), output)
 }
 
-// input returns what records the standard input of a program.
+// input returns the writer that records a program's standard input.
 func (ch *channel) input(isSFTP bool) io.Writer {
 	requests := &sftpRequests{record: ch.recordFiles}
 	switch {
 	case isSFTP:
 		return requests
-	case ch.terminal: // keystrokes
+	case ch.terminal: // keystrokes are never recorded
 		return io.Discard
 	}
 	detector := &sftpDetector{requests: requests, found: func() error {
@@ -91,7 +94,7 @@ func (ch *channel) detail() map[string]string {
 	return map[string]string{"channel": strconv.Itoa(ch.number)}
 }
 
-// recordFiles writes the events of sftpRequests, with one sync.
+// recordFiles writes the file events from sftpRequests with a single fsync.
 func (ch *channel) recordFiles(details []map[string]string) error {
 	events := make([]recording.Event, len(details))
 	for i, detail := range details {
@@ -101,7 +104,7 @@ func (ch *channel) recordFiles(details []map[string]string) error {
 	return ch.recorder.Events(ch.ctx, events...)
 }
 
-// recordExit takes the request of the server that says how the program has ended (RFC 4254, section 6.10).
+// recordExit records the server's exit-status or exit-signal request (RFC 4254, section 6.10).
 func (ch *channel) recordExit(r *ssh.Request) {
 	detail := ch.detail()
 	var exit struct{ Status uint32 }
@@ -114,12 +117,14 @@ func (ch *channel) recordExit(r *ssh.Request) {
 	ch.recorder.Later("exit", detail)
 }
 
-// record writes an event with a text of any length, in which no byte is lost. An error ends the connection.
+// record writes an event with the complete text, split into parts if it is long. An error closes the
+// connection.
 func (ch *channel) record(event, key, text string) error {
 	detail := ch.detail()
 	if !utf8.ValidString(text) {
 		text, detail["quoted"] = strconv.Quote(text), "true"
 	}
+
 	var parts []string
 	for len(text) > maxPart {
 		end := maxPart
@@ -129,6 +134,7 @@ func (ch *channel) record(event, key, text string) error {
 		parts, text = append(parts, text[:end]), text[end:]
 	}
 	parts = append(parts, text)
+
 	for i, part := range parts {
 		if len(parts) > 1 {
 			detail["part"] = strconv.Itoa(i+1) + "/" + strconv.Itoa(len(parts))

@@ -8,8 +8,9 @@ import (
 	"golang.org/x/crypto/ssh"
 )
 
-// Forwardings from the server to the user's computer: the agent (ssh -A), and a port of the server (ssh -R).
-// The server can open such a channel only if the route allows it, and the user has asked for it.
+// This file handles forwarding from the server to the user's computer: agent forwarding (ssh -A) and remote
+// port forwarding (ssh -R). The server can open such a channel only if the route allows it and the user
+// requested it.
 
 const (
 	agentRequest = "auth-agent-req@openssh.com"
@@ -34,8 +35,8 @@ const (
 	errOutsider = refusal("A connection to the port of -R was refused, because it came from another computer.")
 )
 
-// decline records why a request is refused, and tells the user. The replies of SSH have no room for that.
-// The connection goes on, so each reason is said once.
+// decline records why a request was refused and tells the user, since SSH replies cannot carry a reason. The
+// connection stays open, so each reason is reported only once.
 func (c *connection) decline(why refusal) {
 	if _, said := c.declined.LoadOrStore(why, nil); said {
 		return
@@ -47,7 +48,7 @@ func (c *connection) decline(why refusal) {
 	}
 }
 
-// mayOfferAgent reports whether the server may get the user's request to forward their agent.
+// mayOfferAgent reports whether the user's agent forwarding request may be sent to the server.
 func (ch *channel) mayOfferAgent() bool {
 	if !ch.Route.SSH.ForwardAgent {
 		ch.decline(errNoAgent)
@@ -60,7 +61,7 @@ func (ch *channel) mayOfferAgent() bool {
 	return true
 }
 
-// listen serves a request to open or close a port of the server. It returns the server's reply.
+// listen handles a request to start or stop listening on a server port. It returns the server's reply.
 func (c *connection) listen(r *ssh.Request) (ok bool, reply []byte) {
 	var at struct {
 		Host string
@@ -78,12 +79,14 @@ func (c *connection) listen(r *ssh.Request) (ok bool, reply []byte) {
 		c.decline(errNotLoopback)
 		return false, nil
 	}
+
 	if r.Type == listenRequest {
 		if err := c.recorder.Event("listen", map[string]string{"address": hostPort(at.Host, at.Port)}); err != nil {
 			c.fail(err)
 		}
 		c.listens.Store(true)
 	}
+
 	if c.ended() != nil {
 		return false, nil
 	}
@@ -94,7 +97,8 @@ func (c *connection) listen(r *ssh.Request) (ok bool, reply []byte) {
 	return ok, reply
 }
 
-// admitOffered returns nil if the user's program may be asked for a channel that the server opens.
+// admitOffered checks whether a channel opened by the server may be forwarded to the user's client, and
+// returns nil if so.
 func (ch *channel) admitOffered(asked ssh.NewChannel) error {
 	var to destination
 	switch kind := asked.ChannelType(); {
@@ -103,7 +107,8 @@ func (ch *channel) admitOffered(asked ssh.NewChannel) error {
 		return ch.record("incoming", "to", "agent")
 	case kind != portChannel || !ch.listens.Load():
 	case ssh.Unmarshal(asked.ExtraData(), &to) != nil || len(to.Host) > maxHost || to.Port > maxPort:
-	case !isLoopback(to.Origin): // with GatewayPorts yes, sshd listens on all addresses, whichever was asked for
+	// With GatewayPorts yes, sshd listens on all addresses regardless of the request.
+	case !isLoopback(to.Origin):
 		ch.decline(errOutsider)
 	default:
 		return ch.record("incoming", "to", hostPort(to.Host, to.Port))

@@ -8,26 +8,25 @@ import (
 )
 
 const (
-	window     = 2 << 20  // what the library takes for a channel that nobody reads. It has no setting
-	settleFrom = 32 << 10 // less is within what each connection may have at the user's limit
+	window     = 2 << 20  // what the library buffers for an unread channel; not configurable
+	settleFrom = 32 << 10 // smaller backlogs fit each connection's allowance, even at the user's limit
 	settleEach = time.Second
 )
 
-// source is the data or the standard error of a channel. The fields below from are guarded by mu of the
-// backlog.
+// source reads a channel's data or stderr stream. The fields after from are guarded by the backlog's mu.
 type source struct {
 	of   *backlog
 	from io.Reader
 
-	old   int  // the most data that it can have from before this round of settle
-	stale bool // the last Read began before this round
-	calls int  // beginnings and ends of Read, so it is odd during one
-	seen  int  // calls, when settle last looked
+	old   int  // upper bound on the data buffered before the current settle round
+	stale bool // the last Read started before the current round
+	calls int  // incremented on entering and leaving Read, so it is odd during a Read
+	seen  int  // value of calls when settle last checked
 	ended bool // Read has returned io.EOF
 }
 
-// newSource must be called before the channel can get data, and close when it is gone. Set from before the
-// first Read.
+// newSource registers a source. It must be called before the channel can receive data. The caller must set
+// from before the first Read, and call close when the channel is gone.
 func (b *backlog) newSource() *source {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -48,7 +47,9 @@ func (s *source) Read(p []byte) (int, error) {
 	s.calls++
 	s.stale = false
 	b.mu.Unlock()
+
 	n, err := s.from.Read(p)
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s.calls++
@@ -58,6 +59,7 @@ func (s *source) Read(p []byte) (int, error) {
 	if n < len(p) && !s.stale {
 		s.old = 0
 	}
+
 	if n > 0 {
 		b.passed = time.Now()
 		b.hold(max(0, b.held-n))
@@ -65,9 +67,10 @@ func (s *source) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// settle takes out of held what is no longer in memory, until the connection is closed. It works in rounds.
-// A round ends when nothing is left that has arrived before it, and then only what is fresh counts. So while
-// one channel is stuck, the headers of all others keep counting: nothing tells whose they are.
+// settle periodically reduces held by the bytes that are no longer in memory, until the connection is closed.
+// It works in rounds. A round ends when all data that arrived before it has been consumed, after which only
+// the fresh bytes stay charged. While one channel is stuck, the headers of all other channels therefore stay
+// charged too, because they cannot be attributed to a channel.
 func (b *backlog) settle(conn ssh.Conn) {
 	for {
 		select {
@@ -87,7 +90,7 @@ func (b *backlog) settle(conn ssh.Conn) {
 	}
 }
 
-// beginRound reports whether there is anything to settle.
+// beginRound starts a settle round and reports whether there is anything to settle.
 func (b *backlog) beginRound() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -98,20 +101,23 @@ func (b *backlog) beginRound() bool {
 	return b.held > settleFrom
 }
 
-// endRound lowers held and returns true, if it finds nothing old.
+// endRound ends the round and lowers held if no data from before the round remains. It reports whether the
+// round ended.
 func (b *backlog) endRound(conn ssh.Conn) bool {
 	idle, ended, free := b.look()
-	for _, s := range ended { // the library takes data after the end, too
+	for _, s := range ended { // the library keeps accepting data after EOF
 		_, _ = io.Copy(io.Discard, s)
 	}
 	if !free || !b.isSending(conn) {
 		return false
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, s := range idle {
 		s.old = 0
 	}
+
 	for s := range b.sources {
 		if s.old > 0 {
 			return false
@@ -121,11 +127,13 @@ func (b *backlog) endRound(conn ssh.Conn) bool {
 	return true
 }
 
-// look returns the sources that may have old data, and have been in one Read since the last look, or have
-// ended. It also reports whether the round can get further now.
+// pollSources examines the sources that may hold old data. It returns those that have been blocked in one
+// Read since the last poll, and those that have reached EOF. It also reports whether the round can make
+// progress.
 func (b *backlog) look() (idle, ended []*source, free bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	stuck := false
 	for s := range b.sources {
 		switch {
@@ -139,14 +147,15 @@ func (b *backlog) look() (idle, ended []*source, free bool) {
 		}
 		s.seen = s.calls
 	}
-	// A Read also writes, to open the window. While writes wait, it may not be waiting for data.
+
+	// Read also writes window updates. While writes are blocked, a blocked Read may not be waiting for data.
 	free = b.busy == 0 && b.busyFor < settleEach/2 && (len(idle) > 0 || !stuck)
 	b.busyFor = 0
 	return idle, ended, free
 }
 
-// isSending is false during a key exchange, when the library holds its writes back. It has no other way to
-// say so.
+// isSending reports whether the library is sending writes, rather than queuing them during a key exchange. It
+// tests this with a keep-alive, because the library does not expose that state.
 func (b *backlog) isSending(conn ssh.Conn) bool {
 	before, began := b.sentBytes(), time.Now()
 	_, _, err := conn.SendRequest(keepAlive, false, nil)

@@ -8,35 +8,35 @@ import (
 	"golang.org/x/crypto/ssh"
 )
 
-// SFTP is read as OpenSSH speaks it: draft-ietf-secsh-filexfer-02, and section 4 of its file PROTOCOL. Each
-// request has a length of 4 bytes, a type, and an id of 4 bytes.
+// SFTP is parsed as OpenSSH implements it: see draft-ietf-secsh-filexfer-02 and section 4 of OpenSSH's
+// PROTOCOL file. Each request starts with a 4-byte length, a type, and a 4-byte ID.
 const (
 	sftpHeader   = 5
 	sftpOpen     = 3
 	sftpExtended = 200
 
-	// sftpHello begins the first request of common clients. The version follows.
+	// sftpHello is the start of the first request that common clients send, up to the last byte of the version.
 	sftpHello = "\x00\x00\x00\x05\x01\x00\x00\x00"
 
-	maxName = 4 << 10         // bytes in the recorded name of a file; Linux takes no longer one
-	maxHead = 2*maxName + 256 // bytes that are read of a request
+	maxName = 4 << 10         // maximum length of a recorded file name, which matches Linux's limit
+	maxHead = 2*maxName + 256 // maximum number of bytes parsed from a request
 )
 
-// fileAction is what a request does, and to how many names.
+// fileAction describes what an SFTP request does and how many file names it takes.
 type fileAction struct {
 	name  string
 	names int
 }
 
-// fileActions has all requests that open a file, or change one by its name. The others only look at names, or
-// use a file that is open. Never written.
+// fileActions lists all requests that open a file or modify one by name. Other requests only look up names or
+// use an open handle. The map is read-only.
 var fileActions = map[byte]fileAction{
 	sftpOpen: {"open", 1}, 9: {"setstat", 1}, 13: {"remove", 1}, 14: {"mkdir", 1}, 15: {"rmdir", 1},
 	18: {"rename", 2}, 20: {"symlink", 2}, 21: {"link", 2}, sftpExtended: {"extension", 1},
 }
 
-// extensions has those that are known; the ones without an action are not recorded. Any other is recorded by
-// its own name. Never written.
+// extensions lists the known SFTP extensions. Those without an action are not recorded, and unknown
+// extensions are recorded by name. The map is read-only.
 var extensions = map[string]fileAction{
 	"posix-rename@openssh.com": {"rename", 2}, "hardlink@openssh.com": {"link", 2},
 	"lsetstat@openssh.com": {"setstat", 1},
@@ -47,13 +47,13 @@ var extensions = map[string]fileAction{
 
 const errSFTP = refusal("A request of SFTP is malformed, or a name is too long for the audit log.")
 
-// sftpRequests takes what a client of SFTP sends, before the server does. The server acts only on a whole
-// request, so the parts of one can pass before it is recorded.
+// sftpRequests parses and records an SFTP client's requests before the server receives them. The server acts
+// only on complete requests, so a partial request can be forwarded before it is recorded.
 type sftpRequests struct {
 	record func(details []map[string]string) error
 
-	head []byte // what has come of the request
-	skip int64  // bytes of it that are not read
+	head []byte // the part of the current request received so far
+	skip int64  // remaining bytes of the request that need no parsing
 }
 
 func (s *sftpRequests) Write(p []byte) (int, error) {
@@ -64,11 +64,13 @@ func (s *sftpRequests) Write(p []byte) (int, error) {
 			s.skip, rest = s.skip-n, rest[n:]
 			continue
 		}
+
 		n := min(s.wanted()-len(s.head), len(rest))
 		s.head, rest = append(s.head, rest[:n]...), rest[n:]
 		if len(s.head) < s.wanted() {
 			continue
 		}
+
 		detail, ok := describeSFTP(s.head)
 		if !ok {
 			return 0, errSFTP
@@ -78,6 +80,7 @@ func (s *sftpRequests) Write(p []byte) (int, error) {
 		}
 		s.skip, s.head = s.size()-int64(len(s.head)), s.head[:0]
 	}
+
 	if len(found) > 0 {
 		if err := s.record(found); err != nil {
 			return 0, err
@@ -86,10 +89,10 @@ func (s *sftpRequests) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// size is that of the whole request, once its header has come.
+// size returns the total size of the current request. Its header must have been received.
 func (s *sftpRequests) size() int64 { return 4 + int64(binary.BigEndian.Uint32(s.head)) }
 
-// wanted says how much of the request is read, by what has come of it.
+// wanted returns how many bytes of the current request must be parsed, based on the part received so far.
 func (s *sftpRequests) wanted() int {
 	if len(s.head) < sftpHeader || fileActions[s.head[4]].name == "" {
 		return sftpHeader
@@ -97,7 +100,7 @@ func (s *sftpRequests) wanted() int {
 	return int(min(s.size(), maxHead))
 }
 
-// describeSFTP returns the details of a request's event; nil: it has none.
+// describeSFTP returns the event details for a request, or nil if the request is not recorded.
 func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 	const afterID = sftpHeader + 4
 	kind := head[4]
@@ -105,6 +108,7 @@ func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 	if action.name == "" || len(head) < afterID {
 		return nil, action.name == "" && binary.BigEndian.Uint32(head) > 0
 	}
+
 	keys, rest := []string{"path", "to"}, head[afterID:]
 	if kind == sftpExtended {
 		name, data, _ := cutString(rest)
@@ -118,6 +122,7 @@ func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 			action, rest = known, data
 		}
 	}
+
 	detail, keys = map[string]string{"action": action.name}, keys[:action.names]
 	for _, key := range keys {
 		detail[key], rest, ok = cutString(rest)
@@ -128,6 +133,7 @@ func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 			detail["quoted"] = "true"
 		}
 	}
+
 	for _, key := range keys {
 		if detail["quoted"] != "" {
 			detail[key] = strconv.Quote(detail[key])
@@ -136,6 +142,7 @@ func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 			return nil, false
 		}
 	}
+
 	if kind == sftpOpen {
 		if len(rest) < 4 {
 			return nil, false
@@ -145,7 +152,8 @@ func describeSFTP(head []byte) (detail map[string]string, ok bool) {
 	return detail, true
 }
 
-// access counts all flags as writing that can change a file: WRITE, APPEND, CREAT and TRUNC.
+// access returns the access mode for SFTP open flags. Any flag that can modify a file (WRITE, APPEND, CREAT
+// or TRUNC) counts as writing.
 func access(flags uint32) string {
 	const read, write, changes = 0x01, 0x02, 0x1e
 	switch {
@@ -166,14 +174,14 @@ func cutString(b []byte) (text string, rest []byte, ok bool) {
 	return first.Text, first.Rest, err == nil
 }
 
-// sftpDetector takes the input of a command, which may be a server of SFTP, as with `sftp -s "sudo …"`. If
-// the input begins like SFTP, it calls found, and then passes all on to requests.
+// sftpDetector inspects the input of a command that might be an SFTP server, as with `sftp -s "sudo …"`. If
+// the input starts like SFTP, it calls found and passes all input to requests.
 type sftpDetector struct {
 	found    func() error
 	requests *sftpRequests
 
-	matched int  // bytes of sftpHello
-	other   bool // it is not SFTP
+	matched int  // bytes of sftpHello matched so far
+	other   bool // the input is not SFTP
 }
 
 func (d *sftpDetector) Write(p []byte) (int, error) {

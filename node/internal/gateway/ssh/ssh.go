@@ -1,13 +1,16 @@
-// Package ssh is the gateway of routes with ssh:// (docs/ssh.md). To the user's program it is an SSH server
-// that needs no credential, because the tunnel has proved who calls. To the real server it is a client
-// with a certificate for the account that the gate allows.
+// Package ssh is the gateway for ssh:// routes (docs/ssh.md). To the user's client it is an SSH server that
+// requires no credential, because the tunnel has already authenticated the user. To the real server it is a
+// client with a certificate for the account that the gate allows.
 //
-// Invariants. The server gets a login only after the account is allowed, and a command, a subsystem, a
-// forwarding, a request for a file or recorded input only after its record is on disk. The user gets recorded
-// output only after its record is on disk. The input of a terminal is never recorded. Channels and requests
-// that are not named here are refused, from both sides.
+// It maintains these invariants:
+//   - The gateway logs in to the server only after the account is authorized.
+//   - A command, subsystem, forwarding request, file request or recorded input reaches the server only after
+//     its record is on disk.
+//   - Recorded output reaches the user only after its record is on disk.
+//   - Terminal input is never recorded.
+//   - Channel and request types that this package does not know are refused in both directions.
 //
-// It leaves the keys to node/internal/sshca, and what an account may do to the server.
+// Keys are managed by node/internal/sshca, and the server enforces what an account may do.
 package ssh
 
 import (
@@ -29,48 +32,50 @@ import (
 )
 
 const (
-	handshakeWait = 30 * time.Second       // for the user's program to name the account
+	handshakeWait = 30 * time.Second       // for the client to name the account
 	loginWait     = 10 * time.Second       // for the server to accept the certificate
-	sayWait       = 500 * time.Millisecond // for the user's program to take the line that says why it all ends
+	sayWait       = 500 * time.Millisecond // for the client to receive the reason for a disconnect
 
-	maxChannels = 64 // of one connection, at one time
+	maxChannels = 64 // concurrent channels per connection
 
-	keepAlive = "keepalive@openssh.com" // a request that does nothing, and that every server answers
+	keepAlive = "keepalive@openssh.com" // a no-op request that every server replies to
 
 	noSuchChannel = "iapmesh opens no such channel"
 )
 
-// Keys are those of the node. Users are shown their errors.
+// Keys provides the node's SSH keys. Errors returned by its functions are shown to users.
 type Keys struct {
-	Host func() (ssh.Signer, error) // which the user's program checks
-	CA   func() (ssh.Signer, error) // which the server trusts
+	Host func() (ssh.Signer, error) // the host key that the user's client verifies
+	CA   func() (ssh.Signer, error) // the user CA that the server trusts
 }
 
-// connection is one of a user, and the one to the server that belongs to it.
+// connection pairs a user's SSH connection with the corresponding connection to the server.
 type connection struct {
 	*gateway.Stream
 	keys     Keys
 	recorder *recording.Recorder
-	// The connections to the server and to the user's program; nil before the login.
+	// upstream and downstream are the connections to the server and to the user's client. Both are nil before
+	// the login.
 	upstream   *client
 	downstream ssh.Conn
 
-	offersAgent, listens atomic.Bool // the user has asked for -A, for -R, and may have it
-	declined             sync.Map    // by refusal: see decline
+	offersAgent, listens atomic.Bool // the user requested -A or -R, respectively, and it was allowed
+	declined             sync.Map    // set of refusals that decline has already reported
 
-	fromUser, fromServer *backlog // they are Client and Server
+	fromUser, fromServer *backlog // the same connections as Client and Server
 
 	ctx     context.Context
-	fail    context.CancelCauseFunc // ends the connection, because something is not recorded
+	fail    context.CancelCauseFunc // closes the connection, such as when recording fails
 	running sync.WaitGroup
 }
 
-// Serve is a gateway.Func, but for the keys.
+// Serve serves one SSH connection. It is a gateway.Func with an additional keys parameter.
 func Serve(stream *gateway.Stream, keys Keys) error {
 	s := new(*stream)
 	c := &connection{Stream: s, keys: keys, recorder: recording.New(s.Permit)}
 	c.ctx, c.fail = context.WithCancelCause(s.Permit.Context())
 	defer c.fail(nil)
+
 	c.fromUser, c.fromServer = c.newBacklog(s.Client), c.newBacklog(s.Server)
 	s.Client, s.Server = c.fromUser, c.fromServer
 	defer c.fromUser.release()
@@ -79,6 +84,7 @@ func Serve(stream *gateway.Stream, keys Keys) error {
 		s.Server.Close()
 		time.AfterFunc(sayWait, func() { s.Client.Close() })
 	})()
+
 	err := c.serve()
 	s.Server.Close()
 	s.Client.Close()
@@ -87,16 +93,17 @@ func Serve(stream *gateway.Stream, keys Keys) error {
 	}
 	c.running.Wait()
 	c.recorder.Close()
+
 	if ended := c.ended(); !errors.Is(ended, context.Canceled) {
 		return cmp.Or(ended, err)
 	}
 	return err
 }
 
-// ended says why nothing may pass any more; nil while it may.
+// ended returns the reason why no more data may be forwarded, or nil while the connection is active.
 func (c *connection) ended() error { return cmp.Or(c.Permit.Err(), context.Cause(c.ctx)) }
 
-// line is a sentence for the user, in the form of Stream.Refusal.
+// line formats a message for the user in the same style as Stream.Refusal.
 func (c *connection) line(format string, args ...any) string {
 	return "iapmesh: " + fmt.Sprintf(format, args...) + " (request " + c.RequestID + ")"
 }
@@ -115,8 +122,9 @@ func (c *connection) serve() error {
 	return c.serveChannels(user, user.opened)
 }
 
-// serveRequests serves those of the whole connection. It refuses all but -R, when the server has answered a
-// keep-alive. Clients give their keep-alives many names, and take any reply as a sign of the server's life.
+// serveRequests handles global requests. Apart from those for -R, it refuses each request after the server
+// has answered a keep-alive. Clients use many different names for keep-alives, and treat any reply as proof
+// that the server is alive.
 func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 	for r := range requests {
 		c.fromUser.while(func() {
@@ -125,23 +133,25 @@ func (c *connection) serveRequests(requests <-chan *ssh.Request) {
 				_ = r.Reply(c.listen(r))
 				return
 			}
-			_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels notices the end
+			_, _, _ = c.upstream.SendRequest(keepAlive, r.WantReply, nil) // serveChannels detects a closed connection
 			_ = r.Reply(false, nil)
 		})
 	}
 }
 
-// algorithms has none with SHA-1. Without ciphers, it has all that are safe.
+// algorithms returns a configuration that excludes SHA-1. If no ciphers are given, all secure ciphers are
+// allowed.
 func algorithms(ciphers ...string) ssh.Config {
 	safe := ssh.SupportedAlgorithms()
 	return ssh.Config{KeyExchanges: safe.KeyExchanges, MACs: safe.MACs, Ciphers: ciphers}
 }
 
-// serveChannels returns when the server's connection has ended, and all its output has been passed on.
+// serveChannels serves channels until the server connection has ended and all its output has been forwarded.
 func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) (err error) {
 	lost, closed := make(chan error, 1), make(chan struct{})
 	c.running.Go(func() { lost <- c.upstream.Wait() })
 	open, count, offered := 0, 0, c.upstream.opened
+
 	serve := func(asked ssh.NewChannel, byServer bool) {
 		if open == maxChannels {
 			_ = asked.Reject(ssh.ResourceShortage,
@@ -153,6 +163,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 			isSession: !byServer && asked.ChannelType() == "session"}
 		c.running.Go(func() { ch.serveCounted(asked, closed) })
 	}
+
 	for open > 0 || lost != nil {
 		select {
 		case asked, ok := <-opened:
@@ -174,6 +185,7 @@ func (c *connection) serveChannels(user ssh.Conn, opened <-chan ssh.NewChannel) 
 			lost, err = nil, cmp.Or(err, broken("read from the server", why))
 		}
 	}
+
 	if opened != nil {
 		c.running.Go(func() { rejectAll(opened) })
 	}
@@ -186,7 +198,7 @@ func rejectAll(opened <-chan ssh.NewChannel) {
 	}
 }
 
-// broken is nil if a connection has ended as connections do.
+// unexpectedClose returns nil if err indicates a normal disconnect. Otherwise it wraps err with doing.
 func broken(doing string, err error) error {
 	// The library does not export the type of SSH_MSG_DISCONNECT. Reason 11 is "by application".
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrClosedPipe) || errors.Is(err, net.ErrClosed) ||

@@ -14,22 +14,22 @@ import (
 )
 
 const (
-	// OpenSSH sends endOfWrite only to a version that begins with its name. Without that request,
-	// `ssh host yes | head` never ends.
+	// version starts with "OpenSSH" because OpenSSH sends endOfWrite only to such peers. Without that request,
+	// `ssh host yes | head` would never exit.
 	version = "SSH-2.0-OpenSSH_compatible iapmesh"
 
-	openSSH = "SSH-2.0-OpenSSH" // begins the version of OpenSSH
+	openSSH = "SSH-2.0-OpenSSH" // prefix of OpenSSH's version string
 )
 
-// user is the connection to the user's program, after the login.
+// user is the connection to the user's client, after the login.
 type user struct {
 	*ssh.ServerConn
 	opened   <-chan ssh.NewChannel
 	requests <-chan *ssh.Request
 }
 
-// accept makes the handshake with the user's program, and logs in to the server as the account that it names.
-// Both results are nil if the program has just left.
+// accept performs the handshake with the user's client, and logs in to the server as the requested account.
+// It returns nil, nil if the client simply disconnected.
 func (c *connection) accept() (*user, error) {
 	const doing = "handshake with the user's program"
 	_ = c.Client.SetDeadline(time.Now().Add(handshakeWait))
@@ -38,33 +38,38 @@ func (c *connection) accept() (*user, error) {
 		c.disconnect(c.line("%v", err))
 		return nil, err
 	}
+
 	wire, isOpenSSH, err := greet(c.Client)
 	if err != nil {
 		return nil, broken(doing, err)
 	}
-	// The client chooses. OpenSSH would take ChaCha20 or CTR first, which cost a node several times more. Some
-	// other clients, such as paramiko 2, have no AES-GCM.
+
+	// The client picks the cipher. OpenSSH would prefer ChaCha20 or CTR, which cost the node several times more
+	// CPU. Some other clients, such as paramiko 2, do not support AES-GCM.
 	ciphers := []string{ssh.CipherAES128GCM, ssh.CipherAES256GCM}
 	if !isOpenSSH {
 		ciphers = append(ciphers, ssh.CipherAES128CTR, ssh.CipherAES256CTR)
 	}
+
 	a := &authentication{connection: c}
 	cfg := a.config()
 	cfg.Config = algorithms(ciphers...)
 	cfg.AddHostKey(hostKey)
+
 	var u user
 	u.ServerConn, u.opened, u.requests, err = ssh.NewServerConn(wire, cfg)
 	if err != nil {
 		return nil, cmp.Or(a.refused, broken(doing, err))
 	}
+
 	if chosen, ok := u.Conn.(ssh.AlgorithmsConnMetadata); ok {
 		wire.joins.Store(strings.Contains(chosen.Algorithms().Write.Cipher, "-gcm@"))
 	}
 	return &u, nil
 }
 
-// authentication takes any method and any credential, because the tunnel has proved who calls. It neither
-// keeps a credential nor passes one on.
+// authentication accepts any method and any credential, because the tunnel has already authenticated the
+// user. It never stores or forwards a credential.
 type authentication struct {
 	*connection
 	handshake ssh.ServerPreAuthConn
@@ -80,7 +85,7 @@ func (a *authentication) config() *ssh.ServerConfig {
 		NoClientAuthCallback: func(c ssh.ConnMetadata) (*ssh.Permissions, error) {
 			err := a.admit(c)
 			if err != nil {
-				a.Client.Close() // or ssh would go on, and ask the user for a password
+				a.Client.Close() // otherwise ssh would prompt the user for a password
 			}
 			return nil, err
 		},
@@ -90,7 +95,7 @@ func (a *authentication) config() *ssh.ServerConfig {
 		) (*ssh.Permissions, error) {
 			return nil, a.admit(c)
 		},
-		// This one also answers mere questions, after which a client can name another account.
+		// This callback also runs for unsigned key queries, after which a client can still switch accounts.
 		PublicKeyCallback: func(ssh.ConnMetadata, ssh.PublicKey) (*ssh.Permissions, error) { return nil, nil },
 		VerifiedPublicKeyCallback: func(
 			c ssh.ConnMetadata, _ ssh.PublicKey, _ *ssh.Permissions, _ string,
@@ -100,7 +105,7 @@ func (a *authentication) config() *ssh.ServerConfig {
 	}
 }
 
-// admit logs in to the server, or tells the user why not. The first refusal is final.
+// admit logs in to the server, or tells the user why the login failed. The first refusal is final.
 func (a *authentication) admit(c ssh.ConnMetadata) error {
 	if a.refused != nil {
 		return a.refused
@@ -115,17 +120,18 @@ func (a *authentication) admit(c ssh.ConnMetadata) error {
 	return err
 }
 
-// wire is the user's connection as the library gets it.
+// wire wraps the user's connection for the SSH library.
 type wire struct {
 	net.Conn
-	from    io.Reader // what greet has read, and then the rest
-	greeted int       // bytes that greet has written, and that the library will write again
+	from    io.Reader // replays the bytes that greet read, then the rest of the connection
+	greeted int       // bytes that greet already sent and that the library will write again
 
-	joins atomic.Bool // the cipher does not encrypt the length of a packet
+	joins atomic.Bool // writes can be merged, because the cipher leaves the packet length unencrypted
 	held  []byte
 }
 
-// greet sends the version, and looks at that of the user's program, which may have waited for it.
+// greet sends our version string and checks whether the client is OpenSSH. It writes first, because some
+// clients wait for the server's version.
 func greet(conn net.Conn) (w *wire, isOpenSSH bool, err error) {
 	w = &wire{Conn: conn}
 	begin := make([]byte, len(openSSH))
@@ -147,12 +153,12 @@ func greet(conn net.Conn) (w *wire, isOpenSSH bool, err error) {
 
 func (w *wire) Read(b []byte) (int, error) { return w.from.Read(b) }
 
-// Write joins the two writes that the library makes of a large packet: each would be a message of the
-// tunnel, on every node of its way. The first is as long as the library's buffer, and begins with the length
-// of the packet.
+// Write merges the two writes that the library issues for a large packet, because each would become a
+// separate tunnel message on every hop. The first write is exactly the size of the library's buffer and
+// starts with the packet length.
 func (w *wire) Write(b []byte) (int, error) {
 	const first = 4096
-	if w.greeted > 0 { // the library writes its version by itself
+	if w.greeted > 0 { // drop the library's version string, which greet already sent
 		w.greeted -= len(b)
 		return len(b), nil
 	}
@@ -168,7 +174,8 @@ func (w *wire) Write(b []byte) (int, error) {
 	return len(b), err
 }
 
-// disconnect says why there will be no key exchange (RFC 4253, sections 6 and 11.1).
+// disconnect sends a disconnect message with the reason, before any key exchange (RFC 4253, sections 6 and
+// 11.1).
 func (c *connection) disconnect(line string) {
 	const serviceNotAvailable = 7
 	payload := ssh.Marshal(struct {

@@ -6,7 +6,8 @@ import (
 	"sync"
 )
 
-// sharedWriter lets two goroutines write to one stream of a channel, which the library does not.
+// sharedWriter serializes writes to one stream of a channel, because the library does not support concurrent
+// writes.
 type sharedWriter struct {
 	mu sync.Mutex
 	to io.Writer
@@ -18,8 +19,8 @@ func (w *sharedWriter) Write(b []byte) (int, error) {
 	return w.to.Write(b)
 }
 
-// warnOn writes the lines of Stream.Warn to the standard error of a terminal, until stop is called. They are
-// not recorded, because the server has not printed them.
+// warnOn writes the messages from Stream.Warn to a terminal's stderr until stop is called. They are not
+// recorded, because they are not output from the server.
 func (ch *channel) warnOn(stderr io.Writer) (stop func()) {
 	ctx, cancel := context.WithCancel(ch.ctx)
 	var warning sync.WaitGroup
