@@ -13,24 +13,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Access says when somebody may open a route.
+// Access describes the conditions under which a caller may use a route.
 type Access struct {
-	Allow  []Term // each is enough by itself; none: they may not open it
-	Deny   []Term // what they may not do, whatever Allow says
-	Reason string // why they may not open it, if Allow is empty
+	Allow  []Term // any one term grants access; empty if the caller has no access
+	Deny   []Term // what the caller may not do, regardless of Allow
+	Reason string // why access is denied, if Allow is empty
 }
 
-// Always reports whether they may open all of the route, at any time and from anywhere.
+// Always reports whether the caller may use the entire route, at any time and from anywhere.
 func (a *Access) Always() bool {
 	return len(a.Deny) == 0 && slices.ContainsFunc(a.Allow, func(t Term) bool { return len(t.When) == 0 })
 }
 
-// Term is a policy in words: to whom it applies, and when.
+// Term is a human-readable description of a policy: who it applies to, and under which conditions.
 type Term struct {
-	Policy string // id
+	Policy string // policy ID
 	Forbid bool
 	Who    string   // such as "in group okta/finance"
-	When   []string // all must hold, such as "from address 10.0.0.0/8"; empty: always
+	When   []string // required conditions, such as "from address 10.0.0.0/8"; may be empty
 
 	Groups []string // Who requires one of these groups
 	Anyone bool     // the policy does not depend on the caller
@@ -47,17 +47,17 @@ func (s *Set) Terms(route string) []Term {
 	return out
 }
 
-// Access says when the principal of a request may open its route. It has [Set.Decide] decide this request and
-// others at the limits of the policies, such as the first address of a network or the last minute of a
-// schedule. reaches reports whether a request comes to this route at all.
+// Access returns the conditions under which the principal of r may use r's route. It calls [Set.Decide] for r
+// and for variations at the boundaries of the policies, such as the first address of a network or the last
+// minute of a schedule. reaches reports whether a request would be routed to this route at all.
 func (s *Set) Access(r *Request, reaches func(*Request) bool) Access {
 	return s.AccessBy(r, reaches, s.Decide)
 }
 
-// AccessBy is [Set.Access] for a caller that decides by more than the policies.
+// AccessBy is like [Set.Access], but uses a custom decide function that may consider more than the policies.
 func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Request) Decision) (out Access) {
 	defer func() {
-		if p := recover(); p != nil { // a defect of the policy engine, which denies the requests themselves, too
+		if p := recover(); p != nil { // a bug in the policy engine; real requests are denied too
 			out = Access{Reason: fmt.Sprintf("policy error: %v", p)}
 		}
 	}()
@@ -99,22 +99,23 @@ func (s *Set) AccessBy(r *Request, reaches func(*Request) bool, decide func(*Req
 	return out
 }
 
-// maxAccessSteps is the budget of one accessSearch. A user may be waiting for the answer for each route.
+// maxAccessSteps is the step budget of one accessSearch. It is small because a user may be waiting while
+// every route is searched.
 const maxAccessSteps = 100_000
 
-// accessSearch finds the permits that allow somebody a request.
+// accessSearch finds the permits that allow a caller at least one request.
 type accessSearch struct {
 	slice   *Slice
 	reaches func(*Request) bool
 	decide  func(*Request) Decision
 
-	allows    map[string]bool // by id
-	forbidden string          // the reason of the first request that was refused by more than the default
-	cases     []*Request      // all that were tried
-	complete  bool            // no other permit allows anything
+	allows    map[string]bool // by policy ID
+	forbidden string          // the first denial reason other than the default deny
+	cases     []*Request      // all requests that were tried
+	complete  bool            // whether it is proven that no other permit allows anything
 }
 
-// run searches from the request of a trial.
+// run starts the search from the trial's request.
 func (a *accessSearch) run(t *trial) {
 	permits := 0
 	for _, rule := range a.slice.rules {
@@ -131,7 +132,7 @@ func (a *accessSearch) run(t *trial) {
 		return
 	}
 
-	// decide tries the accounts itself.
+	// Keep the account fixed, because decide tries each account itself.
 	q := question{base: *t.request, sides: []*Slice{a.slice}, goal: findEachRule, budget: maxAccessSteps}
 	if a.slice.set.cachedSite(t.request.Route).Accounts != nil {
 		q.fixed, q.ignored = needAccount, needAccount
@@ -157,9 +158,9 @@ func (a *accessSearch) try(r *Request) {
 	}
 }
 
-// allowsNothing reports whether a permit that allowed none of the cases allows nothing at all: others forbid
-// what it applies to, that never reaches the route, or its time is over. Otherwise the cases do not fit it,
-// and it may allow something.
+// allowsNothing reports whether a permit that allowed none of the cases can never allow anything: its
+// requests are forbidden by other rules or never reach the route, or it has expired. Otherwise the cases
+// merely failed to match the permit, and it may still allow something.
 func allowsNothing(permit *rule, cases []*trial) bool {
 	parts := permit.breakdown()
 	paths := parts.requiredKeys(&parts.logic, needPath|needUnder)
@@ -194,11 +195,12 @@ func clauseNeeds(c ast.ConditionType) needs {
 	return needsOf(&ast.Policy{Conditions: []ast.ConditionType{c}})
 }
 
-// term describes a policy: for everybody, or as it applies to the principal of a trial.
+// term describes a policy. If t is not nil, the description is specific to t's principal.
 func (s *Set) term(r *rule, t *trial) Term {
 	out := Term{Policy: string(r.id), Forbid: r.forbid}
 	blind := t != nil && s.blindTo(r, &t.request.Principal)
 	var who []string
+
 	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
 		as := r.who
 		if t != nil && !blind {
@@ -213,6 +215,7 @@ func (s *Set) term(r *rule, t *trial) Term {
 		}
 		who, out.Groups = append(who, as.text()), as.groups()
 	}
+
 	clauses := r.tree.Conditions
 	if r.who.anyOf != nil {
 		clauses = clauses[1:]
@@ -220,11 +223,12 @@ func (s *Set) term(r *rule, t *trial) Term {
 	if slices.Contains(r.actions[:], false) {
 		out.When = r.texts([]miss{{action: true}})
 	}
+
 	for _, c := range clauses {
 		switch n := clauseNeeds(c); {
 		case n == 0 && r.short: // authenticated: true
 			who = append(who, "everyone who is signed in")
-		case t != nil && r.listsEmails(c) && len(r.emails.written) > 1: // the other addresses are no reason
+		case t != nil && r.listsEmails(c) && len(r.emails.written) > 1: // omit the other listed addresses
 			who = append(who, t.listed())
 		case n&needContext == 0 && readsPrincipal(c):
 			who = append(who, r.texts([]miss{{clause: c}})...)
@@ -234,6 +238,7 @@ func (s *Set) term(r *rule, t *trial) Term {
 			out.When = append(out.When, r.texts([]miss{{clause: c}})...)
 		}
 	}
+
 	if out.Who = strings.Join(who, " and "); out.Who == "" {
 		out.Who, out.Anyone = "anyone", true
 	}
@@ -243,9 +248,9 @@ func (s *Set) term(r *rule, t *trial) Term {
 	return out
 }
 
-// listed says why a rule with several emails applies to the principal.
+// listed describes why a rule with several email addresses applies to the principal.
 func (t *trial) listed() string {
-	if cleanEmail(t.request.Principal.Email) == "" { // a deny applies to them
+	if cleanEmail(t.request.Principal.Email) == "" { // deny rules match users without a valid address
 		return "without a verified email address"
 	}
 	return "with a listed email address"
@@ -260,7 +265,7 @@ func readsPrincipal(c ast.ConditionType) (reads bool) {
 	return reads
 }
 
-// scheduleTexts describes the schedules that a clause of the short form names.
+// scheduleTexts describes the schedules that a short-form clause refers to.
 func (s *Set) scheduleTexts(c ast.ConditionType) string {
 	var out []string
 	for _, name := range literals(c) {
@@ -273,13 +278,14 @@ func (s *Set) scheduleTexts(c ast.ConditionType) string {
 	return oneOf(out)
 }
 
-// SameAccess returns a text that is equal for users who have the same [Access] to a route.
+// SameAccess returns a key that is equal for users who have the same [Access] to a route.
 func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	rt := s.routes[route]
 	if rt == nil {
 		return ""
 	}
-	key := who.Provider() // no name holds a control character
+
+	key := who.Provider() // names cannot contain the control characters used as separators
 	if s.blindAt(rt, who) {
 		key += "\t?" + who.GroupsAmong
 	}
@@ -289,13 +295,14 @@ func (s *Set) SameAccess(route string, who *identity.Identity) string {
 	for _, part := range s.index.parts(rt, who.Groups) {
 		key += "\v" + part
 	}
+
 	for _, b := range rt.buckets {
 		key += "\r" + b.userTests.key(who)
 	}
 	return key + "\f" + rt.emailsKey(who.Email) + "\f" + rt.emailsKey(who.UnverifiedEmail)
 }
 
-// readsUser reports whether a policy looks at more of a user than their groups.
+// readsUser reports whether a policy depends on anything about a user other than their groups.
 func (r *rule) readsUser() bool {
 	isUser := func(id types.EntityUID) bool { return id.Type == typeUser }
 	return r.needs&needUser != 0 || slices.ContainsFunc(r.who.ids(), isUser) ||

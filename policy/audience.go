@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// An access review decides once for all users whom a route's policies cannot tell apart. This file finds what
-// the policies can learn about a user beyond their groups.
+// An access review makes one decision for each set of users that a route's policies cannot distinguish. This
+// file determines what the policies can learn about a user other than their groups.
 
 // Audience describes how the policies of a route single out users, other than by their identity provider,
 // their groups and the domain of their e-mail address.
@@ -50,12 +50,12 @@ func (s *Set) Audience(route string) Audience {
 	return out
 }
 
-// userTests are the tests that some rules apply to a user's subject and e-mail address. The lists of the
-// short form are not among them: see emailsKey.
+// userTests holds the tests that a set of rules applies to a user's subject and email address. It excludes
+// short-form email lists, which emailsKey handles.
 type userTests struct {
 	names    map[string]bool // subjects and addresses that are compared for equality
-	patterns []types.Pattern // of addresses
-	needs    needs           // within needUser
+	patterns []types.Pattern // patterns that addresses are matched against
+	needs    needs           // a subset of needUser
 	opaque   bool            // see Audience
 }
 
@@ -80,7 +80,8 @@ func (u *userTests) add(r *rule) {
 	}
 }
 
-// visit does not descend into a test that it understands, so any address that it reaches has another use.
+// visit records the tests in one AST node. It does not descend into a test that it recognizes, so any email
+// access that it reaches is an unrecognized use, and sets opaque.
 func (u *userTests) visit(node ast.IsNode) (descend bool) {
 	switch n := node.(type) {
 	case ast.NodeValue:
@@ -105,8 +106,8 @@ func (u *userTests) visit(node ast.IsNode) (descend bool) {
 	return true
 }
 
-// addComparison reports whether operand is the user's address and all others are string literals, which it
-// adds to the names.
+// addComparison reports whether operand is the user's email address and all of others are string literals. It
+// adds those literals to u.names.
 func (u *userTests) addComparison(operand ast.IsNode, others ...ast.IsNode) bool {
 	if !isPrincipalEmail(operand) {
 		return false
@@ -127,7 +128,7 @@ func isPrincipalEmail(n ast.IsNode) bool {
 	return ok && read.Value == "email" && isPrincipal(read.Arg)
 }
 
-// key is equal for users who get the same result from each test.
+// key returns a string that is equal for users who get the same result from every test.
 func (u *userTests) key(who *identity.Identity) (key string) {
 	if u.names[who.Subject] {
 		key = who.Subject

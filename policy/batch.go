@@ -13,7 +13,7 @@ import (
 type batch struct {
 	policies []*cedar.Policy
 	outcomes []*outcome
-	ids      []cedar.PolicyID // "0", "1", …; kept for the next call
+	ids      []cedar.PolicyID // "0", "1", …; reused across calls
 }
 
 // add queues the policy of a condition, which must be a permit.
@@ -24,8 +24,8 @@ func (b *batch) add(p *cedar.Policy, o *outcome) {
 	}
 }
 
-// evaluate sets bits in the outcomes of the conditions that hold, and unsure where Cedar reports an error.
-// It empties the batch.
+// evaluate runs the queued conditions and empties the batch. It sets bits in the outcome of each condition
+// that is true, and sets unsure if Cedar reports an error.
 func (b *batch) evaluate(env eval.Env, bits outcome) {
 	principal, _ := env.Principal.(types.EntityUID)
 	action, _ := env.Action.(types.EntityUID)

@@ -13,14 +13,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Invented callers have these in place of what no rule names.
+// Synthetic callers use these placeholders for a subject or address that no rule names.
 const (
 	anySubject = "?"
 	anyAddress = "anybody@example.invalid"
 )
 
-// Named returns an identity for each group, user, e-mail address and domain that the policies of a route
-// name, which has nothing but that. For a domain, the address is anybody@DOMAIN.
+// Named returns one minimal identity for each group, user, email address and domain that a route's policies
+// name. Each identity has only that one attribute. For a domain, the address is anybody@DOMAIN.
 func (s *Set) Named(route string) []identity.Identity {
 	rt := s.routes[route]
 	if rt == nil {
@@ -61,8 +61,8 @@ func namedBy(rules []*rule) (out []identity.Identity) {
 	return out
 }
 
-// usersLike returns users of a route who have what named has, and otherwise only what they need to use it.
-// ownNames are the personal accounts that they may have.
+// usersLike returns synthetic users that have the attributes of named, plus only what they need to use the
+// route. ownNames are the personal accounts that they may have.
 func (at *site) usersLike(named identity.Identity, ownNames ...string) (users []identity.Identity) {
 	providers := at.Providers
 	if at.anyProvider {
@@ -88,20 +88,20 @@ func (at *site) usersLike(named identity.Identity, ownNames ...string) (users []
 	return users
 }
 
-// callerSearch invents one user of each kind that the rules of some routes tell apart, as far as a permit may
-// apply to them.
+// callerSearch generates one synthetic user for each class of users that the rules of some routes
+// distinguish. It covers only users to whom a permit may apply.
 //
-// In the short form, a rule asks for one thing, and having more never avoids a deny. So each user has one
-// thing that a permit names. Conditions in Cedar can ask for any combination.
+// A short-form rule tests one attribute, and having more attributes never avoids a deny. Each user therefore
+// gets one attribute that a permit names. Cedar conditions can test any combination.
 type callerSearch struct {
 	routes    []*search
-	account   *rule // of an invariant, which may name personal accounts; it may be nil
-	realNames bool  // combine the callers of the forbids that name personal accounts with the others
+	account   *rule // an invariant's rule, which may name personal accounts; may be nil
+	realNames bool  // also vary the callers of forbids that name personal accounts
 
 	users    []identity.Identity
 	seen     map[string]bool
 	built    int
-	unproven string // why a kind may be missing
+	unproven string // why a class of users may be missing
 }
 
 func (s *Set) searchAt(route string) *search {
@@ -126,6 +126,7 @@ func (cs *callerSearch) run() {
 			}
 		}
 	}
+
 	if cs.account != nil {
 		accountTests = append(accountTests, &cs.account.accounts)
 	}
@@ -150,7 +151,8 @@ func (cs *callerSearch) run() {
 	}
 }
 
-// add keeps the users of a new kind. With withoutAddress, it also tries them without an e-mail address.
+// add keeps the users that belong to a new class. If withoutAddress is true, it also tries each user without
+// an email address.
 func (cs *callerSearch) add(users []identity.Identity, withoutAddress bool) {
 	for _, who := range users {
 		cs.built++
@@ -169,7 +171,7 @@ func (cs *callerSearch) add(users []identity.Identity, withoutAddress bool) {
 	}
 }
 
-// ownNameKey is equal for users whose personal accounts get the same answers.
+// ownNameKey returns a key that is equal for users whose personal accounts get the same decisions.
 func (cs *callerSearch) ownNameKey(x *search, who *identity.Identity) string {
 	name := x.at.ownName(who)
 	if name == "" || x.set.ReadsRealNames(x.at.name()) {
@@ -178,10 +180,10 @@ func (cs *callerSearch) ownNameKey(x *search, who *identity.Identity) string {
 	return strconv.FormatBool(cs.account != nil && cs.account.accounts.excludes(name))
 }
 
-// Callers invents the users who show what [Set.Named] cannot, before and after a change of some routes: for
-// Cedar conditions that read the caller, such as a member of three groups, and for changed forbids that name
-// personal accounts. The keys describe the users. If a changed condition may apply to users unlike all of
-// these, notProven says why.
+// Callers generates synthetic users for comparing routes before and after a change. They cover the cases that
+// [Set.Named] misses: Cedar conditions on the caller, such as membership in three groups, and changed forbids
+// that name personal accounts. The map keys describe the users. If a changed condition may apply to users
+// that the result does not represent, notProven explains why.
 func Callers(routes []string, before, after *Set) (users map[string]identity.Identity, notProven string) {
 	var cs callerSearch
 	var testing, denying [2][]*rule
@@ -220,7 +222,7 @@ func Callers(routes []string, before, after *Set) (users map[string]identity.Ide
 	return users, cmp.Or(notProven, cs.unproven)
 }
 
-// changedRules returns the rules of two lists that the other list lacks.
+// changedRules returns the rules that appear in only one of the two lists.
 func changedRules(lists [2][]*rule) (out []*rule) {
 	for i, rules := range lists {
 		for _, r := range rules {
@@ -236,7 +238,8 @@ func changedRules(lists [2][]*rule) (out []*rule) {
 	return out
 }
 
-// inexactForCallers says why invented users may miss a case of the rule's conditions on the caller.
+// inexactForCallers explains why synthetic users may not cover every case of the rule's conditions on the
+// caller. It returns "" if they do.
 func (r *rule) inexactForCallers() string {
 	for t := range formulaOf(r).terms() {
 		if t.reads&readsCaller != 0 && (t.attribute == "" || len(t.patterns) > 0) {
@@ -246,7 +249,7 @@ func (r *rule) inexactForCallers() string {
 	return ""
 }
 
-// maxCallers bounds the identities that callersOf builds.
+// maxCallers limits the number of identities that a callerSearch builds.
 const maxCallers = 100_000
 
 // testsCaller reports whether the rule has a condition in Cedar that reads the caller.
@@ -255,7 +258,7 @@ func (r *rule) testsCaller() bool {
 		slices.ContainsFunc(r.tree.Conditions, readsPrincipal))
 }
 
-// entityNames returns the sorted names of the groups or the users among clues.
+// entityNames returns the sorted names of the entities in c that have the given type.
 func entityNames(c clues, of types.EntityType) (names []string) {
 	for _, id := range c.entities {
 		if id.Type == of {
@@ -287,7 +290,7 @@ func variationsOf(named identity.Identity, c clues) (out []identity.Identity) {
 	return out
 }
 
-// describeCaller names a caller in a message.
+// describeCaller describes a caller for use in a message.
 func describeCaller(who *identity.Identity) string {
 	if who.Subject == "" {
 		return "nobody"

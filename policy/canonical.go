@@ -9,12 +9,12 @@ import (
 )
 
 const (
-	maxName     = 253 // bytes of a name or an id
+	maxName     = 253 // bytes in a name or ID
 	maxPath     = 16 << 10
-	maxSegments = 256 // of a path: each costs an element of context.http.under
+	maxSegments = 256 // path segments; each adds an element to context.http.under
 )
 
-// checkName refuses names that would be unreadable or ambiguous in an id or a record.
+// checkName rejects names that would be unreadable or ambiguous in an ID or an audit record.
 func checkName(s string) error {
 	switch {
 	case s == "":
@@ -28,9 +28,9 @@ func checkName(s string) error {
 	return nil
 }
 
-// checkPath says what keeps a path from being canonical; empty if nothing does. The proxy has canonicalised
-// already: this is the second lock, so that no caller can have "/public/../admin" judged as something under
-// /public.
+// checkPath returns the reason why a path is not canonical, or "" if it is. The proxy has already
+// canonicalized the path. This check is defense in depth, so that "/public/../admin" can never be evaluated
+// as a path under /public.
 func checkPath(p string) string {
 	switch {
 	case !strings.HasPrefix(p, "/"):
@@ -44,6 +44,7 @@ func checkPath(p string) string {
 	case strings.Count(p, "/") > maxSegments:
 		return "too many segments"
 	}
+
 	if !strings.Contains(p, "/.") {
 		return ""
 	}
@@ -55,8 +56,8 @@ func checkPath(p string) string {
 	return ""
 }
 
-// ancestors calls yield with every segment-boundary ancestor of a canonical path, itself included without its
-// final slash.
+// ancestors calls yield with "/" and each longer prefix of a canonical path that ends at a segment boundary.
+// The last prefix is the path itself, without any trailing slash.
 func ancestors(p string, yield func(string)) {
 	yield("/")
 	for i := 1; i < len(p); i++ {
@@ -69,8 +70,9 @@ func ancestors(p string, yield func(string)) {
 	}
 }
 
-// cleanEmail lowers ASCII letters; empty if the address does not hold exactly one @ between two parts. Other
-// letters stay as they are: folding them would make look-alikes equal (the Kelvin sign lowers to k).
+// cleanEmail lowercases the ASCII letters in an email address. It returns "" unless the address has exactly
+// one @ between two non-empty parts. Non-ASCII letters are left unchanged, because folding them would make
+// look-alikes equal (the Kelvin sign lowercases to k).
 func cleanEmail(s string) string {
 	local, domain, ok := strings.Cut(s, "@")
 	if !ok || local == "" || domain == "" || strings.Contains(domain, "@") || !plain(s) {
@@ -79,7 +81,7 @@ func cleanEmail(s string) string {
 	return spelling.Lower(s)
 }
 
-// cleanDomain lowers ASCII letters; empty if it cannot be an e-mail's domain.
+// cleanDomain lowercases the ASCII letters in a domain. It returns "" if s is not a valid email domain.
 func cleanDomain(s string) string {
 	if s == "" || strings.ContainsAny(s, "@/*") || strings.HasPrefix(s, ".") || strings.HasSuffix(s, ".") ||
 		!plain(s) {

@@ -7,22 +7,23 @@ import (
 )
 
 const (
-	maxText = 64 << 10 // bytes of one Cedar text, and of one item without its emails
-	// Brackets and ifs open at once: cedar-go's parser recurses, and a stack overflow cannot be recovered.
+	maxText = 64 << 10 // bytes in one Cedar text, or in one item excluding its emails
+	// maxNesting limits the depth of brackets and ifs, because cedar-go's parser is recursive and a stack
+	// overflow cannot be recovered.
 	maxNesting = 64
 	maxUnary   = 4    // ! and - in a row, as in Cedar's reference implementation
-	maxNodes   = 4096 // of one policy's tree: the validator's cost grows faster than the text
+	maxNodes   = 4096 // AST nodes; validation cost grows faster than the text size
 )
 
-// checkCaps refuses a Cedar text that could harm the parser, before the parser sees it. Where the text is not
-// Cedar it may be wrong about what is a string; it then errs on the side of the parser, which stops at the
-// first bad token.
+// checkCaps rejects Cedar text that could overload the parser, and must run before parsing. In invalid Cedar
+// it may misjudge where strings begin and end. That is safe, because the parser stops at the first bad token.
 func checkCaps(text string) error {
 	if len(text) > maxText {
 		return fault.New(fault.Invalid, "too large (%d bytes; the limit is %d): split it into several "+
 			"Policy resources",
 			len(text), maxText)
 	}
+
 	depth, ifs, unary, line := 0, 0, 0, 1
 	for i := 0; i < len(text); i++ {
 		c := text[i]
@@ -45,6 +46,7 @@ func checkCaps(text string) error {
 			}
 			continue
 		}
+
 		unary = 0
 		switch {
 		case c == '"':
@@ -63,8 +65,9 @@ func checkCaps(text string) error {
 			depth, ifs = 0, 0
 		case c == 'i' && strings.HasPrefix(text[i:], "if") && (i == 0 || !wordByte(text[i-1])) &&
 			(i+2 >= len(text) || !wordByte(text[i+2])):
-			ifs++ // an if is never closed: all of one policy count
+			ifs++ // an if has no closing token, so count all ifs in the policy
 		}
+
 		if depth+ifs > maxNesting {
 			return fault.New(fault.Invalid, "line %d: nested deeper than %d", line, maxNesting)
 		}

@@ -6,15 +6,15 @@ import (
 	"slices"
 )
 
-// Slice is the policies of a route that can apply to one principal. It is for those who search for requests
-// with different answers, at a cost that does not grow with the policies for others.
+// Slice is the subset of a route's policies that can apply to one principal. It lets a search for requests
+// with different decisions run at a cost that is independent of the policies for other principals.
 type Slice struct {
 	set     *Set
 	request Request
 	rules   []*rule
 	has     Operations
-	// unsure is set if a decision also evaluates the rules for a variation of the principal, so that a rule
-	// may not count although its conditions hold.
+	// unsure is set if a decision also evaluates the rules for a variation of the principal. A rule may then
+	// have no effect even though its conditions are true.
 	unsure bool
 }
 
@@ -30,18 +30,19 @@ func (s *Set) Slice(r *Request) *Slice {
 	t := s.tryCaller(r, rt)
 	sl.rules, sl.has = rt.applicable(t), rt.operations
 	sl.unsure = t.parts != nil || s.blindAt(rt, &r.Principal) || r.Principal.UnverifiedEmail != ""
-	if r.Principal.UnverifiedEmail != "" { // a forbid holds for this address, too
+	if r.Principal.UnverifiedEmail != "" { // forbids also apply to an unverified address
 		sl.rules = uniqueRules(append(sl.rules, rt.applicable(s.tryCaller(asVerified(r), rt))...))
 	}
 	return sl
 }
 
-// Compare searches for requests that get another answer after a change. It calls yield with variations of
-// base, until yield returns false; the caller decides each of them with both configurations. before and after
-// are for the routes that have the address of base. Either is nil if there is no such route.
+// Compare searches for requests whose decision differs after a change. It calls yield with variations of base
+// until yield returns false, and the caller evaluates each variation with both configurations. before and
+// after are the slices for the routes that serve base's address. Either is nil if there is no such route.
 //
-// Every request to these routes gets the same two answers as one that was yielded, or is denied by both. If
-// that is not proven, the results say why a loss or a gain of access may have been missed.
+// Every request to these routes gets the same pair of decisions as some yielded request, or is denied by both
+// configurations. If that cannot be proven, loss and gain explain why a loss or a gain of access may have
+// been missed.
 func Compare(base Request, before, after *Slice, yield func(*Request) bool) (loss, gain string) {
 	q, unproven := question{base: base, comparing: true}, []*string(nil)
 	if before != nil && before.set != nil {
@@ -67,17 +68,17 @@ const (
 	maxAllCases = 2048
 )
 
-// Cases yields the request, and others that differ from it at the limits of the policies that can apply to
-// its principal: both ends of each network and the addresses next to them, each beginning and end of a
-// schedule in the next week, and so on. A change of the policies that matters shows in the answer to one of
-// them, as far as their number allows and the policies compare with literals.
+// Cases yields r and variations of r at the boundaries of the policies that can apply to its principal: both
+// ends of each network and the adjacent addresses, each start and end of a schedule in the next week, and so
+// on. Any significant policy change alters the decision for at least one case, provided that the case limit
+// is not reached and the policies compare only with literals.
 //
-// Deprecated: Use [Compare], which says whether it was complete.
+// Deprecated: Use [Compare], which reports whether the search was complete.
 func (s *Set) Cases(r *Request) iter.Seq[*Request] { return s.Slice(r).cases(*r, 0) }
 
-// Cases is [Set.Cases] for one operation: all its requests have it. Those with a tool are a POST.
+// Cases is like [Set.Cases], but every request has the operation op. Requests with a tool use POST.
 //
-// Deprecated: Use [Compare], which says whether it was complete.
+// Deprecated: Use [Compare], which reports whether the search was complete.
 func (sl *Slice) Cases(op Operation) iter.Seq[*Request] {
 	r, fixed := sl.request, needOperation|needHost
 	r.Operation = op
@@ -107,8 +108,8 @@ func (sl *Slice) cases(base Request, fixed needs) iter.Seq[*Request] {
 	}
 }
 
-// excludes reports whether the rule is of the short form, and lists other tools or accounts than this one.
-// Then it does not apply.
+// excludes reports whether r is a short-form rule that cannot apply to op, because it lists only other tools
+// or accounts.
 func (r *rule) excludes(op Operation) bool {
 	if op.Account == OwnAccount && r.readsRealName() {
 		return false
@@ -116,7 +117,7 @@ func (r *rule) excludes(op Operation) bool {
 	return r.short && (r.tools.excludes(op.Tool) || r.accounts.excludes(op.Account))
 }
 
-// excludes reports whether there are tests and a name, and it passes none.
+// excludes reports whether name fails every test. It returns false if name is empty or there are no tests.
 func (n *nameTests) excludes(name string) bool {
 	return name != "" && len(n.tests) > 0 &&
 		!slices.ContainsFunc(n.tests, func(t nameTest) bool { return t.passes(name) })

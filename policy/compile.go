@@ -26,37 +26,38 @@ type Set struct {
 	routes    map[string]*route
 	zones     map[string]types.Entity
 	actions   map[string]types.Entity
-	regions   map[string]bool // nil: not checked
-	groups    map[string]bool // that policies name
-	paths     map[string]bool // the same, see respeller
+	regions   map[string]bool // nil if regions are not checked
+	groups    map[string]bool // groups that policies name
+	paths     map[string]bool // paths that policies name; see respeller
 	named     map[string]namedGroups
 	index     groupIndex
 	schedules []*schedule
 	services  map[string]identity.Identity // by name
 	byID      map[string]*rule
 	reach     func(route string) Reach
-	scratch   sync.Pool // of *scratch
-	sites     sync.Map  // of *site, by name: see cachedSite
+	scratch   sync.Pool // holds *scratch values
+	sites     sync.Map  // route name to *site; see cachedSite
 
 	deviceAuthorities []string // sorted
 }
 
-// Digest is the content hash of the source: equal for equal content, whatever its order and wherever it was
-// read.
+// Digest returns the content hash of the source. It does not depend on the order of the resources or on the
+// files that they came from.
 func (s *Set) Digest() [32]byte { return s.digest }
 
-// Compile parses, validates and indexes a source. All problems come at once, each with its place; the kind
-// is Invalid. It is the gate at write time and again when a node receives it: nothing that fails it is ever
-// evaluated.
+// Compile parses, validates and indexes a source. It reports all problems together, each with its location,
+// in an error of kind Invalid. It runs when policies are written and again when a node receives them, so an
+// invalid policy is never evaluated.
 func Compile(src Source) (set *Set, err error) { return compileAfter(nil, src) }
 
-// compileAfter takes what it can from an earlier set, which may be nil.
+// compileAfter compiles src, reusing the unchanged rules of an earlier set, which may be nil.
 func compileAfter(earlier *Set, src Source) (set *Set, err error) {
-	defer func() { // the last guard against a defect of the engine; stack overflow is prevented by the caps
+	defer func() { // last resort for engine bugs; checkCaps prevents stack overflows
 		if p := recover(); p != nil {
 			set, err = nil, fault.New(fault.Invalid, "compile policies: %v", p)
 		}
 	}()
+
 	c := compiler{
 		src: src,
 		set: &Set{
@@ -71,19 +72,22 @@ func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 		scopes:    make(map[types.EntityUID]*bucket, len(src.Routes)),
 		shapes:    map[string]bool{},
 	}
+
 	c.names()
 	if slices.ContainsFunc(c.problems, isMistake) {
-		return nil, c.err() // what follows would only repeat them
+		return nil, c.err() // further errors would only repeat these problems
 	}
 	if err := c.engine(); err != nil {
 		return nil, err
 	}
+
 	if earlier != nil && !c.keepsNames(earlier) {
 		earlier = nil
 	}
 	if earlier != nil {
 		c.set.byID = make(map[string]*rule, len(earlier.byID))
 	}
+
 	for i := range src.Routes {
 		c.route(&src.Routes[i], earlier)
 	}
@@ -97,32 +101,34 @@ func compileAfter(earlier *Set, src Source) (set *Set, err error) {
 	if len(c.problems) > 0 {
 		return nil, c.err()
 	}
+
 	c.index()
 	for _, group := range src.Groups {
 		c.set.groups[group] = true
 	}
 	c.set.named, c.set.index = nameGroups(c.set.groups), newGroupIndex(c.set.groups, src.AnyCase)
 	c.set.findRestrictingGroups()
+
 	if c.set.digest, err = digest(src); err != nil {
 		return nil, err
 	}
 	return c.set, nil
 }
 
-// compiler holds what is needed while a Set is made.
+// compiler holds the temporary state for building a Set.
 type compiler struct {
 	src       Source
 	set       *Set
 	schedules map[string]*schedule
 	validator *validate.Validator
 	linter    linter
-	places    map[string]string           // id → where it was defined, also if it was refused
-	scopes    map[types.EntityUID]*bucket // the zero entity: all routes
-	shapes    map[string]bool             // of items that the validator has accepted
+	places    map[string]string           // where each ID was defined, even if its policy was rejected
+	scopes    map[types.EntityUID]*bucket // the zero key holds the rules for all routes
+	shapes    map[string]bool             // item shapes that the validator has accepted
 	problems  []error
 }
 
-// maxProblems bounds what one answer names.
+// maxProblems limits how many problems one error lists.
 const maxProblems = 100
 
 func (c *compiler) err() error {
@@ -136,14 +142,14 @@ func (c *compiler) bad(place, format string, args ...any) {
 	c.problems = append(c.problems, diag.At(place, problem(format, args...)))
 }
 
-// attribute adds an object to the problems from this index on.
+// attribute attaches an object reference to each problem in c.problems[from:].
 func (c *compiler) attribute(from int, object string) {
 	for i := from; i < len(c.problems); i++ {
 		c.problems[i] = fault.About(c.problems[i], object)
 	}
 }
 
-// problem makes an error that is Invalid, or NotFound like the one that it wraps.
+// problem formats an error of kind Invalid. If it wraps a NotFound error, it keeps that kind instead.
 func problem(format string, args ...any) error {
 	err := fmt.Errorf(format, args...)
 	if fault.Is(err, fault.NotFound) {
@@ -152,16 +158,16 @@ func problem(format string, args ...any) error {
 	return fault.Wrap(fault.Invalid, err)
 }
 
-// isMistake reports whether a problem is one of the policy itself. See noSuch.
+// isMistake reports whether err is a flaw in the policy itself, rather than a missing reference (see noSuch).
 func isMistake(err error) bool { return !fault.Is(err, fault.NotFound) }
 
-// noSuch says that the source lacks what a policy names. It is NotFound, so that it can be told from what is
-// wrong with the policy itself.
+// noSuch returns the error for a name that a policy refers to but the source does not define. Its kind is
+// NotFound, to distinguish it from flaws in the policy itself.
 func noSuch(what, name string, known []string) error {
 	return fault.New(fault.NotFound, "there is no %s %.60q%s", what, name, names.Suggest(name, known))
 }
 
-// engine prepares schema, validator, linter and the action entities.
+// engine sets up the schema, the validator, the linter and the action entities.
 func (c *compiler) engine() error {
 	sch, err := resolveSchema(sorted(c.src.Regions))
 	if err != nil {
@@ -169,6 +175,7 @@ func (c *compiler) engine() error {
 	}
 	c.validator = validate.New(sch)
 	c.set.actions = actionEntities(sch)
+
 	c.linter = linter{
 		names: map[types.EntityType][]string{
 			typeRoute: sortedKeys(c.set.routes), typeZone: sortedKeys(c.set.zones), typeAnonymous: {"anyone"},
@@ -184,7 +191,8 @@ func (c *compiler) engine() error {
 	return nil
 }
 
-// actionEntities flattens the actions' parents, so that "in" finds each at its first step.
+// actionEntities returns the action entities with all ancestors flattened into Parents, so that "in" needs
+// only one lookup.
 func actionEntities(sch *resolved.Schema) map[string]types.Entity {
 	out := map[string]types.Entity{}
 	for id := range sch.Actions {
@@ -202,7 +210,7 @@ func actionEntities(sch *resolved.Schema) map[string]types.Entity {
 	return out
 }
 
-// route compiles the items of a route, unless an earlier set has their rules.
+// route compiles a route's items, or reuses their rules from the earlier set if they are unchanged.
 func (c *compiler) route(r *Route, earlier *Set) {
 	scope, own := uid(typeRoute, r.Name), earlier.rulesOf(r)
 	if own == nil {
@@ -223,7 +231,8 @@ func (c *compiler) route(r *Route, earlier *Set) {
 	c.set.routes[r.Name].own = own
 }
 
-// items compiles a short form: ids are NAME#0, NAME#1 … for allow and NAME!0 … for deny.
+// items compiles short-form rules. The IDs are NAME#0, NAME#1, … for allow items and NAME!0, NAME!1, … for
+// deny items.
 func (c *compiler) items(
 	what, id, file string, line int, scope ast.IsResourceScopeNode, allow, deny []Item, fleetHosts ...string,
 ) {
@@ -246,6 +255,7 @@ func (c *compiler) items(
 				}
 				continue
 			}
+
 			if emails != nil {
 				p = withEmails(p, ast.Value(emails.set))
 			}
@@ -256,7 +266,7 @@ func (c *compiler) items(
 	}
 }
 
-// text compiles one free text.
+// text compiles the policies in one Cedar text.
 func (c *compiler) text(in CedarPolicy) {
 	defer c.attribute(len(c.problems), diag.Policy.Ref(in.Name))
 
@@ -273,12 +283,14 @@ func (c *compiler) text(in CedarPolicy) {
 	if len(list) == 0 {
 		c.bad(what, "no policies found")
 	}
+
 	for i, p := range list {
 		tree := (*ast.Policy)(p.AST())
 		pos := p.Position()
 		line := max(in.Line, 1) + pos.Line - 1
 		place := location(in.File, line, pos.Column)
 		label := locate("policy "+in.Name, in.File, line, pos.Column)
+
 		id := string(p.Annotations()["id"])
 		if err := checkName(id); err != nil {
 			c.bad(label, `policy %d of the text needs an id, as in @id("no-contractors-at-night"): %v`, i+1, err)
@@ -300,8 +312,8 @@ func (c *compiler) text(in CedarPolicy) {
 	}
 }
 
-// check validates one policy. A policy of a shape that was accepted before is not validated again; free text
-// has none.
+// check lints and validates one policy. It skips validation if a policy with the same shape was already
+// accepted. shape is empty for Cedar text, which is always validated.
 func (c *compiler) check(id, place string, tree *ast.Policy, shape string) error {
 	if kept := c.set.byID[id]; kept != nil {
 		c.places[id] = kept.source
@@ -310,21 +322,23 @@ func (c *compiler) check(id, place string, tree *ast.Policy, shape string) error
 		return problem("id %q is already in use: %s", id, first)
 	}
 	c.places[id] = place
+
 	problems := fault.List(c.linter.policy(tree))
-	// The linter bounds what the validator gets.
+	// Validate only if linting passed, because the linter limits the size of the validator's input.
 	if !slices.ContainsFunc(problems, isMistake) && !c.shapes[shape] {
 		problems = append(problems, c.linter.explain(fault.List(c.validate(tree)))...)
 	}
 	for i, e := range problems {
 		problems[i] = fmt.Errorf("%s: %w", id, e)
 	}
+
 	if shape != "" && len(problems) == 0 {
 		c.shapes[shape] = true
 	}
 	return errors.Join(problems...)
 }
 
-// note adds a rule, and what it names, to the set.
+// registerRule adds a rule to the set, along with the groups and paths that it names.
 func (c *compiler) note(r *rule) {
 	c.set.byID[string(r.id)] = r
 	for _, group := range r.groups {
@@ -335,14 +349,15 @@ func (c *compiler) note(r *rule) {
 	}
 }
 
-// file notes a rule, and puts it under its resource scope.
+// addRule registers a rule and adds it to the bucket for its resource scope.
 func (c *compiler) file(r *rule) {
 	c.note(r)
 	scope := scopeEntity(r.tree.Resource)
 	c.scopes[scope] = c.scopes[scope].with(r)
 }
 
-// validate keeps a defect of the validator from taking the process down: what it cannot judge is refused.
+// validate runs the Cedar validator. It turns a panic into an error, so that a validator bug rejects the
+// policy instead of crashing the process.
 func (c *compiler) validate(p *ast.Policy) (err error) {
 	defer func() {
 		if r := recover(); r != nil {
@@ -352,16 +367,17 @@ func (c *compiler) validate(p *ast.Policy) (err error) {
 	return c.validator.Policy("", p)
 }
 
-// index hands each route the buckets of itself, its ancestors and everyone.
+// index gives each route its own bucket, the buckets of its zones, and the global bucket.
 func (c *compiler) index() {
 	for _, b := range c.scopes {
 		b.seal()
 	}
+
 	type part struct {
 		of    *bucket
 		lacks needs
 	}
-	parts := map[part]*bucket{} // routes of one protocol share them
+	parts := map[part]*bucket{} // shared by routes with the same protocol
 	take := func(r *route, scope types.EntityUID) {
 		b := c.scopes[scope]
 		if p := (part{b, r.operations.lacks()}); b != nil && b.operations&p.lacks != 0 { // see Operations
@@ -372,6 +388,7 @@ func (c *compiler) index() {
 		}
 		r.take(b)
 	}
+
 	for _, r := range c.set.routes {
 		take(r, r.entity.UID)
 		for zone := range r.entity.Parents.All() {
@@ -393,7 +410,7 @@ func locate(resource, file string, line, column int) string {
 	return resource
 }
 
-// location writes file:line:column, as far as known.
+// location formats a position as file:line:column, omitting the unknown parts.
 func location(file string, line, column int) string {
 	file = cmp.Or(file, "(no file)")
 	switch {

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// names checks everything that others refer to, and makes the entities: schedules, regions, zones, routes.
+// names validates everything that policies can refer to, such as schedules, regions, zones and routes, and
+// creates the entities.
 func (c *compiler) names() {
 	for _, in := range c.src.Schedules {
 		s, err := compileSchedule(in)
@@ -21,6 +22,7 @@ func (c *compiler) names() {
 		c.schedules[in.Name] = s
 		c.set.schedules = append(c.set.schedules, s)
 	}
+
 	for _, r := range c.src.Regions {
 		if err := checkName(r); err != nil {
 			c.bad("region", "%v", err)
@@ -30,6 +32,7 @@ func (c *compiler) names() {
 		}
 		c.set.regions[r] = true
 	}
+
 	policies := map[string]bool{}
 	for _, p := range c.src.Policies {
 		if err := checkName(p.Name); err != nil {
@@ -39,6 +42,7 @@ func (c *compiler) names() {
 		}
 		policies[p.Name] = true
 	}
+
 	for _, s := range c.src.Services {
 		if _, twice := c.set.services[s.Name]; twice {
 			c.bad("service "+s.Name, "the name is already in use")
@@ -49,6 +53,7 @@ func (c *compiler) names() {
 		}
 		c.set.services[s.Name] = who
 	}
+
 	c.zoneEntities()
 	c.routeEntities()
 }
@@ -74,6 +79,7 @@ func (c *compiler) zoneEntities() {
 		}
 		parents[z.Name] = z.Parents
 	}
+
 	for _, z := range c.src.Zones {
 		place := locate("zone "+z.Name, z.File, z.Line, 0)
 		for _, p := range z.Parents {
@@ -81,6 +87,7 @@ func (c *compiler) zoneEntities() {
 				c.bad(place, "parent: %w", noSuch("zone", p, sortedKeys(parents)))
 			}
 		}
+
 		above := zonesAbove(z.Parents, parents)
 		if slices.Contains(above, z.Name) {
 			c.bad(place, "is its own parent")
@@ -94,6 +101,7 @@ func (c *compiler) routeEntities() {
 	for _, z := range c.src.Zones {
 		parents[z.Name] = z.Parents
 	}
+
 	for _, r := range c.src.Routes {
 		place := locate("route "+r.Name, r.File, r.Line, 0)
 		if err := checkName(r.Name); err != nil {
@@ -102,6 +110,7 @@ func (c *compiler) routeEntities() {
 		if _, twice := c.set.routes[r.Name]; twice {
 			c.bad(place, "the name is already in use")
 		}
+
 		e := types.Entity{UID: uid(typeRoute, r.Name)}
 		if r.Zone != "" {
 			if _, ok := parents[r.Zone]; !ok {
@@ -109,6 +118,7 @@ func (c *compiler) routeEntities() {
 			}
 			e.Parents = zoneSet(zonesAbove([]string{r.Zone}, parents))
 		}
+
 		regions := make([]types.Value, 0, len(r.Regions))
 		for _, region := range r.Regions {
 			if c.set.regions != nil && !c.set.regions[region] {
@@ -118,20 +128,22 @@ func (c *compiler) routeEntities() {
 		}
 		e.Attributes = types.NewRecord(types.RecordMap{"sensitivity": types.Long(r.Sensitivity),
 			"regions": types.NewSet(regions...)})
+
 		tags := types.RecordMap{}
 		for k, v := range r.Tags {
-			if !utf8.ValidString(k) || !utf8.ValidString(v) { // two of them could hash to the same digest
+			if !utf8.ValidString(k) || !utf8.ValidString(v) { // different invalid strings could have the same digest
 				c.bad(place, "tag %.60q: it is not valid UTF-8", k)
 			}
 			tags[types.String(k)] = types.String(v)
 		}
 		e.Tags = types.NewRecord(tags)
+
 		c.set.routes[r.Name] = &route{entity: e, exact: r.ExactPaths, operations: r.Operations,
 			endpoints: endpointsOf(r.Endpoint, r.ConventionalEndpoints)}
 	}
 }
 
-// zonesAbove lists the start zones and all that they lie in, each once, cycles or not.
+// zonesAbove lists the start zones and all of their ancestors, without duplicates. It tolerates cycles.
 func zonesAbove(start []string, parents map[string][]string) []string {
 	var out []string
 	todo := slices.Clone(start)

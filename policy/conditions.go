@@ -18,16 +18,16 @@ const (
 	no
 )
 
-// outcome is the result of a condition for a sample. A request can be evaluated in up to three readings,
-// such as its path as written and as an application may understand it. The low bits say in which readings
-// the condition holds.
+// outcome is the result of evaluating a condition for a sample request. A request can be evaluated in up to
+// three readings, such as with its path as written and as an application may interpret it. Each low bit is
+// set if the condition is true in that reading.
 type outcome uint8
 
 const (
 	fails   outcome = 0
 	holds   outcome = 1<<readingCount - 1
-	unsure  outcome = 1 << readingCount // the bits tell samples apart, but prove nothing
-	pending         = unsure << 1       // the request does not have all that the condition reads yet
+	unsure  outcome = 1 << readingCount // the low bits distinguish samples, but prove nothing
+	pending         = unsure << 1       // the condition reads a property that is not assigned yet
 )
 
 func (o outcome) truth() truth {
@@ -40,32 +40,36 @@ func (o outcome) truth() truth {
 	return maybe
 }
 
-// reading is one way in which a decision evaluates a request.
+// reading is one interpretation of a request that a decision evaluates.
 type reading uint8
 
 const (
 	asWritten    reading = iota
-	asRespelled          // see respeller; for a personal account, by its real name
+	asRespelled          // with the normalized path (see respeller), or a personal account's real name
 	asOpening            // without the account, as when a connection opens
 	readingCount = 3
 )
 
-// condition is a part of a rule that a search evaluates as a whole. In the short form, it is one key.
+// condition is a part of a rule that a search evaluates as a unit. In a short-form rule, it corresponds to
+// one key.
 type condition struct {
 	reads needs
 	terms []*term
-	// policies hold where the condition does, by reading. A reading without a policy is the same as asWritten.
+	// policies holds, for each reading, a Cedar policy that matches if the condition is true. A nil entry means
+	// that the reading has the same result as asWritten.
 	policies [readingCount]*cedar.Policy
-	// builtIn replaces the policies for a condition that is not written in the rule.
+	// builtIn is used instead of policies for an implicit condition that is not written in the rule.
 	builtIn func(*route, *Request) bool
-	// heads are set if the condition holds only for a path or a name that begins with one of them.
+	// heads, if set, are prefixes. The condition can be true only for a path or name that starts with one of
+	// them.
 	heads []string
 	keys  *indexKeys // nil if the condition cannot be indexed
 }
 
-// logic says how the conditions of a rule combine: it is one of them, or parts of which all or any must hold.
+// logic is a node in the AND/OR tree that combines a rule's conditions. It is either a single condition, or a
+// list of parts of which all or any must be true.
 type logic struct {
-	condition int // -1 if it has parts
+	condition int // index of the condition, or -1 if the node has parts
 	anyPart   bool
 	parts     []logic
 }
@@ -90,8 +94,8 @@ func (l *logic) truth(outcomes []outcome) truth {
 	return result
 }
 
-// breakdown is a rule, divided into conditions. It leaves out the principal scope and, in the short form, all
-// that depends only on the caller: see [route.applicable].
+// breakdown is a rule split into conditions. It omits the principal scope and, for short-form rules,
+// everything that depends only on the caller. See [route.applicable].
 type breakdown struct {
 	conditions []*condition
 	logic      logic
@@ -123,7 +127,7 @@ func newBreakdown(r *rule) *breakdown {
 		f := normalize(c.Body, negated)
 		if propertiesIn(f.reads) > 1 {
 			require(b.addTerms(r, f))
-		} else { // Cedar looks a value up in a long list much faster than the search could
+		} else { // Cedar searches a long list much faster than the walk could
 			require(b.add(newCondition(r, c.Body, negated, f)))
 		}
 	}
@@ -135,7 +139,7 @@ func (b *breakdown) add(c *condition) logic {
 	return logic{condition: len(b.conditions) - 1}
 }
 
-// addTerms makes a condition of each term of a formula.
+// addTerms adds one condition for each term of a formula.
 func (b *breakdown) addTerms(r *rule, f *formula) logic {
 	if f.term != nil {
 		return b.add(newCondition(r, f.term.written, f.term.negated, f))
@@ -148,7 +152,7 @@ func (b *breakdown) addTerms(r *rule, f *formula) logic {
 	return l
 }
 
-// propertiesIn counts the properties of a request that have one of these attributes.
+// propertiesIn returns how many request properties include any of the attributes in reads.
 func propertiesIn(reads needs) (n int) {
 	for _, p := range properties() {
 		if p.reads&reads != 0 {
@@ -168,7 +172,7 @@ func newCondition(r *rule, n ast.IsNode, negated bool, f *formula) *condition {
 	c := &condition{reads: f.reads, terms: slices.Collect(f.terms())}
 	c.policies[asWritten] = compile(n)
 
-	// A permit of the short form that holds for a path also holds for its other spellings.
+	// A short-form permit that matches a path also matches its other spellings, so it needs no second form.
 	switch {
 	case c.reads&(needPath|needUnder) != 0 && (r.forbid || !r.short):
 		c.policies[asRespelled] = compile((&respeller{paths: map[string]bool{}}).clause(n))

@@ -11,11 +11,11 @@ import (
 	"github.com/cedar-policy/cedar-go/types"
 )
 
-// forever is the age of what is not known: older than any limit.
-var forever = types.NewDurationFromMillis(math.MaxInt64) // never written
+// infiniteAge represents an unknown age, which exceeds every limit.
+var forever = types.NewDurationFromMillis(math.MaxInt64) // read-only
 
-// entities serves what the policies of one slice may ask for; the caller's own entity is made when first
-// asked for.
+// entities provides Cedar with the entities that the policies in one evaluation may look up. It creates the
+// caller's entity on first use.
 type entities struct {
 	set       *Set
 	request   *Request
@@ -27,16 +27,16 @@ type entities struct {
 	caller    types.Entity
 }
 
-// scratch is memory that decisions reuse: Cedar copies what it is given.
+// scratch holds buffers that are reused across decisions. This is safe because Cedar copies its inputs.
 type scratch struct {
 	request                      Request
 	entities                     entities
 	context, http, session, time types.RecordMap
 	values                       []types.Value
-	groups                       []types.EntityUID // the caller's, as far as policies name them
+	groups                       []types.EntityUID // the caller's groups that policies name
 	candidates                   candidates
-	named                        [1][]*rule // what an index has found, in the form of route.lists
-	readings                     []string   // of the path, while second forms are evaluated
+	named                        [1][]*rule // index lookup results, in the same form as route.lists
+	readings                     []string   // readings of the path, set while second forms are evaluated
 }
 
 func newScratch() *scratch {
@@ -44,7 +44,7 @@ func newScratch() *scratch {
 		time: types.RecordMap{}}
 }
 
-// release forgets the request and gives the memory back.
+// release clears all request data and returns s to the pool.
 func (s *scratch) release(pool *sync.Pool) {
 	s.request, s.entities, s.readings = Request{}, entities{}, nil
 	for _, m := range []types.RecordMap{s.context, s.http, s.session, s.time} {
@@ -58,7 +58,7 @@ func (s *scratch) release(pool *sync.Pool) {
 	pool.Put(s)
 }
 
-// Get implements types.EntityGetter. Groups have neither attributes nor parents: they need no entity.
+// Get implements types.EntityGetter. Groups need no entity, because they have neither attributes nor parents.
 func (e *entities) Get(id types.EntityUID) (types.Entity, bool) {
 	switch id.Type {
 	case typeUser, typeService, typeAnonymous:
@@ -94,14 +94,16 @@ func (e *entities) callerEntity() types.Entity {
 	if r.Anonymous {
 		return out
 	}
+
 	if n&needGroups != 0 {
 		out.Parents = types.NewEntityUIDSet(e.groups...)
 	}
-	if n&needUser == 0 || e.principal.Type == typeService { // which has no attributes
+	if n&needUser == 0 || e.principal.Type == typeService { // services have no attributes
 		return out
 	}
+
 	attributes := make(types.RecordMap, 2)
-	// An address with two @ has no domain, and is none.
+	// A malformed address, such as one with two @ signs, sets neither attribute.
 	if email := cleanEmail(r.Principal.Email); email != "" {
 		if n&needEmail != 0 {
 			attributes["email"] = types.String(email)
@@ -115,7 +117,7 @@ func (e *entities) callerEntity() types.Entity {
 	return out
 }
 
-// buildContext makes the part of the context that the slice reads.
+// buildContext builds the Cedar context for a request, with only the attributes in n.
 func (s *Set) buildContext(r *Request, n needs, tmp *scratch) types.Record {
 	context := tmp.context
 	if n&needHTTP != 0 {
@@ -124,6 +126,7 @@ func (s *Set) buildContext(r *Request, n needs, tmp *scratch) types.Record {
 	if n&needSession != 0 {
 		context["session"] = sessionRecord(r, n, tmp)
 	}
+
 	if n&needTime != 0 {
 		clock := tmp.time
 		if n&needNow != 0 {
@@ -141,12 +144,14 @@ func (s *Set) buildContext(r *Request, n needs, tmp *scratch) types.Record {
 		}
 		context["time"] = types.NewRecord(clock)
 	}
+
 	if n&needTool != 0 && r.Operation.Tool != "" {
 		context["tool"] = types.String(r.Operation.Tool)
 	}
 	if n&needAccount != 0 && r.Operation.Account != "" {
 		context["account"] = types.String(r.Operation.Account)
 	}
+
 	if len(context) == 0 {
 		return types.Record{}
 	}
@@ -167,6 +172,7 @@ func httpRecord(r *Request, n needs, tmp *scratch) types.Record {
 			http[readingNames[i]] = types.String(p)
 		}
 	}
+
 	if n&needUnder != 0 {
 		under := tmp.values[:0]
 		add := func(p string) { under = append(under, types.String(p)) }
@@ -191,6 +197,7 @@ func sessionRecord(r *Request, n needs, tmp *scratch) types.Record {
 	if n&needRegion != 0 {
 		session["region"] = uid(typeRegion, r.Region)
 	}
+
 	if n&needAMR != 0 {
 		session["amr"] = textSet(r.Principal.AMR...)
 	}
@@ -203,10 +210,11 @@ func sessionRecord(r *Request, n needs, tmp *scratch) types.Record {
 			session["devices"] = textSet(d.Authority)
 		}
 	}
+
 	if n&needAuthAge != 0 {
 		session["authAge"] = authAge(r)
 	}
-	// The provider says that several factors were used, not when each was: they are as old as the sign-in.
+	// The provider reports that MFA was used but not when, so use the age of the sign-in.
 	if n&needMFAAge != 0 && slices.Contains(r.Principal.AMR, "mfa") && !r.Principal.AuthTime.IsZero() {
 		session["mfaAge"] = authAge(r)
 	}
@@ -224,7 +232,7 @@ func textSet(texts ...string) types.Set {
 	return types.NewSet(values...)
 }
 
-// age is forever for what is unknown.
+// age converts d to a Cedar duration. A negative d means unknown, and becomes infiniteAge.
 func age(d time.Duration) types.Duration {
 	if d < 0 {
 		return forever
@@ -232,7 +240,8 @@ func age(d time.Duration) types.Duration {
 	return types.NewDuration(d)
 }
 
-// authAge is zero for a sign-in that a skewed clock puts into the future, forever for none.
+// authAge returns the time since the caller signed in. It is zero if clock skew puts the sign-in in the
+// future, and infiniteAge if there was no sign-in.
 func authAge(r *Request) types.Duration {
 	if r.Anonymous || r.Principal.AuthTime.IsZero() {
 		return forever

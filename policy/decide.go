@@ -13,24 +13,27 @@ import (
 )
 
 // anyone is the principal of a request without a session.
-var anyone = types.NewEntityUID(typeAnonymous, "anyone") // never written
+var anyone = types.NewEntityUID(typeAnonymous, "anyone") // read-only
 
-// Decide answers a request. It is pure, does no I/O, never panics, and is safe for concurrent use. A request
-// that is incomplete (unknown route, no subject and not anonymous, no time, no source address, a path that is
-// not canonical …) is refused without being evaluated; Decision.Refused is then true.
+// Decide evaluates a request and returns the decision. It is pure, does no I/O, never panics, and is safe for
+// concurrent use. An incomplete request is denied without evaluation, and Decision.Refused is set. Examples
+// are an unknown route, a non-canonical path, and a missing subject, time or source address.
 func (s *Set) Decide(r *Request) (d Decision) {
 	defer func() {
 		if p := recover(); p != nil {
 			d = Decision{Reason: "policy error", Errors: []string{fmt.Sprintf("engine: %v", p)}}
 		}
 	}()
+
 	rt, why := s.admit(r)
 	if why != "" {
 		return Decision{Refused: true, Reason: "refused: " + why}
 	}
+
 	if d = s.decideUnverified(r, rt, s.evaluate(r, rt)); d.Allow {
 		return s.decideParts(r, rt, d)
 	}
+
 	if r.Principal.GroupsUnknown && len(s.Groups(r.Principal.Provider())) > 0 {
 		d.Reason += "; the groups of this user are not known"
 	} else if !r.Principal.GroupsUnknown && s.blindAt(rt, &r.Principal) {
@@ -39,7 +42,8 @@ func (s *Set) Decide(r *Request) (d Decision) {
 	return d
 }
 
-// decideParts decides an allowed request again, as if the parts of the user's groups were groups, too.
+// decideParts reevaluates an allowed request, treating each element of a list-valued group as a separate
+// group. The request must be allowed both ways.
 func (s *Set) decideParts(r *Request, rt *route, allowed Decision) Decision {
 	parts := s.index.parts(rt, r.Principal.Groups)
 	if len(parts) == 0 {
@@ -54,11 +58,12 @@ func (s *Set) decideParts(r *Request, rt *route, allowed Decision) Decision {
 	return d
 }
 
-// admit finds the route, or says why the request cannot be evaluated.
+// admit validates a request and returns its route, or the reason why it cannot be evaluated.
 func (s *Set) admit(r *Request) (*route, string) {
 	if s == nil || r == nil {
 		return nil, "no policy or no request"
 	}
+
 	rt, ok := s.routes[r.Route]
 	switch {
 	case !ok:
@@ -84,10 +89,10 @@ func (s *Set) admit(r *Request) (*route, string) {
 	return rt, ""
 }
 
-// isValid leaves out the device. Policies read only its authority, and questions about a device that a user
-// could show, or that an audit record names, know little more.
+// isValid reports whether an identity is valid, ignoring its device. Policies read only the device's
+// authority, and hypothetical or replayed requests may know little else about the device.
 func isValid(who *identity.Identity) bool {
-	if who.Device == nil { // the usual request needs no copy
+	if who.Device == nil { // avoid a copy in the common case
 		return who.Validate() == nil
 	}
 	without := *who
@@ -95,7 +100,7 @@ func isValid(who *identity.Identity) bool {
 	return without.Validate() == nil
 }
 
-// candidates are the policies whose scope a request matches, as cedar.PolicyIterator wants them.
+// candidates holds the policies whose scope matches a request. It implements cedar.PolicyIterator.
 type candidates []*rule
 
 // All implements cedar.PolicyIterator.
@@ -114,10 +119,12 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 	if len(rt.lists[action]) == 0 {
 		return Decision{Reason: defaultDeny}
 	}
+
 	tmp := s.scratch.Get().(*scratch)
 	defer tmp.release(&s.scratch)
 	principal := principalOf(r)
 	tmp.groups = s.index.appendOf(tmp.groups, &r.Principal)
+
 	var n needs
 	lists, elsewhere := rt.lists[action], rt.endpoints.exclude(r)
 	if rt.indexed {
@@ -125,6 +132,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 			func(rule *rule) bool { return rule.actions[action] && !rule.excludes(r.Operation) })
 		lists = tmp.named[:]
 	}
+
 	for _, list := range lists {
 		for _, rule := range list {
 			if elsewhere && rule.permitsTools() || rule.withholds(r.Operation) {
@@ -141,13 +149,16 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 			}
 		}
 	}
+
 	if len(tmp.candidates) == 0 {
 		return Decision{Reason: defaultDeny}
 	}
 	only := tmp.candidates[0]
-	if len(tmp.candidates) == 1 && only.allowed != "" && (!only.signedIn || !r.Anonymous) { // no need for Cedar
+	// Fast path: a single unconditional permit needs no Cedar evaluation.
+	if len(tmp.candidates) == 1 && only.allowed != "" && (!only.signedIn || !r.Anonymous) {
 		return Decision{Allow: true, Reason: only.allowed, Policies: []string{string(only.id)}}
 	}
+
 	tmp.request = *r // a pointer to r would move every caller's request to the heap
 	tmp.entities = entities{set: s, request: &tmp.request, needs: n, principal: principal, route: &rt.entity,
 		groups: tmp.groups}
@@ -157,12 +168,14 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 		Resource:  rt.entity.UID,
 		Context:   s.buildContext(r, n, tmp),
 	}
+
 	d := s.conclude(cedar.Authorize(&tmp.candidates, &tmp.entities, request))
 	if d.Allow {
 		if refusal, refused := s.refusesRealName(r, request, n, tmp); refused {
 			return refusal
 		}
 	}
+
 	if !d.Allow || rt.exact || n&(needPath|needUnder) == 0 || !s.respelled(r.Path, tmp.candidates) {
 		return d
 	}
@@ -183,12 +196,13 @@ const (
 	allowedBy   = "allowed by "
 )
 
-// conclude turns the engine's answer into ours.
+// conclude converts Cedar's result to a Decision.
 func (s *Set) conclude(allowed cedar.Decision, diag cedar.Diagnostic) Decision {
 	d := Decision{Allow: allowed == cedar.Allow}
 	for _, reason := range diag.Reasons {
 		d.Policies = append(d.Policies, string(reason.PolicyID))
 	}
+
 	failed := ""
 	for _, e := range diag.Errors {
 		id := string(e.PolicyID)
@@ -196,7 +210,7 @@ func (s *Set) conclude(allowed cedar.Decision, diag cedar.Diagnostic) Decision {
 		if known := s.byID[id]; known != nil && !known.forbid {
 			continue
 		}
-		// Cedar skips what errs. A forbid that was skipped would let through what it was written to stop.
+		// Cedar skips policies that fail to evaluate. Skipping a forbid would fail open, so deny the request.
 		if d.Allow {
 			d.Allow, d.Policies = false, nil
 		}
@@ -205,6 +219,7 @@ func (s *Set) conclude(allowed cedar.Decision, diag cedar.Diagnostic) Decision {
 			failed = id
 		}
 	}
+
 	slices.Sort(d.Policies)
 	slices.Sort(d.Errors)
 	switch {

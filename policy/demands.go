@@ -11,18 +11,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Demands says what the policies of a route read of how a user has signed in.
+// Demands describes which properties of a user's sign-in a route's policies depend on.
 type Demands struct {
-	Authentication bool     // when, or by which methods
-	ACR            []string // the classes that they name, in the order of the policies
+	Authentication bool     // the time or methods of the sign-in
+	ACR            []string // authentication classes that the policies name, in policy order
 	Device         bool
-	OnlyDevices    bool // each policy that can let a user in reads the device
+	OnlyDevices    bool // every permit depends on the device
 }
 
-// maxClasses bounds Demands.ACR: a refusal tries each of them.
+// maxClasses limits the length of Demands.ACR, because each class is tried when a request is denied.
 const maxClasses = 32
 
-// Demands is the zero value for a route that is not known. Do not change its list.
+// Demands returns the demands of a route's policies, or the zero value if the route is unknown. The caller
+// must not modify the ACR slice.
 func (s *Set) Demands(route string) Demands {
 	rt := s.routes[route]
 	if rt == nil {
@@ -65,7 +66,7 @@ func (d *Demands) add(r *rule) {
 
 const invalidACR = "acr %.60q: expected one word or URI, as the identity provider sends it, such as phr"
 
-// signIn compiles the keys acr and devices.
+// signIn compiles the item's acr and devices keys.
 func (c *shortForm) signIn() {
 	for _, class := range c.item.ACR {
 		if class != "" && !identity.ValidACR(class) {
@@ -83,13 +84,13 @@ func (c *shortForm) signIn() {
 	}
 }
 
-// hasSignIn reports whether the caller is a user. Only they can have a class and a device.
+// hasSignIn reports whether the caller is a user. Only users can have an authentication class and a device.
 func (r *Request) hasSignIn() bool {
 	return !r.Anonymous && r.Principal.Provider() != identity.ServiceProvider
 }
 
-// Assume gives the user of a made-up request these classes of authentication, and a device that is written as
-// AUTHORITY or AUTHORITY/ID. Both may be empty. The error is Invalid.
+// Assume sets the authentication classes and the device of the user in a hypothetical request. device has the
+// form AUTHORITY or AUTHORITY/ID. Both acr and device may be empty. Errors are of kind Invalid.
 func (s *Set) Assume(r *Request, acr []string, device string) error {
 	if len(acr) == 0 && device == "" {
 		return nil
@@ -97,12 +98,14 @@ func (s *Set) Assume(r *Request, acr []string, device string) error {
 	if !r.hasSignIn() {
 		return fault.New(fault.Invalid, "only users who have signed in have an acr and a device")
 	}
+
 	for _, class := range acr {
 		if !identity.ValidACR(class) {
 			return fault.New(fault.Invalid, invalidACR, class)
 		}
 	}
 	r.Principal.ACR = acr
+
 	if device == "" {
 		return nil
 	}
@@ -114,7 +117,8 @@ func (s *Set) Assume(r *Request, acr []string, device string) error {
 	return nil
 }
 
-// checkAuthorities refuses a text that compares context.session.devices with a name that no authority has.
+// checkAuthorities rejects a Cedar policy that compares context.session.devices with an unknown device
+// authority.
 func (c *compiler) checkAuthorities(label string, r *rule) {
 	known := c.set.deviceAuthorities
 	for t := range formulaOf(r).terms() {

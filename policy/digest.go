@@ -9,7 +9,7 @@ import (
 	"slices"
 )
 
-// digestDocument is what the digest covers: the content, in one order, without places in files.
+// digestDocument is the input to the digest: the source's content in canonical order, without file locations.
 type digestDocument struct {
 	Version   int              `json:"version"`
 	Routes    []digestRoute    `json:"routes"`
@@ -79,11 +79,13 @@ func digest(src Source) ([32]byte, error) {
 	for _, s := range src.Services {
 		d.Services = append(d.Services, digestService{s.Name, sorted(s.Groups)})
 	}
+
 	slices.SortFunc(d.Services, func(a, b digestService) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Routes, func(a, b digestRoute) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Zones, func(a, b digestZone) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Policies, func(a, b digestPolicy) int { return cmp.Compare(a.Name, b.Name) })
 	slices.SortFunc(d.Schedules, func(a, b digestSchedule) int { return cmp.Compare(a.Name, b.Name) })
+
 	b, err := json.Marshal(d)
 	if err != nil {
 		return [32]byte{}, fmt.Errorf("hash policies: %w", err)

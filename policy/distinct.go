@@ -9,14 +9,14 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// A route can have thousands of accounts or tools, of which the rules for one person name few. All names that
-// pass the same tests of these rules get the same answers, so one of them can stand for the others.
+// A route can have thousands of accounts or tools, but the rules for one user name only a few. Names that
+// pass the same tests in those rules get the same decisions, so one name can represent them all.
 
 // nameTest is one comparison of the tool or the account with a literal.
 type nameTest struct {
-	names   []string       // sorted; it passes for each of them
-	pattern *types.Pattern // or for what matches this
-	prefix  string         // with which every match begins
+	names   []string       // exact names that pass, sorted
+	pattern *types.Pattern // if set, the pattern to match instead of names
+	prefix  string         // the pattern's literal prefix
 }
 
 func (t *nameTest) passes(name string) bool {
@@ -27,7 +27,7 @@ func (t *nameTest) passes(name string) bool {
 	return found
 }
 
-// among yields the places in a sorted list of the names that pass.
+// among yields the indexes of the names in a sorted list that pass the test.
 func (t *nameTest) among(list []string) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		for _, name := range t.names {
@@ -47,12 +47,12 @@ func (t *nameTest) among(list []string) iter.Seq[int] {
 	}
 }
 
-// nameTests are all that a rule does with the tool, the account or the host.
+// nameTests describes how a rule tests the tool, the account or the host.
 type nameTests struct {
 	tests   []nameTest
-	samples []string // the names that it has, and some that fit its patterns
-	ofUser  int      // how often it is compared with the principal's address or domain
-	opaque  bool     // it also reads the attribute in another way, so it may tell any two names apart
+	samples []string // the rule's literal names, and examples that match its patterns
+	ofUser  int      // number of comparisons with the principal's address or domain
+	opaque  bool     // the rule has other uses of the attribute, and may distinguish any two names
 }
 
 // nameTests returns the rule's tests of the tool, the account or the host, and nil for other attributes.
@@ -85,6 +85,7 @@ func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 			out.ofUser++
 		}
 	}
+
 	for _, c := range r.tree.Conditions {
 		if clauseNeeds(c)&attribute == 0 {
 			continue
@@ -115,11 +116,12 @@ func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 			return true
 		})
 	}
+
 	out.opaque = reads > len(out.tests)+out.ofUser
 	return out
 }
 
-// stringsOf returns the sorted texts of nodes, if all are string literals.
+// stringsOf returns the sorted values of nodes, if all of them are string literals.
 func stringsOf(nodes []ast.IsNode) (texts []string, ok bool) {
 	for _, n := range nodes {
 		text, ok := stringOf(n)
@@ -132,7 +134,8 @@ func stringsOf(nodes []ast.IsNode) (texts []string, ok bool) {
 	return slices.Compact(texts), true
 }
 
-// userTests are the comparisons of a rule with the attributes of this principal.
+// userTests returns the tests that result from comparing a name with this principal's email address and
+// domain. The result is empty if n has no such comparison.
 func (sl *Slice) userTests(n *nameTests) *nameTests {
 	out := new(nameTests)
 	if n.ofUser == 0 {
@@ -147,10 +150,11 @@ func (sl *Slice) userTests(n *nameTests) *nameTests {
 	return out
 }
 
-// DistinctAccounts returns one account of a sorted list for each kind that the policies of some slices tell
-// apart. Every other account gets the same answers as one of these.
+// DistinctAccounts returns one account from a sorted list for each class of accounts that the slices'
+// policies distinguish. Every other account gets the same decisions as one of the returned accounts.
 func DistinctAccounts(list []string, of ...*Slice) []string {
-	all := []*nameTests{{tests: []nameTest{{names: []string{OwnAccount}}}}} // it is a kind of its own
+	// OwnAccount is always its own class.
+	all := []*nameTests{{tests: []nameTest{{names: []string{OwnAccount}}}}}
 	for _, sl := range of {
 		for _, r := range sl.rules {
 			all = append(all, &r.accounts, sl.userTests(&r.accounts))
@@ -159,8 +163,8 @@ func DistinctAccounts(list []string, of ...*Slice) []string {
 	return distinct(list, all)
 }
 
-// DistinctTools is DistinctAccounts for the tools that the policies name, and for one that they do not name.
-// There are none if no policy reads the tool of a route that has tools.
+// DistinctTools is like DistinctAccounts, for the tools that the policies name plus one tool that they do not
+// name. The result is empty if the route has no tools or no policy reads the tool.
 //
 // Deprecated: [Compare] tries the tools itself.
 func DistinctTools(of ...*Slice) []string {
@@ -179,16 +183,16 @@ func DistinctTools(of ...*Slice) []string {
 	return distinct(slices.DeleteFunc(slices.Compact(list), func(name string) bool { return name == "" }), all)
 }
 
-// distinct returns the first name of each kind. Its cost grows with the names that pass a test, not with the
-// list.
+// distinct partitions a sorted list by which tests each name passes, and returns the first name of each
+// class. Its cost grows with the number of names that pass a test, not with the length of the list.
 func distinct(list []string, all []*nameTests) (out []string) {
-	kindOf, kinds := map[int]int{}, 0 // by place in the list; 0: it has passed no test
+	kindOf, kinds := map[int]int{}, 0 // class by list index; 0 means that no test has passed
 	for _, n := range all {
 		if n.opaque {
 			return list
 		}
 		for _, t := range n.tests {
-			split := map[int]int{} // the new kind of those of a kind that pass
+			split := map[int]int{} // maps an old class to the new class of its passing names
 			for i := range t.among(list) {
 				if split[kindOf[i]] == 0 {
 					kinds++
@@ -198,6 +202,7 @@ func distinct(list []string, all []*nameTests) (out []string) {
 			}
 		}
 	}
+
 	first := map[int]int{}
 	for i, kind := range kindOf {
 		if had, ok := first[kind]; !ok || i < had {
@@ -210,6 +215,7 @@ func distinct(list []string, all []*nameTests) (out []string) {
 			break
 		}
 	}
+
 	for _, i := range first {
 		out = append(out, list[i])
 	}
@@ -217,8 +223,8 @@ func distinct(list []string, all []*nameTests) (out []string) {
 	return out
 }
 
-// CedarReadsAccounts reports whether a policy of a route that is written in Cedar reads the account. If none
-// does, a request that is allowed with an account is also allowed without one.
+// CedarReadsAccounts reports whether any of a route's Cedar policies reads the account. If none does, a
+// request that is allowed with an account is also allowed without one.
 func (s *Set) CedarReadsAccounts(route string) bool {
 	rt := s.routes[route]
 	return rt != nil && slices.ContainsFunc(rt.buckets, func(b *bucket) bool { return b.cedarReadsAccounts })

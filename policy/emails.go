@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// maxEmails bounds the e-mail addresses of one item.
+// maxEmails limits the number of email addresses in one item.
 const maxEmails = 20_000
 
-// emailList is the addresses of an item. In the item's policy they are one value, not a term for each: so
-// the time to decide or to explain a request does not depend on their number.
+// emailList holds an item's email addresses. The item's policy contains them as a single set value, so the
+// time to decide or explain a request does not depend on their number.
 type emailList struct {
 	written []string // in lower case, in the order of the item
 	set     types.Set
@@ -30,13 +30,13 @@ func newEmailList(written []string) *emailList {
 // has reports whether a user's address is in the list.
 func (l *emailList) has(email string) bool { return l.set.Contains(types.String(cleanEmail(email))) }
 
-// attributeIn is the clause that the principal's attribute is one of a set.
+// attributeIn returns a clause that tests whether the principal's named attribute is in set.
 func attributeIn(name types.String, set ast.Node, deny bool) ast.Node {
 	return ifPresent(ast.Principal().Has(name), set.Contains(ast.Principal().Access(name)), deny)
 }
 
-// withEmails returns the policy of an item that has emails, with another set in their place. Their clause is
-// the first.
+// withEmails returns a copy of an item's policy in which set replaces the email addresses. The email clause
+// must be the policy's first clause.
 func withEmails(p *ast.Policy, set ast.Node) *ast.Policy {
 	out := *p
 	out.Conditions = slices.Clone(p.Conditions)
@@ -44,12 +44,12 @@ func withEmails(p *ast.Policy, set ast.Node) *ast.Policy {
 	return &out
 }
 
-// listsEmails reports whether a clause of the rule is that of its emails.
+// listsEmails reports whether c is the clause that tests the rule's email list.
 func (r *rule) listsEmails(c ast.ConditionType) bool {
 	return r.emails != nil && clauseNeeds(c) == needEmail
 }
 
-// emailsKey is equal for addresses that the route's lists do not tell apart.
+// emailsKey returns a key that is equal for addresses that the route's email lists do not distinguish.
 func (rt *route) emailsKey(email string) (key string) {
 	if email == "" || !slices.ContainsFunc(rt.buckets, func(b *bucket) bool { return b.hasEmails }) {
 		return ""

@@ -37,7 +37,7 @@ func (e *endpoints) exclude(r *Request) bool {
 	return r.Operation.NotMCP || strings.HasPrefix(r.Path, e.prefix) && !slices.Contains(e.paths, r.Path)
 }
 
-// miss is the condition of a tool permit that an excluded request does not meet.
+// miss returns the unmet condition of a tool permit, for a request that the endpoints exclude.
 func (e *endpoints) miss(r *Request) miss {
 	text := "at path " + e.text + ", the endpoint for its tools"
 	if r.Operation.NotMCP {
@@ -52,11 +52,11 @@ func (e *endpoints) miss(r *Request) miss {
 func (r *rule) permitsTools() bool { return !r.forbid && r.operations&needTool != 0 }
 
 // MissedEndpoints explains the denial of an MCP request that was sent to the wrong path. If a tool permit
-// would apply but for the path, it describes the route's endpoints, such as "/ or /mcp". Otherwise it
+// would apply except for the path, it describes the route's endpoints, such as "/ or /mcp". Otherwise it
 // returns "".
 func (s *Set) MissedEndpoints(r *Request) (text string) {
 	defer func() {
-		if recover() != nil { // a defect of the policy engine; the request is denied anyway
+		if recover() != nil { // a bug in the policy engine; the request is denied anyway
 			text = ""
 		}
 	}()

@@ -13,24 +13,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Explanation says why a request got its answer.
+// Explanation describes how the decision for a request was reached.
 type Explanation struct {
 	Decision Decision `json:"decision"`
-	Checks   []Check  `json:"checks"` // every policy of the route: what applied first, then permits, the nearest first
+	// Checks covers every policy of the route. Policies that applied come first, followed by the other permits,
+	// closest match first.
+	Checks []Check `json:"checks"`
 }
 
-// Check is one policy held against a request.
+// Check is the result of evaluating one policy against a request.
 type Check struct {
 	Policy  Policy `json:"policy"`
 	Applies bool   `json:"applies"`
-	// What kept it from applying: "in group okta/finance", or the text of a clause; "error: …" in front if one
-	// erred.
+	// Failed lists the unmet conditions, such as "in group okta/finance" or the text of a clause. An entry
+	// starts with "error:" if its clause failed to evaluate.
 	Failed []string `json:"failed,omitempty"`
-	// All that it asks for. Its clauses are left out if it is for other methods.
+	// Conditions lists everything that the policy requires. The policy's clauses are omitted if it does not
+	// cover the request's method.
 	Conditions []Condition `json:"conditions,omitempty"`
 }
 
-// Condition is one thing that a policy asks of a request.
+// Condition is one requirement that a policy places on a request.
 type Condition struct {
 	Text  string  `json:"text"` // such as "in group okta/finance"
 	About []Topic `json:"about,omitempty"`
@@ -42,7 +45,7 @@ type Condition struct {
 // Topic is a property of a request that a condition reads.
 type Topic string
 
-// The topics.
+// Topics that a condition can be about.
 const (
 	AboutUser    Topic = "user" // subject or e-mail address
 	AboutGroups  Topic = "groups"
@@ -51,12 +54,12 @@ const (
 	AboutPath    Topic = "path"
 	AboutAddress Topic = "address"
 	AboutRegion  Topic = "region"
-	AboutSignIn  Topic = "sign_in" // how and when the user proved who they are
-	AboutView    Topic = "view"    // its age
+	AboutSignIn  Topic = "sign_in" // how and when the user authenticated
+	AboutView    Topic = "view"    // age of the node's view
 	AboutTime    Topic = "time"
 	AboutTool    Topic = "tool"
 	AboutAccount Topic = "account"
-	AboutACR     Topic = "acr" // the class of the authentication
+	AboutACR     Topic = "acr" // authentication class
 	AboutDevice  Topic = "device"
 )
 
@@ -77,7 +80,7 @@ func topicsOf(n needs) (out []Topic) {
 	return out
 }
 
-// conditions lists what a policy asks for; missing is what a request does not meet.
+// conditions lists a policy's requirements. missing holds the requirements that the request does not meet.
 func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 	add := func(asks miss, n needs, is func(miss) bool) {
 		i := slices.IndexFunc(missing, is)
@@ -98,6 +101,7 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		}
 		out = append(out, c)
 	}
+
 	if ids := r.who.ids(); len(ids) > 0 || r.who.is != "" {
 		n := needEmail
 		if slices.ContainsFunc(ids, func(id types.EntityUID) bool { return id.Type == typeGroup }) {
@@ -105,6 +109,7 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 		}
 		add(miss{principal: true}, n, func(m miss) bool { return m.principal })
 	}
+
 	if elsewhere := func(m miss) bool { return m.endpoint != "" }; slices.ContainsFunc(missing, elsewhere) {
 		add(miss{}, needPath, elsewhere)
 	}
@@ -116,6 +121,7 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 			return out
 		}
 	}
+
 	clauses := r.tree.Conditions
 	if r.who.anyOf != nil {
 		clauses = clauses[1:]
@@ -130,23 +136,26 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 	return out
 }
 
-// Explain decides a request and holds every policy of its route against it, clause by clause. It is for
-// people: it costs a hundred times what [Set.Decide] does. A refused request has no checks. The error is
-// about the engine, and Internal.
+// Explain decides a request and evaluates every policy of its route against it, clause by clause. It is meant
+// for interactive use, and costs about a hundred times as much as [Set.Decide]. A refused request has no
+// checks. An error indicates a bug in the policy engine, and is of kind Internal.
 func (s *Set) Explain(r *Request) (out Explanation, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fault.New(fault.Internal, "explain decision: %v", p)
 		}
 	}()
+
 	out.Decision = s.Decide(r)
 	rt, why := s.admit(r)
 	if why != "" {
 		return out, nil
 	}
+
 	if r.Principal.UnverifiedEmail != "" && !out.Decision.Allow && s.evaluate(r, rt).Allow {
-		r = asVerified(r) // by which it was refused
+		r = asVerified(r) // the unverified address caused the denial
 	}
+
 	t := s.try(r, rt, needAll)
 	distance := map[string]int{}
 	for _, p := range s.RoutePolicies(r.Route) {
@@ -156,6 +165,7 @@ func (s *Set) Explain(r *Request) (out Explanation, err error) {
 		out.Checks = append(out.Checks, Check{Policy: p, Applies: len(missing) == 0, Failed: rule.texts(missing),
 			Conditions: s.conditions(rule, missing)})
 	}
+
 	rank := func(c Check) int {
 		switch {
 		case c.Applies:
@@ -169,7 +179,8 @@ func (s *Set) Explain(r *Request) (out Explanation, err error) {
 	return out, nil
 }
 
-// clause is the text of one when or unless: that of a policy with nothing else, without what comes before.
+// clause returns the Cedar text of one when or unless clause. It marshals a policy with only that clause, and
+// strips the rest.
 func clause(c ast.ConditionType) string {
 	p := ast.Permit()
 	p.Conditions = []ast.ConditionType{c}

@@ -11,41 +11,43 @@ import (
 	"strconv"
 )
 
-// This file walks over the requests of one caller, for questions about all rules of a route: `never`, diff,
-// the access report, and void conditions. It gives a request one property after the other, from the samples
-// in samples.go, and evaluates each condition as soon as the request has what the condition reads. Requests
-// that leave the same rules open get the same answers from then on, so it continues with only one of them.
+// This file walks the space of one caller's requests, to answer questions about all of a route's rules:
+// `never` invariants, diffs, access reports and ineffective conditions. The walk assigns a request's
+// properties one at a time from the samples in samples.go, and evaluates each condition as soon as its inputs
+// are assigned. Partial requests that leave the same rules open get the same decisions from then on, so the
+// walk continues with only one of them.
 //
-// The walk decides nothing: its user gives each request to the real evaluator. See docs/decisions/0112.
+// The walk makes no decisions itself. Its caller passes each request to the real evaluator. See
+// docs/decisions/0112.
 
-// goal says which requests a walk may skip.
+// goal determines which requests a walk may skip.
 type goal uint8
 
 const (
-	findAllowed  goal = iota // those that every side certainly denies
-	findDenied               // those that a side certainly allows
-	findEachRule             // those that no permit matches; it tells apart all sets of matching rules
-	findLimits               // none: it yields every combination of samples
+	findAllowed  goal = iota // skip requests that every side certainly denies
+	findDenied               // skip requests that some side certainly allows
+	findEachRule             // skip requests that no permit matches; keep each set of matching rules
+	findLimits               // skip nothing, and yield every combination of samples
 )
 
-// question describes a walk.
+// question holds the parameters of a walk.
 type question struct {
-	// base has the caller, and the value that is tried first for each other property.
+	// base provides the caller, and the first value to try for every other property.
 	base Request
-	// sides are the rules for the caller: of one configuration, or before and after a change.
+	// sides holds the caller's rules, either for one configuration or for before and after a change.
 	sides []*Slice
 	goal  goal
 	// only restricts the walk to the requests that it matches. It may be nil.
 	only *rule
 
 	fixed   needs // these attributes keep the value of base
-	ignored needs // the user of the walk varies these fixed attributes, so conditions on them decide nothing
+	ignored needs // fixed attributes that yield varies itself; conditions on them are inconclusive
 
 	everyHost bool // try all hosts of the route, even if no rule reads the host
 	opening   bool // also try requests without an account, on a route that has accounts
-	anyCaller bool // the caller stands for all callers who are alike
-	comparing bool // only what one side allows and the other side denies has to be proven
-	budget    int  // in steps; zero: maxWalkSteps
+	anyCaller bool // the caller represents a whole class of similar callers
+	comparing bool // only differences between the sides need to be proven
+	budget    int  // in steps; the default is maxWalkSteps
 }
 
 // A step is one evaluation of a condition. docs/performance.md says how long a search takes.
@@ -57,7 +59,7 @@ const (
 
 const tooManyCombinations = "the rules have too many combinations to check them all"
 
-// walk is the state of one question.
+// walk holds the state of the search for one question.
 type walk struct {
 	question
 	sides      []*side
@@ -67,27 +69,27 @@ type walk struct {
 	visited    map[string]bool
 	steps      int
 
-	// update reuses this memory.
+	// Buffers that update reuses.
 	due   []dueCondition
 	batch batch
 
-	// obstacle is why the last request that was left out does not reach the route.
+	// obstacle is the reason why the most recently skipped request does not reach the route.
 	obstacle string
-	// unproven says for each side why it may allow a request unlike all that were yielded. It is empty if the
-	// walk was complete.
+	// unproven holds, for each side, the reason why it may allow a request that no yielded request represents.
+	// An entry is empty if the walk was complete for that side.
 	unproven []string
 }
 
-// branch is a request that has its first properties.
+// branch is a partial request in a walk, with only its first properties assigned.
 type branch struct {
 	request Request
 	sides   []sideState
 	only    sideState
 
-	// Requests are interchangeable only if they also agree in these two. next matters to the samples of the
-	// next property, and tag to the decision.
+	// Two branches are interchangeable only if next and tag are also equal. next affects the samples of the
+	// next property, and tag affects the decision.
 	next, tag string
-	unproven  string // why the rules of the sides may not tell all such requests apart
+	unproven  string // why the sides' rules may not distinguish all requests in this branch
 }
 
 // explore yields requests until yield returns false. The request is valid only during the call.
@@ -98,7 +100,7 @@ func explore(q question, yield func(*Request) bool) (w *walk) {
 		w.budget = maxWalkSteps
 	}
 
-	defer func() { // a defect of the policy engine, which denies the requests themselves, too
+	defer func() { // recover from bugs in the policy engine; real requests are denied too
 		if p := recover(); p != nil {
 			if w.yielding {
 				panic(p)
@@ -120,7 +122,7 @@ func explore(q question, yield func(*Request) bool) (w *walk) {
 	return w
 }
 
-// descend tries the samples of the properties from depth on. It reports whether to go on.
+// descend tries the samples of each property, starting at depth. It reports whether the walk should continue.
 func (w *walk) descend(b *branch, depth int) bool {
 	if depth == len(w.properties) {
 		w.steps += requestSteps
@@ -137,7 +139,7 @@ func (w *walk) descend(b *branch, depth int) bool {
 		return w.descend(b, depth+1)
 	}
 
-	// A condition that compares this property with a later one may tell any two samples apart.
+	// A condition that compares this property with a later property may distinguish any two samples.
 	distinct := p.reads&^w.fixed&^readsCaller != 0 && b.readsLater(p.reads, w.later(depth))
 	indexes := make([]*headIndex, len(b.sides))
 	for i, st := range b.sides {
@@ -187,7 +189,7 @@ type sampleKey struct {
 	ip           netip.Addr
 }
 
-// add reports whether the sample of a request is new.
+// add records a request's sample, and reports whether it is new.
 func (t triedSamples) add(r *Request) bool {
 	before := len(t)
 	t[sampleKey{r.Path, r.Method, r.SourceIP}] = true
@@ -207,10 +209,10 @@ func (w *walk) samples(b *branch, p property) iter.Seq[change] {
 	return func(yield func(change) bool) {
 		varies := w.varies(b, p.reads)
 		if (p.reads != needAccount || !varies) && !yield(func(*Request) {}) || !varies {
-			return // a request without an account comes last, because it makes a poor example
+			return // accounts yields the empty account last, because it is a poor example
 		}
 
-		// The deeper levels overwrite the requests of the sides, so all samples are collected first.
+		// Collect all samples first, because deeper levels overwrite the sides' requests.
 		var all []change
 		for _, sd := range w.sides {
 			sd.see(&b.request)
@@ -236,8 +238,8 @@ func (w *walk) varies(b *branch, reads needs) bool {
 	return true
 }
 
-// advance evaluates the conditions that a new property completes. It reports whether the branch can still
-// lead to a request that the question asks for.
+// advance evaluates the conditions whose inputs are complete now that the property at depth is assigned. It
+// reports whether the branch can still lead to a request that meets the walk's goal.
 func (w *walk) advance(b *branch, depth int, indexes []*headIndex) bool {
 	reads, later := w.properties[depth].reads, w.later(depth)
 	for _, sd := range w.sides {
@@ -279,8 +281,8 @@ func (w *walk) advance(b *branch, depth int, indexes []*headIndex) bool {
 	return w.goal == findLimits || denied < len(w.sides)
 }
 
-// route closes the sides whose route does not get a request with its new property. It reports whether one
-// of the routes does.
+// route closes each side whose route cannot receive the request, given its newly assigned property. It
+// reports whether any side's route can still receive it.
 func (w *walk) route(b *branch, reads needs) bool {
 	reached := false
 	b.next = ""
@@ -314,7 +316,8 @@ func (w *walk) route(b *branch, reads needs) bool {
 	return reached
 }
 
-// obstacleAt says why the route of a side does not get a request with a new property.
+// obstacleAt explains why a side's route cannot receive a request, given its newly assigned property. It
+// returns "" if the route can receive it.
 func (w *walk) obstacleAt(sd *side, r *Request, reads needs) string {
 	at := sd.at
 	switch reads {
@@ -335,7 +338,7 @@ func (w *walk) obstacleAt(sd *side, r *Request, reads needs) string {
 	return ""
 }
 
-// visit reports whether a branch differs from all that were visited.
+// visit marks a branch as visited, and reports whether no equivalent branch was visited before.
 func (w *walk) visit(b *branch, depth int) bool {
 	key := append([]byte{byte(depth)}, b.next+"\n"+b.tag+"\n"...)
 	for _, st := range append(b.sides[:len(b.sides):len(b.sides)], b.only) {
@@ -358,7 +361,8 @@ func (w *walk) visit(b *branch, depth int) bool {
 	return true
 }
 
-// noteUnproven checks whether the request of a finished branch stands for all requests that lead there.
+// noteUnproven updates w.unproven if a finished branch's request may not represent all requests that lead to
+// that branch.
 func (w *walk) noteUnproven(b *branch) {
 	for i, st := range b.sides {
 		if w.unproven[i] != "" || st.allows == no || w.comparing && w.coveredByOther(b, i) {
@@ -374,8 +378,8 @@ func (w *walk) noteUnproven(b *branch) {
 	}
 }
 
-// coveredByOther reports whether the other side allows all that side i allows in a branch, whatever the open
-// rules mean: it has the same permits, and no other forbids.
+// coveredByOther reports whether the other side allows everything that side i allows in a branch, however the
+// open rules evaluate. That is the case if it has the same permits and no additional forbids.
 func (w *walk) coveredByOther(b *branch, i int) bool {
 	if len(b.sides) == 1 {
 		return false
@@ -400,13 +404,14 @@ func (w *walk) giveUp(why string) {
 	}
 }
 
-// notProven says why the walk may have missed a request that any side allows. It is empty if it cannot have.
+// notProven explains why the walk may have missed a request that some side allows. It returns "" if the walk
+// was complete.
 func (w *walk) notProven() string { return cmp.Or(w.unproven...) }
 
 // reads reports whether a pending condition reads one of these attributes.
 func (b *branch) reads(attributes needs) bool { return b.readsLater(attributes, attributes) }
 
-// readsLater reports whether a pending condition reads some of these attributes, and also some later ones.
+// readsLater reports whether a pending condition reads both one of attributes and one of later.
 func (b *branch) readsLater(attributes, later needs) bool {
 	for _, c := range b.pending() {
 		if c.reads&attributes != 0 && c.reads&later != 0 {
@@ -419,7 +424,7 @@ func (b *branch) readsLater(attributes, later needs) bool {
 // pending yields the conditions that are not evaluated yet, with their rules.
 func (b *branch) pending() iter.Seq2[*rule, *condition] {
 	return func(yield func(*rule, *condition) bool) {
-		for _, st := range append([]sideState{b.only}, b.sides...) { // the samples of only are the likeliest
+		for _, st := range append([]sideState{b.only}, b.sides...) { // b.only has the most promising samples
 			for _, c := range st.open {
 				for i, o := range c.outcomes {
 					if o == pending && !yield(c.rule, c.parts.conditions[i]) {
@@ -431,7 +436,7 @@ func (b *branch) pending() iter.Seq2[*rule, *condition] {
 	}
 }
 
-// clues collects what the pending conditions of all sides name for a property.
+// clues collects the values that the pending conditions of all sides mention for a property.
 func (w *walk) clues(b *branch, sd *side, reads needs) clues {
 	var terms []*term
 	var respelled []string
@@ -447,7 +452,7 @@ func (w *walk) clues(b *branch, sd *side, reads needs) clues {
 		if own := r.nameTests(reads); own != nil && r != last {
 			tests, last = append(tests, own, sd.slice.userTests(own)), r
 		}
-		if reads != needAccount || sd.at.Accounts == nil { // which may be thousands
+		if reads != needAccount || sd.at.Accounts == nil { // skip listed accounts, which may number thousands
 			terms = append(terms, c.terms...)
 		}
 		if c.policies[asRespelled] != nil && reads&needPath != 0 {

@@ -10,22 +10,24 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/eval"
 )
 
-// Exposure is what the policies of a route allow without a sign-in. It comes from the policies themselves,
-// not from sample requests, so it misses no permit. It may have one whose conditions no request can meet.
+// Exposure describes what a route's policies allow without sign-in. It is derived from the policies
+// themselves rather than from sample requests, so it never misses a permit. It may include a permit whose
+// conditions no request can meet.
 type Exposure struct{ permits, forbids []remainder }
 
-// remainder is a policy without the conditions that hold for all requests in question.
+// remainder is what is left of a policy after constant folding removes the conditions that are always true.
 type remainder struct {
 	id      string
 	actions [actionCount]bool
-	clauses []string // none: it always applies
+	clauses []string // empty if the policy always applies
 }
 
-// Exposure returns that of a route. s may be nil.
+// Exposure returns what a route's policies allow without sign-in. s may be nil.
 func (s *Set) Exposure(route string) (e Exposure) {
 	if s == nil || s.routes[route] == nil {
 		return e
 	}
+
 	rt := s.routes[route]
 	f := folder{set: s, route: rt, anonymous: true}
 	collect := func(forbid bool) (all []remainder) {
@@ -39,6 +41,7 @@ func (s *Set) Exposure(route string) (e Exposure) {
 		}
 		return all
 	}
+
 	if permits := collect(false); len(permits) > 0 {
 		e.forbids = collect(true)
 		e.permits = notCovered(permits, e.forbids)
@@ -46,11 +49,12 @@ func (s *Set) Exposure(route string) (e Exposure) {
 	return e
 }
 
-// Permits returns the sorted ids of the policies that make the route public; none if it needs a sign-in.
+// Permits returns the sorted IDs of the policies that make the route public. It is empty if the route
+// requires sign-in.
 func (e Exposure) Permits() []string { return idsOf(e.permits) }
 
-// Beyond says why e may allow more than an earlier exposure: by the ids of its permits that are new or
-// changed, and of the earlier forbids that are gone or changed.
+// Beyond explains why e may allow more than an earlier exposure. It returns the IDs of e's new or changed
+// permits, and the IDs of the earlier forbids that were removed or changed.
 func (e Exposure) Beyond(earlier Exposure) (permits, forbids []string) {
 	if len(e.permits) == 0 {
 		return nil, nil
@@ -58,7 +62,8 @@ func (e Exposure) Beyond(earlier Exposure) (permits, forbids []string) {
 	return idsOf(notCovered(e.permits, earlier.permits)), idsOf(notCovered(earlier.forbids, e.forbids))
 }
 
-// notCovered returns policies without the actions for which one of the others applies whenever they do.
+// notCovered removes from each policy the actions that one of others already covers, and returns the policies
+// that have actions left. A policy covers another if it applies whenever the other does.
 func notCovered(policies, others []remainder) (out []remainder) {
 	for _, p := range policies {
 		for _, other := range others {
@@ -84,8 +89,8 @@ func idsOf(policies []remainder) (ids []string) {
 	return ids
 }
 
-// Texts returns the sorted names of the Cedar texts that have a forbid, or else a permit, which may apply to
-// a route. It looks only at those that are wanted. s may be nil.
+// Texts returns the sorted names of the Cedar texts that contain a forbid that may apply to a route, or a
+// permit if forbid is false. It considers only the texts for which wanted returns true. s may be nil.
 func (s *Set) Texts(route string, forbid bool, wanted func(name string) bool) (names []string) {
 	if s == nil || s.routes[route] == nil {
 		return nil
@@ -103,7 +108,7 @@ func (s *Set) Texts(route string, forbid bool, wanted func(name string) bool) (n
 	return slices.Compact(names)
 }
 
-// each yields each policy of a route once, in no order.
+// each yields every policy of a route once, in no particular order.
 func (rt *route) each() iter.Seq[*rule] {
 	return func(yield func(*rule) bool) {
 		for action, lists := range rt.lists {
@@ -118,22 +123,22 @@ func (rt *route) each() iter.Seq[*rule] {
 	}
 }
 
-// folder does constant folding: it evaluates the parts of conditions that are the same for all requests to a
-// route or, with anonymous, for all of them without a sign-in.
+// constFolder performs constant folding. It evaluates the parts of conditions that are the same for all
+// requests to a route, or for all anonymous requests if anonymous is set.
 type folder struct {
 	set       *Set
 	route     *route
 	anonymous bool
-	trial     *trial // made at first use
+	trial     *trial // created on first use
 }
 
-// What a condition folds to, if nothing is left of it.
+// Results of folding a condition that is constant.
 const (
 	foldsTrue  = "true"
 	foldsFalse = "false"
 )
 
-// rule folds the conditions of a policy. It does not apply if one of them never holds.
+// rule folds the conditions of a policy. applies is false if one of them can never be true.
 func (f *folder) rule(r *rule) (rest remainder, applies bool) {
 	rest = remainder{id: string(r.id), actions: r.actions}
 	for _, c := range r.tree.Conditions {
@@ -151,7 +156,7 @@ func (f *folder) rule(r *rule) (rest remainder, applies bool) {
 	return rest, true
 }
 
-// fold returns what is left of a condition, as a text that is only for comparison.
+// fold returns the non-constant remainder of a condition, as a string that is meant only for comparison.
 func (f *folder) fold(node ast.IsNode) string {
 	switch n := node.(type) {
 	case ast.NodeTypeNot:
@@ -163,6 +168,7 @@ func (f *folder) fold(node ast.IsNode) string {
 	case ast.NodeTypeIfThenElse:
 		return f.choice(n)
 	}
+
 	if f.isConstant(node) {
 		if f.trial == nil {
 			f.trial = f.set.try(&Request{Anonymous: true}, f.route, needSignIn|needUser|needGroups)
@@ -174,6 +180,7 @@ func (f *folder) fold(node ast.IsNode) string {
 			return foldsFalse
 		}
 	}
+
 	return string((*publicast.Policy)(ast.Permit().When(ast.NewNode(node))).MarshalCedar())
 }
 
@@ -202,7 +209,7 @@ func foldNot(a string) string {
 	return "!(" + a + ")"
 }
 
-// pair folds two conditions with an operator whose result is decisive if one of them is.
+// pair folds the operands of && or ||. decisive is the operand value that short-circuits the operator.
 func (f *folder) pair(n ast.BinaryNode, operator, decisive string) string {
 	left := f.fold(n.Left)
 	if left == decisive {

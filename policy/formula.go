@@ -10,33 +10,34 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/eval"
 )
 
-// What a formula can read, beside the attributes that a request is built with.
+// Inputs that a formula can read, in addition to the request attributes in needs.
 const (
 	readsCaller  = needUser | needGroups
 	readsRoute   = needGroups << 1
-	readsNothing = needGroups << 2 // of the request
+	readsNothing = needGroups << 2 // reads no request attribute
 )
 
-// formula is a policy in negation normal form: a term, or parts of which all or any must hold. Each value of
-// a list is a term of its own.
+// formula is a policy in negation normal form. It is either a single term, or a list of parts of which all or
+// any must be true. Each value in a list becomes a separate term.
 type formula struct {
 	term  *term
 	any   bool
 	parts []*formula
 	reads needs
-	lucky int // with any: the part that held last, and is tried first
+	lucky int // for an OR, the index of the last satisfied part, which is tried first
 }
 
-// term is one comparison.
+// term is a single comparison in a formula.
 type term struct {
 	written ast.IsNode
 	negated bool
 	reads   needs
-	// What it compares with one literal or pattern, such as context.http.path; empty if it is not that simple.
+	// attribute is the attribute that the term compares with a single literal or pattern, such as
+	// context.http.path. It is empty for more complex terms.
 	attribute string
-	// It only asks whether an optional attribute is there, or for a type. All other terms are values.
+	// guard is set if the term only tests for an optional attribute or a type, rather than for a value.
 	guard bool
-	// Its questions for attributes that the schema lacks.
+	// unknown holds the term's "has" tests for attributes that are not in the schema.
 	unknown  []ast.NodeTypeHas
 	literals []types.Value
 	patterns []string // with a NUL for each wildcard
@@ -46,8 +47,8 @@ type term struct {
 
 const wildcard = "\x00"
 
-// attributes are all that a term can compare, with what a request needs for each. A test compares them with
-// the schema. Never written.
+// attributes maps each attribute that a term can compare to what it needs from the request. A test checks it
+// against the schema. It is read-only.
 var attributes = map[string]needs{
 	"principal": needGroups, "principal.email": needEmail, "principal.domain": needDomain,
 	"action": needMethod, "context.tool": needTool, "context.account": needAccount,
@@ -64,10 +65,10 @@ var attributes = map[string]needs{
 	"context.session.devices": needDevices,
 }
 
-// formulaOf returns when a rule applies, but for its resource scope.
+// formulaOf returns the formula under which a rule applies, ignoring its resource scope.
 func formulaOf(r *rule) *formula {
 	p := r.tree
-	if r.emails != nil { // no other clause reads the address, so one stands for all
+	if r.emails != nil { // no other clause reads the address, so one address represents the list
 		p = withEmails(p, stringSet(r.emails.written[:1]))
 	}
 	parts := []*formula{scopeFormula(ast.Principal(), p.Principal), scopeFormula(ast.Action(), p.Action)}
@@ -81,7 +82,7 @@ func scopeFormula(of ast.Node, scope ast.IsScopeNode) *formula {
 	return normalize(scopeCondition(of, scope), false)
 }
 
-// scopeCondition writes a scope as an expression, which is the literal true if the scope restricts nothing.
+// scopeCondition converts a scope to an expression. An unrestricted scope becomes the literal true.
 func scopeCondition(of ast.Node, scope ast.IsScopeNode) ast.IsNode {
 	is := ast.True()
 	switch s := scope.(type) {
@@ -105,7 +106,8 @@ func scopeCondition(of ast.Node, scope ast.IsScopeNode) ast.IsNode {
 	return is.AsIsNode()
 }
 
-// join makes a formula of parts, and flattens those of the same kind. Without parts, all hold and none does.
+// join combines parts with OR if anyPart is true and with AND otherwise, flattening nested formulas of the
+// same kind. An empty AND is true, and an empty OR is false.
 func join(anyPart bool, parts ...*formula) *formula {
 	f := &formula{any: anyPart}
 	for _, p := range parts {
@@ -113,7 +115,7 @@ func join(anyPart bool, parts ...*formula) *formula {
 		switch {
 		case p.term != nil || p.any != anyPart:
 			f.parts = append(f.parts, p)
-		case f.parts == nil: // a long chain of || is not copied again and again
+		case f.parts == nil: // avoid repeatedly copying a long chain of ||
 			f.parts = p.parts
 		default:
 			f.parts = append(f.parts, p.parts...)
@@ -125,7 +127,7 @@ func join(anyPart bool, parts ...*formula) *formula {
 	return f
 }
 
-// normalize makes the formula of a condition, or of its opposite.
+// normalize converts a condition, or its negation if negated is true, to a formula.
 func normalize(n ast.IsNode, negated bool) *formula {
 	each := func(anyPart bool, set ast.IsNode, with func(ast.Node) ast.Node) *formula {
 		list, ok := set.(ast.NodeTypeSet)
@@ -138,6 +140,7 @@ func normalize(n ast.IsNode, negated bool) *formula {
 		}
 		return join(anyPart != negated, parts...)
 	}
+
 	switch v := n.(type) {
 	case ast.NodeValue:
 		return &formula{any: (v.Value == types.True) == negated, reads: readsNothing}
@@ -150,7 +153,7 @@ func normalize(n ast.IsNode, negated bool) *formula {
 	case ast.NodeTypeOr:
 		return join(!negated, normalize(v.Left, negated), normalize(v.Right, negated))
 	case ast.NodeTypeIfThenElse:
-		if !hasChoice(v.If) { // its condition is copied, so nested ones would grow exponentially
+		if !hasChoice(v.If) { // the condition is duplicated, so nested ifs would grow exponentially
 			return join(true, join(false, normalize(v.If, false), normalize(v.Then, negated)),
 				join(false, normalize(v.If, true), normalize(v.Else, negated)))
 		}
@@ -204,7 +207,8 @@ func newTerm(n ast.IsNode, negated bool) *term {
 	return t
 }
 
-// askedFor returns the attribute of the schema for which has asks; empty if there is none.
+// askedFor returns the path of the schema attribute that a "has" expression tests for, or "" if there is no
+// such attribute.
 func askedFor(has ast.NodeTypeHas) string {
 	path := pathOf(has.Arg) + "." + string(has.Value)
 	if attributes[path] == 0 || strings.Contains(string(has.Value), ".") {
@@ -213,13 +217,14 @@ func askedFor(has ast.NodeTypeHas) string {
 	return path
 }
 
-// note adds what a part of the term reads and names. It reports whether to look into the part.
+// note records the attributes and literals in one AST node of the term. It reports whether to descend into
+// the node.
 func (t *term) note(n ast.IsNode) bool {
 	switch v := n.(type) {
 	case ast.NodeTypeVariable, ast.NodeTypeAccess:
 		reads := attributes[pathOf(n)]
 		t.reads |= reads
-		if access, ok := n.(ast.NodeTypeAccess); ok && reads == 0 { // of a record or entity that is computed
+		if access, ok := n.(ast.NodeTypeAccess); ok && reads == 0 { // an attribute of a computed record or entity
 			t.reads |= attributeNeeds(access.Value)
 		}
 		return reads == 0
@@ -246,7 +251,8 @@ func (t *term) note(n ast.IsNode) bool {
 	return true
 }
 
-// pathOf writes a variable and its attributes as a policy does; empty for anything else.
+// pathOf returns the dotted path of a variable or attribute access, such as context.http.path. It returns ""
+// for any other expression.
 func pathOf(n ast.IsNode) string {
 	switch v := n.(type) {
 	case ast.NodeTypeVariable:
@@ -268,7 +274,7 @@ func isLiteral(n ast.IsNode) bool {
 	return ok
 }
 
-// compared returns the attribute of a term that compares one with a literal, and otherwise nothing.
+// compared returns the attribute that n compares with a literal, or "" if n is not such a comparison.
 func compared(n ast.IsNode) string {
 	var sides ast.BinaryNode
 	literal := ast.True().AsIsNode()
@@ -298,6 +304,7 @@ func compared(n ast.IsNode) string {
 			sides = ast.BinaryNode{Left: v.Args[0], Right: v.Args[1]}
 		}
 	}
+
 	if isLiteral(sides.Left) {
 		sides.Left, sides.Right = sides.Right, sides.Left
 	}
@@ -319,15 +326,16 @@ func (f *formula) walk(yield func(*term) bool) bool {
 	return !slices.ContainsFunc(f.parts, func(p *formula) bool { return !p.walk(yield) })
 }
 
-// hasValue reports whether the formula names something that a request must have.
+// hasValue reports whether the formula has a term that is neither negated nor a guard, and so names a value
+// that a request can match.
 func (f *formula) hasValue() bool {
 	return !f.walk(func(t *term) bool { return t.guard || t.negated })
 }
 
-// alone is the formula that holds where the term, without its negation, does.
+// unnegated returns a formula that consists of only this term, without its negation.
 func (t *term) alone() *formula { return termFormula(t.written, false) }
 
-// text is the literal, the name of the entity or the pattern of a simple term.
+// text returns the literal, entity name or pattern of a simple term.
 func (t *term) text() string {
 	if len(t.patterns) > 0 {
 		return strings.ReplaceAll(t.patterns[0], wildcard, "*")
@@ -344,7 +352,7 @@ func (t *term) text() string {
 	return t.literals[0].String()
 }
 
-// String writes the term in Cedar.
+// String formats the term in Cedar syntax.
 func (t *term) String() string {
 	text := clause(ast.ConditionType{Condition: ast.ConditionWhen, Body: t.written})
 	text = strings.TrimSuffix(strings.TrimPrefix(text, "when { "), " }")

@@ -10,30 +10,30 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// A user's group can stand for a group that policies name in two more ways than by being equal to it. Some
-// providers ignore letter case. And some send a list as one value, "eng,contractors", which nobody can tell
-// from a name with a comma: such a value is one group, and a request must also be allowed if each of its
-// parts is a group.
+// Besides exact equality, a user's group can match a group in a policy in two ways. Some providers ignore
+// letter case. Others send a list as a single value, such as "eng,contractors", which is indistinguishable
+// from a name that contains a comma. Such a value is treated as one group, but a request must also be allowed
+// when each of its parts is treated as a group.
 
 const (
-	separators = `,;|"<>`       // between the parts of a list; a space is not, because many names have one
-	padding    = " \u00a0'[]{}" // around them
-	tenantSize = 36             // of the UUID in PROVIDER/TENANT/GROUP
+	separators = `,;|"<>`       // list separators; not space, which many names contain
+	padding    = " \u00a0'[]{}" // characters trimmed from each part
+	tenantSize = 36             // length of the UUID in PROVIDER/TENANT/GROUP
 )
 
-// groupIndex finds the groups that policies name.
+// groupIndex matches a user's groups against the groups that policies name.
 type groupIndex struct {
 	exact   map[string]bool
 	anyCase []string            // providers whose groups match in any letter case
-	lower   map[string][]string // their groups, by the name in lower case
+	lower   map[string][]string // groups of the anyCase providers, by lowercase name
 	byPart  map[string][]part   // by the first part of the name
 }
 
-// part is a group that policies name, as it stands in a list.
+// part describes how a group that policies name would appear in a list-valued group.
 type part struct {
 	group string
-	owner string // what the list begins with: PROVIDER/ or PROVIDER/TENANT/
-	name  string // the rest, without padding
+	owner string // the list's prefix, PROVIDER/ or PROVIDER/TENANT/
+	name  string // the name after the prefix, without padding
 }
 
 func newGroupIndex(named map[string]bool, anyCase []string) groupIndex {
@@ -54,8 +54,8 @@ func newGroupIndex(named map[string]bool, anyCase []string) groupIndex {
 	return x
 }
 
-// owners returns what stands before the name in a group: its provider and, if it may have one, its provider
-// and tenant.
+// groupPrefixes returns the possible prefixes of a group's name: PROVIDER/, and also PROVIDER/TENANT/ if the
+// group appears to have a tenant.
 func owners(group string) (out [2]string) {
 	end := strings.IndexByte(group, '/') + 1
 	out[0] = group[:end]
@@ -65,8 +65,9 @@ func owners(group string) (out [2]string) {
 	return out
 }
 
-// isSeparator and isPadding are tables, which are several times as fast as strings.IndexAny and strings.Trim.
-var isSeparator, isPadding = byteSet(separators), byteSet(padding) // never written
+// isSeparator and isPadding are lookup tables, which are several times faster than strings.IndexAny and
+// strings.Trim.
+var isSeparator, isPadding = byteSet(separators), byteSet(padding) // read-only
 
 func byteSet(all string) (set [256]bool) {
 	for i := range len(all) {
@@ -103,7 +104,8 @@ func (x *groupIndex) ignoresCase(group string) bool {
 	return slices.Contains(x.anyCase, provider)
 }
 
-// same yields the named groups that a user's group is.
+// same yields the groups named in policies that are equal to a user's group, ignoring case if its provider
+// does.
 func (x *groupIndex) same(group string) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		if len(x.lower) == 0 || !x.ignoresCase(group) {
@@ -123,7 +125,7 @@ func (x *groupIndex) appendOf(to []types.EntityUID, who *identity.Identity) []ty
 	return x.appendSame(x.appendSame(to, who.Groups), who.Temporary)
 }
 
-// appendSame appends the named groups that are among these.
+// appendSame appends the groups named in policies that are equal to one of groups.
 func (x *groupIndex) appendSame(to []types.EntityUID, groups []string) []types.EntityUID {
 	for _, group := range groups {
 		for named := range x.same(group) {
@@ -133,13 +135,13 @@ func (x *groupIndex) appendSame(to []types.EntityUID, groups []string) []types.E
 	return to
 }
 
-// appendParts appends the named groups that are parts of a user's group. A name may have separators itself,
-// as those of LDAP have.
+// appendParts appends the groups named in policies that occur as parts of a user's list-valued group. A name
+// may itself contain separators, as LDAP names do.
 func (x *groupIndex) appendParts(to []string, group string) []string {
 	for _, owner := range owners(group) {
 		for list := group[len(owner):]; owner != "" && list != ""; {
 			first, rest := cutPart(list)
-			if len(owner)+len(first) == len(group) { // an ordinary name
+			if len(owner)+len(first) == len(group) { // not a list
 				break
 			}
 			for _, p := range x.byPart[first] {
@@ -154,8 +156,8 @@ func (x *groupIndex) appendParts(to []string, group string) []string {
 	return to
 }
 
-// parts returns the named groups that are only parts of a user's groups, sorted. There are none for a route
-// at which no group can be the reason for a refusal.
+// parts returns the sorted groups that a route's policies name and that occur only as parts of a user's
+// list-valued groups. It returns nil if group membership cannot cause a denial on the route.
 func (x *groupIndex) parts(rt *route, groups []string) (out []string) {
 	if !rt.refusesGroups {
 		return nil
@@ -172,7 +174,7 @@ func (x *groupIndex) parts(rt *route, groups []string) (out []string) {
 	})
 }
 
-// withParts returns the request of a user who is in these groups, too.
+// withParts returns a copy of r with parts added to the user's groups.
 func withParts(r *Request, parts []string) *Request {
 	out := *r
 	out.Principal.Groups = slices.Concat(r.Principal.Groups, parts)
@@ -184,14 +186,14 @@ func (rt *route) names(group string) bool {
 	return slices.ContainsFunc(rt.groups, func(named map[string]bool) bool { return named[group] })
 }
 
-// refusesGroups reports whether being in a group can make the rule refuse a request, or keep it from allowing
-// one.
+// refusesGroups reports whether group membership can make the rule deny a request, or prevent the rule from
+// allowing it.
 func (r *rule) refusesGroups() bool {
 	return len(r.asks) > 0 && (r.forbid || r.blind == nil)
 }
 
-// Interacting returns the groups that a forbid of a route names, or a condition in Cedar. Somebody in several
-// other groups may do just what a member of one of them may.
+// Interacting returns the groups that a route's forbids or Cedar conditions name. All other groups are purely
+// additive: a member of several gets exactly the union of their access.
 func (s *Set) Interacting(route string) (groups []string) {
 	if rt := s.routes[route]; rt != nil && rt.refusesGroups {
 		for _, r := range rt.rules() {
@@ -203,7 +205,8 @@ func (s *Set) Interacting(route string) (groups []string) {
 	return groups
 }
 
-// Names reports whether a user's group can change a decision: policies name it, or a part of it.
+// Names reports whether a user's group can affect a decision, because policies name the group or one of its
+// parts.
 func (s *Set) Names(group string) bool {
 	if s == nil {
 		return false
@@ -214,7 +217,7 @@ func (s *Set) Names(group string) bool {
 	return len(s.index.appendParts(nil, group)) > 0
 }
 
-// Parts returns the groups that policies name and that are parts of a user's group, if it is a list.
+// Parts returns the groups named in policies that occur as parts of a user's list-valued group.
 func (s *Set) Parts(group string) []string {
 	if s == nil {
 		return nil
@@ -222,7 +225,7 @@ func (s *Set) Parts(group string) []string {
 	return s.index.appendParts(nil, group)
 }
 
-// InGroup reports whether one of a user's groups is the named one, as an allow rule decides it.
+// InGroup reports whether groups contains named, using the same comparison as an allow rule.
 func (s *Set) InGroup(groups []string, named string) bool {
 	if s == nil || !s.index.ignoresCase(named) {
 		return slices.Contains(groups, named)

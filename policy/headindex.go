@@ -9,8 +9,9 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// indexKeys describe the values for which a condition can hold. For any other value, it fails in every
-// reading. They may describe too many values, because Cedar still evaluates the rules that an index returns.
+// indexKeys describes the values for which a condition can be true. For any other value, the condition is
+// false in every reading. The keys may over-approximate, because Cedar still evaluates the rules that an
+// index returns.
 type indexKeys struct {
 	heads     []string // prefixes of a name, or of a path with endOfPath appended
 	respelled []string // prefixes of a path's other readings
@@ -36,7 +37,8 @@ func newIndexKeys(c *condition, f *formula) *indexKeys {
 	return keys
 }
 
-// add collects the paths and networks of a formula. It reports whether the formula needs one of them to hold.
+// add collects the paths and networks in a formula. It reports whether the formula can be true only for
+// requests that match one of them.
 func (k *indexKeys) add(f *formula) bool {
 	t := f.term
 	if t == nil {
@@ -51,7 +53,7 @@ func (k *indexKeys) add(f *formula) bool {
 	case ast.NodeTypeLike:
 		head, rest, _ := strings.Cut(t.patterns[0], wildcard)
 		k.heads, k.respelled = append(k.heads, head), append(k.respelled, foldText(head))
-		return isPath && rest == "" // other patterns must stay open, to be reported as not proven
+		return isPath && rest == "" // other patterns stay unindexed, to be reported as not proven
 	case ast.NodeTypeEquals, ast.NodeTypeContains:
 		path := strings.TrimSuffix(t.text(), "/")
 		k.heads = append(k.heads, path+"/", path+endOfPath)
@@ -71,7 +73,8 @@ func (k *indexKeys) fitPath(path string) bool {
 	return slices.ContainsFunc(k.heads, func(head string) bool { return strings.HasPrefix(path, head) })
 }
 
-// requiredKeys returns the keys of a condition on a property without which l cannot hold, or nil.
+// requiredKeys returns the index keys of a condition that l requires and that reads one of the attributes in
+// reads. It returns nil if there is no such condition.
 func (b *breakdown) requiredKeys(l *logic, reads needs) *indexKeys {
 	if l.condition >= 0 && b.conditions[l.condition].reads&reads != 0 {
 		return b.conditions[l.condition].keys
@@ -94,7 +97,7 @@ type headIndex struct {
 	open  []candidate
 	reads needs
 
-	// These hold positions in open.
+	// The following fields hold indexes into open.
 	general     []int // the rules that any value may match
 	byHead      map[string][]int
 	byRespelled map[string][]int
@@ -168,8 +171,8 @@ func (x *headIndex) matching(r *Request) []candidate {
 	return out
 }
 
-// lookUp returns the positions of the rules whose keys fit a request as it is written. ok is false if any
-// rule may match.
+// lookUp returns the positions of the rules whose keys match a request as written. ok is false if the index
+// cannot rule out any rule.
 func (x *headIndex) lookUp(r *Request) (places []int, ok bool) {
 	name := r.Host
 	switch x.reads {

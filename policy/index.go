@@ -12,11 +12,12 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// The index goes by resource and action scope, and each request's candidates by principal scope. It is sound
-// because scopes cannot err: a policy whose scope does not match could neither apply nor fail. What has been
-// decided so is not evaluated again: the compiled policies carry no scope.
+// Policies are indexed by resource scope and action scope, and each request's candidates are then filtered by
+// principal scope. This is sound because scopes cannot cause errors: a policy whose scope does not match can
+// neither apply nor fail. The compiled policies have their scopes removed, so Cedar does not evaluate them
+// again.
 
-// actionNames are the actions that requests have; a slice's place is the action's number. Never written.
+// actionNames lists the Cedar actions that requests can have, indexed by action number. It is read-only.
 var actionNames = [...]string{"GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE", "other"}
 
 const (
@@ -24,7 +25,8 @@ const (
 	actionCount = 8
 )
 
-// actionNumber maps a request to its action; a method that the schema does not name is "other", a write.
+// actionNumber returns the action number of an HTTP method. Methods that are not in the schema map to
+// "other", which is a write action.
 func actionNumber(method string) int {
 	switch method {
 	case "GET":
@@ -45,7 +47,7 @@ func actionNumber(method string) int {
 	return actionOther
 }
 
-// rule is one compiled policy. It never changes, so several sets can have it.
+// rule is one compiled policy. It is immutable, so several sets can share it.
 type rule struct {
 	id      cedar.PolicyID
 	source  string // file:line
@@ -55,27 +57,29 @@ type rule struct {
 	who     who
 	tree    *ast.Policy   // as written
 	cedar   *cedar.Policy // without its scope and who.anyOf
-	second  *cedar.Policy // its second form, see respeller; nil if it does not read the path
+	second  *cedar.Policy // form for normalized paths (see respeller); nil if the path is not read
 	like    bool          // the second form compares with patterns or tags
-	// The reason of a permit that has no condition beyond who and signedIn; empty for other rules.
+	// allowed is the precomputed Decision.Reason of a permit that has no condition other than who and signedIn.
+	// It is empty for other rules.
 	allowed  string
-	signedIn bool // its only condition is that the caller is not anonymous
-	// Decides instead for a user whose groups are not known; nil: it does not apply to them.
+	signedIn bool // the only condition is that the caller is not anonymous
+	// blind replaces this rule for a user whose groups are unknown. If nil, the rule does not apply to that
+	// user.
 	blind *rule
-	short bool     // it is of the short form
-	text  string   // otherwise, the name of its CedarPolicy
-	asks  []string // identity providers whose groups it names: blind is for their users alone
+	short bool     // whether this is a short-form rule
+	text  string   // name of the CedarPolicy, unless short is set
+	asks  []string // identity providers whose groups the rule names; blind is only for their users
 
-	emails   *emailList      // of the short form; nil if it has none
-	groups   []string        // that it names
-	paths    map[string]bool // the same, see respeller
-	personal bool            // it looks at more of a user than their groups, and whether emails lists them
+	emails   *emailList      // the short-form email list, or nil
+	groups   []string        // groups that the rule names
+	paths    map[string]bool // paths that the rule names; see respeller
+	personal bool            // the rule depends on a user's identity beyond groups and the emails list
 
-	operations needs // those of needOperation that it names
+	operations needs // the needOperation attributes that the rule names
 
 	tools, accounts, hosts nameTests
 
-	breakdown func() *breakdown // it is made when a search first needs it
+	breakdown func() *breakdown // computed on first use by a search
 }
 
 func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map[string]types.Entity) *rule {
@@ -84,11 +88,13 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	inner.Principal, inner.Action, inner.Resource = ast.ScopeTypeAll{}, ast.ScopeTypeAll{}, ast.ScopeTypeAll{}
 	r := &rule{id: cedar.PolicyID(id), source: source, forbid: tree.Effect == ast.EffectForbid,
 		who: whoOf(tree.Principal), tree: tree, emails: emails}
+
 	if len(tree.Conditions) > 0 {
 		if r.who.anyOf = principalList(tree.Conditions[0]); r.who.anyOf != nil {
 			inner.Conditions = tree.Conditions[1:]
 		}
 	}
+
 	if r.needs = needsOf(&inner); r.needs&needOperation != 0 {
 		r.operations = operationsIn(inner.Conditions...)
 		r.tools, r.accounts = nameTestsOf(r, needTool), nameTestsOf(r, needAccount)
@@ -96,6 +102,7 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	if r.needs&needHost != 0 {
 		r.hosts = nameTestsOf(r, needHost)
 	}
+
 	for i, name := range actionNames {
 		r.actions[i] = actionMatches(tree.Action, actions[name])
 	}
@@ -103,12 +110,14 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	if !r.forbid && (len(inner.Conditions) == 0 || r.signedIn) {
 		r.allowed = allowedBy + id
 	}
+
 	r.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
 	second.rule(r, &inner)
 	r.blind = r.withoutGroups(inner, second)
 	if len(second.paths) > 0 {
 		r.paths = second.paths
 	}
+
 	groups := map[string]bool{}
 	groupsIn(tree, groups)
 	r.groups, r.asks = sortedKeys(groups), sortedKeys(nameGroups(groups))
@@ -117,16 +126,16 @@ func newRule(id, source string, tree *ast.Policy, emails *emailList, actions map
 	return r
 }
 
-// withoutGroups returns the rule for users whose groups are not known: what asks for a group counts as
-// fulfilled in a forbid, and as not fulfilled in a permit, so that either refuses. All other clauses decide
-// as usual.
+// withoutGroups returns the variant of the rule for users whose groups are unknown. It fails closed: a group
+// test is treated as true in a forbid and as false in a permit. All other clauses are evaluated as usual.
 func (r *rule) withoutGroups(inner ast.Policy, second *respeller) *rule {
 	if !r.forbid {
 		if slices.ContainsFunc(inner.Conditions, needsGroups) {
 			return nil
 		}
-		return r // its scope matches no group, for the user has none
+		return r // the user has no groups, so a group scope cannot match
 	}
+
 	out := *r
 	isGroup := func(id types.EntityUID) bool { return id.Type == typeGroup }
 	if isGroup(out.who.in) {
@@ -135,6 +144,7 @@ func (r *rule) withoutGroups(inner ast.Policy, second *respeller) *rule {
 	if slices.ContainsFunc(out.who.anyOf, isGroup) {
 		out.who.anyOf = nil
 	}
+
 	if slices.ContainsFunc(inner.Conditions, needsGroups) {
 		inner.Conditions = slices.DeleteFunc(slices.Clone(inner.Conditions), needsGroups)
 		out.cedar = cedar.NewPolicyFromAST((*publicast.Policy)(&inner))
@@ -143,14 +153,14 @@ func (r *rule) withoutGroups(inner ast.Policy, second *respeller) *rule {
 	return &out
 }
 
-// requiresOnlySignIn reports whether a clause is the one that `authenticated: true` stands for.
+// requiresOnlySignIn reports whether c is the clause that `authenticated: true` compiles to.
 func requiresOnlySignIn(c ast.ConditionType) bool {
 	signedIn := ast.Principal().Is(typeUser).Or(ast.Principal().Is(typeService))
 	return c.Condition == ast.ConditionWhen && reflect.DeepEqual(c.Body, signedIn.AsIsNode())
 }
 
-// needsGroups reports whether a clause asks for a group, and so says nothing about a user whose groups are
-// not known.
+// needsGroups reports whether a clause names a group, and therefore cannot be evaluated for a user whose
+// groups are unknown.
 func needsGroups(c ast.ConditionType) bool {
 	named := map[string]bool{}
 	groupsIn(&ast.Policy{Conditions: []ast.ConditionType{c}}, named)
@@ -170,15 +180,17 @@ func actionMatches(scope ast.IsActionScopeNode, action types.Entity) bool {
 	return true
 }
 
-// who is a principal scope: zero fields do not restrict.
+// who is a principal scope. Fields with the zero value match any principal.
 type who struct {
-	is    types.EntityType
-	eq    types.EntityUID
-	in    types.EntityUID
-	anyOf []types.EntityUID // from a first clause "when { principal in [literals] }", which cannot err either
+	is types.EntityType
+	eq types.EntityUID
+	in types.EntityUID
+	// anyOf comes from a leading "when { principal in [literals] }" clause, which like a scope cannot fail.
+	anyOf []types.EntityUID
 }
 
-// principalList returns the literals of such a clause: the short form's way to name several groups or users.
+// principalList returns the entities in a "when { principal in [literals] }" clause, or nil for any other
+// clause. The short form uses this clause to name several groups or users.
 func principalList(c ast.ConditionType) []types.EntityUID {
 	in, ok := c.Body.(ast.NodeTypeIn)
 	if !ok || c.Condition != ast.ConditionWhen {
@@ -189,6 +201,7 @@ func principalList(c ast.ConditionType) []types.EntityUID {
 	if !isVariable || left.Name != "principal" || !isSet {
 		return nil
 	}
+
 	var out []types.EntityUID
 	for _, element := range right.Elements {
 		value, ok := element.(ast.NodeValue)
@@ -218,7 +231,7 @@ func whoOf(scope ast.IsPrincipalScopeNode) who {
 	return who{}
 }
 
-// matches reports whether the scope holds for a principal in these groups; groups lie in no others.
+// matches reports whether the scope matches a principal that is in the given groups. Groups are never nested.
 func (w *who) matches(principal types.EntityUID, groups []types.EntityUID) bool {
 	return (w.is == "" || w.is == principal.Type) &&
 		(w.eq.Type == "" || w.eq == principal) &&
@@ -227,28 +240,28 @@ func (w *who) matches(principal types.EntityUID, groups []types.EntityUID) bool 
 			func(id types.EntityUID) bool { return id == principal || slices.Contains(groups, id) }))
 }
 
-// bucket holds the policies of one resource scope, by action, each list by id.
+// bucket holds the policies of one resource scope, grouped by action and sorted by ID.
 type bucket struct {
 	rules  []*rule
-	sealed bool // it is sorted and never changes again, so several sets can have it
+	sealed bool // sorted and immutable, so several sets can share it
 	lists  [actionCount][]*rule
-	groups map[string]bool // that they name
-	byWho  *whoIndex       // nil unless it is sealed, and has many rules
-	// One of them has a list of e-mail addresses.
+	groups map[string]bool // groups that the rules name
+	byWho  *whoIndex       // nil unless the bucket is sealed and has many rules
+	// hasEmails is set if any rule has a list of email addresses.
 	hasEmails bool
-	// One of them is not of the short form, and reads the account.
+	// cedarReadsAccounts is set if any rule that is written in Cedar reads the account.
 	cedarReadsAccounts bool
-	// One of them is held against the name of a personal account.
+	// readsRealNames is set if any rule is also evaluated against the real name of a personal account.
 	readsRealNames bool
-	// What the personal ones test.
+	// userTests holds the tests of the rules that have personal set.
 	userTests userTests
-	// Being in a group can be the reason for a refusal.
+	// refusesGroups is set if group membership can cause a denial.
 	refusesGroups bool
-	// What its permits name.
+	// operations holds the needOperation attributes that the permits name.
 	operations needs
 }
 
-// with returns a bucket that also has r: a new one if b is nil or sealed, otherwise b.
+// with adds r to b and returns b. If b is nil or sealed, it returns a new bucket instead.
 func (b *bucket) with(r *rule) *bucket {
 	out := b
 	if b == nil || b.sealed {
@@ -273,6 +286,7 @@ func (b *bucket) add(r *rule) {
 	for _, group := range r.groups {
 		b.groups[group] = true
 	}
+
 	if !r.forbid {
 		b.operations |= r.operations
 	}
@@ -298,22 +312,22 @@ func (b *bucket) seal() {
 	}
 }
 
-// route is a route with what its scope chain selects for each action: its own policies, its zones', and
-// everyone's. The lists are shared: one that holds for all routes is held once.
+// route holds the policies that apply to a route for each action: its own, its zones', and the global
+// policies. The lists are shared between routes, so a global list is stored only once.
 type route struct {
 	entity types.Entity
-	exact  bool // its application takes no two spellings of a path for the same
+	exact  bool // the application treats different spellings of a path as distinct
 	lists  [actionCount][][]*rule
-	groups []map[string]bool // that these policies name
+	groups []map[string]bool // groups that the policies name, per bucket
 	own    *ownRules
-	// Where these policies are from, and whether one of these buckets has an index.
+	// buckets holds the buckets that the policies come from. indexed is set if any of them has a whoIndex.
 	buckets []*bucket
 	indexed bool
-	// Being in a group can be the reason for a refusal.
+	// refusesGroups is set if group membership can cause a denial.
 	refusesGroups bool
 	operations    Operations
 	endpoints     endpoints
-	// Most routes are never asked for them, so they are found out then.
+	// demands and requirements are computed on first use, because most routes never need them.
 	demandsOnce  sync.Once
 	demands      Demands
 	requirements []Requirement
@@ -326,7 +340,7 @@ func (rt *route) take(b *bucket) {
 	for i := range b.lists {
 		switch {
 		case len(b.lists[i]) == 0:
-		case rt.lists[i] == nil: // most routes have one bucket, and need no memory for it
+		case rt.lists[i] == nil: // most routes have one bucket, so avoid allocating
 			rt.lists[i] = b.lists[i : i+1 : i+1]
 		default:
 			rt.lists[i] = append(rt.lists[i], b.lists[i])
@@ -339,8 +353,8 @@ func (rt *route) take(b *bucket) {
 	}
 }
 
-// scopeEntity is the entity that a resource scope names; the zero one if it holds for all routes ("is Route"
-// does: the validator lets no other type pass).
+// scopeEntity returns the entity that a resource scope names, or the zero value if the scope matches all
+// routes. "is Route" matches all routes, and the validator accepts no other type.
 func scopeEntity(scope ast.IsResourceScopeNode) types.EntityUID {
 	switch s := scope.(type) {
 	case ast.ScopeTypeEq:
@@ -353,13 +367,15 @@ func scopeEntity(scope ast.IsResourceScopeNode) types.EntityUID {
 	return types.EntityUID{}
 }
 
-// groupsIn adds the groups that a policy names. No others can matter: Cedar makes no entity from a string.
+// groupsIn adds the groups that a policy names to out. No other group can affect the policy, because Cedar
+// cannot construct an entity from a string.
 func groupsIn(p *ast.Policy, out map[string]bool) {
 	add := func(id types.EntityUID) {
 		if id.Type == typeGroup {
 			out[string(id.ID)] = true
 		}
 	}
+
 	switch s := p.Principal.(type) {
 	case ast.ScopeTypeEq:
 		add(s.Entity)
@@ -368,6 +384,7 @@ func groupsIn(p *ast.Policy, out map[string]bool) {
 	case ast.ScopeTypeIsIn:
 		add(s.Entity)
 	}
+
 	for _, c := range p.Conditions {
 		ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
 			if v, ok := n.(ast.NodeValue); ok {

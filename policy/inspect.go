@@ -10,15 +10,15 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// Policy is one compiled policy, for people: the console, explain, get.
+// Policy is a compiled policy in a form for display by the console, explain and get.
 type Policy struct {
 	ID     string `json:"id"`
-	Source string `json:"source,omitempty"` // file:line where it was written; empty file and line if that is not known
+	Source string `json:"source,omitempty"` // file:line of the definition, if known
 	Forbid bool   `json:"forbid"`
-	Cedar  string `json:"cedar"` // the text, also of the short form
+	Cedar  string `json:"cedar"` // Cedar text, generated for short-form rules
 }
 
-// Policy returns the policy with the id.
+// Policy returns the policy with the given ID.
 func (s *Set) Policy(id string) (Policy, bool) {
 	r, ok := s.byID[id]
 	if !ok {
@@ -27,8 +27,8 @@ func (s *Set) Policy(id string) (Policy, bool) {
 	return r.public(), true
 }
 
-// RoutePolicies lists the policies that are looked at for a route, its zones' and everyone's included, sorted
-// by id. They are nil for a route that is not known.
+// RoutePolicies lists the policies that are evaluated for a route, sorted by ID. This includes its zones'
+// policies and the global policies. It returns nil for an unknown route.
 func (s *Set) RoutePolicies(name string) []Policy {
 	rt, ok := s.routes[name]
 	if !ok {
@@ -41,7 +41,7 @@ func (s *Set) RoutePolicies(name string) []Policy {
 	return out
 }
 
-// rules returns the policies that are looked at for a route, sorted by id.
+// rules returns the policies that are evaluated for a route, sorted by ID.
 func (rt *route) rules() (out []*rule) {
 	seen := map[*rule]bool{}
 	for _, perAction := range rt.lists {
@@ -60,14 +60,14 @@ func (rt *route) rules() (out []*rule) {
 
 func (r *rule) public() Policy {
 	tree := r.tree
-	if r.emails != nil { // a set has no order
+	if r.emails != nil { // restore the written order, which the set loses
 		tree = withEmails(tree, stringSet(r.emails.written))
 	}
 	text := cedar.NewPolicyFromAST((*publicast.Policy)(tree)).MarshalCedar()
 	return Policy{ID: string(r.id), Source: r.source, Forbid: r.forbid, Cedar: string(text)}
 }
 
-// literals returns the texts and the names of entities in a clause.
+// literals returns the string literals and entity names in a clause.
 func literals(c ast.ConditionType) (out []string) {
 	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
 		if v, ok := n.(ast.NodeValue); ok {

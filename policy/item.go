@@ -7,63 +7,68 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
-// Item is one line of the short form: who (exactly one of the first seven keys in an allow, at most one in a
-// deny) and under which circumstances. Keys intersect; the values inside a key are alternatives.
+// Item is one short-form rule. It specifies who the rule applies to, and under which conditions. An allow
+// item must set exactly one of the first seven keys, and a deny item at most one. All keys must match, and
+// each key matches if any of its values does.
 type Item struct {
 	Groups []string `json:"groups,omitempty" yaml:"groups,filled"` // <idp>/<group>
 	Users  []string `json:"users,omitempty" yaml:"users,filled"`   // <idp>/<subject>
-	// Compared without ASCII case.
+	// Emails are compared ignoring ASCII case.
 	Emails []string `json:"emails,omitempty" yaml:"emails,filled"`
-	// The e-mail's whole domain.
+	// Domains are compared with the entire domain of the user's email address.
 	Domains  []string `json:"domains,omitempty" yaml:"domains,filled"`
-	Services []string `json:"services,omitempty" yaml:"services,filled"` // names
-	// Anyone who proved who they are.
+	Services []string `json:"services,omitempty" yaml:"services,filled"` // service names
+	// Authenticated matches any authenticated user or service.
 	Authenticated bool `json:"authenticated,omitempty" yaml:"authenticated,filled"`
-	Anyone        bool `json:"anyone,omitempty" yaml:"anyone,filled"` // no sign-in
+	Anyone        bool `json:"anyone,omitempty" yaml:"anyone,filled"` // no sign-in required
 
 	Methods []string `json:"methods,omitempty" yaml:"methods,filled,one"` // read, write, or verbs
-	// /x/ is /x and all below, =/x is exactly /x.
+	// Paths lists paths. /x/ matches /x and everything below it, and =/x matches exactly /x.
 	Paths []string `json:"paths,omitempty" yaml:"paths,filled"`
 	IPs   []string `json:"ips,omitempty" yaml:"ips,filled"` // addresses and prefixes
-	// The second factor is at most this old; allow only.
+	// MFA is the maximum age of the user's multi-factor authentication. It is valid only in allow items.
 	MFA   Duration `json:"mfa,omitempty" yaml:"mfa"`
 	Hours []string `json:"hours,omitempty" yaml:"hours,filled,one"` // names of schedules
-	Until Instant  `json:"until,omitzero" yaml:"until"`             // the item ends then
+	Until Instant  `json:"until,omitzero" yaml:"until"`             // when the item expires
 
-	// A final * matches a prefix. A request that has no tool, or no account, satisfies an allow with that key,
-	// and does not satisfy a deny. An allow with it never applies to a route that has none: see [Operations].
+	// Tools and Accounts list names, where a trailing * matches a prefix. A request without a tool or account
+	// satisfies an allow item with that key, and does not satisfy a deny item. An allow item with that key
+	// never applies to a route that has no tools or accounts. See [Operations].
 	Tools    []string `json:"tools,omitempty" yaml:"tools,filled,one"`
 	Accounts []string `json:"accounts,omitempty" yaml:"accounts,filled,one"`
-	// Of a route with FleetHosts: the first label of the host. A final * matches a prefix.
+	// Servers matches the first label of the host, on a route with FleetHosts. A trailing * matches a prefix.
 	Servers []string `json:"servers,omitempty" yaml:"servers,filled,one"`
 
-	// The provider has signed one of these classes of authentication; allow only.
+	// ACR requires that the identity provider asserted one of these authentication classes. It is valid only in
+	// allow items.
 	ACR []string `json:"acr,omitempty" yaml:"acr,filled,one"`
-	// The user has signed in on a device of one of these authorities; allow only.
+	// Devices requires that the user signed in on a device from one of these authorities. It is valid only in
+	// allow items.
 	Devices []string `json:"devices,omitempty" yaml:"devices,filled,one"`
 
-	Line int `json:"-" yaml:",line"` // in its file; 0: unknown. Not content: neither encoded nor hashed
+	// Line is the item's line in its file, or 0 if unknown. It is neither encoded nor hashed.
+	Line int `json:"-" yaml:",line"`
 }
 
-// Duration is a positive time span in whole milliseconds, which is as fine as Cedar's durations are: 90s,
-// 1h30m or 7d.
+// Duration is a positive duration, such as 90s, 1h30m or 7d. It must be a whole number of milliseconds, which
+// is the resolution of Cedar's durations.
 type Duration time.Duration
 
-// MarshalText writes it as Go does.
+// MarshalText formats d like time.Duration.String.
 func (d Duration) MarshalText() ([]byte, error) { return []byte(time.Duration(d).String()), nil }
 
-// UnmarshalText reads Go's durations, days and weeks.
+// UnmarshalText parses a Go duration, and also accepts days and weeks.
 func (d *Duration) UnmarshalText(b []byte) error {
 	v, err := parseDuration(string(b))
 	*d = Duration(v)
 	return err
 }
 
-// Instant is a time, written by RFC 3339. Seconds may be left out, the zone may not. A date is the start
-// of that day in UTC.
+// Instant is a time in RFC 3339 format. The seconds are optional, but the time zone is required. A date
+// without a time means the start of that day in UTC.
 type Instant struct{ time.Time }
 
-// UnmarshalText reads it from a file.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (i *Instant) UnmarshalText(b []byte) (err error) {
 	i.Time, err = parseInstant(string(b))
 	return err

@@ -14,14 +14,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// linter finds what the validator misses: names of things that the mesh does not have, and clauses that
-// cannot mean what they say. Users and their groups come from identity providers and cannot be known; that
-// they carry a provider can.
+// linter finds problems that the Cedar validator misses: references to things that do not exist in the mesh,
+// and clauses that cannot be what the author intended. Users and their groups come from identity providers,
+// so it can only check that their names include a provider.
 type linter struct {
-	names  map[types.EntityType][]string // what each closed type may be called, sorted
-	groups []string                      // of services
-	times  []string                      // schedules
-	words  []string                      // of the schema, for suggestions
+	names  map[types.EntityType][]string // sorted valid names for each type with a fixed set of entities
+	groups []string                      // groups that services are in
+	times  []string                      // schedule names
+	words  []string                      // identifiers in the schema, for suggestions
 }
 
 func (l *linter) policy(p *ast.Policy) error {
@@ -34,6 +34,7 @@ func (l *linter) policy(p *ast.Policy) error {
 			problems = append(problems, err)
 		}
 	}
+
 	for _, scope := range []ast.IsScopeNode{p.Principal, p.Action, p.Resource} {
 		switch s := scope.(type) {
 		case ast.ScopeTypeEq:
@@ -44,6 +45,7 @@ func (l *linter) policy(p *ast.Policy) error {
 			check(s.Entity)
 		}
 	}
+
 	for _, c := range p.Conditions {
 		constant, nodes := true, 0
 		ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
@@ -70,6 +72,7 @@ func (l *linter) policy(p *ast.Policy) error {
 			}
 			return nodes <= maxNodes
 		})
+
 		if nodes > maxNodes {
 			bad("a condition has more than %d terms: split its list across several rules", maxNodes)
 		}
@@ -109,15 +112,15 @@ func hasWildcard(p types.Pattern) bool {
 	return false
 }
 
-// schemaWord finds the words of the schema; backticked, those that the validator complains about; forAction,
-// where.
+// schemaWord matches an identifier in the schema. In a validator message, backticked matches the offending
+// identifier, and forAction matches the action that the message is about.
 var (
 	schemaWord = lazy.MustCompile(`[A-Za-z]+`)
 	backticked = lazy.MustCompile("`([^`]+)`")
 	forAction  = lazy.MustCompile(` for Action::"(\w+)"`)
 )
 
-// explain merges what the validator says once per action, sorts it, and adds suggestions.
+// explain merges validator messages that differ only in their action, sorts them, and adds suggestions.
 func (l *linter) explain(problems []error) []error {
 	actions := map[string][]string{}
 	for _, e := range problems {
@@ -128,6 +131,7 @@ func (l *linter) explain(problems []error) []error {
 		message := forAction.ReplaceAllString(e.Error(), "")
 		actions[message] = append(actions[message], action)
 	}
+
 	var out []error
 	for _, message := range sortedKeys(actions) {
 		text := message
@@ -139,7 +143,7 @@ func (l *linter) explain(problems []error) []error {
 	return out
 }
 
-// hint suggests a word of the schema for the first that the message names and the schema does not have.
+// hint suggests a correction for the first identifier in a validator message that is not in the schema.
 func (l *linter) hint(message string) string {
 	for _, m := range backticked.Compiled().FindAllStringSubmatch(message, -1) {
 		for _, word := range schemaWord.FindAllString(m[1], -1) {

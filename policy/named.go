@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// namedGroups are the groups of one identity provider that policies name. A session may leave out the
-// groups that stand for none of them: see [Set.Names].
+// namedGroups holds the groups of one identity provider that policies name. A session may omit groups that
+// match none of them. See [Set.Names].
 type namedGroups struct {
 	names  []string // sorted
 	digest string
@@ -21,7 +21,7 @@ type namedGroups struct {
 	restricting  []string // sorted; see Set.RestrictsGroup
 	strictDigest string
 
-	traits func() map[string]groupTraits // by name; most meshes never need them
+	traits func() map[string]groupTraits // by group name; computed lazily, because most meshes never need it
 }
 
 func nameGroups(groups map[string]bool) map[string]namedGroups {
@@ -67,7 +67,8 @@ func (s *Set) RestrictsGroup(group string) bool {
 	return found
 }
 
-// digestOf tells lists of names apart; no name holds a line end.
+// digestOf returns a short hash of a list of names. Names cannot contain newlines, so joining them is
+// unambiguous.
 func digestOf(names []string) string {
 	sum := sha256.Sum256([]byte(strings.Join(names, "\n")))
 	return base64.RawURLEncoding.EncodeToString(sum[:12])
@@ -83,8 +84,8 @@ func (s *Set) Service(name string) (identity.Identity, error) {
 	return who, nil
 }
 
-// Groups lists the groups of an identity provider, or of services, that policies name, sorted. The caller
-// must not change it.
+// Groups returns the sorted groups that policies name for an identity provider, or for services. The caller
+// must not modify the result.
 func (s *Set) Groups(provider string) []string {
 	if s == nil {
 		return nil
@@ -92,7 +93,7 @@ func (s *Set) Groups(provider string) []string {
 	return s.named[provider].names
 }
 
-// Matched returns those of the groups that policies name which can apply to the route.
+// Matched returns the subset of groups that the route's policies name.
 func (s *Set) Matched(route string, groups []string) []string {
 	rt := s.routes[route]
 	if rt == nil {
@@ -110,8 +111,8 @@ func (s *Set) Matched(route string, groups []string) []string {
 	return out
 }
 
-// GroupsDigest names what Groups returns: it changes when policies name another group of the provider, and is
-// never empty.
+// GroupsDigest returns a hash of the result of Groups. It changes whenever policies name a different set of
+// the provider's groups, and is never empty.
 func (s *Set) GroupsDigest(provider string) string {
 	if s == nil || s.named[provider].digest == "" {
 		return digestOf(nil)

@@ -13,34 +13,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// trial evaluates the policies of a route for one request, one by one, to find out why they do not apply.
+// trial evaluates a route's policies one by one for a request, to find out why they do not apply.
 type trial struct {
 	set       *Set
 	request   *Request
 	principal types.EntityUID
-	groups    []types.EntityUID // the caller's, as far as policies name them
+	groups    []types.EntityUID // the caller's groups that policies name
 	action    int
-	lacks     needs      // what no request to the route has
-	endpoints *endpoints // of the route, if they exclude the request
+	lacks     needs      // attributes that no request to the route has
+	endpoints *endpoints // the route's endpoints, if they exclude the request
 	skips     needs      // clauses that read one of these attributes are not evaluated
 	env       eval.Env
-	parts     *trial // the same with the parts of the caller's groups; nil if policies name none
-	named     *trial // the same with the real name of a personal account; nil if there is none
+	parts     *trial // variant with the caller's list-valued groups split; nil if not needed
+	named     *trial // variant with a personal account's real name; nil if not needed
 }
 
-// try prepares a trial of policies that read these attributes.
+// try prepares a trial for policies that read the attributes in n.
 func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	t := &trial{set: s, request: r, principal: principalOf(r), action: actionNumber(r.Method),
 		groups: s.index.appendOf(nil, &r.Principal), lacks: rt.operations.lacks()}
 	if rt.endpoints.exclude(r) {
 		t.endpoints = &rt.endpoints
 	}
+
 	if parts := s.index.parts(rt, r.Principal.Groups); len(parts) > 0 {
 		t.parts = s.try(withParts(r, parts), rt, n)
 	}
 	if named := byRealName(r); named != nil {
 		t.named = s.try(named, rt, n)
 	}
+
 	t.env = eval.Env{
 		Entities: &entities{set: s, request: r, needs: n, principal: t.principal, route: &rt.entity,
 			groups: t.groups},
@@ -50,7 +52,8 @@ func (s *Set) try(r *Request, rt *route, n needs) *trial {
 	return t
 }
 
-// tryCaller prepares a trial that is only good for [trial.canApply]. It is faster without a context.
+// tryCaller prepares a trial that can be used only for [trial.canApply]. It is faster than try, because it
+// builds no context.
 func (s *Set) tryCaller(r *Request, rt *route) *trial {
 	t := s.try(r, rt, readsCaller)
 	for _, each := range []*trial{t, t.parts} {
@@ -67,12 +70,12 @@ type miss struct {
 	endpoint          string            // describes the endpoints to which the policy is limited
 	ownAccount        bool              // the policy does not name the personal account
 	blind             bool              // the user's groups are not known
-	clause            ast.ConditionType // if neither principal nor action
-	err               error             // of the clause
+	clause            ast.ConditionType // the unmet clause, unless principal or action is set
+	err               error             // error from evaluating the clause
 }
 
-// misses returns all conditions of a policy that the request does not meet. A forbid applies if it does with
-// or without the parts of the user's groups, and a permit if it does in both cases.
+// misses returns all conditions of a policy that the request does not meet. A forbid applies if it matches
+// either with or without the user's list-valued groups split into parts. A permit must match both ways.
 func (t *trial) misses(r *rule) []miss {
 	if t.named != nil && r.readsRealName() && len(t.named.misses(r)) == 0 {
 		return nil
@@ -96,12 +99,14 @@ func (t *trial) unmet(r *rule, action int) []miss {
 	if !scope.matches(t.principal, t.groups) {
 		out = append(out, miss{principal: true, blind: blind})
 	}
+
 	if t.endpoints != nil && r.permitsTools() {
 		out = append(out, t.endpoints.miss(t.request))
 	}
 	if !r.actions[action] {
-		return append(out, miss{action: true}) // its clauses may read what this action does not have
+		return append(out, miss{action: true}) // the clauses may read attributes that this action lacks
 	}
+
 	if r.who.anyOf != nil {
 		clauses = clauses[1:]
 	}
@@ -121,6 +126,7 @@ func (t *trial) unmet(r *rule, action int) []miss {
 			out = append(out, miss{clause: c, err: err})
 		}
 	}
+
 	readsAccount := func(m miss) bool { return m.clause.Body != nil && clauseNeeds(m.clause)&needAccount != 0 }
 	if r.withholds(t.request.Operation) && !slices.ContainsFunc(out, readsAccount) {
 		out = append(out, ownAccountMiss())
@@ -128,9 +134,9 @@ func (t *trial) unmet(r *rule, action int) []miss {
 	return out
 }
 
-// distance estimates how hard it is to meet the missing conditions of a policy. To sign in again is easy; a
-// managed device may not be at hand; to join a group, somebody has to decide; and a policy for other paths,
-// methods or tools is hardly the one that was meant.
+// distance estimates how hard it is to meet a policy's missing conditions. Signing in again is easy, a
+// managed device may not be available, and joining a group needs approval. A policy for other paths, methods
+// or tools is probably not the intended policy at all.
 func (r *rule) distance(missing []miss) (sum int) {
 	for _, m := range missing {
 		n := needPath
@@ -142,6 +148,7 @@ func (r *rule) distance(missing []miss) (sum int) {
 		case !m.action && m.err == nil:
 			n = needsOf(&ast.Policy{Conditions: []ast.ConditionType{m.clause}})
 		}
+
 		switch {
 		case n&(needHTTP|needOperation) != 0:
 			sum += 10
@@ -163,15 +170,16 @@ func (r *rule) distance(missing []miss) (sum int) {
 // maxNearest limits how many policies are evaluated to explain a denial.
 const maxNearest = 32
 
-// Nearest explains the denial of a request that no policy allows. It returns the id of the policy that comes
+// Nearest explains the denial of a request that no policy allows. It returns the ID of the policy that comes
 // closest to allowing it, and what is missing, such as "in group okta/finance". Both are empty if the route
-// has no policy that allows a user anything or, for the request of a service, a service.
+// has no permit for the caller's type (user or service).
 func (s *Set) Nearest(r *Request) (id, missing string) {
 	defer func() {
-		if recover() != nil { // a defect of the policy engine; the request is denied anyway
+		if recover() != nil { // a bug in the policy engine; the request is denied anyway
 			id, missing = "", ""
 		}
 	}()
+
 	rt, why := s.admit(r)
 	if why != "" {
 		return "", ""
@@ -180,6 +188,7 @@ func (s *Set) Nearest(r *Request) (id, missing string) {
 	if len(permits) == 0 {
 		return "", ""
 	}
+
 	t := s.try(r, rt, n)
 	var best *rule
 	var lacks []miss
@@ -193,8 +202,8 @@ func (s *Set) Nearest(r *Request) (id, missing string) {
 	return string(best.id), strings.Join(best.texts(lacks), " and ")
 }
 
-// permits returns the first policies of a route that allow an action to users or services or, if there are
-// none, that allow them any action, and the attributes that they read.
+// permits returns up to maxNearest of a route's permits for the given action and principal type, and the
+// attributes that they read. If there are none, it falls back to the permits for any action.
 func (rt *route) permits(action int, principal types.EntityType) (out []*rule, n needs) {
 	add := func(action int) {
 		for _, list := range rt.lists[action] {
@@ -238,6 +247,7 @@ func (r *rule) texts(missing []miss) []string {
 		default:
 			text = clause(m.clause)
 		}
+
 		if m.blind {
 			text += unknownGroupsNote
 		}
@@ -246,7 +256,7 @@ func (r *rule) texts(missing []miss) []string {
 	return out
 }
 
-// ids returns all entities of which the principal must be, or be in, one.
+// ids returns the entities in the scope. A matching principal is one of them, or is a member of one.
 func (w *who) ids() []types.EntityUID {
 	ids := w.anyOf
 	for _, id := range []types.EntityUID{w.eq, w.in} {
@@ -257,8 +267,8 @@ func (w *who) ids() []types.EntityUID {
 	return ids
 }
 
-// isFor reports whether the scope names users or groups of them or, if the principal is a service, services
-// or groups of them.
+// isFor reports whether the scope can match the given principal type, by distinguishing services and their
+// groups from users and their groups.
 func (w *who) isFor(principal types.EntityType) bool {
 	ids := w.ids()
 	return len(ids) == 0 || slices.ContainsFunc(ids, func(id types.EntityUID) bool {
@@ -318,10 +328,12 @@ func shortText(c ast.ConditionType) string {
 	case needHost:
 		return "on server " + oneOf(serversIn(c))
 	}
+
 	values := literals(c)
 	if len(values) == 0 {
 		return clause(c)
 	}
+
 	switch {
 	case n&needDomain != 0:
 		return "with an e-mail address at " + oneOf(values)
@@ -347,7 +359,7 @@ func shortText(c ast.ConditionType) string {
 	return clause(c)
 }
 
-// maxNames limits the names in one text.
+// maxNames limits how many names one message lists.
 const maxNames = 5
 
 func oneOf(names []string) string {

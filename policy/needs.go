@@ -5,7 +5,7 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// needs is the set of attributes that a policy may read: only these are built for a request.
+// needs is a bit set of the attributes that a policy may read. Only these attributes are built for a request.
 type needs uint32
 
 const (
@@ -27,7 +27,7 @@ const (
 	needAccount
 	needACR
 	needDevices
-	needGroups // the caller's, by an "in" among the conditions
+	needGroups // the caller's groups, read by an "in" in a condition
 
 	needHTTP      = needMethod | needHost | needPath | needUnder
 	needSignIn    = needAMR | needAuthAge | needMFAAge | needACR | needDevices
@@ -39,9 +39,9 @@ const (
 	needAll       = needContext | needUser | needGroups
 )
 
-// attributeNeeds says what reading an attribute of this name may read, of whatever it is an attribute: a name
-// that occurs in several entities only builds more than needed. Names that are not listed belong to entities
-// that are always there.
+// attributeNeeds returns the needs of reading an attribute with this name, regardless of which entity or
+// record it belongs to. If several of them share a name, more is built than necessary, which is harmless.
+// Unlisted names belong to entities that are always present.
 func attributeNeeds(name types.String) needs {
 	switch name {
 	case "http":
@@ -90,8 +90,9 @@ func attributeNeeds(name types.String) needs {
 	return 0
 }
 
-// needsOf over-approximates what a policy reads. A record that is used as a whole (compared, chosen by an if,
-// asked for by has) needs all that is in it; context.session.ip alone needs only the ip.
+// needsOf over-approximates the attributes that a policy reads. A record that is used as a whole, such as in
+// a comparison, an if or a has, needs all of its attributes. By contrast, context.session.ip needs only the
+// IP address.
 func needsOf(p *ast.Policy) needs {
 	var n needs
 	var visit func(ast.IsNode) bool
@@ -116,8 +117,9 @@ func needsOf(p *ast.Policy) needs {
 		default:
 			return true
 		}
+
 		n |= attributeNeeds(attribute.Value)
-		// Walk down the chain: its inner records are needed for this attribute only.
+		// Skip the rest of the access chain, because its records are needed only for this attribute.
 		for {
 			inner, ok := attribute.Arg.(ast.NodeTypeAccess)
 			if !ok {
@@ -130,6 +132,7 @@ func needsOf(p *ast.Policy) needs {
 		}
 		return false
 	}
+
 	for _, c := range p.Conditions {
 		ast.Inspect(ast.NewNode(c.Body), visit)
 	}

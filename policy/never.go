@@ -16,7 +16,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// checkNames refuses a path, tool or account that a rule could not have in this form.
+// checkNames rejects a path, tool, account or server that would not be valid in a rule.
 func (n Never) checkNames() error {
 	path, _ := n.path()
 	switch {
@@ -35,14 +35,14 @@ func (n Never) checkNames() error {
 	return nil
 }
 
-// path reads Path as rules do.
+// path parses Path with the same syntax as rules.
 func (n Never) path() (path string, withBelow bool) {
 	path, exact := strings.CutPrefix(n.Path, "=")
 	return path, !exact && strings.HasSuffix(path, "/")
 }
 
-// rule returns a rule that matches the requests that fit the invariant. With ownAccount, the invariant's
-// account also stands for the caller's personal account.
+// rule returns a rule that matches the requests that the invariant describes. If ownAccount is true, the
+// invariant's account also matches the caller's personal account.
 func (n Never) rule(s *Set, ownAccount bool) *rule {
 	p := ast.Forbid()
 	request, session := ast.Context().Access("http"), ast.Context().Access("session")
@@ -93,7 +93,7 @@ func (n Never) rule(s *Set, ownAccount bool) *rule {
 	return r
 }
 
-// named is the condition that an attribute has a name, or begins with a prefix that ends in *.
+// named returns a condition that matches an attribute against name. A trailing * in name matches a prefix.
 func named(attribute ast.Node, name string) ast.Node {
 	if head, isPrefix := strings.CutSuffix(name, "*"); isPrefix {
 		return attribute.Like(types.NewPattern(head, types.Wildcard{}))
@@ -101,18 +101,18 @@ func named(attribute ast.Node, name string) ast.Node {
 	return attribute.Equal(ast.String(name))
 }
 
-// fits reports whether a text is a name, or begins with a prefix that ends in *.
+// fits reports whether text matches name. A trailing * in name matches a prefix.
 func fits(text, name string) bool {
 	head, isPrefix := strings.CutSuffix(name, "*")
 	return text == name || isPrefix && strings.HasPrefix(text, head)
 }
 
-// neverSuite runs the invariants of one file, and keeps what they share.
+// neverSuite runs the invariants of one test file, and holds their shared state.
 type neverSuite struct {
 	Tests
 	set      *Set
 	decide   TestDecider
-	requests []Request                   // of the file's tests
+	requests []Request                   // requests from the file's tests
 	start    time.Time                   // the time of the earliest request
 	callers  map[[2]string]*callerSearch // by route and Never.Account
 }
@@ -123,7 +123,7 @@ func (s *Set) newNeverSuite(t Tests, decide TestDecider) *neverSuite {
 	for _, test := range t.Tests {
 		r, err := s.testRequest(t, test.Request)
 		if err != nil {
-			continue // the test fails
+			continue // runTest reports the error
 		}
 
 		suite.requests = append(suite.requests, r)
@@ -134,15 +134,15 @@ func (s *Set) newNeverSuite(t Tests, decide TestDecider) *neverSuite {
 	return suite
 }
 
-// neverRun is one invariant while it is tried.
+// neverRun holds the state for checking one invariant.
 type neverRun struct {
 	*neverSuite
 	Never
-	rules  map[bool]*rule // by the argument ownAccount of Never.rule
-	routes []*site        // those that have what the invariant names: tools, accounts or servers
+	rules  map[bool]*rule // keyed by the ownAccount argument of Never.rule
+	routes []*site        // routes that support the invariant's tool, account or server
 
-	tried    bool   // a route can get a request that fits the invariant
-	obstacle string // why the last request that fits does not reach its route
+	tried    bool   // some route can receive a request that matches the invariant
+	obstacle string // why the last matching request does not reach its route
 	unproven string
 	failure  *TestResult
 }
@@ -192,8 +192,8 @@ func (suite *neverSuite) run(n Never) TestResult {
 	return TestResult{Line: n.Line, Pass: true, NotProven: run.unproven}
 }
 
-// searchRoute tries the invariant's caller at a route. If it names none, it tries the users of the file, and
-// then every kind of caller that the rules tell apart.
+// searchRoute searches for a counterexample on one route, using the invariant's caller. If the invariant
+// names no caller, it tries the file's users, and then every class of caller that the rules distinguish.
 func (n *neverRun) searchRoute(at *site) error {
 	base := n.set.firstRequest(at)
 	base.Now, base.KeyringAge = n.start, time.Duration(n.KeyringAge)
@@ -236,7 +236,8 @@ func (n *neverRun) searchRoute(at *site) error {
 	return nil
 }
 
-// searchCaller searches for an allowed request of one caller. An invented caller stands for a kind.
+// searchCaller searches for an allowed request from one caller. invented marks a synthetic caller that
+// represents a whole class.
 func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	ownName := at.ownName(&base.Principal)
 	q := question{base: base, sides: n.set.viewsOf(at, base, invented), everyHost: true, opening: true,
@@ -265,7 +266,7 @@ func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	check := func(r *Request) bool {
 		if r.Operation.Account == OwnAccount && at.OwnAccount != nil {
 			if ownName == "" && invented {
-				return true // another invented user has a personal account
+				return true // a different synthetic user covers personal accounts
 			}
 			r.Operation.Account = cmp.Or(ownName, OwnAccount)
 		}
@@ -277,7 +278,7 @@ func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	unproven := explore(q, check).notProven()
 	n.unproven = cmp.Or(n.unproven, unproven)
 
-	// The author's own requests may have a value that the samples lack.
+	// Also start from the file's test requests, which may have a value that the samples lack.
 	first := q.base
 	for _, r := range n.requests {
 		if unproven != "" && n.failure == nil && (n.Route != "" || r.Route == at.name()) {
@@ -287,7 +288,8 @@ func (n *neverRun) searchCaller(at *site, base Request, invented bool) {
 	}
 }
 
-// findAnyRequest notes whether the route can get a request that fits the invariant, whatever its rules say.
+// findAnyRequest sets n.tried if the route can receive any request that matches the invariant, regardless of
+// its rules.
 func (n *neverRun) findAnyRequest(q question) {
 	withoutRules := *q.sides[0]
 	withoutRules.rules = nil
@@ -300,7 +302,7 @@ func (n *neverRun) findAnyRequest(q question) {
 	n.obstacle = cmp.Or(w.obstacle, n.obstacle)
 }
 
-// withValuesOf returns base with those values of another request that are not fixed.
+// withValuesOf returns base with the values of other copied in, except for the fixed attributes.
 func withValuesOf(base Request, other *Request, fixed needs) Request {
 	base.Method, base.Now, base.KeyringAge = other.Method, other.Now, max(base.KeyringAge, other.KeyringAge)
 	if fixed&needPath == 0 {
@@ -321,9 +323,9 @@ func withValuesOf(base Request, other *Request, fixed needs) Request {
 	return base
 }
 
-// viewsOf returns the rules for each identity that the caller of a test may have at a route. A route that
-// does not accept their identity provider takes them as anonymous, and a user of the provider "test" is one
-// of the route's first provider.
+// viewsOf returns a Slice for each identity that a test's caller may have on a route. A route that does not
+// accept the caller's identity provider treats the caller as anonymous. A user of the provider "test" is
+// treated as a user of the route's first provider.
 func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
 	all := []Request{r}
 	if provider := r.Principal.Provider(); r.hasSignIn() && s.reach != nil &&
@@ -342,7 +344,7 @@ func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
 		if sl.set == nil {
 			continue
 		}
-		// A membership is void if the user may not request it.
+		// A temporary membership has no effect if the user is not allowed to request it.
 		sl.unsure = sl.unsure || !invented && len(r.Principal.Temporary) > 0
 		if invented {
 			sl.addCallerTests(at)
@@ -352,7 +354,8 @@ func (s *Set) viewsOf(at *site, r Request, invented bool) (views []*Slice) {
 	return views
 }
 
-// addCallerTests adds the Cedar rules whose conditions may hold for a caller who is like the slice's.
+// addCallerTests adds the Cedar rules whose conditions may be true for a caller in the same class as the
+// slice's caller.
 func (sl *Slice) addCallerTests(at *site) {
 	r := &sl.request
 	groups := sl.set.index.appendOf(nil, &r.Principal)
@@ -364,7 +367,7 @@ func (sl *Slice) addCallerTests(at *site) {
 	sl.rules = uniqueRules(sl.rules)
 }
 
-// reason says why no request was tried.
+// reason explains why no request was tested.
 func (n *neverRun) reason() string {
 	var accounts []string
 	for _, at := range n.routes {
@@ -396,7 +399,7 @@ func (n *neverRun) lacksAccount() bool {
 
 func (n *neverRun) hasServer(at *site) bool { return len(at.fittingServers(n.Server)) > 0 }
 
-// describe writes a counterexample.
+// describe formats a counterexample.
 func (n *neverRun) describe(at *site, r, base *Request, d Decision) string {
 	text := fmt.Sprintf("allowed for %s at route %s (%s): %s", describeCaller(&r.Principal), r.Route,
 		requestLine(r), strings.Join(append([]string{d.Reason}, at.circumstances(r, base)...), "; "))
@@ -413,7 +416,7 @@ func requestLine(r *Request) string {
 	return r.Method + " " + r.Path
 }
 
-// circumstances describes a request's operation and server, and what else differs from a base request.
+// circumstances describes a request's operation and server, and any other way in which it differs from base.
 func (at *site) circumstances(r, base *Request) (out []string) {
 	say := func(differs bool, format string, value string) {
 		if differs {

@@ -11,8 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-// spellingWarning returns a warning if an invariant that has passed fails in the spelling that its author
-// probably meant. It needs a real counterexample, so an invariant that holds either way gets no warning.
+// spellingWarning returns a warning if a passing invariant would fail with the spelling that its author
+// probably intended. It requires a real counterexample, so an invariant that holds either way gets no
+// warning.
 func (suite *neverSuite) spellingWarning(n Never) string {
 	var changes []string
 	meant := n
@@ -54,8 +55,8 @@ func (suite *neverSuite) spellingWarning(n Never) string {
 	return text
 }
 
-// networkWarning returns a warning if the address of an invariant that has passed looks like a network, as
-// 10.1.0.0 does, and the invariant fails for a part of that network that a rule lists.
+// networkWarning returns a warning if a passing invariant has an address that looks like a network, such as
+// 10.1.0.0, and would fail for a part of that network that a rule lists.
 func (suite *neverSuite) networkWarning(n Never) string {
 	network := netip.PrefixFrom(n.IP, 8*len(bytes.TrimRight(n.IP.AsSlice(), "\x00")))
 	if !network.IsValid() || network.IsSingleIP() {
@@ -111,7 +112,7 @@ func (suite *neverSuite) valuesInRules(route string, reads needs) (values []stri
 	return sorted(values)
 }
 
-// likelyPath corrects each segment of a path by the known paths, and adds a missing final slash.
+// likelyPath corrects each segment of a path using the known paths, and adds a missing trailing slash.
 func likelyPath(written string, known []string) string {
 	path, exact := strings.CutPrefix(written, "=")
 
@@ -142,7 +143,7 @@ func likelyPath(written string, known []string) string {
 	return strings.TrimSuffix(likely, "/") + "/"
 }
 
-// likelyName corrects a tool, an account or a server by the known names, or adds a missing *.
+// likelyName corrects a tool, account or server name using the known names, or adds a missing *.
 func likelyName(written string, known []string) string {
 	if slices.ContainsFunc(known, func(name string) bool { return fits(name, written) }) {
 		return written
@@ -153,7 +154,7 @@ func likelyName(written string, known []string) string {
 		name = parts[2] // clients add the prefix mcp__SERVER__
 	}
 
-	var prefixes []string // delete_* for delete_ticket
+	var prefixes []string // such as delete_* for delete_ticket
 	for _, other := range known {
 		head, isPrefix := strings.CutSuffix(other, "*")
 		if isPrefix && len(name) > len(head) && head != "" && strings.EqualFold(name[:len(head)], head) {

@@ -5,16 +5,17 @@ import (
 	"strings"
 )
 
-// Opening is a policy that names a group, in words for somebody who decides on a membership.
+// Opening is a human-readable description of a policy that names a group. It is shown to the person who
+// approves a membership.
 type Opening struct {
 	Forbid bool // the group changes what the policy forbids
-	// The names that a rule of the short form lists; a final * matches a prefix. Nil: it lists none.
+	// Accounts and Tools are the names that a short-form rule lists, or nil. A trailing * matches a prefix.
 	Accounts, Tools []string
-	When            []string // its other conditions, as in a Term
+	When            []string // the policy's other conditions, as in Term
 }
 
-// Openings describes the policies of a route that name a group, sorted by id. Unlike a Term, it leaves out
-// no account, tool or path of a long list.
+// Openings describes the policies of a route that name a group, sorted by ID. Unlike [Set.Terms], it never
+// abbreviates long lists of accounts, tools or paths.
 func (s *Set) Openings(route, group string) (out []Opening) {
 	rt := s.routes[route]
 	if rt == nil {

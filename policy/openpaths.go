@@ -12,12 +12,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// OpenPaths finds the permits of a route that give fewer people a path that a wider permit already opens, as
-// in [{authenticated: true}, {groups: [admins], paths: [/admin/]}]. It leaves out the permits that
-// [Set.VoidConditions] reports, and never says "not proven".
+// OpenPaths finds the permits of a route that try to restrict a path to fewer people, although a wider permit
+// already allows it, as in [{authenticated: true}, {groups: [admins], paths: [/admin/]}]. It omits the
+// permits that [Set.VoidConditions] reports, and never reports "not proven".
 //
-// A finding is marked Once unless its permit requires MFA. Such a finding is left out if before, which may be
-// nil, has it for the same two permits. known are users who have signed in, and show how groups overlap.
+// A finding is marked Once unless its permit requires MFA. A Once finding is omitted if before, which may be
+// nil, has the same finding for the same two permits. known lists users who have signed in, and is used to
+// estimate how groups overlap.
 func (s *Set) OpenPaths(route string, before *Set, known []identity.Identity) (out []Slip) {
 	defer func() { // a stored rule must not crash the leader
 		if p := recover(); p != nil {
@@ -75,7 +76,7 @@ type openPathCheck struct {
 	users map[*Slice]int // the number of known users of each kind; see knownUsers
 }
 
-// run returns the first finding for a permit that is wanted, or nil.
+// run returns the first finding for permit that wanted accepts, or nil.
 func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bool) *Slip {
 	if permit.needs&(needPath|needUnder|needSignIn) == 0 || c.steps >= maxVoidSteps ||
 		scopeEntity(permit.tree.Resource).Type != typeRoute {
@@ -130,8 +131,8 @@ func (r *rule) protectsReads() bool {
 	return !r.onlyWrites() && (r.needs&needSignIn != 0 || r.hasAdminPath())
 }
 
-// mayIncludeMembers reports whether only the identity provider knows if another permit applies to the
-// members, as with two groups, or a group and a domain.
+// mayIncludeMembers reports whether another permit might apply to the members, in a way that only the
+// identity provider can know. Examples are two groups, or a group and a domain.
 func (v *reservation) mayIncludeMembers(other *rule) bool {
 	if v.rule.isBroad() || slices.ContainsFunc(v.rule.who.ids(), isService) {
 		return false
@@ -145,8 +146,8 @@ func (v *reservation) mayIncludeMembers(other *rule) bool {
 		func(sl *Slice) bool { return slices.Contains(other.asks, sl.request.Principal.Provider()) })
 }
 
-// seemsWider guesses whether the permit is for some of the callers of another permit, like administrators
-// among the staff, and not for additional callers, like contractors who may read /docs/.
+// seemsWider guesses whether the checked permit is for a subset of other's callers, such as administrators
+// among the staff, rather than for additional callers, such as contractors who may read /docs/.
 func (c *openPathCheck) seemsWider(other *rule) bool {
 	if c.rule.hasAdminPath() {
 		return true
@@ -191,8 +192,8 @@ func (c *openPathCheck) knownUsers() map[*Slice]int {
 	return c.users
 }
 
-// openedBy returns a request that the forbid would deny to a caller of another permit, or nil. The caller
-// must already have all that the checked permit grants on one of its paths, for these methods.
+// openedBy returns a request that other allows and forbid would deny, or nil. The request's caller must
+// already have, for the given methods, all the access that the checked permit grants on one of its paths.
 func (v *reservation) openedBy(other, forbid *rule, methods ast.IsActionScopeNode) *Request {
 	conditions, _ := split(v.rule.tree.Conditions, readsCaller)
 	conditions = v.withOperation(conditions)

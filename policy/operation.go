@@ -15,17 +15,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Operations says which fields of an [Operation] the protocol of a route has.
+// Operations specifies which fields of an [Operation] a route's protocol supports.
 //
-// A permit that reads another field is no policy of that route. It has to allow requests without the field,
-// such as a list of tools, and on that route these would be all requests.
+// A permit that reads an unsupported field does not apply to the route. Such a permit has to allow requests
+// without the field, such as listing tools, and on that route it would therefore allow every request.
 type Operations struct {
 	Tools    bool `json:"tools,omitempty"`
 	Accounts bool `json:"accounts,omitempty"`
-	Servers  bool `json:"servers,omitempty"` // the host of a request names one of many
+	Servers  bool `json:"servers,omitempty"` // the request's host selects one of many servers
 }
 
-// Of returns what a proxy would read of an operation on such a route.
+// Of returns op with the unsupported fields cleared, as a proxy would see it on such a route.
 func (o Operations) Of(op Operation) Operation {
 	if !o.Tools {
 		op.Tool = ""
@@ -36,7 +36,8 @@ func (o Operations) Of(op Operation) Operation {
 	return op
 }
 
-// Check returns an error of kind Invalid if the route, which has this name, cannot have the operation.
+// Check returns an error of kind Invalid if op uses an unsupported field. route is the route's name, for the
+// error message.
 func (o Operations) Check(route string, op Operation) error {
 	switch has := o.Of(op); {
 	case has.Tool != op.Tool:
@@ -47,12 +48,12 @@ func (o Operations) Check(route string, op Operation) error {
 	return nil
 }
 
-// WithAccountOf returns the operation with the account that a URL names, as in ssh://root@HOST or
-// postgres://HOST/db?user=reader. The error is Invalid if it has another account already.
+// WithAccountOf returns the operation with its account taken from a URL, as in ssh://root@HOST or
+// postgres://HOST/db?user=reader. It returns Invalid if op already has a different account.
 func (op Operation) WithAccountOf(u *url.URL) (Operation, error) {
 	account := u.User.Username()
 	if strings.HasPrefix(u.Scheme, "postgres") {
-		account = cmp.Or(u.Query().Get("user"), account) // as libpq reads it
+		account = cmp.Or(u.Query().Get("user"), account) // same precedence as libpq
 	}
 	if account != "" && op.Account != "" && account != op.Account {
 		return op, fault.New(fault.Invalid, "two accounts are given, %.60q and %.60q: specify only one", account,
@@ -62,7 +63,7 @@ func (op Operation) WithAccountOf(u *url.URL) (Operation, error) {
 	return op, nil
 }
 
-// lacks are the attributes that no request to such a route has.
+// lacks returns the attributes that requests to such a route never have.
 func (o Operations) lacks() (n needs) {
 	if !o.Tools {
 		n |= needTool
@@ -73,15 +74,15 @@ func (o Operations) lacks() (n needs) {
 	return n
 }
 
-// operationNames are the attributes of the context that hold an Operation. Never written.
+// operationNames lists the context attributes that hold an Operation. It is read-only.
 var operationNames = [...]types.String{"tool", "account"}
 
-// operationsIn returns those of these attributes that the clauses name. needsOf would also count them for a
-// policy that uses the context as a whole.
+// operationsIn returns the operation attributes that the clauses name explicitly. Unlike needsOf, it ignores
+// uses of the context as a whole.
 func operationsIn(clauses ...ast.ConditionType) (n needs) {
 	for _, c := range clauses {
 		ast.Inspect(ast.NewNode(c.Body), func(node ast.IsNode) bool {
-			// The validator lets no policy read them without asking for them.
+			// Looking for "has" is enough, because the validator requires it before an optional attribute is read.
 			if has, ok := node.(ast.NodeTypeHas); ok && slices.Contains(operationNames[:], has.Value) {
 				n |= attributeNeeds(has.Value) & clauseNeeds(ast.ConditionType{Body: has.Arg})
 			}
@@ -91,12 +92,13 @@ func operationsIn(clauses ...ast.ConditionType) (n needs) {
 	return n
 }
 
-// operation compiles the tools or accounts of an item. A request without one is not refused for that: it
-// satisfies an allow, and does not satisfy a deny.
+// operation compiles an item's tools or accounts. A request without a tool or account is not denied for that
+// reason: it satisfies an allow item, and does not satisfy a deny item.
 func (c *shortForm) operation(attribute types.String, values []string) {
 	if len(values) == 0 {
 		return
 	}
+
 	got, field := ast.Context().Access(attribute), string(attribute)+"s"
 	var exact []string
 	var clauses []ast.Node
@@ -116,6 +118,7 @@ func (c *shortForm) operation(attribute types.String, values []string) {
 			exact = append(exact, name)
 		}
 	}
+
 	if len(exact) > 0 {
 		clauses = slices.Insert(clauses, 0, stringSet(exact).Contains(got))
 	}
@@ -124,27 +127,29 @@ func (c *shortForm) operation(attribute types.String, values []string) {
 	}
 }
 
-// nameSigns may be in a tool or account of the short form. Others are mostly pasted with the name, such as
-// quotes and commas, and a deny with them would keep nobody out.
+// nameSigns lists the punctuation allowed in a short-form tool or account name. Other characters, such as
+// quotes and commas, are usually pasted by accident, and would make a deny rule match nothing.
 const nameSigns = `_-./:@$+\`
 
 func notInName(r rune) bool {
-	const fullWidth, fullWidthEnd = 0xFF00, 0xFF5E // forms of ASCII
+	const fullWidth, fullWidthEnd = 0xFF00, 0xFF5E // full-width forms of ASCII
 	return r >= fullWidth && r <= fullWidthEnd ||
 		!unicode.In(r, unicode.Letter, unicode.Digit) && !strings.ContainsRune(nameSigns, r)
 }
 
-// patterns returns the patterns of a clause, with a text in the place of each wildcard.
+// patterns returns the like patterns in a clause, with each wildcard replaced by the given string.
 func patterns(c ast.ConditionType, wildcard string) (out []string) {
 	ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
 		like, ok := n.(ast.NodeTypeLike)
 		if !ok {
 			return true
 		}
-		var parts []json.RawMessage // the parts of a pattern can be read as JSON alone
+
+		var parts []json.RawMessage // a pattern's parts are accessible only through JSON
 		if data, err := like.Value.MarshalJSON(); err != nil || json.Unmarshal(data, &parts) != nil {
 			return true
 		}
+
 		var text strings.Builder
 		for _, part := range parts {
 			var is struct{ Literal string }
@@ -159,10 +164,10 @@ func patterns(c ast.ConditionType, wildcard string) (out []string) {
 	return out
 }
 
-// otherName stands in cases for a tool or account that no policy names.
+// otherName is the placeholder in generated requests for a tool or account that no policy names.
 const otherName = "(other)"
 
-// without returns a sealed bucket without the permits that read one of these attributes.
+// without returns a sealed copy of b that omits the permits that read an attribute in lacks.
 func (b *bucket) without(lacks needs) *bucket {
 	out := &bucket{groups: map[string]bool{}}
 	for _, r := range b.rules {
@@ -174,8 +179,8 @@ func (b *bucket) without(lacks needs) *bucket {
 	return out
 }
 
-// CedarForTools returns the names of the Cedar texts with a permit that reads the tool at a route, sorted.
-// s may be nil.
+// CedarForTools returns the sorted names of the Cedar texts that contain a permit that reads the tool on a
+// route. s may be nil.
 func (s *Set) CedarForTools(route string) (texts []string) {
 	if s == nil || s.routes[route] == nil {
 		return nil
@@ -191,29 +196,32 @@ func (s *Set) CedarForTools(route string) (texts []string) {
 	return slices.Compact(texts)
 }
 
-// Misfit is a policy of a Cedar text that reads an attribute which none of its routes has.
+// Misfit is a Cedar policy that reads an attribute that none of its routes supports.
 type Misfit struct {
 	Text      string // the name of the CedarPolicy
 	ID        string
 	Attribute string // tool or account
-	Route     string // if the policy is for this route alone
+	Route     string // set if the policy is scoped to a single route
 }
 
-// Misfits lists them, sorted by id. s may be nil.
+// Misfits returns all misfits in the set, sorted by ID. s may be nil.
 func (s *Set) Misfits() (out []Misfit) {
 	if s == nil {
 		return nil
 	}
+
 	for _, r := range s.byID {
 		if r.short || r.operations == 0 {
 			continue
 		}
+
 		scope, lacks := scopeEntity(r.tree.Resource), r.operations
 		for _, rt := range s.routes {
 			if scope.Type == "" || scope == rt.entity.UID || rt.entity.Parents.Contains(scope) {
 				lacks &= rt.operations.lacks()
 			}
 		}
+
 		for _, attribute := range operationNames {
 			if lacks&attributeNeeds(attribute) == 0 {
 				continue
@@ -225,6 +233,7 @@ func (s *Set) Misfits() (out []Misfit) {
 			out = append(out, m)
 		}
 	}
+
 	slices.SortStableFunc(out, func(a, b Misfit) int { return cmp.Compare(a.ID, b.ID) })
 	return out
 }

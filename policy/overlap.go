@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// minOverlapIndex is the number of rules from which an index is cheaper than comparing all pairs.
+// minOverlapIndex is the number of rules at which an index becomes cheaper than comparing all pairs.
 const minOverlapIndex = 32
 
 // overlapKey identifies the index of a slice's rules for one property, such as the path.
@@ -41,7 +41,7 @@ func newOverlapIndex(rules []*rule, reads needs) *overlapIndex {
 	return x
 }
 
-// listsValuesOf reports whether a condition has heads for the property with these attributes.
+// listsValuesOf reports whether a condition has prefixes (heads) for the property that reads identifies.
 func (c *condition) listsValuesOf(reads needs) bool {
 	return c.heads != nil && (c.reads == reads || propertiesIn(c.reads|reads) <= 1)
 }

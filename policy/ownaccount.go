@@ -9,10 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// OwnAccount is what rules call the personal account of a user. No route can list an account of this name.
+// OwnAccount is the name by which rules refer to a user's personal account. No route can list an account with
+// this name.
 //
-// Only a permit that names it grants it, so that a rule for all accounts, or for a prefix, means what it did
-// before the route had personal accounts. A forbid that does not name it also holds for the real name.
+// Only a permit that names OwnAccount explicitly grants it, so that enabling personal accounts does not widen
+// a rule for all accounts or for a prefix. A forbid that does not name it also applies to the account's real
+// name.
 const OwnAccount = "(own)"
 
 // namesOwnAccount reports whether the rule compares the account with OwnAccount.
@@ -22,24 +24,26 @@ func (r *rule) namesOwnAccount() bool {
 	})
 }
 
-// withholds reports whether the rule is a permit that does not count for an operation, whatever it says.
+// withholds reports whether r is a permit that must be ignored for op, because op uses the personal account
+// and r does not name it.
 func (r *rule) withholds(op Operation) bool {
 	return op.Account == OwnAccount && !r.forbid && !r.namesOwnAccount()
 }
 
-// ownAccountMiss is what a permit lacks that withholds the account.
+// ownAccountMiss returns the unmet condition of a permit that does not name the personal account.
 func ownAccountMiss() miss {
 	other := ast.Context().Access("account").NotEqual(ast.String(OwnAccount))
 	return miss{ownAccount: true,
 		clause: ast.ConditionType{Condition: ast.ConditionWhen, Body: other.AsIsNode()}}
 }
 
-// readsRealName reports whether the rule is a forbid that is also held against Operation.OwnName.
+// readsRealName reports whether r is a forbid that is also evaluated against Operation.OwnName.
 func (r *rule) readsRealName() bool {
 	return r.forbid && r.needs&needAccount != 0 && !r.namesOwnAccount()
 }
 
-// byRealName returns a request for a personal account as one for the account of that name; nil for others.
+// byRealName returns a copy of r in which the personal account is replaced with its real name. It returns nil
+// if r is not for a personal account.
 func byRealName(r *Request) *Request {
 	if r.Operation.Account != OwnAccount || r.Operation.OwnName == "" {
 		return nil
@@ -49,7 +53,8 @@ func byRealName(r *Request) *Request {
 	return &named
 }
 
-// refusesRealName holds some of the candidates against the real name of a personal account.
+// refusesRealName evaluates the candidate forbids against the real name of a personal account, and reports
+// whether one of them denies the request.
 func (s *Set) refusesRealName(r *Request, request cedar.Request, n needs, tmp *scratch) (Decision, bool) {
 	named := byRealName(r)
 	if named == nil {
@@ -61,14 +66,14 @@ func (s *Set) refusesRealName(r *Request, request cedar.Request, n needs, tmp *s
 	return d, len(d.Policies) > 0
 }
 
-// isNobodysOwn reports whether a search must not try a name as a personal account. One that is near to a
-// listed account is more likely a slip, so it gets a warning.
+// cannotBeOwn reports whether a search must not try name as a personal account. A name that is similar to a
+// listed account is more likely a typo, and should get a warning.
 func (x *search) isNobodysOwn(name string) bool {
 	near := func(listed string) bool { return names.Near(name, listed) }
 	return !x.at.CanBeOwn(name) || !x.loose && slices.ContainsFunc(x.at.Accounts, near)
 }
 
-// ReadsRealNames reports whether the answers of a route can depend on the name of a personal account.
+// ReadsRealNames reports whether a route's decisions can depend on the real name of a personal account.
 func (s *Set) ReadsRealNames(route string) bool {
 	rt := s.routes[route]
 	return rt != nil && slices.ContainsFunc(rt.buckets, func(b *bucket) bool { return b.readsRealNames })

@@ -27,7 +27,7 @@ const (
 	groupHashSize    = 10 // characters of base64url, or 60 bits
 )
 
-// groupTraits is what a named group is compared with GroupsAmong by.
+// groupTraits holds the values needed to compare a named group with Identity.GroupsAmong.
 type groupTraits struct {
 	hash     string
 	misnamed []string // the values of FORMAT that the name does not fit
@@ -67,7 +67,8 @@ func (s *Set) GroupsAmong(provider string, filtered, tenant, objectID bool) stri
 		return among
 	}
 
-	// Restricting groups come first, because an unknown group in an allow rule interrupts nobody.
+	// Put restricting groups first, because an unknown group in an allow rule does not interrupt anyone's
+	// access.
 	var checked []string
 	for _, restricting := range []bool{true, false} {
 		for _, group := range s.Groups(provider) {
@@ -143,7 +144,7 @@ func (s *Set) HasStaleGroup(who *identity.Identity, groups []string) bool {
 	return slices.ContainsFunc(groups, func(group string) bool { return s.statusOf(who, group) == groupStale })
 }
 
-// HasStaleGroupAt is [Set.HasStaleGroup] for all groups that the policies of a route name.
+// HasStaleGroupAt is like [Set.HasStaleGroup], for all groups that a route's policies name.
 func (s *Set) HasStaleGroupAt(who *identity.Identity, route string) bool {
 	rt := s.routes[route]
 	if rt == nil {

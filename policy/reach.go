@@ -10,46 +10,50 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Reach says which requests a route can get. No decision reads it: it is for the searches of
-// [Set.Slips], [Set.VoidConditions], [Compare], [Set.Access] and the invariants of tests.
+// Reach describes which requests a route can receive. Decisions do not use it. It guides the searches of
+// [Set.Slips], [Set.VoidConditions], [Compare], [Set.Access] and test invariants.
 type Reach struct {
-	Hosts        []string // each may begin with *.
-	Path         string   // where the route begins; it ends with a slash only if it is /
-	UpstreamPath string   // the same for its application
+	Hosts        []string // each may start with "*."
+	Path         string   // the route's path prefix; no trailing slash unless it is "/"
+	UpstreamPath string   // the corresponding prefix on the upstream
 	Providers    []string // the identity providers whose users can sign in
-	Accounts     []string // all that users can log in to, with OwnAccount if the route has it
+	Accounts     []string // accounts that users can log in to, including OwnAccount if enabled
 
-	// OwnAccount returns the personal account of a user, or nothing. It may be nil.
+	// OwnAccount returns a user's personal account, or "". It may be nil.
 	OwnAccount func(*identity.Identity) string
 	// CanBeOwn reports whether some user can have a name as their personal account. It may be nil.
 	CanBeOwn func(name string) bool
-	// Users returns the users who are like an invented one, and have what the route needs: a group that may
-	// request their temporary groups and, in further copies, each of these personal accounts. It may be nil.
+	// Users returns variants of a synthetic user that have what the route needs: a group that may request the
+	// user's temporary groups and, in additional variants, each of the personal accounts in ownNames. It may be
+	// nil.
 	Users func(who identity.Identity, ownNames []string) []identity.Identity
-	// RegionOf returns the region of the server that a host of a fleet names. It may be nil.
+	// RegionOf returns the region of the fleet server that host identifies. It may be nil.
 	RegionOf func(host string) string
-	// AlsoDecides names another route that must allow a request, too, or returns "". It may be nil.
+	// AlsoDecides returns the name of another route that must also allow a request, or "". It may be nil.
 	AlsoDecides func(host, path string) string
-	// Address says why the route does not get a host and a canonical path.
+	// Address returns the reason, if any, why the route does not receive requests for a host and canonical
+	// path.
 	Address func(host, path string) Obstacle
-	// Method says why policies never see a method at such a path.
+	// Method returns the reason, if any, why requests with this method and path never reach the policies.
 	Method func(method, path string) Obstacle
-	// Kind is equal for routes whose two functions answer alike, each for its own hosts.
+	// Kind is equal for routes whose Address and Method functions behave the same, each for its own hosts.
 	Kind string
 }
 
-// Obstacle is why a request does not come to a route. The zero value says that it does.
+// Obstacle is the reason why a request does not reach a route. The zero value means that it does.
 type Obstacle struct {
 	Why string
-	// Nor can the route's policies see it in another spelling, or before it is refused.
+	// Certain is set if the route's policies never see the request, not even in another spelling or before it
+	// is refused.
 	Certain bool
 }
 
-// site is a route with the requests that it can get.
+// site is a route together with its Reach.
 type site struct {
 	*route
 	Reach
-	// Nothing is known of its identity providers, or it allows nobody yet. So anybody may ask.
+	// anyProvider is set if users of any identity provider must be considered, because the route's providers
+	// are unknown or the route has no permits yet.
 	anyProvider bool
 
 	lists atomic.Pointer[nameLists] // see listsBeside
@@ -66,7 +70,8 @@ func (s *Set) siteOf(name string) *site {
 	return at
 }
 
-// cachedSite is siteOf, with sorted accounts. Do not change the result.
+// cachedSite is like siteOf, but caches the result and sorts its accounts. The caller must not modify the
+// result.
 func (s *Set) cachedSite(name string) *site {
 	if at, ok := s.sites.Load(name); ok {
 		return at.(*site)
@@ -95,14 +100,14 @@ func (at *site) alsoDecides(host, path string) string {
 	return at.AlsoDecides(host, path)
 }
 
-// firstRequest is an anonymous request for the first page of a route, with the defaults of tests.
+// firstRequest returns an anonymous request for a route's root path, with the same defaults as policy tests.
 func (s *Set) firstRequest(at *site) Request {
 	return Request{Anonymous: true, Route: at.name(), Method: http.MethodGet, Path: at.Path,
 		Host: strings.Replace(at.Hosts[0], "*", anyServer, 1), SourceIP: defaultAddress(), Now: defaultTime(),
 		Region: s.firstRegion()}
 }
 
-// anyWebsite is the reach of a route whose source does not say.
+// anyWebsite returns the Reach to use when the Source provides none.
 func anyWebsite() Reach {
 	return Reach{
 		Hosts: []string{"*.invalid"}, Path: "/",
@@ -131,7 +136,8 @@ func (at *site) hasWildcard() bool {
 	return slices.ContainsFunc(at.Hosts, func(h string) bool { return strings.HasPrefix(h, "*") })
 }
 
-// class is equal for routes on which a rule that reads so much has the same requests to match.
+// class returns a key that is equal for routes that receive equivalent requests, considering only the
+// attributes in reads.
 func (at *site) class(reads needs) string {
 	if reads&(needHost|readsRoute) != 0 {
 		return at.name()
@@ -149,7 +155,7 @@ func (at *site) class(reads needs) string {
 	return strings.Join(parts, "\n")
 }
 
-// below reports whether a path is a prefix, or lies below it.
+// below reports whether path is equal to prefix or is under it.
 func below(path, prefix string) bool {
 	rest, ok := strings.CutPrefix(path, strings.TrimSuffix(prefix, "/"))
 	return ok && (rest == "" || rest[0] == '/')

@@ -5,13 +5,12 @@ import (
 	"slices"
 )
 
-// Recompile is [Compile] for a source that is like the one of s, and gives the same result. It takes the
-// rules of unchanged routes from s, which stays as it is. s may be nil. Nobody may have changed the items
-// that s was compiled from.
+// Recompile returns the same result as [Compile], but reuses the rules of unchanged routes from s. It does
+// not modify s, and s may be nil. The items that s was compiled from must not have been modified.
 func (s *Set) Recompile(src Source) (*Set, error) { return compileAfter(s, src) }
 
-// keepsNames reports whether the new source has all that the items of an earlier set could name. Only then
-// are these items still valid.
+// keepsNames reports whether the new source still defines every name that an earlier set's items could refer
+// to. Only then are the earlier items known to be valid.
 func (c *compiler) keepsNames(earlier *Set) bool {
 	has := func(sorted []string, name string) bool {
 		_, found := slices.BinarySearch(sorted, name)
@@ -26,17 +25,17 @@ func (c *compiler) keepsNames(earlier *Set) bool {
 	return !slices.ContainsFunc(earlier.schedules, func(s *schedule) bool { return c.schedules[s.name] == nil })
 }
 
-// ownRules are the items of a route, and the rules that were made of them.
+// ownRules holds a route's own items, and the rules that were compiled from them.
 type ownRules struct {
 	file        string
 	line        int
 	allow, deny []Item
 	fleetHosts  []string
-	bucket      *bucket // sealed; nil without items
+	bucket      *bucket // sealed; nil if there are no items
 }
 
-// rulesOf returns the rules of a route if s has compiled the same items from the same place, and otherwise
-// nil. s may be nil.
+// rulesOf returns a route's rules if s has compiled the same items at the same file location, and nil
+// otherwise. s may be nil.
 func (s *Set) rulesOf(r *Route) *ownRules {
 	if s == nil || s.routes[r.Name] == nil {
 		return nil

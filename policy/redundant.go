@@ -22,7 +22,8 @@ func (c *ruleCheck) redundant(t *term) bool {
 	case needAccount:
 		return !resembles(text, c.unmentioned(func(at *site) []string { return at.Accounts }))
 	case needHost:
-		// In the short form, this is a server of the route's own fleet, and no other route shares that list.
+		// In a short-form rule, the value is a server in the route's own fleet, so the list is not shared with
+		// other routes.
 		return !c.rule.short && !resembles(text, c.unmentioned(func(at *site) []string { return at.Hosts }))
 	case needGroups:
 		provider, _, qualified := strings.Cut(text, "/")
@@ -58,7 +59,7 @@ func isUnservedMethod(method string) bool {
 // resembles reports whether text looks like a failed attempt to write one of the known names: "Root", "Ro*"
 // and "root@db" all resemble "root".
 func resembles(text string, known []string) bool {
-	if slices.Contains(known, OwnAccount) { // any text could be a misspelt personal account
+	if slices.Contains(known, OwnAccount) { // any string could be a misspelled personal account
 		return true
 	}
 

@@ -24,8 +24,9 @@ const (
 // withRemedy turns a finding into a warning that says who else has access and how to close the gap. It
 // returns "" if found is nil, or if a forbid already leaves only deliberate exceptions.
 //
-// Intent can only be guessed, so the warning names who loses and who keeps access. For the same reason,
-// warnings about a path that a wider rule opens, and about the spelling of a never, affect no exit status.
+// The author's intent can only be guessed, so the warning names who would lose and who would keep access. For
+// the same reason, warnings about a path that a wider rule allows, and about the spelling of a never
+// invariant, do not affect the exit status.
 func (c *voidCheck) withRemedy(found *voidFinding) string {
 	if found == nil {
 		return ""
@@ -73,7 +74,8 @@ func (c *voidCheck) requirement(void needs) *ast.Policy {
 	return &tree
 }
 
-// printable returns the rule's policy with a short list of email addresses in its written order.
+// printable returns the rule's policy for display. A short email list is shown in the order in which it was
+// written.
 func (r *rule) printable() *ast.Policy {
 	if r.emails == nil || len(r.emails.written) > maxVoidValues {
 		return r.tree
@@ -85,7 +87,8 @@ func (c *voidCheck) compileForbid(p *ast.Policy) *rule {
 	return newRule("remedy", "", p, nil, c.set.actions)
 }
 
-// allowedDespite returns a request of a caller that is allowed now and that a new forbid would deny, or nil.
+// allowedDespite returns a request from sl's caller that is currently allowed but that a new forbid would
+// deny, or nil.
 func (c *voidCheck) allowedDespite(sl *Slice, forbid *rule) *Request {
 	found, _ := c.find(sl, forbid, findAllowed, func(r *Request, _ *trial) bool { return c.set.Decide(r).Allow })
 	return found
@@ -155,7 +158,7 @@ func (c *voidCheck) callerNames(permit *rule, sl *Slice) (names []string) {
 	return names
 }
 
-// effect says who else reaches the target now, and who still does with the forbid.
+// effect describes who else currently has access to the target, and who would keep it with the forbid.
 func (v *reservation) effect(outsiders []string) (text string) {
 	closesMore := !v.rule.onlyWrites() && (slices.Contains(v.rule.actions[:], false) || v.rule.listsReadMethod())
 	if len(outsiders) > 0 {
@@ -191,8 +194,8 @@ func shortList(items []string) string {
 	return strings.Join(items, ", ")
 }
 
-// advice is the last sentence of a warning. It has the forbids as a Policy resource in one line of YAML, or
-// instructions if there are none or they are too long.
+// advice returns the last sentence of a warning. It contains the forbids as a Policy resource in one line of
+// YAML, or instructions if there are no forbids or they are too long.
 func (c *voidCheck) advice(wider string, forbids ...*ast.Policy) string {
 	lead := ". Narrow " + wider + ", or add a forbid, which overrides every allow: "
 
@@ -206,7 +209,7 @@ func (c *voidCheck) advice(wider string, forbids ...*ast.Policy) string {
 			"should keep its access"
 	}
 
-	// The hash keeps a later remedy from replacing this one.
+	// Include a hash in the name, so that a later suggestion does not replace this one.
 	route, sum := strings.ReplaceAll(c.at.name(), ".", "-"), sha256.Sum256([]byte(all))
 	name := fmt.Sprintf("%s-require-%x", route[:min(len(route), maxIDInName)], sum[:3])
 	for i, text := range texts {
@@ -219,9 +222,9 @@ func (c *voidCheck) advice(wider string, forbids ...*ast.Policy) string {
 	return lead + fmt.Sprintf("{kind: Policy, name: %s, cedar: '%s'}", name, strings.Join(texts, " "))
 }
 
-// policyLine writes a policy in one line of Cedar.
+// policyLine formats a policy as one line of Cedar.
 func policyLine(p *ast.Policy) string {
-	// A string literal has no line break, so this changes only the layout.
+	// String literals cannot contain line breaks, so this changes only the layout.
 	text := strings.NewReplacer("(\n    ", "(", "\n    ", " ", "\n)", ")", "\n", " ").
 		Replace(string((*publicast.Policy)(p).MarshalCedar()))
 
@@ -231,5 +234,5 @@ func policyLine(p *ast.Policy) string {
 	})
 }
 
-// milliseconds matches a duration of whole seconds, as the short form writes it. Never written.
+// milliseconds matches a duration of whole seconds in the format that the short form generates.
 var milliseconds = lazy.MustCompile(`duration\("\d{1,9}000ms"\)`)

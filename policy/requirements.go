@@ -6,8 +6,8 @@ import "slices"
 // device, such as the policies that the console's form writes. A forbid that exempts some callers is not a
 // Requirement.
 type Requirement struct {
-	ID       string // of the forbid
-	Under    string // the path that it covers, with everything below; empty for the whole route
+	ID       string // ID of the forbid
+	Under    string // the path prefix that it covers; empty for the whole route
 	MFA, ACR bool
 	Devices  []string // the device authorities that it names
 }

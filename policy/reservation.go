@@ -20,7 +20,7 @@ import (
 // A condition is flagged as ineffective only if its rule adds nothing, because partly overlapping rules are
 // usually intended alternatives.
 
-// targetKinds are the attributes by which a permit can select a part of its route. Never written.
+// targetKinds lists the attributes by which a permit can select a part of its route. It is read-only.
 var targetKinds = [...]needs{needPath | needUnder, needTool, needAccount, needHost}
 
 // reservation describes how to reserve the target of the permit that a voidCheck is checking.
@@ -40,7 +40,8 @@ type exception struct {
 	note   string       // describes the limits
 }
 
-// reserve returns nil if the permit applies to the whole route.
+// reserve works out how to reserve the target of the permit being checked. It returns nil if the permit
+// applies to the whole route.
 func (c *voidCheck) reserve() *reservation {
 	_, target := split(c.withOperation(slices.Clone(c.rule.tree.Conditions)), needHTTP|needOperation)
 	if (target == nil || c.selects(c.rule) == 0) && !c.rule.onlyWrites() {
@@ -149,15 +150,15 @@ func (v *reservation) includesMembers(other *rule) bool {
 		!slices.ContainsFunc(v.members, func(sl *Slice) bool { return !v.appliesTo(other, sl) })
 }
 
-// forbid returns the policy that closes the target, except for what the exceptions allow.
+// forbid returns a policy that denies access to the target, except for what the exceptions allow.
 //
 // A suggested forbid applies to every principal, with one exception for each rule that lists the path. It
-// fails closed: a rule for the whole route gets no exception, whoever it names. A forbid for only the narrow
-// rule's group would silence the warning and leave the path open to everyone else.
+// fails closed: a rule for the whole route gets no exception, regardless of whom it names. A forbid for only
+// the narrow rule's group would silence the warning and leave the path open to everyone else.
 func (v *reservation) forbid() *ast.Policy {
 	p := ast.Forbid()
 	p.Resource, p.Conditions = v.rule.tree.Resource, slices.Clone(v.target)
-	if v.rule.onlyWrites() { // otherwise all methods: whoever may not read must not write either
+	if v.rule.onlyWrites() { // otherwise cover all methods, so that denying reads also denies writes
 		p.Action = v.rule.tree.Action
 	}
 
@@ -188,7 +189,7 @@ func (v *reservation) forbid() *ast.Policy {
 	return p
 }
 
-// callersOf returns the rules for each kind of caller that a permit names.
+// callersOf returns a Slice for each class of caller that a permit names.
 func (c *voidCheck) callersOf(permit *rule) []*Slice {
 	return slices.DeleteFunc(slices.Concat(c.audiences(permit)...),
 		func(sl *Slice) bool { return !c.appliesTo(permit, sl) })
@@ -209,7 +210,7 @@ func (c *voidCheck) appliesTo(permit *rule, sl *Slice) bool {
 	return err == nil && result == types.True
 }
 
-// selects returns the kinds of targets in which a permit lists less than the whole route.
+// selects returns the kinds of targets by which a permit is restricted to a part of the route.
 func (c *voidCheck) selects(r *rule) (kinds needs) {
 	isEverything := func(t *term) bool { return t.text() == "*" || t.admits(c.at.Path+"/"+otherName) }
 	for _, kind := range targetKinds {
@@ -247,7 +248,7 @@ func (r *rule) valueTerms(reads needs) (out []*term) {
 	return out
 }
 
-// admits reports whether a term of valueTerms holds for a path or a name.
+// admits reports whether a term from valueTerms matches a path or name.
 func (t *term) admits(value string) bool {
 	if t.reads == needUnder {
 		return below(value, t.text())
@@ -255,7 +256,7 @@ func (t *term) admits(value string) bool {
 	return fits(value, t.text())
 }
 
-// includes reports whether a term of valueTerms holds wherever another one does.
+// includes reports whether a term from valueTerms matches every value that other matches.
 func (t *term) includes(other *term) bool {
 	if other.reads == needUnder {
 		return t.admits(other.text() + "/" + otherName)

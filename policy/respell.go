@@ -12,20 +12,21 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// A policy that reads the path has a second form, which compares readings and not spellings: what it says of
-// one path holds there for all that an application may take for the same. A request must be allowed by both
-// forms of its policies.
+// A policy that reads the path has a second form, which compares normalized paths (readings) instead of
+// literal spellings. In that form, a rule for one path also covers every path that an application may treat
+// as the same. A request must be allowed by both forms of its policies.
 
-// readingNames are the attributes of context.http that hold the readings, in the second form alone. Never
-// written.
+// readingNames lists the attributes of context.http that hold the path's readings. They exist only in the
+// second form. The array is read-only.
 var readingNames = [len(readings{})]types.String{"path0", "path1", "path2", "path3"}
 
-// respeller makes second forms, and notes which paths they name.
+// respeller rewrites policies into their second form, which compares normalized paths. It also records the
+// paths that the policies name.
 type respeller struct {
-	paths map[string]bool // by Fold; true: some policy spells it otherwise
+	paths map[string]bool // keyed by Fold(path); true if some policy spells the path differently
 }
 
-// rule gives a rule that reads the path its second form. inner is the rule's policy without its scope.
+// rule sets r.second if the rule reads the path. inner is the rule's policy without its scope.
 func (s *respeller) rule(r *rule, inner *ast.Policy) {
 	if r.needs&(needPath|needUnder) == 0 {
 		return
@@ -45,8 +46,8 @@ func (s *respeller) rule(r *rule, inner *ast.Policy) {
 	r.second = cedar.NewPolicyFromAST((*publicast.Policy)(&second))
 }
 
-// clause rewrites what is true or false: a comparison with the path holds if it holds for any of its
-// readings.
+// clause rewrites a boolean expression so that a comparison with the path is true if it is true for any
+// reading of the path.
 func (s *respeller) clause(n ast.IsNode) ast.IsNode {
 	both := func(b ast.BinaryNode) ast.BinaryNode {
 		return ast.BinaryNode{Left: s.clause(b.Left), Right: s.clause(b.Right)}
@@ -67,6 +68,7 @@ func (s *respeller) clause(n ast.IsNode) ast.IsNode {
 			return ast.NodeTypeEquals{BinaryNode: both(v.BinaryNode)}
 		}
 	}
+
 	path, under := reads(n, "path"), reads(n, "under")
 	if !path && !under {
 		return n
@@ -78,7 +80,7 @@ func (s *respeller) clause(n ast.IsNode) ast.IsNode {
 	return out
 }
 
-// isClause reports whether a term that may read the path is true or false.
+// isClause reports whether n is a boolean expression of a kind that may read the path.
 func isClause(n ast.IsNode) bool {
 	switch n.(type) {
 	case ast.NodeTypeAnd, ast.NodeTypeOr, ast.NodeTypeNot, ast.NodeTypeEquals, ast.NodeTypeNotEquals,
@@ -99,11 +101,12 @@ func reads(n ast.IsNode, attribute types.String) bool {
 	return found
 }
 
-// term rewrites a comparison for one reading: what it compares with is folded too.
+// term rewrites a comparison to use one reading of the path, and folds the values that it is compared with.
 func (s *respeller) term(n ast.IsNode, reading int) ast.IsNode {
 	both := func(b ast.BinaryNode) ast.BinaryNode {
 		return ast.BinaryNode{Left: s.term(b.Left, reading), Right: s.term(b.Right, reading)}
 	}
+
 	switch v := n.(type) {
 	case ast.NodeTypeAccess:
 		if v.Value == "path" {
@@ -144,7 +147,7 @@ func (s *respeller) literal(p string) string {
 	return as
 }
 
-// foldPattern folds the letters of a pattern, whose parts can be read as JSON alone.
+// foldPattern folds the literal parts of a pattern. The parts are accessible only through JSON.
 func foldPattern(p types.Pattern) types.Pattern {
 	var parts []any
 	text, err := p.MarshalJSON()
@@ -162,8 +165,8 @@ func foldPattern(p types.Pattern) types.Pattern {
 	return types.NewPattern(out...)
 }
 
-// secondForms are the candidates as cedar.PolicyIterator wants them, in their second form where they have
-// one.
+// secondForms is a cedar.PolicyIterator that yields each candidate's second form, or its regular form if it
+// has none.
 type secondForms struct{ of candidates }
 
 // All implements cedar.PolicyIterator.
@@ -178,24 +181,27 @@ func (c secondForms) All() iter.Seq2[cedar.PolicyID, *cedar.Policy] {
 	}
 }
 
-// respelled reports whether the second forms could answer otherwise than the first: if a policy names a path
-// that the request's is not under as it is spelled.
+// needsSecondForm reports whether the second forms could give a different decision for path p. That can
+// happen if a policy names a path that p matches only after normalization.
 func (s *Set) respelled(p string, from candidates) bool {
 	for _, r := range from {
 		if r.like {
 			return true
 		}
 	}
+
 	as := Fold(p)
 	usual := as == p
 	if !usual && !isASCII(p) {
 		return true
 	}
+
 	if page := WithoutFormat(as); page != as {
 		if _, named := s.paths[page]; named {
 			return true
 		}
 	}
+
 	found := false
 	ancestors(as, func(above string) {
 		otherwise, named := s.paths[above]

@@ -7,10 +7,10 @@ import (
 	"strings"
 )
 
-// paths yields each path that the terms name, and paths beside and below it.
+// paths yields each path that the terms name, and nearby paths at the same level and below.
 func (x *search) paths(c clues) iter.Seq[change] {
 	endings := []string{"", "/" + c.filler(), "/"}
-	if x.loose { // as /admin.json, which a rule for /admin matches at the route above it
+	if x.loose { // try /admin.json, which matches a rule for /admin on the parent route
 		endings = append(endings, "."+unnamed)
 	}
 
@@ -22,7 +22,7 @@ func (x *search) paths(c clues) iter.Seq[change] {
 					p = strings.TrimSuffix(name, "/") + ending
 				}
 
-				// A walk asks all its routes for their obstacles.
+				// A walk checks the obstacles of all its routes itself.
 				usable := checkPath(p) == "" && (x.complete || x.passes(x.at.Address(x.request.Host, p)))
 				if usable && !yield(func(r *Request) { r.Path = p }) {
 					return
@@ -32,7 +32,7 @@ func (x *search) paths(c clues) iter.Seq[change] {
 	}
 }
 
-// filler returns a name that no rule has, and that continues no prefix of a pattern.
+// filler returns a name that appears in no rule, and that does not extend the prefix of any pattern.
 func (c clues) filler() string {
 	used := strings.ToLower(strings.Join(c.patterns, ""))
 	if !strings.Contains(used, unnamed[:1]) {
@@ -72,8 +72,8 @@ func (x *search) pathNames(c clues) []string {
 	return names
 }
 
-// respellings returns other spellings of the named paths: with an ending, in other letter case, and below
-// each of the paths that spell a part of them differently.
+// respellings returns other spellings of the named paths: with a file extension, in different letter case,
+// and below each path in all that spells one of their ancestors differently.
 func (x *search) respellings(named, all []string) (out []string) {
 	if len(named) == 0 {
 		return nil

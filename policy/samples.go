@@ -15,20 +15,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// change gives a request another value of one property.
+// change sets one property of a request to a sample value.
 type change func(*Request)
 
 // property is a part of a request, with the values that a search tries for it.
 //
 // These samples are the only source of requests for apply, diff and policy tests. They must be complete for
-// simple terms: if a value satisfies some terms that each compare with one literal, a sample does. Refusals
-// and proofs rest on that: see [search.weaken] and [walk.inexactTerm].
+// simple terms, which compare with a single literal: if any value satisfies a set of simple terms, some
+// sample must too. Rejections and proofs depend on this. See [search.weaken] and [walk.inexactTerm].
 type property struct {
 	reads   needs
 	samples func(*search, clues) iter.Seq[change]
 }
 
-// properties are in the order in which they are assigned: the samples of one may depend on those before it.
+// properties returns the properties in the order in which they are assigned. A property's samples may depend
+// on the earlier properties.
 func properties() []property {
 	return []property{
 		{readsCaller, (*search).callers}, {needHost, (*search).hosts}, {needPath | needUnder, (*search).paths},
@@ -39,22 +40,22 @@ func properties() []property {
 	}
 }
 
-// unnamed stands for all names that no rule has.
+// unnamed represents every name that appears in no rule.
 const unnamed = "x7q-other"
 
-// clues are what the terms of a search name for one property.
+// clues holds the values that the terms of a search mention for one property.
 type clues struct {
 	limits   []types.Value     // all literals
-	texts    []string          // those that a request may need to have
-	entities []types.EntityUID // the same
-	patterns []string          // the same
-	simple   bool              // all terms are
+	texts    []string          // strings that a request may need to match
+	entities []types.EntityUID // entities that a request may need to match
+	patterns []string          // patterns that a request may need to match
+	simple   bool              // every term compares an attribute with one literal or pattern
 
-	// Only in a walk:
-	cedar     bool             // some of the terms are not of the short form
+	// The following fields are set only in a walk.
+	cedar     bool             // some terms come from Cedar rather than short-form rules
 	respelled []string         // the paths that are also compared in other spellings
-	zones     []*time.Location // of the schedules of all sides
-	tests     []*nameTests     // of the tool, the account or the host
+	zones     []*time.Location // time zones of the schedules on all sides
+	tests     []*nameTests     // tests of the tool, the account or the host
 }
 
 func (x *search) cluesFor(reads needs, terms []*term) clues {
@@ -63,14 +64,17 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 		if t.reads&reads == 0 {
 			continue
 		}
+
 		c.limits, c.simple = append(c.limits, t.literals...), c.simple && t.attribute != ""
 		if t.negated && t.attribute != "" && !x.complete {
 			continue
 		}
+
 		c.patterns = append(c.patterns, t.patterns...)
 		if t.reads&needAccount != 0 && reads != needAccount { // as in context.account == principal.email
 			c.texts = append(c.texts, x.at.Accounts...)
 		}
+
 		values := t.literals
 		if t.reads&readsRoute != 0 {
 			values = slices.AppendSeq(slices.Clone(values), x.at.entity.Tags.Values())
@@ -87,8 +91,9 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 	return c
 }
 
-// names returns the texts, and texts that fit the patterns with each filler in the place of the wildcards.
-// To fit several at once, each is also put before those that begin with a wildcard.
+// names returns c.texts, plus names that match the patterns, made by substituting each filler for the
+// wildcards. To match several patterns at once, it also prepends each name to the patterns that start with a
+// wildcard.
 func (c clues) names(fillers ...string) []string {
 	names := slices.Clone(c.texts)
 	for _, filler := range fillers {
@@ -106,11 +111,12 @@ func (c clues) names(fillers ...string) []string {
 	return names
 }
 
-// maxSubsets is the number of names of which subsets returns all combinations.
+// maxSubsets is the maximum number of names for which subsets returns all combinations.
 const maxSubsets = 6
 
-// subsets returns no name, and each name alone. That is enough for the short form, which asks for any name of
-// a list. With combined, it also returns the combinations of the first names, and all names together.
+// subsets returns the empty set and each single name. That is enough for short-form rules, which match any
+// name in a list. If combined is true, it also returns every combination of the first maxSubsets names, and
+// the set of all names.
 func subsets(names []string, combined bool) [][]string {
 	out := slices.AppendSeq([][]string{nil}, slices.Chunk(names, 1))
 	if !combined {
@@ -135,7 +141,7 @@ func subsets(names []string, combined bool) [][]string {
 	return out
 }
 
-// sampled yields a change for each value that fits.
+// sampled yields a change for each value that fits accepts. A nil fits accepts every value.
 func sampled[T any](values []T, fits func(T) bool, set func(*Request, T)) iter.Seq[change] {
 	return func(yield func(change) bool) {
 		for _, v := range values {
@@ -163,7 +169,7 @@ func (x *search) times(c clues) iter.Seq[change] {
 				all = append(all, s.changes(week)...)
 			}
 		}
-		if !c.simple { // they compute, mostly the time of day or the day of the week
+		if !c.simple { // complex terms usually compute the time of day or the day of the week
 			for hour := range 8 * 24 {
 				all = append(all, from.Add(time.Duration(hour)*time.Hour))
 			}
@@ -172,9 +178,10 @@ func (x *search) times(c clues) iter.Seq[change] {
 			}
 		}
 	}
+
 	return sampled(all, func(at time.Time) bool { return !at.Before(x.start()) },
 		func(r *Request, at time.Time) {
-			if signedIn := &r.Principal.AuthTime; !signedIn.IsZero() { // the sign-in keeps its age
+			if signedIn := &r.Principal.AuthTime; !signedIn.IsZero() { // preserve the age of the sign-in
 				*signedIn = at.Add(signedIn.Sub(r.Now))
 			}
 			r.Now = at
@@ -188,17 +195,19 @@ func (s *Set) schedulesIn(c clues) []*schedule {
 	})
 }
 
-// callers yields users of the route's identity providers, nobody, and services.
+// callers yields users of the route's identity providers, the anonymous caller, and services.
 func (x *search) callers(c clues) iter.Seq[change] {
 	return func(yield func(change) bool) {
 		be := func(who identity.Identity) bool {
 			return yield(func(r *Request) { r.Principal, r.Anonymous = who, who.Subject == "" })
 		}
+
 		for _, id := range c.entities {
 			if id.Type == typeService && !be(x.set.services[string(id.ID)]) {
 				return
 			}
 		}
+
 		emails := c.emails()
 		for _, who := range x.users(c) {
 			for _, who.Email = range emails {
@@ -207,6 +216,7 @@ func (x *search) callers(c clues) iter.Seq[change] {
 				}
 			}
 		}
+
 		if !be(identity.Identity{}) {
 			return
 		}
@@ -218,10 +228,10 @@ func (x *search) callers(c clues) iter.Seq[change] {
 	}
 }
 
-// users returns those who are in all wanted groups that they can be in.
+// users returns sample users who are members of every group in c that their identity provider allows.
 func (x *search) users(c clues) (users []identity.Identity) {
 	providers := x.at.Providers
-	if x.at.anyProvider || len(providers) == 0 && x.loose { // its identity providers may follow
+	if x.at.anyProvider || len(providers) == 0 && x.loose { // identity providers may be added later
 		providers = []string{unnamed}
 		for _, id := range c.entities {
 			if provider, _, ok := strings.Cut(string(id.ID), "/"); ok && provider != identity.ServiceProvider {
@@ -229,6 +239,7 @@ func (x *search) users(c clues) (users []identity.Identity) {
 			}
 		}
 	}
+
 	for _, provider := range providers {
 		subjects, groups := []string{provider + "/" + unnamed}, []string(nil)
 		for _, id := range c.entities {
@@ -240,6 +251,7 @@ func (x *search) users(c clues) (users []identity.Identity) {
 				groups = append(groups, name)
 			}
 		}
+
 		for _, subject := range subjects {
 			users = append(users, identity.Identity{Subject: subject, Groups: groups}.AsMember())
 			if !c.simple {
@@ -250,9 +262,10 @@ func (x *search) users(c clues) (users []identity.Identity) {
 	return users
 }
 
-// emails returns addresses with the wanted texts as the whole, as the domain, and as a part of each.
+// emails returns sample addresses that use the strings in c as the whole address, as the domain, and as a
+// part of either.
 func (c clues) emails() []string {
-	emails, domains := []string{""}, []string{unnamed + ".example", "."} // "." is no domain
+	emails, domains := []string{""}, []string{unnamed + ".example", "."} // "." is an invalid domain
 	names := c.names("", unnamed)
 	for _, name := range names {
 		if strings.Contains(name, "@") {
@@ -271,10 +284,10 @@ func (c clues) emails() []string {
 	return emails
 }
 
-// unknownAge is the age of what is not known.
+// unknownAge represents an age that is not known.
 const unknownAge time.Duration = -1
 
-// ages returns spans on both sides of each limit.
+// ages returns durations at, just below and just above each limit.
 func (c clues) ages() []time.Duration {
 	ages := []time.Duration{0}
 	add := func(n int64, unit time.Duration) {
@@ -283,6 +296,7 @@ func (c clues) ages() []time.Duration {
 			ages = append(ages, max(0, d-unit), d, d+unit)
 		}
 	}
+
 	for _, limit := range c.limits {
 		switch v := limit.(type) {
 		case types.Duration:
@@ -294,7 +308,8 @@ func (c clues) ages() []time.Duration {
 			}
 		}
 	}
-	slices.Sort(ages) // the youngest is the likeliest to be allowed
+
+	slices.Sort(ages) // the smallest age is the most likely to be allowed
 	return append(slices.Compact(ages), unknownAge)
 }
 
@@ -344,7 +359,7 @@ func (x *search) devices(c clues) iter.Seq[change] {
 	all := []*identity.Device{nil}
 	if x.request.hasSignIn() {
 		authorities := x.set.deviceAuthorities
-		if !x.complete { // an authority may follow
+		if !x.complete { // authorities may be added later
 			authorities = append(c.texts, unnamed)
 		}
 		for _, authority := range authorities {
@@ -366,7 +381,7 @@ func (x *search) regionOf(host string) string {
 	return x.at.RegionOf(host)
 }
 
-// hosts yields the hosts of the route. Whether the route gets a request also depends on its path.
+// hosts yields the route's hosts. Whether the route receives a request also depends on the path.
 func (x *search) hosts(c clues) iter.Seq[change] {
 	var hosts []string
 	if x.complete && x.at.operations.Servers {
@@ -402,9 +417,10 @@ func (x *search) hosts(c clues) iter.Seq[change] {
 func toHost(r *Request, host string) { r.Host = host }
 
 func (x *search) methods(c clues) iter.Seq[change] {
-	const other = "XQ-OTHER" // a method has only capitals
+	const other = "XQ-OTHER" // methods must be uppercase
 
-	methods := slices.Concat(c.names("", other), []string{http.MethodGet, http.MethodPost}, // the best examples
+	// The best examples first.
+	methods := slices.Concat(c.names("", other), []string{http.MethodGet, http.MethodPost},
 		actionNames[:actionOther], []string{other, http.MethodConnect})
 	usable := func(m string) bool { return m != "" && (x.complete || x.passes(x.at.Method(m, x.request.Path))) }
 	return sampled(methods, usable, func(r *Request, m string) { r.Method = m })
@@ -414,19 +430,19 @@ func (x *search) tools(c clues) iter.Seq[change] {
 	var tools []string
 	switch {
 	case !x.at.operations.Tools || x.request.Method != http.MethodPost:
-	case x.complete: // no rule of the short form can have otherName, not even as a prefix
+	case x.complete: // no short-form rule can contain otherName, even as a prefix
 		for _, name := range append(c.names("", otherName), otherName) {
 			tools = append(tools, strings.ReplaceAll(name, otherName+otherName, otherName))
 		}
 		tools = distinct(sorted(slices.DeleteFunc(tools, notATool)), c.tests)
-		slices.SortStableFunc(tools, func(a, b string) int { return len(a) - len(b) }) // for short examples
+		slices.SortStableFunc(tools, func(a, b string) int { return len(a) - len(b) }) // prefer short examples
 	default:
 		tools = append(slices.DeleteFunc(c.names("", unnamed), notATool), unnamed)
 	}
 	return sampled(append(tools, ""), nil, func(r *Request, tool string) { r.Operation.Tool = tool })
 }
 
-// notATool reports whether nodes refuse each call of a tool with this name.
+// notATool reports whether nodes reject every call to a tool with this name.
 func notATool(name string) bool {
 	return name == "" || name != strings.TrimSpace(name) ||
 		strings.ContainsFunc(name, func(r rune) bool { return !unicode.IsPrint(r) })
@@ -451,7 +467,7 @@ func (x *search) accountNames(c clues) (accounts []string) {
 	case x.complete && x.at.Accounts == nil:
 		return append(c.names("", otherName), otherName)
 	case x.complete:
-		// The personal account is a kind of its own, also where another side lists its real name.
+		// The personal account is its own class, even if another side lists its real name.
 		own := &nameTests{tests: []nameTest{{names: []string{OwnAccount}}, {names: x.ownNames}}}
 		for _, list := range x.lists.accounts {
 			accounts = append(accounts, distinct(list, append(c.tests, own))...)
@@ -466,7 +482,8 @@ func (x *search) accountNames(c clues) (accounts []string) {
 	if x.at.CanBeOwn != nil && slices.Contains(accounts, OwnAccount) {
 		accounts = slices.Concat(accounts, slices.DeleteFunc(c.names("", unnamed), x.isNobodysOwn))
 	}
-	// A term that asks for one name has no other witness. So long lists take no long search.
+	// A simple term can be satisfied only by the name that it mentions, so there is no need to search a long
+	// list.
 	if c.simple && len(c.texts) > 0 {
 		accounts = slices.DeleteFunc(c.texts, func(name string) bool { return !slices.Contains(accounts, name) })
 	}
@@ -494,16 +511,17 @@ func lastAddress(network netip.Prefix) netip.Addr {
 	for bit := network.Bits(); bit < 8*len(bytes); bit++ {
 		bytes[bit/8] |= 0x80 >> (bit % 8)
 	}
-	last, _ := netip.AddrFromSlice(bytes) // it has the length of an address
+	last, _ := netip.AddrFromSlice(bytes) // cannot fail, because the length is valid
 	return last
 }
 
-// isSource reports whether a connection can come from an address. Only a load balancer could name another.
+// isSource reports whether ip can be the source address of a connection. Only a load balancer could report
+// any other address.
 func isSource(ip netip.Addr) bool { return !ip.IsUnspecified() && !ip.IsMulticast() }
 
 func (x *search) regions(c clues) iter.Seq[change] {
 	regions := sortedKeys(x.set.regions)
-	if x.set.regions == nil || x.loose { // a node may join in another one
+	if x.set.regions == nil || x.loose { // a node may later join in a new region
 		regions = append(regions, unnamed)
 		for _, id := range c.entities {
 			regions = append(regions, string(id.ID))

@@ -6,24 +6,25 @@ import (
 	"slices"
 	"strings"
 	"time"
-	_ "time/tzdata" // every node must know the same zones, whatever its image ships
+	_ "time/tzdata" // so that all nodes know the same time zones, regardless of their image
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-var weekdays = [...]string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"} // by time.Weekday; never written
+// Indexed by time.Weekday; read-only.
+var weekdays = [...]string{"sun", "mon", "tue", "wed", "thu", "fri", "sat"}
 
-// schedule is a compiled Schedule: minutes from and to of the days that it begins on.
+// schedule is a compiled Schedule. It has a daily window, which starts on each of the selected days.
 type schedule struct {
 	name     string
 	location *time.Location
 	days     [7]bool
-	from, to int // to may exceed a day's minutes: past midnight
+	from, to int // minutes since midnight; to exceeds a day if the window crosses midnight
 }
 
 const day = 24 * 60
 
-// active reports whether the schedule holds at t, by the wall clock of its zone.
+// active reports whether t is within the schedule, in the schedule's time zone.
 func (s *schedule) active(t time.Time) bool {
 	t = t.In(s.location)
 	minute, today := t.Hour()*60+t.Minute(), int(t.Weekday())
@@ -31,8 +32,8 @@ func (s *schedule) active(t time.Time) bool {
 		s.days[(today+6)%7] && minute+day >= s.from && minute+day < s.to
 }
 
-// next returns the first minute from now on at which the schedule is active, or is not; false if there is
-// none.
+// next returns the first time at or after now when the schedule's state equals active. It returns false if
+// there is no such time.
 func (s *schedule) next(now time.Time, active bool) (time.Time, bool) {
 	if s.active(now) == active {
 		return now, true
@@ -50,7 +51,7 @@ func (s *schedule) next(now time.Time, active bool) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// changes returns the times at which the schedule begins or ends, for a week.
+// changes returns the times at which the schedule starts or ends in the week after from.
 func (s *schedule) changes(from time.Time) (out []time.Time) {
 	for at := from; at.Sub(from) < 7*24*time.Hour; {
 		next, ok := s.next(at, !s.active(at))
@@ -62,8 +63,9 @@ func (s *schedule) changes(from time.Time) (out []time.Time) {
 	return out
 }
 
-// clockChanges returns when the clocks of time zones change within a year, if the zones differ. Their
-// schedules may overlap only in the weeks between two such changes.
+// clockChanges returns the daylight saving transitions in the year after from, or nil unless there are
+// several time zones. Schedules in different zones may overlap only in the weeks between two such
+// transitions.
 func clockChanges(zones []*time.Location, from time.Time) (out []time.Time) {
 	seen := map[string]bool{}
 	for _, zone := range zones {
@@ -85,10 +87,10 @@ func clockChanges(zones []*time.Location, from time.Time) (out []time.Time) {
 	return out
 }
 
-// String describes the schedule for people: office (mon-fri, 09:00 to 18:00, Europe/Paris).
+// String returns a human-readable description, such as "office (mon-fri, 09:00 to 18:00, Europe/Paris)".
 func (s *schedule) String() string {
 	var days []string
-	for d := 1; d <= len(weekdays); d++ { // from Monday on
+	for d := 1; d <= len(weekdays); d++ { // start with Monday
 		first := d
 		for d < len(weekdays) && s.days[d%7] && s.days[(d+1)%7] {
 			d++
@@ -101,6 +103,7 @@ func (s *schedule) String() string {
 			days = append(days, weekdays[first%7]+"-"+weekdays[d%7])
 		}
 	}
+
 	hours := ""
 	if s.from != 0 || s.to != day {
 		to := s.to
@@ -119,9 +122,11 @@ func compileSchedule(in Schedule) (*schedule, error) {
 		problems = append(problems, fault.New(fault.Invalid, "schedule %s: %s", in.Name,
 			fmt.Sprintf(format, args...)))
 	}
+
 	if err := checkName(in.Name); err != nil {
 		bad("name: %v", err)
 	}
+
 	loc, err := time.LoadLocation(in.TimeZone)
 	switch {
 	case in.TimeZone == "" || in.TimeZone == "Local":
@@ -130,6 +135,7 @@ func compileSchedule(in Schedule) (*schedule, error) {
 		bad("unknown time zone %.60q", in.TimeZone)
 	}
 	out.location = loc
+
 	for _, d := range in.Days {
 		first, last, ranged := strings.Cut(d, "-")
 		if !ranged {
@@ -148,6 +154,7 @@ func compileSchedule(in Schedule) (*schedule, error) {
 	if len(in.Days) == 0 {
 		out.days = [7]bool{true, true, true, true, true, true, true}
 	}
+
 	switch {
 	case (in.From == "") != (in.To == ""):
 		bad("from and to must be given together")

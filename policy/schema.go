@@ -23,7 +23,7 @@ const (
 	typeAction    types.EntityType = "Action"
 )
 
-// schemaText is the mesh's Cedar schema; %s takes the quoted regions.
+// schemaText is the mesh's Cedar schema. The %s is replaced with the quoted region names.
 const schemaText = `
 entity Region enum [%s];
 entity Group in [Group];
@@ -40,7 +40,8 @@ action GET,HEAD,OPTIONS in [read] appliesTo {principal:[User,Service,Anonymous],
 action POST,PUT,PATCH,DELETE,other in [write] appliesTo {principal:[User,Service,Anonymous],resource:[Route],context:Context};
 `
 
-// noRegion stands in the enum of a mesh whose regions are not known: an enum must not be empty.
+// noRegion is the placeholder in the Region enum when the mesh's regions are unknown, because an enum must
+// not be empty.
 const noRegion = "(none)"
 
 // Schema returns the Cedar schema of a mesh with these regions, for editors and other tools.
@@ -67,7 +68,7 @@ func resolveSchema(regions []string) (*resolved.Schema, error) {
 	return r, nil
 }
 
-// principalOf is the entity of whoever sends a request.
+// principalOf returns the Cedar entity ID of a request's caller.
 func principalOf(r *Request) types.EntityUID {
 	if r.Anonymous {
 		return anyone

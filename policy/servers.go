@@ -11,12 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// The server of a request to a fleet is the first label of its host. So a rule for servers is a rule for
-// hosts, and Cedar needs no attribute for it.
+// In a request to a fleet, the first label of the host identifies the server. A rule for servers is therefore
+// a rule for hosts, and Cedar needs no separate attribute for it.
 
 var serverName = lazy.MustCompile(`^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$`)
 
-// IsServerName reports whether a name is one label of DNS, in lower case.
+// IsServerName reports whether name is a single lowercase DNS label.
 func IsServerName(name string) bool { return serverName.MatchString(name) }
 
 // ServerOf returns the first label of a host.
@@ -25,12 +25,13 @@ func ServerOf(host string) string {
 	return label
 }
 
-// servers compiles those of an item.
+// servers compiles the item's servers key.
 func (c *shortForm) servers() {
 	if len(c.item.Servers) > 0 && len(c.wildcards) == 0 {
 		c.bad("servers: only valid on a route whose upstreams set server")
 		return
 	}
+
 	host := ast.Context().Access("http").Access("host")
 	var exact []string
 	var clauses []ast.Node
@@ -48,13 +49,14 @@ func (c *shortForm) servers() {
 				"wildcard is a * at the end", v)
 		}
 	}
+
 	if len(exact) > 0 {
 		clauses = slices.Insert(clauses, 0, stringSet(exact).Contains(host))
 	}
 	c.whenAny(clauses)
 }
 
-// serversIn returns the names and patterns in a clause of the short form.
+// serversIn returns the server names and patterns in a short-form clause.
 func serversIn(c ast.ConditionType) []string {
 	names := literals(c)
 	for i, host := range names {
@@ -63,8 +65,8 @@ func serversIn(c ast.ConditionType) []string {
 	return append(slices.Compact(names), patterns(c, "*")...)
 }
 
-// DistinctHosts is DistinctAccounts for the sorted hosts of a fleet. For a host with a wildcard, it returns
-// names that the policies have, and one that they do not have.
+// DistinctHosts is like DistinctAccounts, for the sorted hosts of a fleet. For a wildcard host, it returns
+// names that the policies mention, and one name that they do not.
 func DistinctHosts(hosts []string, of ...*Slice) []string {
 	var tests []*nameTests
 	for _, sl := range of {
@@ -82,7 +84,7 @@ func hostTests(rules []*rule) (tests []*nameTests) {
 
 func distinctHosts(hosts []string, all []*nameTests) []string {
 	listed := slices.IndexFunc(hosts, func(h string) bool { return !strings.HasPrefix(h, "*") })
-	if listed == 0 || len(hosts) == 0 { // a wildcard is sorted first
+	if listed == 0 || len(hosts) == 0 { // no wildcards, which would sort first
 		return distinct(hosts, all)
 	}
 
@@ -103,7 +105,8 @@ func distinctHosts(hosts []string, all []*nameTests) []string {
 	return distinct(sorted(samples), all)
 }
 
-// serverLabels returns the servers that tests name and, for each prefix, a server that fits no longer prefix.
+// serverLabels returns the server names that the tests mention and, for each prefix, a name that matches no
+// longer prefix.
 func serverLabels(all []*nameTests) (labels []string) {
 	prefixes, named := []string{""}, map[string]bool{}
 	for _, n := range all {
@@ -132,10 +135,11 @@ func serverLabels(all []*nameTests) (labels []string) {
 	return append(labels, unnamed)
 }
 
-// anyServer stands in examples for a name, or for its end.
+// anyServer is the placeholder in examples for a server name, or for the end of a name.
 const anyServer = "any"
 
-// fittingServers returns a host of each kind whose server fits a name or a prefix.
+// fittingServers returns one host from each class of hosts whose server matches name, which may be a prefix
+// ending in *.
 func (at *site) fittingServers(name string) []string {
 	head, isPrefix := strings.CutSuffix(name, "*")
 	asked := &rule{hosts: nameTests{samples: []string{head, head + otherName}}}
@@ -148,7 +152,8 @@ func (at *site) fittingServers(name string) []string {
 		func(host string) bool { return !strings.HasPrefix(host, head) })
 }
 
-// hostOf returns the host of a test's request: that of its server, or else that of its URL.
+// hostOf returns the host for a test request. It is the host of the named server, or ofURL if the route has
+// no servers.
 func (at *site) hostOf(server, ofURL string) (string, error) {
 	switch {
 	case !at.operations.Servers && server == "":
@@ -164,7 +169,7 @@ func (at *site) hostOf(server, ofURL string) (string, error) {
 	return "", fault.New(fault.Invalid, "route %s has no server %+.80q", at.name(), server)
 }
 
-// At returns the slice for another host of its route.
+// At returns a copy of the slice for another host of the same route.
 //
 // Deprecated: [Compare] tries the hosts itself.
 func (sl *Slice) At(host string) *Slice {

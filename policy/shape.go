@@ -8,9 +8,9 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// shape writes down all of a policy that its validity can depend on, and leaves out the strings and ids that
-// differ from item to item. It serves the short form only, whose literals compileItem has checked: of the
-// items of one shape, the validator sees one.
+// shape returns a key that covers everything that a policy's validity can depend on, without the strings and
+// IDs that vary between items. Only one item of each shape needs to be validated. It is valid only for
+// short-form rules, whose literals compileItem has already checked.
 func shape(p *ast.Policy) string {
 	var b strings.Builder
 	entity := func(id types.EntityUID) {
@@ -20,6 +20,7 @@ func shape(p *ast.Policy) string {
 		}
 		b.WriteByte(' ')
 	}
+
 	for _, scope := range []ast.IsScopeNode{p.Principal, p.Action, p.Resource} {
 		fmt.Fprintf(&b, "%T ", scope)
 		switch s := scope.(type) {
@@ -33,6 +34,7 @@ func shape(p *ast.Policy) string {
 			}
 		}
 	}
+
 	for _, c := range p.Conditions {
 		fmt.Fprintf(&b, "when %v ", c.Condition)
 		ast.Inspect(ast.NewNode(c.Body), func(n ast.IsNode) bool {
@@ -67,5 +69,6 @@ func shape(p *ast.Policy) string {
 			return true
 		})
 	}
+
 	return b.String()
 }

@@ -27,9 +27,10 @@ type shortForm struct {
 	problems  []error
 }
 
-// compileItem makes one Cedar policy of an item. Each key becomes a clause of its own, so that the one that
-// failed can be named. It builds the tree and never text: no value can break out of its place. Of
-// the item's emails, the policy has only the first: the validator needs no more. See withEmails.
+// compileItem compiles an item to one Cedar policy. Each key becomes a separate clause, so that an
+// explanation can name the key that failed. It builds an AST rather than text, which prevents injection
+// through values. The policy contains only the item's first email address, which is enough for the validator.
+// See withEmails.
 func compileItem(
 	it Item, deny bool, id, source string, resource ast.IsResourceScopeNode, schedules map[string]*schedule,
 	wildcards []string,
@@ -40,6 +41,7 @@ func compileItem(
 	}
 	c.policy.Annotate("id", types.String(id)).Annotate("source", types.String(source))
 	c.policy.Resource = resource
+
 	c.checkSize()
 	c.who()
 	c.methods()
@@ -49,6 +51,7 @@ func compileItem(
 	c.servers()
 	c.operation("tool", it.Tools)
 	c.operation("account", it.Accounts)
+
 	if it.MFA != 0 {
 		if c.allowOnly("mfa") {
 			session := ast.Context().Access("session")
@@ -57,6 +60,7 @@ func compileItem(
 		}
 	}
 	c.signIn()
+
 	if !it.Until.IsZero() {
 		until := it.Until.UTC().Format("2006-01-02T15:04:05.000Z")
 		c.policy.When(ast.Context().Access("time").Access("now").LessThan(ast.ExtensionCall("datetime",
@@ -69,8 +73,8 @@ func (c *shortForm) bad(format string, args ...any) {
 	c.problems = append(c.problems, problem(format, args...))
 }
 
-// ifPresent guards a clause on an optional attribute: absent does not satisfy an allow, and does satisfy a
-// deny.
+// ifPresent guards a clause on an optional attribute. If the attribute is absent, the result is true if deny
+// is set and false otherwise.
 func ifPresent(has, clause ast.Node, deny bool) ast.Node {
 	if deny {
 		return ast.IfThenElse(has, clause, ast.True())
@@ -101,9 +105,11 @@ func (c *shortForm) checkSize() {
 			}
 		}
 	}
-	for _, email := range it.Emails { // their number is limited instead
+
+	for _, email := range it.Emails { // emails are limited by count instead of size
 		size -= len(email) + 4
 	}
+
 	if size > maxText {
 		c.bad("too large (%d bytes; the limit is %d): split its lists across several rules", size, maxText)
 	}
@@ -121,6 +127,7 @@ func (c *shortForm) who() {
 			keys = append(keys, key)
 		}
 	}
+
 	add("groups", len(it.Groups) > 0)
 	add("users", len(it.Users) > 0)
 	add("emails", len(it.Emails) > 0)
@@ -128,6 +135,7 @@ func (c *shortForm) who() {
 	add("services", len(it.Services) > 0)
 	add("authenticated", it.Authenticated)
 	add("anyone", it.Anyone)
+
 	switch {
 	case len(keys) > 1:
 		c.bad("%s: a rule can have only one of these fields: to require all of them, write a Cedar policy",
@@ -139,6 +147,7 @@ func (c *shortForm) who() {
 	case len(keys) == 0:
 		return
 	}
+
 	switch keys[0] {
 	case "groups":
 		c.principalIn(typeGroup, it.Groups)
@@ -158,7 +167,8 @@ func (c *shortForm) who() {
 	}
 }
 
-// principalIn accepts any of several entities: in is reflexive, so it serves users as well as groups.
+// principalIn restricts the policy to principals that are in any of the entities. Cedar's "in" is reflexive,
+// so this works for users as well as groups.
 func (c *shortForm) principalIn(t types.EntityType, ids []string) {
 	for _, id := range ids {
 		if t == typeService {
@@ -191,12 +201,12 @@ func (c *shortForm) cleaned(values []string, clean func(string) string, want str
 	return cleaned
 }
 
-// otherMethods are registered methods that have no action of their own.
+// otherMethods lists the registered HTTP methods that have no Cedar action of their own.
 var otherMethods = [...]string{"ACL", "BIND", "CHECKIN", "CHECKOUT", "CONNECT", "COPY", "LABEL", "LINK",
 	"LOCK", "MERGE", "MKACTIVITY", "MKCALENDAR", "MKCOL",
 	"MKREDIRECTREF", "MKWORKSPACE", "MOVE", "ORDERPATCH", "PROPFIND", "PROPPATCH", "QUERY", "REBIND", "REPORT",
 	"SEARCH", "TRACE", "UNBIND", "UNCHECKOUT", "UNLINK",
-	"UNLOCK", "UPDATE", "UPDATEREDIRECTREF", "VERSION-CONTROL"} // never written
+	"UNLOCK", "UPDATE", "UPDATEREDIRECTREF", "VERSION-CONTROL"} // read-only
 
 func (c *shortForm) methods() {
 	it := c.item
@@ -204,6 +214,7 @@ func (c *shortForm) methods() {
 		c.policy.ActionIn(uid(typeAction, "http"))
 		return
 	}
+
 	known := []string{"read", "write", "other", "GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"}
 	var actions []types.EntityUID
 	var others []string
@@ -217,10 +228,12 @@ func (c *shortForm) methods() {
 			c.bad("unknown method %.40q%s", m, names.Suggest(m, known))
 		}
 	}
+
 	if len(others) == 0 {
 		c.policy.ActionInSet(actions...)
 		return
 	}
+
 	c.policy.ActionIn(uid(typeAction, "http"))
 	clause := stringSet(others).Contains(ast.Context().Access("http").Access("method"))
 	for _, a := range actions {
@@ -237,6 +250,7 @@ func (c *shortForm) paths() {
 		if !isExact && path != "/" {
 			clean = strings.TrimSuffix(path, "/")
 		}
+
 		switch {
 		case strings.ContainsAny(path, "*?#"):
 			c.bad("path %.80q: globs, queries and fragments are not allowed: /x/ means /x and everything under it, "+
@@ -254,6 +268,7 @@ func (c *shortForm) paths() {
 			under = append(under, clean)
 		}
 	}
+
 	http := ast.Context().Access("http")
 	var clauses []ast.Node
 	switch len(under) {
@@ -263,6 +278,7 @@ func (c *shortForm) paths() {
 	default:
 		clauses = append(clauses, http.Access("under").ContainsAny(stringSet(under)))
 	}
+
 	switch len(exact) {
 	case 0:
 	case 1:
@@ -287,8 +303,8 @@ func (c *shortForm) ips() {
 	c.whenAny(clauses)
 }
 
-// parseRange reads an address or a prefix. An IPv4-mapped one could never match, and one with host bits set
-// says two things.
+// parseRange parses an IP address or a prefix. It rejects an IPv4-mapped address, which could never match,
+// and a prefix with host bits set, which is ambiguous.
 func parseRange(s string) (netip.Prefix, error) {
 	p, err := netip.ParsePrefix(s)
 	if addr, addrErr := netip.ParseAddr(s); addrErr == nil && addr.Zone() == "" {
@@ -339,7 +355,7 @@ func stringSet(values []string) ast.Node {
 	return ast.Set(nodes...)
 }
 
-// checkQualified refuses the id of a user or group that lacks its provider: it could never match.
+// checkQualified rejects a user or group ID without a provider prefix, because it could never match.
 func checkQualified(t types.EntityType, id string) error {
 	provider, rest, ok := strings.Cut(id, "/")
 	if t == typeUser && provider == identity.ServiceProvider {

@@ -11,13 +11,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// side is one route in a walk. Its search has the present request, as the route's policies get it.
+// side is one route in a walk. Its search holds the current request, as the route's policies see it.
 type side struct {
 	search
 	slice   *Slice
 	ownName string // the caller's personal account, if they have one
-	// opens is set if a connection may be refused before it names an account that would be allowed. In the
-	// short form, that cannot happen.
+	// opens is set if a connection may be denied before it names an account that would be allowed. That cannot
+	// happen with short-form rules.
 	opens bool
 }
 
@@ -44,13 +44,14 @@ func (w *walk) newSide(sl *Slice) *side {
 	return sd
 }
 
-// nameLists are the accounts and the hosts of a route, divided by whether another route has them, too.
+// nameLists holds a route's accounts and hosts, split by whether another route also has them.
 type nameLists struct {
 	beside          *site
 	accounts, hosts [][]string
 }
 
-// listsBeside keeps its last result, because a diff asks the same for each user.
+// listsBeside splits the route's accounts and hosts by whether other also has them. It caches its last
+// result, because a diff repeats the call for each user.
 func (at *site) listsBeside(other *site) *nameLists {
 	lists := at.lists.Load()
 	if lists == nil || lists.beside != other {
@@ -60,7 +61,7 @@ func (at *site) listsBeside(other *site) *nameLists {
 	return lists
 }
 
-// divide splits a list into the names that a sorted list has, too, and the others.
+// divide splits list into the names that are also in sorted and the names that are not.
 func divide(list, sorted []string) [][]string {
 	var shared, own []string
 	for _, name := range list {
@@ -73,8 +74,8 @@ func divide(list, sorted []string) [][]string {
 	return [][]string{shared, own}
 }
 
-// see makes a request the present one. The caller may be another on each side, for example anonymous at a
-// route that does not accept their identity provider.
+// setRequest sets the side's current request. Each side keeps its own caller, which may differ. For example,
+// a caller is anonymous on a route that does not accept their identity provider.
 func (sd *side) see(r *Request) {
 	as := &sd.slice.request
 	sd.request = *r
@@ -94,19 +95,19 @@ func copySignIn(to, from *identity.Identity) {
 	to.AMR, to.AuthTime, to.ACR, to.Device = from.AMR, from.AuthTime, from.ACR, from.Device
 }
 
-// sideState is what is known about the answer of one side to the requests of a branch.
+// sideState holds what is known so far about one side's decision for the requests in a branch.
 type sideState struct {
 	allows    truth
-	closed    bool        // the route does not get these requests
+	closed    bool        // the route does not receive these requests
 	permitted bool        // one of the open rules is a permit that certainly matches
-	open      []candidate // the rules that may match, and that can still change the answer
+	open      []candidate // rules that may match and can still change the decision
 }
 
 // candidate is a rule with the outcomes of its conditions.
 type candidate struct {
 	*rule
 	parts    *breakdown
-	index    int // among the rules of its side
+	index    int // position among the side's rules
 	outcomes []outcome
 	inexact  *term // a term for which samples may miss a value; nil if there is none
 }
@@ -126,7 +127,7 @@ func (r *rule) sameConditions(other *rule) bool {
 		r.actions == other.actions && reflect.DeepEqual(r.tree.Conditions, other.tree.Conditions)
 }
 
-// begin returns the state of rules for a request that has no property yet.
+// begin returns the initial state of rules, before any property is assigned.
 func (w *walk) begin(sd *side, rules []*rule) (st sideState) {
 	for i, r := range rules {
 		c := candidate{rule: r, parts: r.breakdown(), index: i}
@@ -158,7 +159,7 @@ func (w *walk) inexactTerm(sd *side, r *rule, c *condition) *term {
 		switch {
 		case varied == 0, varied == needAccount && sd.at.Accounts != nil,
 			varied == needHost && !sd.at.hasWildcard(), varied == needRegion && sd.set.regions != nil:
-			// All values are tried.
+			// The samples cover every possible value.
 		case t.attribute == "":
 			return t
 		case len(t.patterns) > 0:
@@ -180,7 +181,7 @@ type dueCondition struct {
 }
 
 // update evaluates the pending conditions that read none of the later attributes, and drops the rules that
-// cannot match any more. With literally, it evaluates the request only as it is written.
+// can no longer match. If literally is true, it evaluates the request only as written.
 func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideState {
 	all := w.due[:0]
 	var reads needs
@@ -191,7 +192,7 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 			if st.open[i].outcomes[j] != pending || part.reads&later != 0 {
 				continue
 			}
-			if len(all) == 0 { // other branches share the list
+			if len(all) == 0 { // copy on write, because other branches share the list
 				open = slices.Clone(open)
 			}
 			if len(all) == 0 || all[len(all)-1].of != &open[i] {
@@ -232,20 +233,20 @@ func (w *walk) update(sd *side, st sideState, later needs, literally bool) sideS
 	return st
 }
 
-// skipsClauses reports whether a decision evaluates a Cedar rule without the clauses that ask for groups.
-// Such a rule can match even if one of its conditions fails.
+// skipsClauses reports whether a decision evaluates a Cedar rule without its group clauses. Such a rule can
+// match even if one of its conditions is false.
 func (sd *side) skipsClauses(r *rule) bool {
 	return !r.short && sd.slice.set.blindTo(r, &sd.slice.request.Principal)
 }
 
-// isUnsure reports whether a decision may evaluate a condition with other values than the walk has.
+// isUnsure reports whether a real decision may evaluate a condition with different values than the walk uses.
 func (w *walk) isUnsure(sd *side, c *candidate, part *condition) bool {
-	// The proxies of two regions can decide about one request.
+	// The region is uncertain, because proxies in two regions can evaluate the same request.
 	return part.reads&(needRegion|w.ignored) != 0 || sd.slice.unsure && part.reads&readsCaller != 0 ||
 		c.inexact != nil && w.inexactTerm(sd, c.rule, part) != nil
 }
 
-// conclude finds out whether the open rules decide all requests of a branch.
+// conclude determines whether the open rules already decide every request in a branch.
 func (w *walk) conclude(sd *side, st sideState) sideState {
 	if w.goal == findLimits {
 		return st
@@ -281,7 +282,7 @@ func (w *walk) conclude(sd *side, st sideState) sideState {
 	return st
 }
 
-// evaluation evaluates conditions for the present request of a side, in one reading.
+// evaluation evaluates conditions for a side's current request, in one reading.
 type evaluation struct {
 	*side
 	how   reading

@@ -11,31 +11,36 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// notProven follows a parenthesis in the text of each unproven Slip. The CLI of 0.5 matches it for --strict.
+// notProven appears after an opening parenthesis in the text of every unproven Slip. The CLI of release 0.5
+// matches this string for --strict.
 const notProven = "not proven"
 
-// Owner has rules: it is a route with its deny items, or a CedarPolicy. One of the names is set.
+// Owner identifies the resource that contains a rule: either a route with its deny items, or a CedarPolicy.
+// Exactly one name is set.
 type Owner struct{ Route, Policy string }
 
-// Slip is something in a deny or forbid for which no request was found, or whose form is unlikely.
+// Slip is a likely mistake in a rule, such as a value in a deny or forbid that matches no request or looks
+// malformed.
 type Slip struct {
 	Owner   Owner
 	Text    string   // names the rule and the value, and gives the likely spelling
-	Values  []string // that it is about, as [Set.Values] names them
-	Literal string   // the name in it, if it is one value
-	// It is proved that these values match no request to any of the rule's routes, and they look like a
-	// mistake. It is false for a value that only denies what is unavailable anyway.
+	Values  []string // the affected values, in the format of [Set.Values]
+	Literal string   // the literal, if the slip is about a single value
+	// Certain is set if the values provably match no request to any of the rule's routes, and look like a
+	// mistake. It is false for a value that only denies something that is unavailable anyway.
 	Certain bool
-	// Such a form is often right: say it once, when it is written.
+	// Once is set if the value is often intentional, so the slip should be reported only when the rule is
+	// written.
 	Once bool
 
 	Unproven bool // the search was inconclusive
 	NoRoute  bool // the whole rule applies to no route
 }
 
-// Slips looks, for each deny and forbid of these owners and for each value in it, for one request that a
-// route of the rule can get and that the rule matches. It returns what has none. Requests before since do not
-// count; the zero time admits all. In policies that [Set.Misfits] lists, it checks only names of attributes.
+// Slips finds likely mistakes in the owners' denies and forbids. For each rule and each value in it, it
+// searches for a matching request that one of the rule's routes can receive, and reports the rules and values
+// that have none. It ignores requests before since, unless since is zero. In policies that [Set.Misfits]
+// lists, it checks only attribute names.
 func (s *Set) Slips(owners []Owner, since time.Time) (out []Slip) {
 	if len(owners) == 0 {
 		return nil
@@ -56,7 +61,7 @@ func (s *Set) Slips(owners []Owner, since time.Time) (out []Slip) {
 	return out
 }
 
-// Values names the values in the denies or forbids of each owner. s may be nil.
+// Values returns the set of values in each owner's denies or forbids. s may be nil.
 func (s *Set) Values(owners []Owner) map[Owner]map[string]bool {
 	out := map[Owner]map[string]bool{}
 	for owner, rules := range s.forbids(owners) {
@@ -70,7 +75,7 @@ func (s *Set) Values(owners []Owner) map[Owner]map[string]bool {
 	return out
 }
 
-// ReadClock returns those of the owners whose slips depend on the time.
+// ReadClock returns the owners whose slips depend on the current time.
 func (s *Set) ReadClock(owners []Owner) (out []Owner) {
 	for owner, rules := range s.forbids(owners) {
 		if slices.ContainsFunc(rules, func(r *rule) bool { return r.needs&needNow != 0 }) {
@@ -80,11 +85,12 @@ func (s *Set) ReadClock(owners []Owner) (out []Owner) {
 	return out
 }
 
-// forbids returns the denies or forbids of each owner that has some.
+// forbids returns the denies or forbids of each owner that has any.
 func (s *Set) forbids(owners []Owner) map[Owner][]*rule {
 	if s == nil {
 		return nil
 	}
+
 	out, texts := map[Owner][]*rule{}, map[string]bool{}
 	for _, o := range owners {
 		if rt := s.routes[o.Route]; rt != nil {
@@ -95,6 +101,7 @@ func (s *Set) forbids(owners []Owner) map[Owner][]*rule {
 			texts[o.Policy] = true
 		}
 	}
+
 	if len(texts) == 0 {
 		return out
 	}
@@ -109,7 +116,7 @@ func (s *Set) forbids(owners []Owner) map[Owner][]*rule {
 	return out
 }
 
-// review keeps what the policies for many routes share.
+// review caches the sites and route classes that are shared by policies that cover many routes.
 type review struct {
 	set     *Set
 	sites   map[string]*site
@@ -128,16 +135,18 @@ func (v *review) siteOf(name string) *site {
 	return v.sites[name]
 }
 
-// sitesOf returns one route of each class among those of a rule.
+// sitesOf returns one representative of each class of routes that a rule applies to.
 func (v *review) sitesOf(r *rule, reads needs) []*site {
 	key := scoped{scopeEntity(r.tree.Resource), reads}
 	if key.scope.Type == typeRoute {
 		return []*site{v.siteOf(string(key.scope.ID))}
 	}
+
 	sites, known := v.classes[key]
 	if known {
 		return slices.Clone(sites)
 	}
+
 	seen := map[string]bool{}
 	for _, name := range sortedKeys(v.set.routes) {
 		if key.scope.Type != "" && !v.set.routes[name].entity.Parents.Contains(key.scope) {
@@ -147,6 +156,7 @@ func (v *review) sitesOf(r *rule, reads needs) []*site {
 			seen[class], sites = true, append(sites, v.sites[name])
 		}
 	}
+
 	v.classes[key] = sites
 	return slices.Clone(sites)
 }
@@ -156,40 +166,45 @@ type ruleCheck struct {
 	search
 	owner Owner
 	rule  *rule
-	seen  map[*term]bool  // that have a slip
+	seen  map[*term]bool  // terms that already have a slip
 	texts map[string]bool // the values in the rule
 	slips []Slip
 
-	// For unlikelyTool, by foldTool: the tools of the permits of its routes, and its own.
+	// allowed and denied cache tool names for unlikelyTool, keyed by foldTool. allowed comes from the permits
+	// of the rule's routes, and denied from the rule itself.
 	allowed, denied map[string][]string
 }
 
 func (c *ruleCheck) run(f *formula) {
-	defer func() { // a stored rule must not end the leader at each status
+	defer func() { // a stored rule must not crash the leader on every status request
 		if p := recover(); p != nil {
 			c.addWhole(Slip{Unproven: true, Text: fmt.Sprintf("it could not be checked (%s): %v", notProven, p)})
 		}
 	}()
+
 	lacks := c.rule.operations
 	for _, at := range c.sites {
 		lacks &= at.operations.lacks()
 	}
+
 	c.texts = map[string]bool{}
 	for t := range f.terms() {
 		c.texts[t.text()] = true
-		for _, has := range t.unknown { // this needs no route
+		for _, has := range t.unknown { // this check does not depend on any route
 			_, whole := t.written.(ast.NodeTypeHas)
 			c.add(newTerm(has, t.negated),
 				Slip{Text: "is never true: " + noAttribute(has), Certain: whole && !t.negated})
 		}
 	}
+
 	switch {
-	case lacks != 0 || len(c.slips) > 0: // the rest would repeat it
+	case lacks != 0 || len(c.slips) > 0: // further checks would repeat the same problem
 		return
 	case len(c.sites) == 0:
 		c.addWhole(Slip{NoRoute: true, Text: "it applies to no route"})
 		return
 	}
+
 	c.branch(f, nil, nil)
 	for t := range f.terms() {
 		if t.guard || c.seen[t] {
@@ -201,18 +216,20 @@ func (c *ruleCheck) run(f *formula) {
 			c.add(t, Slip{Text: "is probably a mistake: " + why, Once: once})
 		}
 	}
+
 	if c.tired() {
 		c.addWhole(Slip{Unproven: true, Text: "it has too many combinations to check all its values (" + notProven +
 			"): split it into smaller rules"})
 	}
 }
 
-// branch checks the whole rule, or one alternative in it, and then the alternatives within. beside are the
-// formulas that must hold with it. They have a witness at the route known.
+// branch checks the whole rule or one of its alternatives, and then recurses into nested alternatives. beside
+// holds the formulas that must be true together with f. They are known to have a witness on the route known.
 func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 	if c.tired() {
 		return
 	}
+
 	at := c.find(known, append([]*formula{f}, beside...)...)
 	parts := []*formula{f}
 	if f.term == nil && !f.any {
@@ -222,6 +239,7 @@ func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 		c.explain(f, slices.Concat(parts, beside))
 		return
 	}
+
 	for i, choice := range parts {
 		if choice.term != nil {
 			continue
@@ -236,7 +254,7 @@ func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 	}
 }
 
-// prefer lets the search begin at a route that has the host, path or account of a value.
+// prefer moves a route that has f's host, path or account to the front, so that the search tries it first.
 func (c *ruleCheck) prefer(f *formula) {
 	if f.term == nil || len(c.sites) == 1 || f.reads&(needHost|needPath|needUnder|needAccount|readsRoute) == 0 {
 		return
@@ -251,8 +269,8 @@ func (c *ruleCheck) prefer(f *formula) {
 	}
 }
 
-// explain names the cause of a branch without a witness: its values that have none even alone, or else those
-// of the parts that exclude each other.
+// explain reports why a branch has no witness. It reports the values that match no request even on their own
+// or, if there are none, the parts that contradict each other.
 func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	before := len(c.slips)
 	for t := range f.terms() {
@@ -269,6 +287,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	if len(c.slips) > before {
 		return
 	}
+
 	proved := c.impossible(parts...)
 	for i := 0; i < len(parts) && len(parts) > 1; {
 		rest := slices.Concat(parts[:i], parts[i+1:])
@@ -281,7 +300,9 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	if c.tired() {
 		return
 	}
-	// A rule that only makes exceptions, such as for all accounts that there are, guards against later changes.
+
+	// A rule that only lists exceptions, such as all existing accounts, guards against future changes, so it is
+	// not a certain mistake.
 	conflict := &formula{parts: parts}
 	slip := Slip{Certain: proved && conflict.hasValue(), Unproven: !proved, Text: c.conflict(parts, proved)}
 	if !proved {
@@ -293,7 +314,7 @@ func (c *ruleCheck) explain(f *formula, parts []*formula) {
 	c.addWhole(slip)
 }
 
-// add reports one value.
+// add records a slip about a single value.
 func (c *ruleCheck) add(t *term, s Slip) {
 	c.seen[t] = true
 	s.Values, s.Literal = []string{t.String()}, t.text()

@@ -15,10 +15,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-// shownBytes is how much of a term a slip shows.
+// shownBytes is the maximum length of a term in a slip's text.
 const shownBytes = 200
 
-// nouns name the values of the short form, by their attribute. Never written.
+// nouns maps each attribute to the noun that messages use for its short-form values. It is read-only.
 var nouns = map[string]string{
 	"principal.email": "email address", "principal.domain": "domain", "action": "method",
 	"context.http.method": "method", "context.http.path": "path", "context.http.under": "path",
@@ -26,7 +26,7 @@ var nouns = map[string]string{
 	"context.tool": "tool", "context.account": "account", "context.http.host": "server",
 }
 
-// describe writes a term as its author did.
+// describe formats a term the way its author wrote it.
 func (c *ruleCheck) describe(t *term) string {
 	noun := nouns[t.attribute]
 	switch {
@@ -43,7 +43,7 @@ func (c *ruleCheck) describe(t *term) string {
 	return fmt.Sprintf("%s %.120q", noun, c.spell(t, t.text()))
 }
 
-// spell writes a text in the form that it must have in the place of the term's.
+// spell formats text in the syntax that it would need in order to replace t's value in the rule.
 func (c *ruleCheck) spell(t *term, text string) string {
 	switch {
 	case c.rule.short && t.reads == needUnder:
@@ -60,7 +60,7 @@ func (c *ruleCheck) didYouMean(t *term, text string) string {
 	return fmt.Sprintf(": did you mean %.120q?", c.spell(t, text))
 }
 
-// conflict says that no request satisfies all these parts.
+// conflict returns the message that no request satisfies all of the parts together.
 func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
 	const most = 4
 	var texts []string
@@ -77,9 +77,11 @@ func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
 		reads |= part.reads
 		texts = append(texts, cmp.Or(strings.Join(slices.Compact(first), " or "), "false"))
 	}
+
 	if len(texts) > most {
 		texts = append(texts[:most-1], "more")
 	}
+
 	text := "found no request with "
 	if proved {
 		text = "there is no request with "
@@ -91,7 +93,7 @@ func (c *ruleCheck) conflict(parts []*formula, proved bool) string {
 	return text
 }
 
-// noAttribute says that the schema lacks an attribute, and gives the likely one.
+// noAttribute returns the message that the schema lacks an attribute, with a suggested correction.
 func noAttribute(has ast.NodeTypeHas) string {
 	of, name := pathOf(has.Arg), string(has.Value)
 	var siblings []string
@@ -114,13 +116,14 @@ func (c *ruleCheck) ofSites(of func(*site) []string) (all []string) {
 	return sorted(all)
 }
 
-// reason says why a term alone has no witness, and gives the likely spelling. It begins with a colon, or is
-// empty.
+// reason explains why a term matches no request on its own, and suggests a correction. The result is empty or
+// starts with a colon.
 func (c *ruleCheck) reason(t *term) string {
 	text, its := t.text(), "the route has no such"
 	if scopeEntity(c.rule.tree.Resource).Type != typeRoute {
 		its = "none of its routes has this"
 	}
+
 	_, equals := t.written.(ast.NodeTypeEquals)
 	switch t.reads {
 	case needAccount:
@@ -164,7 +167,8 @@ func (c *ruleCheck) reason(t *term) string {
 	return ""
 }
 
-// suggest is names.Suggest for a name or a prefix. It does not search lists that are very long.
+// suggest is like names.Suggest, but also accepts a prefix ending in *. It searches only the start of a very
+// long list.
 func suggest(text string, known []string) string {
 	const most = 1000
 	head, isPrefix := strings.CutSuffix(text, "*")
@@ -176,7 +180,7 @@ func suggest(text string, known []string) string {
 	return names.Suggest(head, known[:min(len(known), most)])
 }
 
-// example is the route by which a reason is given: one that serves HTTP, if the rule has any.
+// example returns the route to use in explanations, preferring one that serves HTTP.
 func (c *ruleCheck) example() *site {
 	i := slices.IndexFunc(c.sites, func(at *site) bool { return at.Method(http.MethodGet, at.Path).Why == "" })
 	return c.sites[max(i, 0)]
@@ -192,6 +196,7 @@ func (c *ruleCheck) pathReason(t *term) string {
 	case why != "":
 		return ": it is not a canonical path: " + why
 	}
+
 	obstacle := at.Address(at.hostNames()[0], path).Why
 	if obstacle == "" && t.reads == needUnder && strings.HasSuffix(path, "/") {
 		return ": the paths in under have no trailing slash" + c.didYouMean(t, strings.TrimSuffix(path, "/"))
@@ -199,6 +204,7 @@ func (c *ruleCheck) pathReason(t *term) string {
 	if obstacle == "" {
 		return ""
 	}
+
 	if !c.rule.short {
 		obstacle = "at Route/" + at.name() + ", " + obstacle
 	}
@@ -208,8 +214,8 @@ func (c *ruleCheck) pathReason(t *term) string {
 	return ": " + obstacle
 }
 
-// outside returns what users see of a path that was written as the application sees it, or that has a
-// misspelt beginning.
+// publicPath returns the user-facing form of a path that was written as the upstream sees it, or whose prefix
+// is misspelled.
 func (at *site) outside(path string) string {
 	prefix := strings.TrimSuffix(at.Path, "/")
 	segments := strings.Split(path, "/")
@@ -245,6 +251,7 @@ func (c *ruleCheck) callerReason(t *term) string {
 	provider, name, qualified := strings.Cut(t.text(), "/")
 	_, equals := t.written.(ast.NodeTypeEquals)
 	_, tag := t.written.(ast.NodeTypeHasTag)
+
 	switch {
 	case tag:
 		return ": users and services have no tags: use groups"
@@ -262,7 +269,7 @@ func (c *ruleCheck) callerReason(t *term) string {
 	return ""
 }
 
-// tagHint gives the likely spelling of a tag's name or value.
+// tagHint suggests a correction for a tag's name or value.
 func (c *ruleCheck) tagHint(t *term) string {
 	known := c.ofSites(func(at *site) (texts []string) {
 		for name, value := range at.entity.Tags.All() {

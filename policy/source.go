@@ -1,36 +1,39 @@
 package policy
 
-// Source is everything that one generation of policy is made of. Order does not matter: two sources with the
-// same content have the same [Set.Digest], wherever they were read from.
+// Source is the complete input for compiling a Set. Two sources with the same content have the same
+// [Set.Digest], regardless of their order or the files that they came from.
 type Source struct {
 	Routes    []Route
 	Policies  []CedarPolicy
 	Zones     []Zone
 	Schedules []Schedule
 	Services  []Service
-	Regions   []string // the regions that the mesh has; empty: not known, and not checked
+	Regions   []string // the mesh's regions; if empty, regions are not checked
 	AnyCase   []string // the identity providers whose groups match in any letter case
-	Groups    []string // that count as named, although no policy may name them: sessions must keep them
+	Groups    []string // groups that sessions must keep, even if no policy names them
 
-	// DeviceAuthorities are the names that context.session.devices can have. No decision depends on them, so
-	// they are not content.
+	// DeviceAuthorities lists the valid names in context.session.devices. No decision depends on the list, so
+	// it is not part of the digest.
 	DeviceAuthorities []string
 
-	// Reach says which requests a route can get. Nil: any. It is not content, and no decision calls it.
+	// Reach describes which requests a route can receive. If nil, routes can receive any request. It is not
+	// part of the digest, and no decision calls it.
 	Reach func(route string) Reach `json:"-"`
 }
 
-// Route is what policy knows of a route: its attributes as Cedar's Route entity, and its short form.
+// Route holds the policy-related parts of a route: the attributes of its Cedar entity, and its short-form
+// rules.
 type Route struct {
 	Name        string
 	Zone        string // optional; must be in Source.Zones
 	Sensitivity int64
 	Regions     []string
 	Tags        map[string]string
-	ExactPaths  bool // the application takes no two spellings of a path for the same: see Fold
+	ExactPaths  bool // the application treats different spellings of a path as distinct; see Fold
 	Operations  Operations
-	// Endpoint is the path at which tools are called. A permit that reads the tool applies to no path below it:
-	// it has to allow requests without a tool, and there these would be all requests. Empty: it is not known.
+	// Endpoint is the path at which tools are called, or empty if unknown. A permit that reads the tool does
+	// not apply to paths below it. Such a permit has to allow requests without a tool, and would therefore
+	// allow every request to those paths.
 	Endpoint string
 	// ConventionalEndpoints also accepts "mcp" below Endpoint, and both paths with a trailing slash.
 	ConventionalEndpoints bool
@@ -38,11 +41,12 @@ type Route struct {
 	// FleetHosts are the hosts of a route with Operations.Servers. Each begins with "*.".
 	FleetHosts  []string
 	Allow, Deny []Item
-	File        string // for messages only, as Line
+	File        string // File and Line are used only in messages
 	Line        int
 }
 
-// Zone groups routes; it may lie in others. Its items hold for every route in it, however deep.
+// Zone is a group of routes, and may be nested in other zones. Its items apply to every route in it, at any
+// depth.
 type Zone struct {
 	Name        string
 	Parents     []string
@@ -51,27 +55,29 @@ type Zone struct {
 	Line        int
 }
 
-// Service is a program that may call applications. To policies, it is Service::"NAME", and its groups are
+// Service is a workload that may call applications. In policies, it is Service::"NAME", and its groups are
 // Group::"service/GROUP".
 type Service struct {
 	Name   string
 	Groups []string
 }
 
-// CedarPolicy is a text in the full language: one policy or several, each with an @id that is unique in the
+// CedarPolicy is a Cedar text with one or more policies. Each policy must have an @id that is unique in the
 // mesh.
 type CedarPolicy struct {
 	Name  string
 	Cedar string
-	File  string // for messages only, as Line
-	Line  int    // of the text's first line in File; 0: unknown
+	File  string // File and Line are used only in messages
+	Line  int    // where the text starts in File; 0 if unknown
 }
 
-// Schedule names weekly hours in a time zone. While it is active its name is in context.time.active.
+// Schedule is a named weekly time window in a time zone. While it is active, its name is in
+// context.time.active.
 type Schedule struct {
 	Name     string
-	TimeZone string   // IANA name: Europe/Paris
-	Days     []string // mon … sun, or ranges: mon-fri; empty: every day
-	// 15:04, To exclusive, 24:00 allowed; To before From runs past midnight; both empty: all day.
+	TimeZone string   // IANA name, such as Europe/Paris
+	Days     []string // mon to sun, or ranges such as mon-fri; every day if empty
+	// From and To have the format 15:04. To is exclusive, and may be 24:00. If To is before From, the window
+	// crosses midnight. If both are empty, it lasts all day.
 	From, To string
 }

@@ -10,13 +10,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// Many applications take several spellings of a path for the same page: /admin, /Admin, /admin/, /admin.json.
-// Whoever may not open one of them must not get the page by another.
+// Many applications treat several spellings of a path as the same page, such as /admin, /Admin, /admin/ and
+// /admin.json. A user who is denied one spelling must not be able to reach the page through another.
 
-// Fold writes a canonical path in the one spelling that stands for all those which some application reads
-// alike. Letter case, accents, and forms of letters that Unicode calls compatible (full width, the Kelvin
-// sign) do not count, nor do the dots and spaces at the end of a name and the stream behind it (::$DATA) that
-// Windows ignores, nor a final slash. It does not allocate for a usual path.
+// Fold normalizes a canonical path, so that all spellings that some application treats as equivalent become
+// equal. It ignores letter case, accents, Unicode compatibility forms (full-width letters, the Kelvin sign)
+// and a trailing slash. Like Windows, it also ignores trailing dots and spaces in a segment, and a stream
+// suffix (::$DATA). It does not allocate for a typical path.
 func Fold(p string) string {
 	if len(p) > 1 {
 		p = strings.TrimSuffix(p, "/")
@@ -24,13 +24,15 @@ func Fold(p string) string {
 	if folded(p) {
 		return p
 	}
-	names := make([]string, 1, 16) // the first is empty: the path begins with a slash
+
+	names := make([]string, 1, 16) // the empty first element produces the leading slash
 	for name := range strings.SplitSeq(foldText(p), "/") {
 		name = strings.TrimSpace(name)
-		if name == ".." { // written with characters that only some applications take for dots
+		if name == ".." { // written with characters that only some applications treat as dots
 			names = names[:max(1, len(names)-1)]
 			continue
 		}
+
 		if file, _, stream := strings.Cut(name, ":$"); stream {
 			name = strings.TrimRight(file, ":")
 		}
@@ -38,16 +40,18 @@ func Fold(p string) string {
 			names = append(names, name)
 		}
 	}
+
 	if len(names) == 1 {
 		return "/"
 	}
 	return strings.Join(names, "/")
 }
 
-// cookieless is a session or a sign-in that ASP.NET takes out of the path: /(S(x))/admin is /admin.
-var cookieless = lazy.MustCompile(`^\(([asf]\([^()]*\))+\)$`) // never written
+// cookieless matches a cookieless session or sign-in segment, which ASP.NET strips from the path. For
+// example, /(S(x))/admin is /admin.
+var cookieless = lazy.MustCompile(`^\(([asf]\([^()]*\))+\)$`) // read-only
 
-// folded reports whether Fold has nothing to do but to cut a final slash.
+// folded reports whether p is already normalized, so that Fold can return it unchanged.
 func folded(p string) bool {
 	for i := range len(p) {
 		switch c := p[i]; {
@@ -60,28 +64,28 @@ func folded(p string) bool {
 	return true
 }
 
-// foldText folds letters alone.
+// foldText applies only the character-level normalization of Fold.
 func foldText(s string) string {
 	if !strings.ContainsFunc(s, func(r rune) bool { return r >= 0x80 }) {
 		return strings.ToLower(s)
 	}
 	s = strings.Map(func(r rune) rune {
-		if unicode.In(r, unicode.Mn, unicode.Cf) { // accents, and what is not seen
+		if unicode.In(r, unicode.Mn, unicode.Cf) { // accents and invisible characters
 			return -1
 		}
-		// By way of the capital, which the dotless i and the i have in common.
+		// Convert to uppercase first, so that the dotless i also maps to i.
 		return unicode.ToLower(unicode.ToUpper(r))
 	}, norm.NFKD.String(s))
 	return alike.Replace(s)
 }
 
-// alike are characters that Unicode keeps apart, and some applications do not: Windows makes slashes of them
-// where its code page has no such character.
-var alike = strings.NewReplacer("ß", "ss", `\`, "/", "∕", "/", "⁄", "/") // never written
+// lookalikes replaces characters that are distinct in Unicode but not in some applications. For example,
+// Windows converts some characters to slashes if its code page lacks them.
+var alike = strings.NewReplacer("ß", "ss", `\`, "/", "∕", "/", "⁄", "/") // read-only
 
-// WithoutFormat cuts the ending of a path's last name: many applications take /admin.json for /admin in
-// another format. Or it cuts what follows an encoded question mark or hash, which Apache took for a query
-// (CVE-2024-38474).
+// WithoutFormat removes the file extension from a path, because many applications treat /admin.json as /admin
+// in another format. If the path contains an encoded question mark or hash, it cuts the path there instead,
+// because Apache treated the rest as a query (CVE-2024-38474).
 func WithoutFormat(p string) string {
 	if end := strings.IndexAny(p, "?#"); end > 0 {
 		return Fold(p[:end])
@@ -93,8 +97,8 @@ func WithoutFormat(p string) string {
 	return p[:len(p)-len(ending)]
 }
 
-// readings are the paths that an application may take a request's for, in the spelling of Fold: as it is,
-// with a final slash, and both without the ending.
+// readings holds the paths that an application may interpret a request's path as, normalized by Fold: the
+// path itself, the path with a trailing slash, and both without the file extension.
 type readings [4]string
 
 func readingsOf(p string) readings {

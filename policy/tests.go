@@ -14,48 +14,48 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// Tests are a policy's own tests: requests with the answer that each must get, and invariants that no request
-// may break.
+// Tests is a policy test file. It contains requests with their expected decisions, and invariants that no
+// request may violate.
 type Tests struct {
 	Users map[string]TestUser `yaml:"users"`
 	Tests []Test              `yaml:"tests"`
 	Never []Never             `yaml:"never"`
 }
 
-// TestUser is a user of tests. Subject defaults to the provider of the first group and the user's name:
-// okta/ana.
+// TestUser is a user defined in a test file. Subject defaults to the first group's provider followed by the
+// user's name, such as okta/ana.
 type TestUser struct {
 	Subject string   `yaml:"subject,filled"`
 	Email   string   `yaml:"email,filled"`
 	Groups  []string `yaml:"groups,filled"`
 	AMR     []string `yaml:"amr,filled"`
-	// Those from which routes take personal accounts.
+	// Claims holds the claims from which routes derive personal accounts.
 	Claims map[string]string `yaml:"claims,filled"`
 
-	// As when the identity provider does not name the user's groups.
+	// GroupsUnknown simulates an identity provider that does not report the user's groups.
 	GroupsUnknown bool `yaml:"groups_unknown,filled"`
 }
 
-// Test is one request and its expected answer.
+// Test is one request and its expected decision.
 type Test struct {
 	Name    string      `yaml:"name"`
 	Request TestRequest `yaml:"request"`
 	Expect  string      `yaml:"expect"`    // allow or deny
-	By      []string    `yaml:"by,filled"` // exactly the policies that determine it; empty: not checked
+	By      []string    `yaml:"by,filled"` // the exact set of deciding policies; not checked if empty
 	Line    int         `yaml:",line"`
 }
 
-// TestRequest is a request as a test writes it. What is left out has a fixed value, so that a test never
-// depends on when or where it runs: noon UTC of Monday 2026-01-05, 192.0.2.1, the first region, a fresh
-// keyring, a sign-in just now, without a class or a device.
+// TestRequest is a request as written in a test. Omitted fields have fixed defaults, so that a test never
+// depends on when or where it runs: noon UTC on Monday 2026-01-05, the address 192.0.2.1, the first region,
+// an up-to-date view, and a fresh sign-in without an authentication class or a device.
 type TestRequest struct {
-	// A key of Users, or service/NAME; empty: Anonymous must be true.
+	// User is a key of Tests.Users, or service/NAME. If it is empty, Anonymous must be true.
 	User      string `yaml:"user,filled"`
 	Anonymous bool   `yaml:"anonymous,filled"`
 
-	Method  string `yaml:"method,filled"` // with URL, whose host is the route unless Route says otherwise
+	Method  string `yaml:"method,filled"` // used with URL, whose host names the route unless Route is set
 	URL     string `yaml:"url,filled"`
-	Get     string `yaml:"GET,filled"` // the usual methods are shorter: GET: https://grafana/api/x
+	Get     string `yaml:"GET,filled"` // shorthand for Method and URL, as in GET: https://grafana/api/x
 	Head    string `yaml:"HEAD,filled"`
 	Options string `yaml:"OPTIONS,filled"`
 	Post    string `yaml:"POST,filled"`
@@ -73,28 +73,31 @@ type TestRequest struct {
 	Account    string     `yaml:"account,filled"`
 	Server     string     `yaml:"server,filled"` // required for a route that has servers
 
-	ACR string `yaml:"acr,filled"` // the class of the user's authentication
-	// The DeviceAuthority of their device. The key is that of rules: 0.1 has used device for something else.
+	ACR string `yaml:"acr,filled"` // the user's authentication class
+	// Device is the DeviceAuthority of the user's device. The YAML key is "devices", as in rules, because
+	// release 0.1 used "device" for something else.
 	Device string `yaml:"devices,filled"`
 }
 
-// Never is an invariant: no request that fits it may be allowed. A search varies all that it leaves open. For
-// the short form, the search finds a counterexample if there is one; where it cannot be complete,
-// TestResult.NotProven says so. The invariant fails if it fits no request that a route can get.
+// Never is an invariant: no request that matches it may be allowed. A search varies every field that is left
+// unset. For short-form rules, the search always finds a counterexample if one exists. If the search cannot
+// be complete, TestResult.NotProven explains why. The invariant fails if it matches no request that a route
+// can receive.
 type Never struct {
-	Allow      bool       `yaml:"allow,filled"` // what may never be
-	User       string     `yaml:"user,filled"`
-	Anonymous  bool       `yaml:"anonymous,filled"`
-	Route      string     `yaml:"route,filled"`
-	Methods    []string   `yaml:"methods,filled,one"` // read, write or verbs
-	Path       string     `yaml:"path,filled"`        // /x/ is /x and all below; /x and =/x are exactly /x
+	Allow     bool     `yaml:"allow,filled"` // the outcome that must never occur; must be true
+	User      string   `yaml:"user,filled"`
+	Anonymous bool     `yaml:"anonymous,filled"`
+	Route     string   `yaml:"route,filled"`
+	Methods   []string `yaml:"methods,filled,one"` // read, write or verbs
+	// /x/ includes everything below /x; /x and =/x match exactly /x.
+	Path       string     `yaml:"path,filled"`
 	IP         netip.Addr `yaml:"ip"`
 	Region     string     `yaml:"region,filled"`
 	AuthAge    OlderThan  `yaml:"auth_age"`
 	KeyringAge OlderThan  `yaml:"keyring_age"`
-	Tool       string     `yaml:"tool,filled"`    // a final * matches a prefix; tried only on routes that have tools
-	Account    string     `yaml:"account,filled"` // the same
-	Server     string     `yaml:"server,filled"`  // the same
+	Tool       string     `yaml:"tool,filled"`    // a trailing * matches a prefix; only for routes with tools
+	Account    string     `yaml:"account,filled"` // like Tool, for routes with accounts
+	Server     string     `yaml:"server,filled"`  // like Tool, for routes with servers
 	Line       int        `yaml:",line"`
 }
 
@@ -103,23 +106,24 @@ type TestResult struct {
 	Name    string   `json:"name"`
 	Line    int      `json:"line"`
 	Pass    bool     `json:"pass"`
-	Problem string   `json:"problem,omitempty"` // what was expected, and what came; empty if Pass
+	Problem string   `json:"problem,omitempty"` // the expected and actual results; empty if Pass
 	Got     Decision `json:"got"`
 	Warning string   `json:"warning,omitempty"` // why a pass may prove less than its author expects
-	// NotProven says why an invariant that has passed may still have a counterexample.
+	// NotProven explains why a passing invariant may still have a counterexample.
 	NotProven string `json:"not_proven,omitempty"`
 }
 
-// TestDecider decides a request of a test. rawPath is its path as a client sends it; it is empty for the
-// requests that an invariant is tried on.
+// TestDecider decides a test request. rawPath is the path as a client would send it, and is empty for
+// requests generated for an invariant.
 type TestDecider func(r Request, rawPath string) Decision
 
-// RunTests tries every test and invariant on the policies alone.
+// RunTests runs every test and invariant against only the policies.
 func (s *Set) RunTests(t Tests) []TestResult {
 	return s.RunTestsBy(t, func(r Request, _ string) Decision { return s.Decide(&r) })
 }
 
-// RunTestsBy is [Set.RunTests] for a caller that decides by more than the policies.
+// RunTestsBy is like [Set.RunTests], but uses a custom decide function that may consider more than the
+// policies.
 func (s *Set) RunTestsBy(t Tests, decide TestDecider) []TestResult {
 	var out []TestResult
 	for _, test := range t.Tests {
@@ -145,12 +149,14 @@ func (s *Set) runTest(t Tests, test Test, decide TestDecider) TestResult {
 		res.Problem = err.Error()
 		return res
 	}
-	u, _ := url.Parse(test.Request.URL) // testRequest has checked it
+
+	u, _ := url.Parse(test.Request.URL) // already validated by testRequest
 	res.Got = decide(r, cmp.Or(u.EscapedPath(), "/"))
 	got := "deny"
 	if res.Got.Allow {
 		got = "allow"
 	}
+
 	switch {
 	case got != test.Expect:
 		res.Problem = fmt.Sprintf("expected %s, got %s: %s", test.Expect, got, res.Got.Reason)
@@ -167,10 +173,10 @@ func defaultAddress() netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, 1})
 
 func defaultTime() time.Time { return time.Date(2026, 1, 5, 12, 0, 0, 0, time.UTC) }
 
-// testProvider is the identity provider of a test's user that names none.
+// testProvider is the default identity provider of test users.
 const testProvider = "test"
 
-// testRequest fills in what a test leaves out.
+// testRequest converts a TestRequest to a Request, and fills in the defaults.
 func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	r := Request{
 		Anonymous: in.Anonymous, Route: in.Route, Method: in.Method, SourceIP: in.IP, Region: in.Region,
@@ -184,6 +190,7 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		r.Now = defaultTime()
 	}
 	r.Region = cmp.Or(r.Region, s.firstRegion())
+
 	u, err := url.Parse(in.URL)
 	if err != nil || u.Host == "" {
 		return r, fault.New(fault.Invalid, "%.80q: must be a URL such as https://grafana/api/x", in.URL)
@@ -194,6 +201,7 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 		return r, fault.New(fault.Invalid, "there is no route %.60q%s", r.Route,
 			names.Suggest(r.Route, sortedKeys(s.routes)))
 	}
+
 	if r.Operation, err = r.Operation.WithAccountOf(u); err != nil {
 		return r, err
 	}
@@ -203,12 +211,14 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	if r.Host, err = s.siteOf(r.Route).hostOf(in.Server, r.Host); err != nil {
 		return r, err
 	}
+
 	if in.Anonymous == (in.User != "") {
 		return r, fault.New(fault.Invalid, "set user: NAME or anonymous: true")
 	}
 	if err := s.become(&r, t, in.User, time.Duration(in.AuthAge)); err != nil {
 		return r, err
 	}
+
 	var classes []string
 	if in.ACR != "" {
 		classes = []string{in.ACR}
@@ -217,12 +227,13 @@ func (s *Set) testRequest(t Tests, in TestRequest) (Request, error) {
 	return r, err
 }
 
-// become makes the request a user's; nobody's if name is empty.
+// setCaller sets the request's caller to the named test user or service, or to anonymous if name is empty.
 func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) error {
 	if name == "" {
 		r.Principal, r.Anonymous = identity.Identity{}, true
 		return nil
 	}
+
 	u, ok := t.Users[name]
 	if service, isService := strings.CutPrefix(name, identity.ServiceProvider+"/"); isService && !ok {
 		who, err := s.Service(service)
@@ -233,6 +244,7 @@ func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) er
 	if !ok {
 		return fault.New(fault.Invalid, "there is no user %.60q%s", name, names.Suggest(name, sortedKeys(t.Users)))
 	}
+
 	id := identity.Identity{Subject: u.Subject, Email: u.Email, Groups: u.Groups, GroupsUnknown: u.GroupsUnknown,
 		Claims: u.Claims, AMR: u.AMR, AuthTime: r.Now.Add(-authAge)}
 	if id.Subject == "" {
@@ -242,6 +254,7 @@ func (s *Set) become(r *Request, t Tests, name string, authAge time.Duration) er
 		}
 		id.Subject = provider + "/" + name
 	}
+
 	id = id.AsMember()
 	if err := id.Validate(); err != nil {
 		return fmt.Errorf("user %s: %w", name, err)

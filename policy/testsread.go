@@ -16,7 +16,8 @@ import (
 
 const maxTestsText = 1 << 20
 
-// ParseTests reads one YAML document of tests, of at most 1 MiB. The file's name is only for messages.
+// ParseTests parses a test file, which must be a single YAML document of at most 1 MiB. file is used only in
+// error messages.
 func ParseTests(file string, b []byte) (Tests, error) {
 	var t Tests
 	docs, err := strictyaml.Parse(file, b, maxTestsText)
@@ -28,9 +29,11 @@ func ParseTests(file string, b []byte) (Tests, error) {
 			"one document", file,
 			docs[1].Line)
 	}
+
 	if err := compat.Decode(compat.TestsFile, docs[0], &t); err != nil {
 		return t, err
 	}
+
 	var problems []error
 	for _, name := range sortedKeys(t.Users) {
 		for _, n := range t.Users[name].names() {
@@ -39,6 +42,7 @@ func ParseTests(file string, b []byte) (Tests, error) {
 			}
 		}
 	}
+
 	for i := range t.Tests {
 		test := &t.Tests[i]
 		if err := test.check(); err != nil {
@@ -46,6 +50,7 @@ func ParseTests(file string, b []byte) (Tests, error) {
 				fault.Invalid, "%s:%d: test %q: %w", file, test.Line, test.Name, err))
 		}
 	}
+
 	for i, never := range t.Never {
 		if err := never.check(); err != nil {
 			problems = append(problems, fault.New(fault.Invalid, "%s:%d: never[%d]: %w", file, never.Line, i, err))
@@ -67,7 +72,7 @@ func (u TestUser) names() (all []spelling.Name) {
 	return all
 }
 
-// check completes the request's method.
+// check validates the test, and expands a method shorthand into Method and URL.
 func (t *Test) check() error {
 	r := &t.Request
 	for _, short := range []struct{ method, url string }{
@@ -82,6 +87,7 @@ func (t *Test) check() error {
 		}
 		r.Method, r.URL = short.method, short.url
 	}
+
 	switch {
 	case t.Name == "":
 		return fault.New(fault.Invalid, "its name is missing")
@@ -100,6 +106,7 @@ func (n Never) check() error {
 			return fault.New(fault.Invalid, "unknown method %.40q%s", m, names.Suggest(m, known))
 		}
 	}
+
 	anything := n.User == "" && !n.Anonymous && n.Route == "" && n.Methods == nil && n.Path == "" &&
 		!n.IP.IsValid() && n.Region == "" && n.AuthAge == 0 && n.KeyringAge == 0 && n.Tool == "" &&
 		n.Account == "" && n.Server == ""
@@ -115,10 +122,11 @@ func (n Never) check() error {
 	return n.checkNames()
 }
 
-// OlderThan is a duration written as ">24h": the shortest one that is longer, for Cedar counts milliseconds.
+// OlderThan is a duration written as ">24h". Its value is one millisecond more than the written duration,
+// which is the smallest step in Cedar.
 type OlderThan time.Duration
 
-// UnmarshalText reads it from a file.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (o *OlderThan) UnmarshalText(b []byte) error {
 	limit, ok := strings.CutPrefix(string(b), ">")
 	if !ok {
@@ -129,10 +137,11 @@ func (o *OlderThan) UnmarshalText(b []byte) error {
 	return err
 }
 
-// TestTime is an [Instant], or a wall-clock time and a zone: 2026-11-24T09:00 Europe/Paris.
+// TestTime is an [Instant], or a wall-clock time followed by a time zone, such as 2026-11-24T09:00
+// Europe/Paris.
 type TestTime struct{ time.Time }
 
-// UnmarshalText reads it from a file.
+// UnmarshalText implements encoding.TextUnmarshaler.
 func (t *TestTime) UnmarshalText(b []byte) (err error) {
 	wall, zone, ok := strings.Cut(string(b), " ")
 	if t.Time, err = parseInstant(string(b)); err == nil || !ok {

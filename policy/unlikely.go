@@ -11,18 +11,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// The mesh cannot know the tools and pages of an application, nor what an identity provider sends. Any such
-// name has a witness, so only its form can show a slip.
+// The mesh cannot know an application's tools and pages, or what an identity provider sends. Any such name
+// could match some request, so mistakes can be detected only from the form of the name.
 
-// unlikely says why a value is unlikely to be meant; empty if there is no reason. once is that of Slip.
+// unlikely explains why a value is probably a mistake, or returns "" if it looks fine. once is the value for
+// Slip.Once.
 func (c *ruleCheck) unlikely(t *term) (why string, once bool) {
 	if t.attribute == "" {
 		return "", false
 	}
+
 	text := t.text()
 	if t.patterns == nil && strings.Contains(text, "*") && t.reads&(needTool|needPath|needUnder|needAMR) != 0 {
 		return "* is a wildcard only after like", false
 	}
+
 	switch t.reads {
 	case needTool:
 		return c.unlikelyTool(text)
@@ -43,23 +46,26 @@ func (c *ruleCheck) unlikely(t *term) (why string, once bool) {
 }
 
 var (
-	// Methods of MCP for which a request has no tool, and those that count as one. Never written.
+	// toollessMethods lists the MCP methods whose names never appear as a request's tool, and toolMethods lists
+	// the methods that are treated as tools. Both are read-only.
 	toollessMethods = [...]string{"initialize", "ping", "server/discover", "subscriptions/listen", "tools/call",
 		"tools/list"}
 	toolMethods = [...]string{"completion/complete", "logging/setLevel", "prompts/get", "prompts/list",
 		"resources/list", "resources/read", "resources/subscribe", "resources/templates/list",
 		"resources/unsubscribe", "tasks/cancel", "tasks/get", "tasks/list", "tasks/result"}
 
-	// toolExpression finds what only a regular expression or a list has. Tools can have dots: admin.users.list.
+	// toolExpression matches syntax that occurs only in a regular expression or a list. A plain dot does not
+	// match, because tool names such as admin.users.list contain dots.
 	toolExpression = lazy.MustCompile(`(^|[^\pL\pN])\.\*|\.\+|\$$|[\\^|,?()\[\]{}]`)
-	// pathTemplate finds the parameters of routers, regular expressions and lists.
+	// pathTemplate matches router parameters, regular expressions and lists in a path.
 	pathTemplate = lazy.MustCompile(`[{}<>\[\]^|]|/:\pL|/\$\pL+/|/\.\+|\$/?$|[, ]/`)
 	// pathDotStar finds the .* of a regular expression in a pattern: /admin/.* and /admin.*, but not the usual
 	// patterns for dot files and extensions, such as /.*, */.*, /.env.* and /*.*.
 	pathDotStar = lazy.MustCompile(`[^*]/\.\*|/[^/.*]+\.\*`)
 )
 
-// notAToolName says why no server is likely to have a tool that fits a name or a prefix.
+// notAToolName explains why text is unlikely to be a tool name or prefix on any server. It returns "" if text
+// is plausible.
 func notAToolName(text string) string {
 	switch {
 	case slices.Contains(toollessMethods[:], text) || strings.HasPrefix(text, "tools/") ||
@@ -80,10 +86,12 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 	if why := notAToolName(text); why != "" {
 		return why, false
 	}
+
 	head, isPrefix := strings.CutSuffix(text, "*")
 	if c.allowed == nil {
 		c.allowed, c.denied = toolsOf(c.permits()), toolsOf([]*rule{c.rule})
 	}
+
 	fits := func(name string) bool { return name == head || isPrefix && strings.HasPrefix(name, head) }
 	isDenied := func(name string) bool { return slices.Contains(c.denied[foldTool(text)], name) }
 	other := c.allowed[foldTool(text)]
@@ -92,7 +100,7 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 		return "", false
 	case other != nil && !slices.ContainsFunc(other, isDenied):
 		why = fmt.Sprintf("an allow rule spells it differently: did you mean %.120q?", other[0])
-		return why, len(c.sites) > 1 // each server has its own names
+		return why, len(c.sites) > 1 // different servers may spell the name differently
 	case other != nil:
 		return "", false
 	case strings.HasPrefix(text, "mcp__"):
@@ -102,9 +110,10 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 	case isPrefix && strings.HasSuffix(head, "."):
 		return fmt.Sprintf("the dot is treated as part of the name: did you mean %.120q?",
 			strings.TrimSuffix(head, ".")+"*"), true
-	case !strings.Contains(text, "/"): // resources_list is a usual tool
+	case !strings.Contains(text, "/"): // names such as resources_list are ordinary tools
 		return "", false
 	}
+
 	for _, method := range toolMethods {
 		family, _, _ := strings.Cut(method, "/")
 		if names.Near(text, method) {
@@ -117,12 +126,12 @@ func (c *ruleCheck) unlikelyTool(text string) (why string, once bool) {
 	return "", false
 }
 
-// foldTool is equal for delete_ticket, Delete-Ticket and deleteTicket.
+// foldTool normalizes a tool name, so that delete_ticket, Delete-Ticket and deleteTicket are equal.
 func foldTool(name string) string {
 	return strings.ToLower(strings.ReplaceAll(strings.ReplaceAll(name, "_", ""), "-", ""))
 }
 
-// permits returns those of the rule's routes that name tools.
+// permits returns the permits on the rule's routes that name tools.
 func (c *ruleCheck) permits() (permits []*rule) {
 	seen := map[*rule]bool{}
 	for _, at := range c.sites {
@@ -135,7 +144,7 @@ func (c *ruleCheck) permits() (permits []*rule) {
 	return permits
 }
 
-// toolsOf returns the tools that rules name, and their prefixes, by foldTool.
+// toolsOf returns the tools that the rules name, and their prefixes, keyed by foldTool.
 func toolsOf(rules []*rule) map[string][]string {
 	tools := map[string][]string{}
 	add := func(name string) {
@@ -143,11 +152,13 @@ func toolsOf(rules []*rule) map[string][]string {
 			tools[key] = append(tools[key], name)
 		}
 	}
+
 	for _, r := range rules {
 		for t := range formulaOf(r).terms() {
 			if t.attribute != "context.tool" || t.guard {
 				continue
 			}
+
 			name := t.text()
 			add(name)
 			for i, sign := range name {
@@ -179,7 +190,8 @@ func (c *ruleCheck) unlikelyPath(t *term) (why string, once bool) {
 	return "", false
 }
 
-// unlikelyMethod doubts a method in Cedar that is not registered, but is near one that is.
+// unlikelyMethod returns a hint if a Cedar policy names an unregistered HTTP method that resembles a
+// registered method.
 func unlikelyMethod(t *term) string {
 	method := t.text()
 	if t.attribute == "action" || t.patterns != nil || slices.Contains(otherMethods[:], method) ||
@@ -197,7 +209,7 @@ func unlikelyMethod(t *term) string {
 	return ""
 }
 
-// amrValues are those of RFC 8176. Never written.
+// amrValues lists the authentication methods in RFC 8176. It is read-only.
 var amrValues = [...]string{"face", "fpt", "geo", "hwk", "iris", "kba", "mca", "mfa", "otp", "pin", "pop",
 	"pwd", "rba", "retina", "sc", "sms", "swk", "tel", "user", "vbm", "wia"}
 

@@ -1,7 +1,8 @@
 package policy
 
-// decideUnverified decides a request again, as if the user's unverified address counted. It never lets them
-// in, but a deny that names it keeps them out. If only its verification is missing, the reason says so.
+// decideUnverified reevaluates a request as if the user's unverified email address were verified. That never
+// grants access, but a deny that names the address does apply. If verification is all that is missing, the
+// reason mentions it.
 func (s *Set) decideUnverified(r *Request, rt *route, d Decision) Decision {
 	if r.Principal.UnverifiedEmail == "" {
 		return d

@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Permits add up, so a narrow permit with a condition does not restrict a wider one: with
-// [{groups: [eng]}, {groups: [eng], paths: [/admin/], mfa: 15m}], a password opens /admin/.
+// Permits are additive, so a narrow permit with a condition does not restrict a wider permit. For example,
+// with [{groups: [eng]}, {groups: [eng], paths: [/admin/], mfa: 15m}], a password is enough to open /admin/.
 
-// safeguard is a condition that protects what a permit opens.
+// safeguard is a kind of condition that protects the access that a permit grants, such as MFA.
 type safeguard struct {
-	key   string // in the short form
+	key   string // the short-form key
 	reads needs
 }
 
@@ -32,15 +32,15 @@ func safeguards() []safeguard {
 		{"ips", needIP}, {"hours", needActive}}
 }
 
-// Limits of the check.
+// Limits for the search for ineffective conditions.
 const (
 	maxVoidValues = 64
 	maxVoidSteps  = 1_000_000 // for all permits of a route
 )
 
-// VoidConditions finds the permits of these routes whose MFA, acr, device, network or schedule condition has
-// no effect: other permits allow all that the permit does, for one of the callers or values that it lists,
-// and they do so without the condition. It leaves out permits that several routes share.
+// VoidConditions finds the permits of the given routes whose MFA, acr, device, network or schedule condition
+// has no effect. That is the case if, for one of the permit's callers or values, other permits allow the same
+// requests without the condition. It skips permits that several routes share.
 func (s *Set) VoidConditions(routes []string) (out []Slip) {
 	for _, name := range routes {
 		if s.routes[name] == nil {
@@ -55,7 +55,7 @@ func (s *Set) VoidConditions(routes []string) (out []Slip) {
 type voidCheck struct {
 	set    *Set
 	at     *site
-	slices map[string]*Slice // by the kind of caller
+	slices map[string]*Slice // by class of caller; see kindOf
 	steps  int
 
 	all      *Slice // every rule of the route; nil until reserve needs it
@@ -63,7 +63,7 @@ type voidCheck struct {
 
 	rule     *rule   // the permit that is being checked
 	ignored  []*rule // permits that are treated as absent
-	unproven string  // of the present finding
+	unproven string  // why the current finding is not proven, if it is not
 }
 
 // voidFinding describes the ineffective safeguards of a permit.
@@ -75,7 +75,7 @@ type voidFinding struct {
 }
 
 func (c *voidCheck) route(name string) (out []Slip) {
-	defer func() { // a stored rule must not end the leader at each status
+	defer func() { // a stored rule must not crash the leader on every status request
 		if p := recover(); p != nil {
 			out = append(out, unchecked(name, fmt.Sprint(p)))
 		}
@@ -107,7 +107,8 @@ func (c *voidCheck) route(name string) (out []Slip) {
 	return out
 }
 
-// firstFinding returns nil if the permit's safeguards are effective for all its audiences.
+// firstFinding returns the first finding among the permit's audiences, or nil if its safeguards are effective
+// for all of them.
 func (c *voidCheck) firstFinding() *voidFinding {
 	for _, callers := range c.audiences(c.rule) {
 		if found := c.check(callers); found != nil {
@@ -122,7 +123,7 @@ func unchecked(route, why string) Slip {
 	return Slip{Owner: Owner{Route: route}, Text: text, Unproven: true}
 }
 
-// kindOf is equal for callers to whom the same rules apply.
+// kindOf returns a key that is equal for callers to whom the same rules apply.
 func (c *voidCheck) kindOf(who *identity.Identity) string {
 	if who.Subject == "" || who.Provider() == identity.ServiceProvider {
 		return who.Subject
@@ -152,11 +153,12 @@ func (c *voidCheck) sliceOf(who identity.Identity) *Slice {
 	return c.slices[kind]
 }
 
-// ruleSteps is about what it costs to evaluate a whole rule.
+// ruleSteps is the approximate cost of evaluating a whole rule, in steps.
 const ruleSteps = 4
 
-// audiences returns the rules for the callers that each group, user, address, domain or service of a permit
-// stands for. A permit that names none has one audience.
+// audiences returns one audience for each group, user, address, domain or service that a permit names. An
+// audience holds a Slice for each caller that represents the name. A permit that names none has a single
+// audience.
 func (c *voidCheck) audiences(permit *rule) (out [][]*Slice) {
 	seen := map[string]bool{}
 	add := func(callers ...identity.Identity) {
@@ -181,9 +183,10 @@ func (c *voidCheck) audiences(permit *rule) (out [][]*Slice) {
 	for _, named := range namedBy([]*rule{permit}) {
 		add(c.at.usersLike(named)...)
 	}
-	if len(permit.groups) > 1 && permit.testsCaller() { // it may ask for all of them
+	if len(permit.groups) > 1 && permit.testsCaller() { // the permit may require all of the groups
 		add(c.at.usersLike(identity.Identity{Groups: permit.groups})...)
 	}
+
 	for _, name := range sortedKeys(c.set.services) {
 		who := c.set.services[name]
 		names := func(id types.EntityUID) bool {
@@ -193,6 +196,7 @@ func (c *voidCheck) audiences(permit *rule) (out [][]*Slice) {
 			add(who)
 		}
 	}
+
 	if len(seen) == 0 {
 		add(append(c.at.usersLike(identity.Identity{}), identity.Identity{})...)
 	}
@@ -229,7 +233,8 @@ func (c *voidCheck) disjoint(other *rule) bool {
 	return false
 }
 
-// find returns a request that a rule matches and that is accepted, and why there may be one if it finds none.
+// find returns a request that matches the rule only and that accept accepts. If it finds none, unproven
+// explains why such a request may still exist.
 func (c *voidCheck) find(
 	sl *Slice, only *rule, g goal, accept func(*Request, *trial) bool,
 ) (found *Request, unproven string) {
@@ -250,7 +255,7 @@ func (c *voidCheck) find(
 	return found, w.notProven()
 }
 
-// try prepares a trial of the permit and the rules of a slice, which can also read these attributes.
+// try prepares a trial for the permit and a slice's rules, with the additional attributes in reads.
 func (c *voidCheck) try(r *Request, sl *Slice, reads needs) *trial {
 	reads |= readsCaller | c.rule.needs
 	for _, other := range sl.rules {
@@ -263,7 +268,7 @@ func matchesAny(t *trial, rules []*rule) bool {
 	return slices.ContainsFunc(rules, func(r *rule) bool { return len(t.misses(r)) == 0 })
 }
 
-// check looks at the whole permit for one audience, and then at each value that the permit lists.
+// check checks the whole permit for one audience, and then each value that the permit lists.
 func (c *voidCheck) check(callers []*Slice) *voidFinding {
 	c.unproven = ""
 	sl, needed := c.uncovered(callers, c.rule)
@@ -275,7 +280,7 @@ func (c *voidCheck) check(callers []*Slice) *voidFinding {
 	}
 
 	for _, t := range c.values() {
-		// Usually the request that needs the permit also does so with this value, and no search is needed.
+		// Usually the request that needs the permit still needs it with this value, which avoids a search.
 		if !matchesAny(c.try(withValue(*needed, t), sl, 0), sl.rules) {
 			continue
 		}
@@ -292,8 +297,9 @@ func (c *voidCheck) check(callers []*Slice) *voidFinding {
 	return nil
 }
 
-// uncovered returns the other permits of a caller for whom they do not allow all that a rule matches, and
-// such a request. The request is nil if the caller has no other permits, or if the search has given up.
+// uncovered finds a caller whose other permits do not allow every request that r matches. It returns those
+// permits and an example request, or nil if there is no such caller. The request is nil if the caller has no
+// other permits, or if the search gave up.
 func (c *voidCheck) uncovered(callers []*Slice, r *rule) (*Slice, *Request) {
 	for _, sl := range callers {
 		others := c.others(sl)
@@ -317,8 +323,8 @@ type voidPart struct {
 	value string // such as ` for path "/admin/"`; empty for the whole permit
 }
 
-// values returns the paths, tools, accounts and servers of the permit's lists. Methods are left out: `read`
-// beside `[read, write]` with MFA is a usual way to require MFA for writes.
+// values returns the paths, tools, accounts and servers that the permit lists. Methods are omitted, because a
+// rule for `read` next to a rule for `[read, write]` with MFA is a common way to require MFA for writes.
 func (c *voidCheck) values() (out []*term) {
 	if !c.rule.short {
 		return nil
@@ -333,7 +339,7 @@ func (c *voidCheck) values() (out []*term) {
 	return out
 }
 
-// withValue returns a request that has the path or the name of a term. A prefix keeps its *.
+// withValue returns a copy of r with its path or name set to a term's value. A prefix keeps its trailing *.
 func withValue(r Request, t *term) *Request {
 	switch value := t.text(); t.reads {
 	case needHost:
@@ -356,7 +362,7 @@ func unless(n ast.IsNode) ast.ConditionType {
 	return ast.ConditionType{Condition: ast.ConditionUnless, Body: n}
 }
 
-// variant returns the permit with other conditions.
+// variant returns a copy of the permit with different conditions.
 func (c *voidCheck) variant(conditions []ast.ConditionType) *rule {
 	tree := *c.rule.tree
 	tree.Conditions = conditions
@@ -366,8 +372,8 @@ func (c *voidCheck) variant(conditions []ast.ConditionType) *rule {
 	return r
 }
 
-// describe names the safeguards without which a request of a covered part is allowed. It is nil if there
-// are none, as when the wider permit has the same condition, or a forbid enforces it.
+// describe returns a finding that names the safeguards that a request matching part can bypass. It returns
+// nil if there are none, for example because the wider permit has the same condition or a forbid enforces it.
 func (c *voidCheck) describe(callers []*Slice, part voidPart) *voidFinding {
 	var keys []string
 	var void needs
@@ -442,7 +448,7 @@ func callerText(r *Request) string {
 	return describeCaller(&r.Principal)
 }
 
-// label names a permit of the route as its author knows it.
+// label returns a permit's name as its author would recognize it, such as allow[0].
 func (c *voidCheck) label(id cedar.PolicyID) string {
 	if number, own := strings.CutPrefix(string(id), c.at.name()+"#"); own {
 		return "allow[" + number + "]"
@@ -450,8 +456,8 @@ func (c *voidCheck) label(id cedar.PolicyID) string {
 	return string(id)
 }
 
-// withOperation changes the conditions of the short form so that they require a tool or an account that the
-// rule lists. A permit also matches the requests that have none, such as the opening of a connection.
+// withOperation rewrites short-form conditions to require one of the rule's listed tools or accounts.
+// Otherwise a permit would also match requests that have neither, such as opening a connection.
 func (c *voidCheck) withOperation(conditions []ast.ConditionType) []ast.ConditionType {
 	for i, clause := range conditions {
 		if optional, ok := clause.Body.(ast.NodeTypeIfThenElse); ok && c.rule.short {
@@ -461,8 +467,8 @@ func (c *voidCheck) withOperation(conditions []ast.ConditionType) []ast.Conditio
 	return conditions
 }
 
-// split takes the conjuncts that read only these attributes out of some conditions. guard is nil if there are
-// none.
+// split separates the conjuncts that read only the attributes in reads from the rest of the conditions. It
+// returns those conjuncts as guard, which is nil if there are none.
 func split(conditions []ast.ConditionType, reads needs) (rest []ast.ConditionType, guard ast.IsNode) {
 	and := func(left, right ast.IsNode) ast.IsNode {
 		if left == nil {

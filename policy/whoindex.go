@@ -11,23 +11,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// A route can have a rule for each person. So that the cost of a decision does not grow with the rules for
-// others, a large bucket finds its rules by whom they name. This is sound because a rule is left out only if
-// its scope does not match, or if the first thing that it evaluates is false and cannot err.
+// A route can have one rule per user. To keep the cost of a decision independent of the rules for other
+// users, a large bucket indexes its rules by the principals that they name. This is sound because a rule is
+// skipped only if its scope does not match, or if the first expression that it evaluates is false and cannot
+// fail.
 
-// minIndexed is the number of rules from which a bucket has an index. Fewer are faster to try one by one.
+// minIndexed is the number of rules at which a bucket gets an index. Fewer rules are faster to scan.
 const minIndexed = 32
 
-// Keys of an index are users, services and groups, and these types. No schema has them.
+// Pseudo entity types for whoIndex keys, in addition to users, services and groups. They are not in the
+// schema.
 const (
-	keyEmail   types.EntityType = "email"  // with an empty id: they have none
-	keyDomain  types.EntityType = "domain" // the same
+	keyEmail   types.EntityType = "email"  // an empty ID means that the caller has no address
+	keyDomain  types.EntityType = "domain" // an empty ID means that the caller has no domain
 	keyUnknown types.EntityType = "groups unknown"
 )
 
-// whoIndex has the rules of a bucket by whom they name.
+// whoIndex indexes a bucket's rules by the principals that they name.
 type whoIndex struct {
-	general []*rule // that may apply to anybody
+	general []*rule // rules that may apply to any principal
 	byKey   map[types.EntityUID][]*rule
 }
 
@@ -45,8 +47,8 @@ func newWhoIndex(rules []*rule) *whoIndex {
 	return x
 }
 
-// keys returns those of which a principal must have one, or the rule does not apply; none if that is not
-// known.
+// keys returns the rule's index keys. The rule can apply only to a principal that has one of them. It returns
+// nil if the rule cannot be indexed.
 func (r *rule) keys() (keys []types.EntityUID) {
 	if ids := r.who.ids(); len(ids) > 0 {
 		if r.forbid && len(r.asks) > 0 { // see withoutGroups
@@ -54,6 +56,7 @@ func (r *rule) keys() (keys []types.EntityUID) {
 		}
 		return ids
 	}
+
 	if len(r.tree.Conditions) == 0 || r.tree.Conditions[0].Condition != ast.ConditionWhen {
 		return nil
 	}
@@ -65,7 +68,7 @@ func (r *rule) keys() (keys []types.EntityUID) {
 		kind, values = keyEmail, r.emails.written
 	case r.short && clauseNeeds(first) == needDomain:
 		kind, values = keyDomain, literals(first)
-	case needsGroups(first): // it is not evaluated for a user whose groups are not known
+	case needsGroups(first): // the clause is skipped for a user whose groups are unknown
 		return nil
 	default:
 		key, _ := requiredAttribute(first.Body)
@@ -74,6 +77,7 @@ func (r *rule) keys() (keys []types.EntityUID) {
 		}
 		kind, values = key.Type, []string{string(key.ID)}
 	}
+
 	for _, v := range values {
 		keys = append(keys, uid(kind, v))
 	}
@@ -83,11 +87,11 @@ func (r *rule) keys() (keys []types.EntityUID) {
 	return keys
 }
 
-// requiredAttribute finds the address or the domain in a Cedar expression that begins like
+// requiredAttribute returns the email address or domain required by a Cedar expression that starts like this:
 //
 //	principal has email && principal.email == "ana@example.com" && …
 //
-// If there is none, harmless reports whether the expression only asks what the principal is or has.
+// If there is none, harmless reports whether the expression only tests the principal with "is" or "has".
 func requiredAttribute(n ast.IsNode) (key types.EntityUID, harmless bool) {
 	switch n := n.(type) {
 	case ast.NodeTypeAnd:
@@ -114,17 +118,17 @@ func isPrincipal(n ast.IsNode) bool {
 	return ok && v.Name == "principal"
 }
 
-// stringOf returns the text of a string literal.
+// stringOf returns the value of a string literal.
 func stringOf(n ast.IsNode) (string, bool) {
 	v, _ := n.(ast.NodeValue)
 	text, ok := v.Value.(types.String)
 	return string(text), ok
 }
 
-// keysOf returns the keys of a principal, but for their groups.
+// keysOf returns a principal's index keys, excluding its groups.
 func keysOf(principal types.EntityUID, who *identity.Identity) (keys [4]types.EntityUID) {
 	email := ""
-	if principal.Type == typeUser { // others have no attributes
+	if principal.Type == typeUser { // only users have attributes
 		email = cleanEmail(who.Email)
 	}
 	_, domain, _ := strings.Cut(email, "@")
@@ -135,8 +139,8 @@ func keysOf(principal types.EntityUID, who *identity.Identity) (keys [4]types.En
 	return keys
 }
 
-// appendFor appends the rules of the route that may apply to a principal in these groups, each once, if they
-// are wanted.
+// appendFor appends the route's rules that may apply to a principal with the given keys and groups, and that
+// wanted accepts. Each rule is appended once.
 func (rt *route) appendFor(
 	to []*rule, keys [4]types.EntityUID, groups []types.EntityUID, wanted func(*rule) bool,
 ) []*rule {
@@ -147,11 +151,13 @@ func (rt *route) appendFor(
 			}
 		}
 	}
+
 	for _, b := range rt.buckets {
 		if b.byWho == nil {
 			add(b.rules)
 			continue
 		}
+
 		add(b.byWho.general)
 		named := len(to)
 		for _, key := range keys {
@@ -165,7 +171,7 @@ func (rt *route) appendFor(
 	return to
 }
 
-// uniqueRules sorts rules by id, in place, and drops those that are repeated.
+// uniqueRules sorts rules by ID in place, and removes duplicates.
 func uniqueRules(rules []*rule) []*rule {
 	slices.SortFunc(rules, func(a, b *rule) int { return cmp.Compare(a.id, b.id) })
 	return slices.Compact(rules)
@@ -175,7 +181,7 @@ func uniqueRules(rules []*rule) []*rule {
 func (rt *route) applicable(t *trial) []*rule {
 	groups := t.groups
 	if t.parts != nil {
-		groups = t.parts.groups // which has those, too
+		groups = t.parts.groups // a superset of t.groups
 	}
 	return uniqueRules(rt.appendFor(nil, keysOf(t.principal, &t.request.Principal), groups,
 		func(r *rule) bool { return slices.Contains(r.actions[:], true) && t.canApply(r) }))

@@ -12,22 +12,22 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/eval"
 )
 
-// maxSteps bounds the comparisons by which one rule is checked.
+// maxSteps limits the number of comparisons spent on checking one rule.
 const maxSteps = 1_000_000
 
-// search looks for a witness of a formula: a request that one of the routes can get, and for which the
-// formula holds. It builds requests from samples, and lets Cedar judge them.
+// search looks for a witness of a formula: a request that satisfies the formula and that one of the routes
+// can receive. It builds requests from samples, and evaluates them with Cedar.
 //
-// To find none proves nothing, because samples can miss. So it can search loosely, too: then each term for
-// which samples are not complete counts as true, and only certain obstacles stop a request. If even that
-// finds no witness, there is none.
+// Finding no witness proves nothing, because the samples may be incomplete. A loose search therefore treats
+// every term with incomplete samples as true, and ignores obstacles that are not Certain. If even a loose
+// search finds no witness, none exists.
 type search struct {
 	set   *Set
-	sites []*site // the one that had the last witness is first
+	sites []*site // the route with the most recent witness comes first
 	since time.Time
 	steps int
 
-	// Of the present attempt.
+	// State of the current attempt.
 	at      *site
 	loose   bool
 	second  bool // terms are in their second form, see respeller
@@ -36,16 +36,17 @@ type search struct {
 	// A walk needs complete samples: one for each combination of true and false terms. See explore.go.
 	complete bool
 	fixed    needs // see question
-	byRegion bool  // servers in different regions can get different answers
+	byRegion bool  // servers in different regions can get different decisions
 	lists    *nameLists
-	ownNames []string // the caller's personal account at the other side, if they have one
+	ownNames []string // the caller's personal account on the other side, if any
 }
 
-// tired reports whether the search has given up. Then it finds everything, so that nothing is reported.
+// exhausted reports whether the search has used up its step budget. From then on every search succeeds, so
+// that no false mistakes are reported.
 func (x *search) tired() bool { return x.steps > maxSteps }
 
-// find returns a route that has a witness for all these formulas; nil if there is none. It is known that all
-// but the first have one at the route known, which may be nil.
+// find returns a route that has a witness for all of the formulas together, or nil. known may be nil, or a
+// route where all formulas but the first are already known to have a witness.
 func (x *search) find(known *site, all ...*formula) *site {
 	groups := independent(all)
 	x.steps += len(all)
@@ -60,30 +61,31 @@ func (x *search) find(known *site, all ...*formula) *site {
 	return nil
 }
 
-// impossible reports whether it is proved that no request satisfies all these formulas.
+// impossible reports whether it can be proven that no request satisfies all of the formulas.
 func (x *search) impossible(all ...*formula) bool {
 	x.loose = true
 	defer func() { x.loose = false }()
 	return x.find(nil, all...) == nil
 }
 
-// group is formulas that read properties of a request which no other formulas of a search read.
+// group is a set of formulas that shares no request properties with the other formulas in a search.
 type group struct {
 	reads needs
 	parts []*formula
 }
 
-// related are properties of which not all combinations exist. Never written.
+// related lists the sets of properties that cannot vary independently of each other. It is read-only.
 var related = [...]needs{readsCaller | needSignIn, needHTTP | needTool, needTime}
 
-// independent divides formulas that must all hold into groups. Each group can be satisfied by itself, so the
-// work is the sum of theirs, and not the product.
+// independent splits a conjunction of formulas into groups that can be satisfied separately. The cost of the
+// search is then the sum of the groups' costs rather than their product.
 func independent(all []*formula) (groups []group) {
 	for _, f := range all {
 		parts := []*formula{f}
 		if f.term == nil && !f.any {
 			parts = f.parts
 		}
+
 		for _, part := range parts {
 			g := group{reads: part.reads &^ readsRoute}
 			for _, together := range related {
@@ -91,6 +93,7 @@ func independent(all []*formula) (groups []group) {
 					g.reads |= together
 				}
 			}
+
 			groups = slices.DeleteFunc(groups, func(other group) bool {
 				if other.reads&g.reads == 0 {
 					return false
@@ -104,8 +107,8 @@ func independent(all []*formula) (groups []group) {
 	return groups
 }
 
-// satisfy reports whether the present route has a witness for a group. It first takes the terms, and then
-// each part of the shortest choice.
+// satisfy reports whether the current route has a witness for a group. It solves the plain terms first, and
+// then tries each alternative of the smallest disjunction.
 func (x *search) satisfy(parts []*formula) bool {
 	x.steps += 1 + len(parts)
 	var terms []*term
@@ -120,6 +123,7 @@ func (x *search) satisfy(parts []*formula) bool {
 			terms = append(terms, f.term)
 		}
 	}
+
 	if x.tired() {
 		return true
 	}
@@ -129,6 +133,7 @@ func (x *search) satisfy(parts []*formula) bool {
 	if choice < 0 {
 		return true
 	}
+
 	f, rest := parts[choice], slices.Clone(parts)
 	for n := range f.parts {
 		i := (f.lucky + n) % len(f.parts)
@@ -141,20 +146,22 @@ func (x *search) satisfy(parts []*formula) bool {
 	return false
 }
 
-// weaken returns a term for which samples are complete, and which holds wherever t does; or none.
+// weaken returns a term that is true whenever t is true, and for which the samples are complete. It returns
+// nil if there is no such term.
 func (x *search) weaken(t *term) []*term {
 	like, isLike := t.written.(ast.NodeTypeLike)
 	switch {
 	case t.reads == readsNothing, t.reads == needAccount && x.at.Accounts != nil,
 		t.reads == needHost && !x.at.hasWildcard():
 		return []*term{t} // all values are tried
-	case t.attribute == "" || t.reads&(readsRoute|needActive) != 0: // routes and their tags may follow
+	case t.attribute == "" || t.reads&(readsRoute|needActive) != 0: // routes and tags may be added later
 		return nil
 	case !isLike:
 		return []*term{t}
 	case t.negated || t.reads&(needPath|needMethod|needTool) == 0:
 		return nil
 	}
+
 	head, _, _ := strings.Cut(t.patterns[0], wildcard)
 	if head == "" {
 		return nil
@@ -163,19 +170,21 @@ func (x *search) weaken(t *term) []*term {
 	return []*term{newTerm(like, false)}
 }
 
-// solve reports whether the present route has a request for which all terms hold.
+// solve reports whether the current route can receive a request that satisfies all terms.
 func (x *search) solve(terms []*term) bool {
 	var reads needs
 	for _, t := range terms {
 		reads |= t.reads
 	}
+
 	vary := reads
-	if reads&(needHTTP|needTool) != 0 { // only all of them together say whether the route gets the request
+	if reads&(needHTTP|needTool) != 0 { // routing depends on host, path and method together
 		vary |= needHTTP
 	}
 	if reads&needSignIn != 0 {
 		vary |= readsCaller
 	}
+
 	x.request = Request{Anonymous: true, Now: x.start(), SourceIP: netip.IPv4Unspecified(), Region: noRegion}
 	x.second = false
 	if !x.hold(terms, readsNothing, ^needs(0)) {
@@ -184,17 +193,18 @@ func (x *search) solve(terms []*term) bool {
 	if x.assign(properties(), vary, terms) {
 		return true
 	}
+
 	x.second = true
 	return reads&(needPath|needUnder) != 0 && !x.at.exact && x.assign(properties(), vary, terms)
 }
 
-// start is the earliest time of a request.
+// start returns the earliest time that a request may have.
 func (x *search) start() time.Time {
 	return cmp.Or(x.since, time.Unix(0, 0)).Truncate(time.Millisecond)
 }
 
-// assign tries the samples of each property in open that is to vary. It judges a term as soon as the request
-// has all that the term reads.
+// assign tries the samples of each property in open that is selected by vary, and reports whether it found a
+// witness. It evaluates each term as soon as all of the term's inputs are assigned.
 func (x *search) assign(open []property, vary needs, terms []*term) bool {
 	for len(open) > 0 && open[0].reads&vary == 0 {
 		open = open[1:]
@@ -202,10 +212,12 @@ func (x *search) assign(open []property, vary needs, terms []*term) bool {
 	if len(open) == 0 || x.tired() {
 		return true
 	}
+
 	p, assigned := open[0], ^needs(0)
 	for _, later := range open[1:] {
 		assigned &^= later.reads
 	}
+
 	before := x.request
 	for to := range p.samples(x, x.cluesFor(p.reads, terms)) {
 		x.steps++
@@ -218,7 +230,8 @@ func (x *search) assign(open []property, vary needs, terms []*term) bool {
 	return false
 }
 
-// hold judges the terms that read something of last, and nothing that is not assigned.
+// termsHold evaluates the terms that read an attribute in last and only attributes in assigned. It reports
+// whether all of them are true.
 func (x *search) hold(terms []*term, last, assigned needs) bool {
 	due := func(t *term) bool { return t.reads&last != 0 && t.reads&^assigned == 0 }
 	var reads needs
@@ -230,6 +243,7 @@ func (x *search) hold(terms []*term, last, assigned needs) bool {
 	if reads == 0 {
 		return true
 	}
+
 	tmp := x.set.scratch.Get().(*scratch)
 	defer tmp.release(&x.set.scratch)
 	env := x.environment(reads, tmp)
@@ -239,11 +253,11 @@ func (x *search) hold(terms []*term, last, assigned needs) bool {
 		}
 		x.steps++
 		got, err := eval.Eval(x.formOf(t), env)
-		return err != nil || got != types.Boolean(!t.negated) // an error: the term's guard does not hold
+		return err != nil || got != types.Boolean(!t.negated) // an error means that the term's guard is false
 	})
 }
 
-// environment is the present request, as a decision gives it to Cedar.
+// environment returns the Cedar environment for the current request, as a decision would build it.
 func (x *search) environment(reads needs, tmp *scratch) eval.Env {
 	s, r := x.set, &x.request
 	if x.second {
@@ -267,5 +281,5 @@ func (x *search) formOf(t *term) ast.IsNode {
 	return t.second
 }
 
-// passes reports whether a request with this obstacle counts.
+// passes reports whether the search may use a request that has this obstacle.
 func (x *search) passes(o Obstacle) bool { return o.Why == "" || x.loose && !o.Certain }
