@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Check checks the name, the chain and the expiry of each certificate. Nil roots are the system's.
+// Check verifies the name, chain and expiry of each certificate. If roots is nil, the system roots are used.
 func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out []*iapmeshv1.Check) {
 	const area = health.AreaCertificates
 	for _, s := range h.shown(v) {
@@ -32,6 +32,7 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 			object = aboutHosts(diag.CheckCertificateChain, s.hosts...)
 			c = s.checkChain(object, now, roots)
 		}
+
 		if behindProxy(v) && (!s.covers || c.Result == iapmeshv1.CheckResult_CHECK_RESULT_OK ||
 			text == "" && s.selfSigned()) {
 			c = area.NotChecked(object, c.Cause+". With trusted_proxies, users may see a load balancer's "+
@@ -40,18 +41,21 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 		}
 		out = append(out, c)
 	}
+
 	_, partly := h.withSingleNames(v)
 	for _, host := range partly {
 		out = append(out, area.NotChecked(aboutHosts(diag.CheckHostCertificate, host),
 			"only individual subdomains have certificates",
 			"if users access other subdomains, add certificates for them, or a wildcard certificate"))
 	}
+
 	_, others := h.ofConsole(v)
 	for _, host := range others {
 		out = append(out, area.NotChecked(aboutHosts(diag.CheckHostCertificate, host),
 			"this console has no certificate for it, but it may be the name of another control node",
 			"if the name points to this node, add a certificate for it"))
 	}
+
 	served := h.ofUsers(v, false)
 	if others := slices.DeleteFunc(h.ofUsers(v, true), func(host string) bool {
 		_, found := slices.BinarySearch(served, host)
@@ -94,6 +98,7 @@ func (s *shown) selfSigned() bool {
 func (s *shown) checkChain(object health.Topic, now time.Time, roots *x509.CertPool) *iapmeshv1.Check {
 	const area, complete = health.AreaCertificates, "put the certificate in the file, followed by its CA's " +
 		"current intermediate certificates"
+
 	leaf := s.certificate.Leaf
 	last, options := leaf, x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool(), CurrentTime: now}
 	for _, der := range s.certificate.Certificate[1:] {
@@ -103,8 +108,9 @@ func (s *shown) checkChain(object health.Topic, now time.Time, roots *x509.CertP
 		}
 		options.Intermediates.AddCert(last)
 	}
+
 	if chains, err := leaf.Verify(options); err == nil {
-		var until time.Time // of the chain that lasts longest
+		var until time.Time // the expiry of the longest-lived chain
 		for _, chain := range chains {
 			first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
 			if first.NotAfter.After(until) {
@@ -117,7 +123,8 @@ func (s *shown) checkChain(object health.Topic, now time.Time, roots *x509.CertP
 		return area.OK(object, "%s matches the hostname, has a trusted chain, and is valid until %s", s.name(),
 			phrase.Time(until))
 	}
-	// Browsers may trust a CA that this machine does not know. The rest of the chain must hold all the same.
+
+	// Browsers may trust a CA that this machine does not know, so verify the rest of the chain on its own.
 	options.Roots = x509.NewCertPool()
 	options.Roots.AddCert(last)
 	_, err := leaf.Verify(options)

@@ -60,7 +60,7 @@ func endpointOf(a net.Addr) netip.AddrPort {
 }
 
 // judgeClientAddress compares what a proxy saw with the connection that this node made from local to dialed.
-// The request had no forwarding header, so each one that arrived was added on the way.
+// The request was sent without forwarding headers, so any that arrived were added in transit.
 func judgeClientAddress(
 	object health.Topic, seen clientaddr.Seen, local netip.AddrPort, dialed netip.Addr,
 ) *iapmeshv1.Check {
@@ -82,7 +82,8 @@ func judgeClientAddress(
 		return area.OK(object, "the proxy sees the real client address")
 	}
 
-	// A TCP load balancer opens a connection of its own, which has another source port. NAT usually keeps it.
+	// A TCP load balancer opens its own connection, with a different source port. NAT usually preserves the
+	// port.
 	samePort := seen.Peer.Port() == local.Port()
 	switch {
 	case samePort && !clientaddr.IsInternal(peer):

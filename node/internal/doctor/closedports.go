@@ -18,14 +18,14 @@ import (
 
 const (
 	retryPortsEvery = 15 * time.Second
-	maxClosedPorts  = 16 // as many as a report takes of one kind of warning
+	maxClosedPorts  = 16 // the report's limit for warnings of one kind
 )
 
-// closedPorts has the ports for users that a run has found closed. Nodes are not where users are, so they
-// do not look for such ports by themselves. The zero value works.
+// closedPorts tracks the HTTPS listeners that a doctor run found unreachable. Nodes do not look for such
+// ports on their own, because they are on different networks than users. The zero value is ready to use.
 type closedPorts struct {
 	mu       sync.Mutex
-	warnings map[string]*iapmeshv1.Warning // by the id of the proxy; guarded by mu, and replaced as a whole
+	warnings map[string]*iapmeshv1.Warning // by proxy ID; guarded by mu, and never modified in place
 }
 
 func (p *closedPorts) load() map[string]*iapmeshv1.Warning {
@@ -34,7 +34,8 @@ func (p *closedPorts) load() map[string]*iapmeshv1.Warning {
 	return p.warnings
 }
 
-// learn takes what the checks say of the ports. One that no other node has tried stays as it was.
+// learn updates the warnings from the results of port checks. A port that no other node has probed keeps its
+// previous state.
 func (p *closedPorts) learn(ring []*keyring.Node, checks []*iapmeshv1.Check, now time.Time) {
 	byNode := map[string][]*iapmeshv1.Check{}
 	for _, c := range checks {
@@ -42,6 +43,7 @@ func (p *closedPorts) learn(ring []*keyring.Node, checks []*iapmeshv1.Check, now
 			byNode[id] = append(byNode[id], c)
 		}
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	next := map[string]*iapmeshv1.Warning{}
@@ -60,7 +62,7 @@ func (p *closedPorts) learn(ring []*keyring.Node, checks []*iapmeshv1.Check, now
 	p.warnings = next
 }
 
-// judgePort returns the cause if a node's port is closed, and whether another node has tried it.
+// judgePort returns the cause if a node's port is closed, and reports whether another node has probed it.
 func judgePort(n *keyring.Node, checks []*iapmeshv1.Check) (cause string, tried bool) {
 	isOther := func(name string) bool { return name != n.Region+"/"+n.Name }
 	for _, c := range checks {
@@ -72,12 +74,12 @@ func judgePort(n *keyring.Node, checks []*iapmeshv1.Check) (cause string, tried 
 	return cause, tried
 }
 
-// ring returns the nodes whose ports others try.
+// ring returns the nodes whose ports are probed by other nodes.
 func (r *round) ring() []*keyring.Node {
 	return slices.DeleteFunc(r.view.Keyring.NodesByRegion(), func(n *keyring.Node) bool { return !inRing(n) })
 }
 
-// Warnings are about the ports for users that are still closed.
+// Warnings returns a warning for each HTTPS listener that is still unreachable.
 //
 // A closed port is a finding only if users are sent to that exact address, because firewalls and NAT treat
 // nodes differently.
@@ -87,7 +89,8 @@ func (m *Mesh) Warnings() []*iapmeshv1.Warning {
 	})
 }
 
-// RetryPorts has the closed ports tried again until ctx ends. While there is none, it asks nobody.
+// RetryPorts periodically rechecks the closed ports until ctx is canceled. It makes no calls while no port is
+// closed.
 func (m *Mesh) RetryPorts(ctx context.Context, every time.Duration) {
 	for range wait.Ticks(ctx, cmp.Or(every, retryPortsEvery)) {
 		if closed := m.closed.load(); len(closed) > 0 {
@@ -108,9 +111,9 @@ func (r *round) retryPorts(ctx context.Context, closed map[string]*iapmeshv1.War
 		_, _ = r.checkNode(ctx, n) // a missing response proves nothing about the port
 	})
 	checks := weighPorts(r.view, r.out.all(), r.answered)
-	// Only some of the nodes that try the other ports were asked.
+	// Drop the results for other ports, because only some of the nodes that probe them were queried.
 	checks = slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool { return closed[portOwner(c)] == nil })
-	if maps.Equal(r.closed.load(), closed) { // else a run has ended meanwhile, and knows more
+	if maps.Equal(r.closed.load(), closed) { // otherwise a full run has finished meanwhile, with better data
 		r.closed.learn(ring, checks, r.Now())
 	}
 }

@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// tryDeviceURL takes the way of a browser that is to show its device, from the nodes where users sign in.
+// tryDeviceURL connects to device_url as a browser would to present its device certificate. It runs only on
+// nodes where users sign in.
 func (n *Node) tryDeviceURL(run context.Context, v *state.View, out *results) {
 	if len(v.Config.DeviceCAs) == 0 || n.Dial == nil || len(n.Hosts.ofUsers(v, true)) == 0 {
 		return
@@ -26,7 +27,7 @@ func (n *Node) tryDeviceURL(run context.Context, v *state.View, out *results) {
 	}
 	u, err := url.Parse(v.Config.Settings.DeviceURL)
 	if err != nil {
-		return // apply refuses it
+		return // apply rejects an invalid URL
 	}
 	out.Go(func() {
 		ctx, cancel := context.WithTimeout(run, answerWait)
@@ -46,10 +47,12 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 	unknown := func(cause string) *iapmeshv1.Check {
 		return area.NotChecked(object, cause, "open it in a browser on a managed device")
 	}
+
 	address := host
-	if strings.HasSuffix(host, ".localhost") { // as browsers do
+	if strings.HasSuffix(host, ".localhost") { // browsers resolve .localhost without DNS
 		address = "127.0.0.1"
 	}
+
 	conn, err := n.Dial(ctx, "tcp", net.JoinHostPort(address, cmp.Or(u.Port(), "443")))
 	dns, _ := errors.AsType[*net.DNSError](err)
 	switch {
@@ -57,10 +60,11 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 		return area.Finding(object, "the name does not resolve", repair)
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return area.Finding(object, "it refuses connections", repair)
-	case err != nil: // many networks do not reach their own public address
+	case err != nil: // many networks cannot reach their own public address
 		return unknown("the node cannot connect to it")
 	}
 	defer conn.Close()
+
 	asked := false
 	secure := tls.Client(conn, &tls.Config{ServerName: host,
 		InsecureSkipVerify: true, //nolint:gosec // nothing is sent, and the node need not trust the CA of browsers
@@ -68,6 +72,7 @@ func (n *Node) checkDeviceURL(ctx context.Context, u *url.URL) *iapmeshv1.Check 
 			asked = true
 			return &tls.Certificate{}, nil
 		}})
+
 	err = secure.HandshakeContext(ctx)
 	switch {
 	case errors.As(err, new(tls.RecordHeaderError)):

@@ -7,13 +7,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkLinks has a check for each node to which a proxy that dials out keeps connections.
+// checkLinks returns a check for each node to which a dial-out proxy keeps connections.
 func checkLinks(v *state.View, r *iapmeshv1.DialOutReport) (out []*iapmeshv1.Check) {
 	for _, l := range r.GetLinks() {
 		to := v.Keyring.Nodes[l.NodeId]
 		if to == nil {
 			continue
 		}
+
 		object := health.About(diag.CheckDialOut, "connection to node "+to.Name, diag.Node.Ref(to.ID))
 		switch {
 		case l.Error == "":

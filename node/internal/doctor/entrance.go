@@ -9,8 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// tryEntrance takes the way of a site that joins. A site tries its own name, and a control node that of
-// Settings, so that a mistake shows before there is a site.
+// tryEntrance connects to the tunnel endpoint as a joining site would. A site checks its own configured
+// endpoint. A control node checks the endpoint in Settings, so that a mistake is found before any site
+// exists.
 func (n *Node) tryEntrance(run context.Context, v *state.View, out *results) {
 	name, own := "", false
 	if n.DialOut != nil {
@@ -20,10 +21,12 @@ func (n *Node) tryEntrance(run context.Context, v *state.View, out *results) {
 	if s := v.Config.Settings; s != nil && v.Keyring.IsControl(n.Hosts.NodeID) {
 		name = s.Entrance
 	}
+
 	authority := v.Keyring.ActiveAuthority()
 	if name == "" || n.CheckEntrance == nil || authority == nil {
 		return
 	}
+
 	out.Go(func() {
 		const area = health.AreaNodes
 		ctx, cancel := context.WithTimeout(run, answerWait)
@@ -35,7 +38,7 @@ func (n *Node) tryEntrance(run context.Context, v *state.View, out *results) {
 		case answered || own:
 			out.add(area.Finding(object, err.Error(), "point the name at the proxies' HTTPS listener "+
 				"(listen.proxy) with TCP passthrough"))
-		default: // many networks do not reach their own public address
+		default: // many networks cannot reach their own public address
 			out.add(area.NotChecked(object, err.Error(), "test it from a remote site with iapmesh setup --join"))
 		}
 	})

@@ -8,15 +8,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pause is the shortest time from the start of one run to that of the next.
+// pause is the minimum time between the starts of two runs.
 const pause = 2 * time.Second
 
-// gate lets one run go on at a time, and keeps the pause, so that no caller can flood a server. Callers that
-// overlap share a run. A later one never gets an old result.
+// limiter allows one run at a time and enforces the pause between runs, so that no caller can flood a server.
+// Concurrent callers share a run. A later caller never gets an old result.
 type gate struct {
 	mu      sync.Mutex
 	running *run      // guarded by mu
-	began   time.Time // of the last run; guarded by mu
+	began   time.Time // when the last run started; guarded by mu
 }
 
 type run struct {
@@ -24,7 +24,7 @@ type run struct {
 	checks []*iapmeshv1.Check
 }
 
-// do returns the checks of work, which gets at most limit. The caller must not change them.
+// do runs work with a timeout of limit and returns its checks. The caller must not modify them.
 func (g *gate) do(
 	ctx context.Context, limit time.Duration, work func(context.Context) []*iapmeshv1.Check,
 ) ([]*iapmeshv1.Check, error) {
@@ -43,7 +43,7 @@ func (g *gate) do(
 	g.mu.Unlock()
 
 	<-time.After(wait)
-	// Others may wait for it, so it does not end with its first caller.
+	// Other callers may be waiting for this run, so it must not be canceled with the first caller.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 	defer cancel()
 	r.checks = work(ctx)
@@ -54,7 +54,7 @@ func (g *gate) do(
 	return r.checks, nil
 }
 
-// results collects the checks of goroutines.
+// results collects checks from concurrent goroutines.
 type results struct {
 	sync.WaitGroup
 	mu     sync.Mutex
@@ -67,16 +67,16 @@ func (r *results) add(checks ...*iapmeshv1.Check) {
 	r.checks = append(r.checks, checks...)
 }
 
-// all waits for the goroutines.
+// all waits for the goroutines to finish and returns their checks.
 func (r *results) all() []*iapmeshv1.Check {
 	r.Wait()
 	return r.checks
 }
 
-// slots limits how many things happen at once.
+// slots is a semaphore that limits concurrency.
 type slots chan struct{}
 
-// take reports false if ctx has ended first.
+// take acquires a slot. It reports false if ctx is done first.
 func (s slots) take(ctx context.Context) bool {
 	select {
 	case s <- struct{}{}:

@@ -1,11 +1,11 @@
-// Package doctor checks the way of a user: DNS, ports, certificates, identity providers, rules, upstreams and
-// aggregators.
-// A control node asks the nodes (Mesh), and each node checks what it sees itself (Node).
+// Package doctor runs end-to-end checks of everything that users' requests depend on: DNS, ports,
+// certificates, identity providers, rules, upstreams and aggregators. A control node queries the nodes
+// (Mesh), and each node runs the checks from its own vantage point (Node).
 //
-// Invariants. No request names an address: only those of the configuration are contacted, and no redirect
-// leads elsewhere. A result is OK only if an answer has proved it. Runs have a limit in time and in rate.
+// Invariants. Requests never specify an address: only configured addresses are contacted, and redirects never
+// lead elsewhere. A result is OK only if a response has confirmed it. Runs are limited in duration and rate.
 //
-// It leaves the warnings, the quorum and the versions to the command line, which has them from the status.
+// The CLI reports warnings, quorum and versions itself, based on the mesh's status.
 package doctor
 
 import (
@@ -26,25 +26,25 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// certificateNotice is how long before its end a certificate gives a warning.
+// certificateNotice is how long before a certificate expires a warning is raised.
 const certificateNotice = 14 * 24 * time.Hour
 
-// certificates are those of one listener; proxy.Certificates is one.
+// certificates provides the certificates of one listener. It is implemented by proxy.Certificates.
 type certificates interface {
-	// Shown returns the certificate that a client gets for a name, and its file, if it has one.
+	// Shown returns the certificate that is served for a name, and the file it was loaded from, if any.
 	Shown(name string) (c *tls.Certificate, file string)
-	Names() []string // of the files' certificates
+	Names() []string // the names in the certificate files
 }
 
 // Hosts knows which hosts a node serves, and with which certificates.
 type Hosts struct {
 	NodeID  string
-	Users   certificates // nil: the node does not listen for users
-	Console certificates // nil: it has no console
+	Users   certificates // nil if the node does not listen for users
+	Console certificates // nil if the node has no console
 	Proxy   certificates // like Users, but also set for a proxy that only dials out
 }
 
-// ofUsers lists the hosts that users open at this node, sorted. Those that an ingress serves are left out
+// userHosts returns the sorted hosts that users access at this node. Hosts served by an ingress are omitted
 // unless all is set.
 func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 	if h.Users == nil || v.Keyring.IsPrivate(h.NodeID) {
@@ -64,8 +64,9 @@ func (h *Hosts) ofUsers(v *state.View, all bool) (hosts []string) {
 
 func ofIngress(r *resource.Route) bool { return len(r.Upstreams) == 0 && !r.AnswersItself() }
 
-// ofConsole lists the hosts of this node's console. Each control node may have a name of its own, so if it
-// has a certificate for some hosts, the others may be those of other nodes.
+// consoleHosts splits the console's hosts into this node's and those that may belong to other control nodes.
+// Each control node may have its own name, so if this node has a certificate for only some hosts, the rest
+// may not be its own.
 func (h *Hosts) ofConsole(v *state.View) (own, others []string) {
 	if h.Console == nil || v.Config.Settings == nil {
 		return nil, nil
@@ -86,7 +87,7 @@ func (h *Hosts) ofConsole(v *state.View) (own, others []string) {
 	return own, others
 }
 
-// exampleOf is a name of a host, which may be a wildcard.
+// exampleOf returns a concrete name that matches host, which may be a wildcard.
 func exampleOf(host string) string { return strings.Replace(host, "*", anyLabel, 1) }
 
 func covers(from certificates, host string) bool {
@@ -94,8 +95,8 @@ func covers(from certificates, host string) bool {
 	return c != nil && c.Leaf.VerifyHostname(exampleOf(host)) == nil
 }
 
-// namesIn has the DNS names of certificates. VerifyHostname reads all of them for each host, which takes
-// seconds for a certificate that names thousands.
+// namesIn caches the DNS names of certificates. VerifyHostname scans all names for each host, which takes
+// seconds for a certificate with thousands of names.
 type namesIn map[*tls.Certificate]map[string]bool
 
 func (n namesIn) covers(c *tls.Certificate, host string) bool {
@@ -108,10 +109,10 @@ func (n namesIn) covers(c *tls.Certificate, host string) bool {
 	return n[c][host] && net.ParseIP(host) == nil || c.Leaf.VerifyHostname(host) == nil
 }
 
-// shown is a certificate with the hosts for which a node shows it.
+// shown is a certificate and the hosts for which a node serves it.
 type shown struct {
-	certificate *tls.Certificate // nil: there is none
-	file        string           // empty: the mesh has obtained it
+	certificate *tls.Certificate // nil if there is no certificate
+	file        string           // empty if the mesh obtained the certificate through ACME
 	covers      bool
 	hosts       []string
 }
@@ -123,12 +124,13 @@ func (s *shown) name() string {
 	return "the certificate for " + health.Some(s.hosts) + " (" + s.file + ")"
 }
 
-// shown groups the hosts by their certificates, in the order of their first hosts.
+// shown groups the hosts by certificate. The groups are sorted by their first host.
 func (h *Hosts) shown(v *state.View) []*shown {
 	type key struct {
 		certificate *tls.Certificate
 		covers      bool
 	}
+
 	groups := map[key]*shown{}
 	named := namesIn{}
 	add := func(from certificates, hosts []string) {
@@ -141,6 +143,7 @@ func (h *Hosts) shown(v *state.View) []*shown {
 			groups[k].hosts = append(groups[k].hosts, host)
 		}
 	}
+
 	users, _ := h.withSingleNames(v)
 	console, _ := h.ofConsole(v)
 	add(h.Users, users)
@@ -150,8 +153,9 @@ func (h *Hosts) shown(v *state.View) []*shown {
 	})
 }
 
-// withSingleNames lists the hosts for which this node needs certificates, sorted. To a wildcard it adds the
-// names below it that have certificates of their own. If only those have one, the wildcard is in partly.
+// withSingleNames returns the sorted hosts for which this node needs certificates, including the subdomains
+// of a wildcard host that have their own certificates. If only such subdomains have certificates, the
+// wildcard is returned in partly instead.
 func (h *Hosts) withSingleNames(v *state.View) (hosts, partly []string) {
 	for _, host := range h.ofUsers(v, false) {
 		single := singleNames(v, h.Users, host)
@@ -181,7 +185,7 @@ func singleNames(v *state.View, from certificates, host string) []string {
 	})
 }
 
-// anyLabel stands for the star of a wildcard host.
+// anyLabel replaces the asterisk of a wildcard host to form a concrete name.
 const anyLabel = "health-check"
 
 // behindProxy reports whether users may get the certificates of a load balancer instead of the nodes'.
@@ -189,11 +193,13 @@ func behindProxy(v *state.View) bool {
 	return v.Config.Settings != nil && len(v.Config.Settings.TrustedProxies) > 0
 }
 
-// problem says why browsers refuse the certificate for its hosts, or soon will; empty if neither.
+// problem returns the reason why browsers reject the certificate for its hosts, or soon will. It returns ""
+// if there is no problem.
 func (s *shown) problem(now time.Time) (text string, expires bool) {
 	if s.certificate == nil {
 		return "there is no certificate for " + health.Some(s.hosts), false
 	}
+
 	leaf := s.certificate.Leaf
 	if !s.covers {
 		names := slices.Clone(leaf.DNSNames)
@@ -203,8 +209,9 @@ func (s *shown) problem(now time.Time) (text string, expires bool) {
 		return fmt.Sprintf("no certificate covers %s: browsers get %s, which is for %s", health.Some(s.hosts),
 			cmp.Or(s.file, "another"), cmp.Or(health.Some(names), "no host, because it has no subjectAltName")), false
 	}
+
 	notice := certificateNotice
-	if s.file == "" { // it may be short-lived, and is renewed when a third is left
+	if s.file == "" { // ACME certificates may be short-lived, and renew with a third left
 		notice = min(notice, leaf.NotAfter.Sub(leaf.NotBefore)/6)
 	}
 	switch left := leaf.NotAfter.Sub(now); {
@@ -226,8 +233,8 @@ func (h *Hosts) Files(v *state.View) (files []string) {
 	return files
 }
 
-// Failing lists for the node's report which hosts have no valid certificate, and which certificates expire
-// soon. Files that have expired are left out: the report names them by itself.
+// Failing returns the hosts without a valid certificate and the certificates that expire soon, for the node's
+// report. Expired files are omitted, because the report lists them separately.
 func (h *Hosts) Failing(v *state.View, now time.Time) (out []*iapmeshv1.FailingCertificate) {
 	for _, s := range h.shown(v) {
 		text, expires := s.problem(now)

@@ -13,8 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// tryIssuers fetches the public keys of the issuers whose tokens provisioning keys demand. Each control node
-// does so, because each can become the leader.
+// tryIssuers fetches the public keys of the token issuers that provisioning keys require. Every control node
+// runs this check, because any of them can become the leader.
 func (n *Node) tryIssuers(ctx context.Context, v *state.View, out *results) {
 	if self := v.Keyring.Nodes[n.Hosts.NodeID]; self == nil || !self.HasRole(keyring.RoleControl) {
 		return

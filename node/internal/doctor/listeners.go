@@ -20,8 +20,8 @@ import (
 // usesHSTS reports whether the mesh tells browsers never to use plain HTTP.
 func usesHSTS(v *state.View) bool { return v.Config.Settings != nil && v.Config.Settings.HSTS > 0 }
 
-// checkPlainHTTP tries port 80 of an address at whose port 443 the mesh answers. A closed port is never
-// a finding: many meshes serve only HTTPS on purpose, and doctor must pass there.
+// checkPlainHTTP probes port 80 of an address where the mesh responds on port 443. A closed port is never a
+// finding, because many meshes deliberately serve only HTTPS, and doctor must pass for them.
 func (w *way) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
 	const remedy = "to redirect them to HTTPS, set listen.http: 0.0.0.0:80 in the proxies' node.yaml, and " +
 		"open port 80 in the firewall or load balancer. To serve only HTTPS, set hsts in Settings"
@@ -39,8 +39,8 @@ func (w *way) checkPlainHTTP(ctx context.Context, ip string) *iapmeshv1.Check {
 		"time out for users", remedy)
 }
 
-// checkConsole checks that some control node serves the console, if the Settings have hosts for it. It runs
-// after all nodes have answered.
+// checkConsole checks that some control node serves the console, if Settings has hosts for it. It runs after
+// all nodes have responded.
 func (r *round) checkConsole() []*iapmeshv1.Check {
 	s := r.view.Config.Settings
 	if s == nil || len(s.Console.Hosts) == 0 {

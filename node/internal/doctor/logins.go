@@ -14,10 +14,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// tryLogins checks a server at which the mesh logs in. The checks have no object yet.
+// tryLogins checks that the mesh can log in to an upstream server. The caller sets the checks' objects.
 func tryLogins(run context.Context, t *proxy.Target, caller string) (out []*iapmeshv1.Check) {
 	const area = health.AreaUpstreams
 	login := health.About(diag.CheckUpstreamLogin, "")
+
 	for account, err := range t.LogIn(run, cmp.Or(caller, "an administrator"), answerWait) {
 		failure, failed := errors.AsType[*probe.Failure](err)
 		unproved, open := errors.AsType[*probe.Unproved](err)
@@ -37,7 +38,7 @@ func tryLogins(run context.Context, t *proxy.Target, caller string) (out []*iapm
 	return out
 }
 
-// networkRequest names the administrator who has begun the run.
+// networkRequest returns a CheckNetworkRequest that names the administrator who started the run.
 func (r *round) networkRequest(ctx context.Context) *iapmeshv1.CheckNetworkRequest {
 	if r.Caller == nil {
 		return &iapmeshv1.CheckNetworkRequest{}
@@ -45,18 +46,19 @@ func (r *round) networkRequest(ctx context.Context) *iapmeshv1.CheckNetworkReque
 	return &iapmeshv1.CheckNetworkRequest{Caller: r.Caller(ctx)}
 }
 
-// headStart is how long the other proxies of a group leave the checks to its usual one.
+// headStart is how long the other proxies in a group wait for the primary to start the network checks.
 const headStart = 2 * time.Second
 
-// usual is the proxy that tries the network for its group, if it can. Each proxy keeps its own pace of failed
-// logins, so runs that took turns among them could lock an account.
+// primary is the preferred proxy for running a group's network checks. Each proxy rate limits its own failed
+// logins, so alternating between proxies could lock an account.
 type usual struct {
 	id   string
-	over context.Context // when it has ended, or its head start has
+	over context.Context // done when the primary has finished or its head start has expired
 	end  context.CancelFunc
 }
 
-// chooseUsual prefers this control node, which tries the network in any case.
+// choosePrimary selects the primary of each group. It prefers this control node, which runs the network
+// checks in any case.
 func (r *round) chooseUsual(ctx context.Context) {
 	r.usual = map[group]*usual{}
 	for _, n := range r.view.Keyring.NodesByRegion() {
@@ -73,7 +75,7 @@ func (r *round) chooseUsual(ctx context.Context) {
 	}
 }
 
-// takeInTurn is take, after the usual proxy of the node's group has had its chance.
+// takeInTurn is like take, but first gives the primary of the node's group its head start.
 func (r *round) takeInTurn(n *keyring.Node) bool {
 	g := group{n.Region, n.RouteSelector}
 	if u := r.usual[g]; u != nil && u.id != n.ID {
@@ -82,7 +84,7 @@ func (r *round) takeInTurn(n *keyring.Node) bool {
 	return r.take(g)
 }
 
-// endTurn is called when a node has been asked.
+// endTurn is called after a node has been queried. If the node is a primary, it ends the head start.
 func (r *round) endTurn(n *keyring.Node) {
 	if u := r.usual[group{n.Region, n.RouteSelector}]; u != nil && u.id == n.ID {
 		u.end()

@@ -23,11 +23,11 @@ import (
 )
 
 const (
-	meshLimit = 11 * time.Second // for a run; with the pause before it, a call takes 13 s
-	nodeWait  = 3 * time.Second  // for CheckNode, with the connection
+	meshLimit = 11 * time.Second // timeout for a run; with the preceding pause, a call takes up to 13s
+	nodeWait  = 3 * time.Second  // timeout for CheckNode, including connecting
 	maxAnswer = 16 << 20         // bytes
 
-	clockNotice = 10 * time.Second // nodes refuse users from keyring.Skew on
+	clockNotice = 10 * time.Second // clock offset that is a finding; nodes reject users at keyring.Skew
 )
 
 // Mesh serves DoctorService on a control node. Its fields are required unless their comment says otherwise.
@@ -36,10 +36,11 @@ type Mesh struct {
 
 	NodeID string
 	Views  views
-	Dial   func(*keyring.Node) (*grpc.ClientConn, error) // to its NodeCheckService
+	Dial   func(*keyring.Node) (*grpc.ClientConn, error) // connects to a node's NodeCheckService
 	Now    func() time.Time
-	Caller func(context.Context) string // names the administrator; nil: nobody is named
-	// Review returns what apply would say of the stored configuration; nil: nobody looks.
+	Caller func(context.Context) string // returns the administrator's name; optional
+	// Review returns the findings that apply would report for the stored configuration. If nil, the
+	// configuration is not reviewed.
 	Review func(context.Context, *state.View) (findings, unchecked []*iapmeshv1.Finding)
 
 	gate   gate
@@ -62,24 +63,24 @@ func (m *Mesh) Diagnose(
 	return &iapmeshv1.DiagnoseResponse{Checks: checks}, err
 }
 
-// group is the proxies that serve the same routes in one region. One of them tries the network.
+// group identifies the proxies that serve the same routes in one region. One of them runs the network checks.
 type group struct{ region, selector string }
 
-// round is one run.
+// round holds the state of one doctor run.
 type round struct {
 	*Mesh
 	view    *state.View
 	out     results
-	ids     map[string]string // of trusted nodes, by name
+	ids     map[string]string // IDs of trusted nodes, by name
 	usual   map[group]*usual
-	untried map[string]bool // ids of silent proxies
+	untried map[string]bool // IDs of the silent proxies that are skipped
 
 	mu         sync.Mutex
 	taken      map[group]bool      // guarded by mu
-	answered   map[string]bool     // by node id; guarded by mu
-	consoles   map[string]bool     // by the id of each node that says whether it has one; guarded by mu
-	lists      map[string][]string // the distinct lists of objects; guarded by mu
-	unanswered []failure           // of proxies; guarded by mu
+	answered   map[string]bool     // by node ID; guarded by mu
+	consoles   map[string]bool     // whether a node has a console, by ID, if known; guarded by mu
+	lists      map[string][]string // interned lists of objects; guarded by mu
+	unanswered []failure           // failed calls to proxies; guarded by mu
 }
 
 func (m *Mesh) newRound() *round {
@@ -123,7 +124,7 @@ func (r *round) run(ctx context.Context) []*iapmeshv1.Check {
 	return merge(checks)
 }
 
-// relabel replaces the name under which nodes of all releases report a check with the name that users see.
+// relabel replaces a check's wire name, which nodes of all releases report, with the name that users see.
 func relabel(v *state.View, c *iapmeshv1.Check) {
 	switch c.Code {
 	case diag.CheckUserPort, diag.CheckLocalUserPort:
@@ -153,7 +154,7 @@ func (g group) notChecked(why string) (out []*iapmeshv1.Check) {
 	return out
 }
 
-// take reports whether the node is the first of its group.
+// take claims the network checks of a group, and reports whether the caller was the first to do so.
 func (r *round) take(g group) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -182,8 +183,8 @@ func (r *round) checkNetwork(ctx context.Context, n *keyring.Node, resp *iapmesh
 		r.out.add(health.AreaNodes.NotChecked(aboutNode(diag.CheckNodeReady, n), "its configuration differs "+
 			"from the control node's, so its results may be stale", "try again. If this persists, check its log"))
 	}
-	// This control node is asked in any case: it looks up the console's hosts, and as the leader it renews
-	// sessions at the providers.
+	// This control node always runs the checks, because it looks up the console's hosts and, as the leader,
+	// renews sessions at the identity providers.
 	first := resp.ServesUsers && r.takeInTurn(n)
 	if !first && n.ID != r.NodeID {
 		return
@@ -209,6 +210,7 @@ func (r *round) checkNetwork(ctx context.Context, n *keyring.Node, resp *iapmesh
 func (r *round) checkNode(ctx context.Context, n *keyring.Node) (*iapmeshv1.CheckNodeResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, nodeWait)
 	defer cancel()
+
 	asked := r.Now()
 	resp, err := fanout.Call(ctx, r.Dial, n, func(c *grpc.ClientConn) (*iapmeshv1.CheckNodeResponse, error) {
 		client := iapmeshv1.NewNodeCheckServiceClient(c)
@@ -217,6 +219,7 @@ func (r *round) checkNode(ctx context.Context, n *keyring.Node) (*iapmeshv1.Chec
 	if err != nil {
 		return nil, err
 	}
+
 	r.addFrom(n, resp.Checks)
 	r.mu.Lock()
 	r.answered[n.ID] = true
@@ -224,8 +227,10 @@ func (r *round) checkNode(ctx context.Context, n *keyring.Node) (*iapmeshv1.Chec
 		r.consoles[n.ID] = resp.GetServesConsole()
 	}
 	r.mu.Unlock()
+
 	if self := r.view.Keyring.Nodes[r.NodeID]; self != nil && n != self {
-		object, theirs := aboutNode(diag.CheckClock, n), resp.Clock.AsTime() // read during the call
+		// The node read its clock during the call.
+		object, theirs := aboutNode(diag.CheckClock, n), resp.Clock.AsTime()
 		if off := max(asked.Sub(theirs), theirs.Sub(r.Now())); off > clockNotice {
 			r.out.add(health.AreaClocks.Finding(object, fmt.Sprintf("its clock differs from the clock on %s by %s. "+
 				"At %s or more, a node rejects user requests", self.Name, off.Round(time.Second), keyring.Skew),
@@ -237,10 +242,10 @@ func (r *round) checkNode(ctx context.Context, n *keyring.Node) (*iapmeshv1.Chec
 	return resp, nil
 }
 
-// plain is the error of a call without what gRPC puts around it.
+// plain returns the message of a call's error without gRPC's wrapping.
 func plain(err error) string { return fanout.Explain(err).Cause }
 
-// addFrom adds the checks of a node under its name, whatever it says itself.
+// addFrom adds a node's checks and attributes them to that node, regardless of what the node claims.
 func (r *round) addFrom(n *keyring.Node, checks []*iapmeshv1.Check) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -262,7 +267,7 @@ func (r *round) addFrom(n *keyring.Node, checks []*iapmeshv1.Check) {
 	r.out.add(checks...)
 }
 
-// merge sorts the checks, and combines those that read the same.
+// merge sorts the checks and combines those with identical text.
 func merge(checks []*iapmeshv1.Check) (out []*iapmeshv1.Check) {
 	order := func(a, b *iapmeshv1.Check) int {
 		return cmp.Or(cmp.Compare(a.Area, b.Area), cmp.Compare(a.Object, b.Object), cmp.Compare(a.Result, b.Result),
@@ -283,7 +288,8 @@ func merge(checks []*iapmeshv1.Check) (out []*iapmeshv1.Check) {
 	return out
 }
 
-// mergeInto adds the nodes and objects of c. Equal texts can hide different objects behind "and 2 more".
+// mergeInto adds the nodes and objects of c to merged. Checks with the same text can still have different
+// objects, hidden behind "and 2 more".
 func mergeInto(merged, c *iapmeshv1.Check) {
 	merged.Nodes = append(merged.Nodes, c.Nodes...)
 	merged.Incomplete = merged.Incomplete || c.Incomplete

@@ -28,16 +28,16 @@ import (
 )
 
 const (
-	networkLimit = 7 * time.Second // for all that a node tries
-	answerWait   = 4 * time.Second // for one name, upstream or aggregator
+	networkLimit = 7 * time.Second // timeout for all network checks of a node
+	answerWait   = 4 * time.Second // timeout for one name, upstream or aggregator
 
-	maxLookups   = 64 // at once
-	maxProviders = 32 // at once
+	maxLookups   = 64 // concurrent DNS lookups
+	maxProviders = 32 // concurrent provider checks
 )
 
 type views interface{ Load() *state.View }
 
-// providers checks identity providers; idpclient.Client is one.
+// providers checks identity providers. It is implemented by idpclient.Client.
 type providers interface {
 	Diagnose(ctx context.Context, v *state.View, p *resource.IdentityProvider, hosts []string) []*iapmeshv1.Check
 }
@@ -49,37 +49,40 @@ type Node struct {
 	Views     views
 	Hosts     *Hosts
 	Providers providers
-	Targets   func() []*proxy.Target // nil: the node serves no users
-	// Caller returns the id of the node that calls.
+	Targets   func() []*proxy.Target // nil if the node serves no users
+	// Caller returns the ID of the calling node.
 	Caller func(context.Context) (string, error)
-	// Unready says why the node should get no traffic; empty if it should.
+	// Unready returns the reasons why the node should not receive traffic, if any.
 	Unready func() []string
-	// StoreTrouble says why the node, if it is an aggregator, cannot store records; empty if it can.
+	// StoreTrouble returns the reason why an aggregator cannot store records, or "" if there is no problem.
 	StoreTrouble   func() string
 	DialAggregator func(context.Context, *keyring.Node) error
-	LookupHost     func(ctx context.Context, host string) ([]string, error) // nil: the system's resolver
-	Now            func() time.Time
-	// Dial connects to ports of nodes, and to where DNS leads users; nil: they are not tried.
+	// If nil, the system resolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
+	Now        func() time.Time
+	// Dial connects to other nodes' ports and to the addresses that users get from DNS. If nil, those checks
+	// are skipped.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 	// DialOut returns the connections of a proxy that dials out. It may be nil, or return nil.
 	DialOut func() *iapmeshv1.DialOutReport
-	// CheckEntrance connects to a control node through an entrance. With an error, answered says whether a
-	// server was reached. It may be nil.
+	// CheckEntrance connects to a control node through a tunnel endpoint. On error, answered reports whether
+	// any server was reached. CheckEntrance may be nil.
 	CheckEntrance func(ctx context.Context, name string, pin [32]byte) (answered bool, err error)
-	// Key is the node's key, with which it asks proxies which client address they see; nil: it does not ask.
+	// Key is the node's private key, which signs requests that ask proxies which client address they see. If
+	// nil, that check is skipped.
 	Key ed25519.PrivateKey
 	// Forwarders returns the untrusted peers that send X-Forwarded-For. It may be nil.
 	Forwarders func() []netip.Addr
 	// SelfCheck returns the node's warnings about its certificates and its next restart. It may be nil.
 	SelfCheck func() []*iapmeshv1.Warning
-	// Rehearse repeats the rehearsals whose results SelfCheck returns. If ctx ends first, it names those that
-	// are still waiting for a response. It may be nil.
+	// Rehearse reruns the self-checks whose results SelfCheck returns. If ctx is done first, it returns the
+	// checks that are still waiting for a response. It may be nil.
 	Rehearse func(ctx context.Context) (unfinished []string)
 
 	gate gate
 }
 
-// admit returns the view, if a control node calls.
+// admit checks that the caller is a control node, and returns the current view.
 func (n *Node) admit(ctx context.Context) (*state.View, error) {
 	id, err := n.Caller(ctx)
 	if err != nil {
@@ -120,6 +123,7 @@ func (n *Node) CheckNode(
 		}
 		ready = health.AreaNodes.Finding(object, "it is not ready: "+strings.Join(why, "; "), remedy)
 	}
+
 	checks := append(n.Hosts.Check(v, now, nil), ready)
 	checks = append(checks, n.Hosts.checkConsoleCertificates(v, self)...)
 	checks = append(checks, n.tryPorts(ctx, v, self)...)
@@ -129,6 +133,7 @@ func (n *Node) CheckNode(
 	if n.Forwarders != nil {
 		checks = append(checks, checkForwarders(aboutNode(diag.CheckClientAddress, self), n.Forwarders())...)
 	}
+
 	checks = append(checks, rehearsed.all()...)
 	checks = append(checks, n.selfCheckFindings("node "+self.Name)...)
 	object = aboutNode(diag.CheckAggregator, self)
@@ -138,12 +143,13 @@ func (n *Node) CheckNode(
 	} else if self.HasRole(keyring.RoleAggregator) {
 		checks = append(checks, health.AreaAggregators.OK(object, "it can store audit records"))
 	}
+
 	return &iapmeshv1.CheckNodeResponse{Checks: checks, Clock: timestamppb.New(now),
 		ManifestDigest: v.Config.Digest[:], ServesUsers: n.Targets != nil,
 		ServesConsole: new(n.Hosts.Console != nil)}, nil
 }
 
-// rehearse starts the node's rehearsals, and waits for as long as the caller's deadline safely allows.
+// rehearse reruns the node's self-checks, and waits for as long as the caller's deadline safely allows.
 func (n *Node) rehearse(ctx context.Context, self *keyring.Node) (out []*iapmeshv1.Check) {
 	if n.Rehearse == nil {
 		return nil
@@ -177,7 +183,7 @@ func (n *Node) selfCheckFindings(object string) (out []*iapmeshv1.Check) {
 		if w.Kind == iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY {
 			about = "key " + w.Subject
 		}
-		w = proto.CloneOf(w) // the report shares it
+		w = proto.CloneOf(w) // the node's report shares the original
 		warn.Complete(w)
 		topic := health.About(w.Code, about, w.Objects...)
 		out = append(out, health.AreaWarnings.Finding(topic, w.Text, health.AdviceFor(w.Kind).Do))
@@ -192,6 +198,7 @@ func (n *Node) CheckNetwork(
 	if _, err := n.admit(ctx); err != nil {
 		return nil, err
 	}
+
 	checks, err := n.gate.do(ctx, networkLimit, func(ctx context.Context) []*iapmeshv1.Check {
 		v, out := n.Views.Load(), &results{}
 		n.lookUpHosts(ctx, v, out)
@@ -200,6 +207,7 @@ func (n *Node) CheckNetwork(
 		n.tryIssuers(ctx, v, out)
 		n.tryEntrance(ctx, v, out)
 		n.tryDeviceURL(ctx, v, out)
+
 		if n.Targets != nil {
 			tryUpstreams(ctx, n.Targets(), req.GetCaller(), out)
 		}
@@ -216,7 +224,7 @@ func aboutHosts(code string, hosts ...string) health.Topic {
 	return health.About(code, "host "+hosts[0], diag.Host.Refs(hosts...)...)
 }
 
-// outOfTime is a check that the limit of the run has cut off. That says nothing about its object.
+// outOfTime returns the result for a check that was cut off by the run's timeout, and so is inconclusive.
 func outOfTime(area health.Area, object health.Topic) *iapmeshv1.Check {
 	return area.NotChecked(object, "timed out because other checks were slow", "fix the other findings, "+
 		"then try again")
@@ -224,13 +232,15 @@ func outOfTime(area health.Area, object health.Topic) *iapmeshv1.Check {
 
 func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 	hosts, running := n.Hosts.ofUsers(v, true), make(slots, maxLookups)
-	// Also without a console of its own: the nodes that have one may not be asked.
+	// Look up the console's hosts even if this node has no console, because the nodes that have one may not be
+	// queried.
 	self := v.Keyring.Nodes[n.Hosts.NodeID]
 	if s := v.Config.Settings; s != nil && self != nil && self.HasRole(keyring.RoleControl) {
 		hosts = slices.Concat(s.Console.Hosts, hosts)
 	}
-	// An ingress or a console answers for the others.
+	// Probe only the hosts that proxies serve. The others are served by an ingress or a console.
 	ofProxies := n.Hosts.ofUsers(v, false)
+
 	ways := &way{node: n, view: v, visits: map[string]*visit{}}
 	var lookups sync.WaitGroup
 	for _, host := range hosts {
@@ -248,6 +258,7 @@ func (n *Node) lookUpHosts(ctx context.Context, v *state.View, out *results) {
 			}
 		})
 	}
+
 	out.Go(func() {
 		lookups.Wait()
 		out.add(ways.checks()...)
@@ -280,6 +291,7 @@ func failedLookup(run context.Context, host string, err error) *iapmeshv1.Check 
 	const area = health.AreaDNS
 	object, name := aboutHosts(diag.CheckDNS, host), exampleOf(host)
 	dns, _ := errors.AsType[*net.DNSError](err)
+
 	switch missing := dns != nil && dns.IsNotFound; {
 	case missing && name != host:
 		return area.NotChecked(object, "DNS has no wildcard record for it, but may have records for "+
@@ -300,12 +312,14 @@ func failedLookup(run context.Context, host string, err error) *iapmeshv1.Check 
 func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
 	self := v.Keyring.Nodes[n.Hosts.NodeID]
 	if v.Config.Settings == nil || self != nil && (self.Addresses.DialOut || self.Private) {
-		return // nobody signs in there
+		return // users do not sign in at this node
 	}
+
 	hosts, running := signInHosts(v, n.Hosts.NodeID), make(slots, maxProviders)
 	for _, name := range slices.Sorted(maps.Keys(v.Config.Providers)) {
 		out.Go(func() {
-			// One that starts late would be blamed for the time that others took.
+			// Skip a check that cannot start early enough, or the provider would be blamed for the time that other
+			// checks took.
 			start, cancel := context.WithTimeout(ctx, networkLimit-answerWait)
 			defer cancel()
 			if !running.take(start) {
@@ -319,8 +333,8 @@ func (n *Node) tryProviders(ctx context.Context, v *state.View, out *results) {
 	}
 }
 
-// signInHosts are the sign-in host as users of a node may write it: without a port, as behind a load
-// balancer, or with the node's. A node without users takes the port of any proxy.
+// signInHosts returns the forms of the sign-in host that a node's users may use: without a port, as behind a
+// load balancer, or with the node's port. A node that serves no users uses the port of any proxy.
 func signInHosts(v *state.View, id string) []string {
 	host := v.Config.Settings.SignInHost
 	for _, n := range append([]*keyring.Node{v.Keyring.Nodes[id]}, v.Keyring.NodesByRegion()...) {

@@ -17,17 +17,19 @@ import (
 )
 
 const (
-	// Together they end well within headStart and nodeWait. A lost packet is sent again after a second.
+	// These timeouts add up to well under headStart and nodeWait. portWait allows for a lost packet, which is
+	// retransmitted after a second.
 	portWait       = 1200 * time.Millisecond
 	portLookupWait = 300 * time.Millisecond
 
-	// witnesses is how many other nodes try each port, so that the work of a node does not grow with the mesh.
+	// witnesses is how many other nodes probe each port, so that a node's work does not grow with the mesh.
 	witnesses = 3
 )
 
 func listenerOf(n *keyring.Node) string { return "HTTPS listener of node " + n.Name }
 
-// userPortOf is the name that older control nodes match. Users see listenerOf instead: see relabel.
+// userPortOf returns the check name that older control nodes match on. relabel replaces it with listenerOf
+// for display.
 func userPortOf(n *keyring.Node) string { return "port for users of node " + n.Name }
 
 // portOwner returns the ID of the node whose port was checked, or "" for any other check.
@@ -40,16 +42,17 @@ func portOwner(c *iapmeshv1.Check) string {
 	return ids[0]
 }
 
-// inRing reports whether other nodes try the ports of this one.
+// inRing reports whether other nodes probe the ports of n.
 func inRing(n *keyring.Node) bool {
 	return n.State == keyring.NodeActive && !n.Silent && !n.Private && !n.Addresses.DialOut
 }
 
-// tryPorts tries this node's own HTTPS listener, and the ports of the nodes that follow it in a ring.
+// tryPorts probes this node's own HTTPS listener, and the ports of the nodes that follow it in a ring.
 func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) []*iapmeshv1.Check {
 	if n.Dial == nil || self.Private || self.Addresses.DialOut {
-		return nil // such a network lets out only what the proxy needs
+		return nil // such networks allow only the egress that the proxy needs
 	}
+
 	all, out := v.Keyring.NodesByRegion(), &results{}
 	at := slices.Index(all, self)
 	ring := slices.Concat(all[at+1:], all[:at])
@@ -59,11 +62,13 @@ func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) 
 		})
 		return found[:min(len(found), witnesses)]
 	}
+
 	for _, o := range append(next(func(*keyring.Node) bool { return true }), self) {
 		if o.HasRole(keyring.RoleProxy) && o.Addresses.Proxy != "" {
 			out.Go(func() { out.add(n.tryUserPort(ctx, v, self, o)) })
 		}
 	}
+
 	gossips := func(o *keyring.Node) bool { return health.Gossips(self, o) && o.Addresses.Gossip != "" }
 	near := next(func(o *keyring.Node) bool { return gossips(o) && o.Region == self.Region })
 	far := next(func(o *keyring.Node) bool { return gossips(o) && o.Region != self.Region })
@@ -73,9 +78,9 @@ func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) 
 	return out.all()
 }
 
-// attempt is how a connection to a port went.
+// attempt is the result of connecting to a port.
 type attempt struct {
-	to     netip.Addr // not valid: the name has no address
+	to     netip.Addr // zero if the name did not resolve
 	inside bool       // the connection has not left this machine
 	err    error
 }
@@ -99,8 +104,8 @@ func ipOf(a net.Addr) netip.Addr {
 	return tcp.AddrPort().Addr().Unmap()
 }
 
-// staysInside reports whether a connection has passed no firewall that other machines meet. Nobody else uses
-// a loopback address, so that one does not count.
+// staysInside reports whether a connection stayed on this machine, and so bypassed the firewall that other
+// machines go through. Loopback connections are excluded, because no other machine uses a loopback address.
 func staysInside(c net.Conn) bool {
 	to := ipOf(c.RemoteAddr())
 	return to == ipOf(c.LocalAddr()) && !to.IsLoopback()
@@ -123,6 +128,7 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	if o != self && isLoopback(host) && !isLoopback(hostOf(o.Addresses.Mesh)) {
 		return area.NotChecked(object, "only its own machine can connect to "+address, fromOutside)
 	}
+
 	a := n.connect(ctx, address)
 	switch {
 	case a.err == nil && a.inside:
@@ -132,8 +138,9 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 	case a.err == nil:
 		return area.OK(object, "%s accepts connections", address)
 	}
+
 	cause := "there is no connection to " + address + ": " + a.err.Error()
-	// A name may lead to a router that takes connections only from outside.
+	// A name may resolve to a router that accepts connections only from outside.
 	ofMachine := net.ParseIP(host) != nil || host == hostOf(o.Addresses.Mesh)
 	if !a.to.IsValid() || !ofMachine || n.sendsUsersElsewhere(ctx, v, a.to) {
 		return area.NotChecked(object, cause+". Users may connect through a load balancer or NAT", fromOutside)
@@ -142,7 +149,7 @@ func (n *Node) tryUserPort(ctx context.Context, v *state.View, self, o *keyring.
 		"advertise.proxy in its node.yaml")
 }
 
-// sendsUsersElsewhere reports whether DNS may lead users to a load balancer instead of this address.
+// sendsUsersElsewhere reports whether DNS may direct users to a load balancer instead of ip.
 func (n *Node) sendsUsersElsewhere(ctx context.Context, v *state.View, ip netip.Addr) bool {
 	if v.Config.Settings == nil || isLoopback(v.Config.Settings.SignInHost) {
 		return false
@@ -166,8 +173,8 @@ func (n *Node) tryGossipPort(ctx context.Context, o *keyring.Node) *iapmeshv1.Ch
 	return health.AreaNodes.OK(object, "%s accepts TCP connections", address)
 }
 
-// weighPorts combines what the nodes report about each other's ports. It drops the checks of nodes that have
-// not answered, because another check already reports those nodes.
+// combinePorts combines what the nodes report about each other's ports. It drops the checks of nodes that
+// have not responded, because another check already reports those nodes.
 func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bool) []*iapmeshv1.Check {
 	local, remote, open := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, c := range checks {
@@ -194,7 +201,7 @@ func weighPorts(v *state.View, checks []*iapmeshv1.Check, answered map[string]bo
 		}
 	}
 
-	// A node's connection to its own port says nothing more once another machine has tried that port.
+	// A node's check of its own port is redundant once another machine has probed that port.
 	return slices.DeleteFunc(checks, func(c *iapmeshv1.Check) bool {
 		id := portOwner(c)
 		return id != "" && !answered[id] || c.Code == diag.CheckLocalUserPort && remote[id]

@@ -11,7 +11,7 @@ import (
 
 const wholeConfiguration = "the configuration"
 
-// review has the warnings of apply as findings. A large configuration may take longer than the run.
+// review returns the warnings that apply would show, as findings. For a large configuration, it may time out.
 func (r *round) review(ctx context.Context) []*iapmeshv1.Check {
 	if r.Review == nil {
 		return nil

@@ -22,8 +22,8 @@ const removeThem = "start them, or remove those that are gone: iapmesh get nodes
 const mayBeBusy = "high load can cause this, so see iapmesh status and try again (--timeout does not raise " +
 	"this limit). If it persists, "
 
-// tooManySilent returns the ids of the silent proxies if there are too many to try each. A few are tried,
-// because the answer can say why the leader does not hear them.
+// tooManySilent returns the IDs of the silent proxies if there are too many to query. If there are only a
+// few, they are queried, because their responses may explain why the leader does not hear from them.
 func tooManySilent(v *state.View) map[string]bool {
 	ids := map[string]bool{}
 	for _, n := range v.Keyring.TrustedNodes() {
@@ -37,7 +37,7 @@ func tooManySilent(v *state.View) map[string]bool {
 	return ids
 }
 
-// untriedChecks stand for all checks of the proxies that were not tried.
+// untriedChecks returns summary checks for the proxies that were skipped.
 func (r *round) untriedChecks() (out []*iapmeshv1.Check) {
 	if len(r.untried) == 0 {
 		return nil
@@ -56,13 +56,13 @@ func (r *round) untriedChecks() (out []*iapmeshv1.Check) {
 	return out
 }
 
-// failure is a node that was asked in vain.
+// failure is a node whose query failed.
 type failure struct {
 	node *keyring.Node
 	err  error
 }
 
-// noAnswer notes a failure. Those of proxies wait for unansweredChecks.
+// noAnswer records a failed query. Failures of proxies are held back for unansweredChecks to summarize.
 func (r *round) noAnswer(n *keyring.Node, err error) {
 	f := failure{n, err}
 	if !n.OnlyProxy() || status.Code(err) == codes.Unimplemented {
@@ -74,8 +74,8 @@ func (r *round) noAnswer(n *keyring.Node, err error) {
 	r.unanswered = append(r.unanswered, f)
 }
 
-// unansweredChecks are about the proxies that were asked in vain. Timeouts are listed separately, because
-// those proxies may be working.
+// unansweredChecks returns the checks for the proxies that did not respond. Timeouts are listed separately,
+// because those proxies may be working.
 func (r *round) unansweredChecks() []*iapmeshv1.Check {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -91,8 +91,8 @@ func (r *round) unansweredChecks() []*iapmeshv1.Check {
 	return append(summarize(failed), summarize(slow)...)
 }
 
-// summarize returns the checks for failures that either all are timeouts, or all are not. One example stands
-// for many, and it is a finding if there is one.
+// summarize returns the checks for a list of failures, of which either all or none are timeouts. If there are
+// many, it reports one example for all of them, preferring one that is a finding.
 func summarize(all []failure) (out []*iapmeshv1.Check) {
 	if len(all) <= health.MaxOfKind {
 		for _, f := range all {
@@ -100,11 +100,13 @@ func summarize(all []failure) (out []*iapmeshv1.Check) {
 		}
 		return out
 	}
+
 	slices.SortFunc(all, func(a, b failure) int { return strings.Compare(a.node.Name, b.node.Name) })
 	names, refs := make([]string, len(all)), make([]string, len(all))
 	for i, f := range all {
 		names[i], refs[i] = f.node.Name, diag.Node.Ref(f.node.ID)
 	}
+
 	example := all[max(slices.IndexFunc(all, failure.refused), 0)]
 	cause := fmt.Sprintf("%d proxies are not responding (%s), for example %s: %s", len(all),
 		health.Some(names), example.node.Name, plain(example.err))
@@ -122,14 +124,14 @@ func summarize(all []failure) (out []*iapmeshv1.Check) {
 	return out
 }
 
-// refused reports whether nothing listens. That is proved before the leader warns of it; silence may be a
-// busy node.
+// refused reports whether the node refused the connection. That proves it is down even before the leader
+// warns about it, whereas a node that does not respond may just be busy.
 func (f failure) refused() bool { return fanout.Explain(f.err).Refused }
 
 // timedOut reports whether the node was too slow, which does not show that it is down.
 func (f failure) timedOut() bool { return status.Code(f.err) == codes.DeadlineExceeded }
 
-// checks say what is not known of a node without its answer.
+// checks returns results for everything that could not be checked because the node did not respond.
 func (f failure) checks() (out []*iapmeshv1.Check) {
 	n := f.node
 	why, remedy := "it is not responding: "+plain(f.err),
@@ -144,9 +146,11 @@ func (f failure) checks() (out []*iapmeshv1.Check) {
 			remedy = mayBeBusy + "check that it is running, and can connect to the control nodes and to proxies"
 		}
 	}
+
 	if status.Code(f.err) == codes.Unimplemented {
 		why, remedy = "it runs a release without these checks", "upgrade it"
 	}
+
 	areas := []health.Area{health.AreaClocks}
 	if f.refused() {
 		out = append(out, health.AreaNodes.Finding(aboutNode(diag.CheckNodeReady, n), why, remedy))
@@ -159,6 +163,7 @@ func (f failure) checks() (out []*iapmeshv1.Check) {
 	if n.HasRole(keyring.RoleAggregator) {
 		areas = append(areas, health.AreaAggregators)
 	}
+
 	for _, area := range areas {
 		out = append(out, area.NotChecked(aboutNode(diag.CheckSkipped, n), why, remedy))
 	}

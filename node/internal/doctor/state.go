@@ -13,18 +13,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How long before their ends things are findings.
+// How long before expiry a key or node certificate becomes a finding.
 const (
 	keyNotice             = 7 * 24 * time.Hour
-	nodeCertificateNotice = 6 * time.Hour // nodes renew them 8 hours before the end
+	nodeCertificateNotice = 6 * time.Hour // nodes renew their certificates 8 hours before expiry
 )
 
-// checkState checks what the replicated state shows by itself, except about the untried nodes.
+// checkState runs the checks that need only the replicated state. It skips the untried nodes.
 func checkState(v *state.View, untried map[string]bool, now time.Time) []*iapmeshv1.Check {
 	return slices.Concat(checkParts(v), checkKeys(v, untried, now), checkProfiles(v, now))
 }
 
-// checkParts finds what the mesh lacks to serve users at all.
+// checkParts reports what the mesh lacks in order to serve users, such as proxies, routes or an aggregator.
 func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 	nodes, mesh := v.Keyring.TrustedNodes(), health.About(diag.CheckRouteServed, "the mesh")
 	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleAggregator) }) {
@@ -32,15 +32,18 @@ func checkParts(v *state.View) (out []*iapmeshv1.Check) {
 			"it has no aggregator, so the audit log cannot be read. When a node's log is full, its users get 503",
 			"grant a node the aggregator role"))
 	}
+
 	if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return n.HasRole(keyring.RoleProxy) }) {
 		return append(out, health.AreaNodes.Finding(mesh, "it has no proxy, so it cannot serve users",
 			"join a node with the proxy role"))
 	}
+
 	if len(v.Config.Routes) == 0 {
 		out = append(out, health.AreaUpstreams.Finding(mesh, "it has no routes, so there are no "+
 			"applications to access",
 			"add a Route to mesh.yaml, and run iapmesh apply"))
 	}
+
 	for _, r := range v.Config.Routes {
 		route := health.About(diag.CheckRouteServed, "route "+r.Name, diag.Route.Ref(r.Name))
 		if !slices.ContainsFunc(nodes, func(n *keyring.Node) bool { return v.Selects(n, r) }) {
@@ -62,13 +65,14 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 		key := health.About(health.KindName(w.Kind), "key "+v.Keyring.Keys[w.Subject].Name, diag.Key.Ref(w.Subject))
 		out = append(out, area.Finding(key, w.Text, compat.VerbFirst(w.Command)))
 	}
+
 	for _, k := range v.Keyring.Keys {
 		left, life := k.ExpiresAt.Sub(now), k.ExpiresAt.Sub(k.NotBefore)
 		if warned[k.ID] || k.State != keyring.KeyActive || left <= 0 || k.MaxUses > 0 && k.Uses >= k.MaxUses {
 			continue
 		}
 		key := health.About(diag.CheckKeyExpiry, "key "+k.Name, diag.Key.Ref(k.ID))
-		// A key for a few days is meant to expire.
+		// A key that is valid for only a few days is meant to expire, so it is not a finding.
 		if life > keyNotice && left < min(keyNotice, life/4) {
 			out = append(out, area.Finding(key, "it expires at "+phrase.Time(k.ExpiresAt),
 				"if it is still needed: iapmesh rotate key "+k.Name+". Otherwise revoke it"))
@@ -76,6 +80,7 @@ func checkKeys(v *state.View, untried map[string]bool, now time.Time) (out []*ia
 			out = append(out, area.OK(key, "it is valid until %s", phrase.Time(k.ExpiresAt)))
 		}
 	}
+
 	for _, n := range v.Keyring.TrustedNodes() {
 		if untried[n.ID] {
 			continue

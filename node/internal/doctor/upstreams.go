@@ -22,8 +22,8 @@ import (
 )
 
 const (
-	maxTries       = 512 // at once
-	maxTriesPerURL = 4   // at once, for routes and hosts that share an upstream
+	maxTries       = 512 // concurrent upstream checks
+	maxTriesPerURL = 4   // concurrent checks for routes and hosts that share an upstream
 )
 
 func tryUpstreams(ctx context.Context, targets []*proxy.Target, caller string, out *results) {
@@ -36,12 +36,12 @@ func tryUpstreams(ctx context.Context, targets []*proxy.Target, caller string, o
 	}
 }
 
-// tryURL checks the targets that have one URL. An address that cannot be reached is one finding for all its
-// routes. Any other result belongs to a route.
+// tryURL checks the targets that share one URL. An unreachable address is a single finding for all its
+// routes. Any other result is reported per route.
 func tryURL(ctx context.Context, targets []*proxy.Target, running slots, caller string) []*iapmeshv1.Check {
 	results, errs := make([][]*iapmeshv1.Check, len(targets)), make([]error, len(targets))
 	atOnce := make(slots, maxTriesPerURL)
-	var unreachable sync.Map // the index of a target, by upstream.Config: the other routes need not wait, too
+	var unreachable sync.Map // upstream.Config to target index, so other routes reuse the failure
 	var tries sync.WaitGroup
 	for i, t := range targets {
 		tries.Go(func() {
@@ -88,8 +88,8 @@ func tryURL(ctx context.Context, targets []*proxy.Target, running slots, caller 
 	return slices.Collect(maps.Values(checks))
 }
 
-// tryTarget returns checks without an object, and the error of Target.Try. For a server at which the mesh
-// logs in, a connection is not enough for an OK.
+// tryTarget checks one target. It returns checks without an object, and the error from Target.Try. If the
+// mesh logs in to the server, the result is OK only if the login succeeds.
 func tryTarget(run context.Context, t *proxy.Target, caller string) ([]*iapmeshv1.Check, error) {
 	if t.LogIn == nil || t.Config.Health != "" {
 		ctx, cancel := context.WithTimeout(run, answerWait)
@@ -106,7 +106,8 @@ func tryTarget(run context.Context, t *proxy.Target, caller string) ([]*iapmeshv
 func judgeUpstream(run context.Context, t *proxy.Target, status int, err error) *iapmeshv1.Check {
 	const area = health.AreaUpstreams
 	object := health.About(diag.CheckUpstream, "")
-	// The deadline of a connection may pass just before the context ends.
+	// Compare with the deadline instead of run.Err, because a connection may time out just before the context
+	// does.
 	end, limited := run.Deadline()
 	late, _ := errors.AsType[net.Error](err)
 	finding, _ := errors.AsType[*healthcheck.Finding](err)
@@ -145,7 +146,8 @@ func judgeUpstream(run context.Context, t *proxy.Target, status int, err error) 
 	return area.OK(object, "it accepts connections")
 }
 
-// causeOf is the text of an error without the port of this one connection, so that nodes agree on it.
+// causeOf returns an error's message without the connection's source address, so that all nodes report the
+// same text.
 func causeOf(err error) string {
 	text := err.Error()
 	if op, ok := errors.AsType[*net.OpError](err); ok && op.Source != nil {

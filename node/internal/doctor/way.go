@@ -25,47 +25,47 @@ import (
 )
 
 const (
-	visitWait = networkLimit - answerWait // for one address, after its lookup
-	maxVisits = 64                        // addresses in a run
+	visitWait = networkLimit - answerWait // timeout for one address, after its lookup
+	maxVisits = 64                        // addresses per run
 	maxKeySet = 1 << 20                   // bytes
 )
 
-// reply is what was met at an address of a host. A later value says more for the address.
+// reply classifies the response from one of a host's addresses. Higher values are better results.
 type reply int
 
 const (
-	refused  reply = iota // nothing listens
-	stranger              // a server that is not of this mesh
+	refused  reply = iota // nothing is listening
+	stranger              // a server that is not part of this mesh
 	silence
 	unclear
-	fromInside // this mesh, but the connection has not left the machine
+	fromInside // this mesh, but the connection did not leave the machine
 	thisMesh
 )
 
-// visit is a request to one address that DNS has for hosts of the mesh.
+// visit is a probe of one address to which hosts of the mesh resolve.
 type visit struct {
 	hosts []string
 	reply reply
-	seen  string // at which port, and what
+	seen  string // a description of the port and the response
 
-	// local says that the hosts are below .localhost. Each user has them at their own machine, so the visit
-	// reports only the faults that it finds behind this mesh's ports.
+	// local is set for hosts under .localhost. They resolve to each user's own machine, so the visit reports
+	// only problems that it finds behind this mesh's ports.
 	local bool
-	more  []*iapmeshv1.Check // about the client address and port 80, where this mesh has answered
+	more  []*iapmeshv1.Check // client address and port 80 checks, if this mesh responded
 }
 
-// way follows the hosts of the mesh to where DNS leads. Thousands of hosts have a few addresses, so each
-// address gets one visit.
+// prober probes the addresses to which the mesh's hosts resolve. Thousands of hosts typically share a few
+// addresses, so each address is probed only once.
 type way struct {
 	node *Node
 	view *state.View
 
 	running sync.WaitGroup
 	mu      sync.Mutex
-	visits  map[string]*visit // by IP address; guarded by mu, as are their hosts
+	visits  map[string]*visit // by IP address; mu also guards each visit's hosts
 }
 
-// follow begins to visit the addresses of a host.
+// follow starts probing the addresses of a host.
 func (w *way) follow(ctx context.Context, host string, addresses []string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -89,13 +89,13 @@ func (w *way) follow(ctx context.Context, host string, addresses []string) {
 	}
 }
 
-// visit tries each port that users may have in their URLs, and notes the best reply in v.
+// visit probes each port that users may have in their URLs, and stores the best reply in v.
 func (w *way) visit(run context.Context, v *visit, host, ip string) {
 	ctx, cancel := context.WithTimeout(run, visitWait)
 	defer cancel()
 
 	ports := w.ports()
-	if v.local && len(ports) > 1 { // 443 is only the issuer's default then, and may be another program's
+	if v.local && len(ports) > 1 { // 443 is just the issuer's default, and may belong to another program
 		ports = slices.DeleteFunc(ports, func(port string) bool { return port == "443" })
 	}
 
@@ -125,7 +125,7 @@ func (w *way) visit(run context.Context, v *visit, host, ip string) {
 	}
 }
 
-// ports are that of the issuer, which a load balancer may have, and that of the nodes.
+// ports returns the nodes' port and the issuer's port, which may belong to a load balancer.
 func (w *way) ports() []string {
 	ports := []string{"443"}
 	if s := w.view.Config.Settings; s != nil {
@@ -139,18 +139,20 @@ func (w *way) ports() []string {
 	return slices.Compact(ports)
 }
 
-// knock asks for the key set of a host. Every proxy serves it without a sign-in, and it tells meshes apart.
+// identify classifies the server at an address by requesting the host's JWKS. Every proxy serves the JWKS
+// without a sign-in, and its keys distinguish one mesh from another.
 func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 	conn, err := w.node.Dial(ctx, "tcp", address)
 	switch {
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return refused, address + ", which refuses connections"
-	case errors.Is(err, syscall.ENETUNREACH), errors.Is(err, syscall.EADDRNOTAVAIL): // as without IPv6
+	case errors.Is(err, syscall.ENETUNREACH), errors.Is(err, syscall.EADDRNOTAVAIL): // for example, without IPv6
 		return unclear, address + ", to which the node has no route"
 	case err != nil:
 		return silence, address + ", which does not accept connections"
 	}
 	defer conn.Close()
+
 	resp, err := get(ctx, conn, host, assertion.PathJWKS, http.Header{})
 	if errors.As(err, new(tls.RecordHeaderError)) {
 		return stranger, address + ", where a server responds without TLS"
@@ -159,6 +161,7 @@ func (w *way) knock(ctx context.Context, host, address string) (reply, string) {
 		return unclear, address + ", which accepts the connection but does not respond: " + causeOf(err)
 	}
 	defer resp.Body.Close()
+
 	ours, empty := w.readKeySet(resp.Body)
 	switch {
 	case ours && staysInside(conn):
@@ -183,7 +186,7 @@ func get(ctx context.Context, conn net.Conn, host, path string, header http.Head
 	return transport.RoundTrip(req.WithContext(ctx))
 }
 
-// readKeySet reports whether a body has a key of this mesh, or is a key set that tells nothing.
+// readKeySet parses a JWKS, and reports whether it contains a key of this mesh and whether it is empty.
 func (w *way) readKeySet(body io.Reader) (ours, empty bool) {
 	type key struct {
 		ID string `json:"kid"`
@@ -198,7 +201,7 @@ func (w *way) readKeySet(body io.Reader) (ours, empty bool) {
 	return ours, set.Keys != nil && len(set.Keys) == 0
 }
 
-// checks waits for the visits.
+// checks waits for all probes to finish and returns their results.
 func (w *way) checks() (out []*iapmeshv1.Check) {
 	const area = health.AreaDNS
 	w.running.Wait()
@@ -219,7 +222,8 @@ func (w *way) checks() (out []*iapmeshv1.Check) {
 		switch {
 		case v.reply >= fromInside: // the check of the node's HTTPS listener covers its firewall
 			out = append(out, area.OK(object, "%s", cause))
-		// A router may drop what comes from inside. A node's own address has none in front of it.
+		// A timeout is a finding only at a node's own address, because a router in front of other addresses may
+		// drop connections from inside the network.
 		case v.reply < silence || v.reply == silence && w.isOfNode(ip):
 			out = append(out, area.Finding(object, cause,
 				"point DNS at the proxies or their load balancer, and open their port in the firewall"))
@@ -236,7 +240,7 @@ func (w *way) isOfNode(ip string) bool {
 			return true
 		}
 	}
-	own, _ := net.InterfaceAddrs() // without them, it is not known
+	own, _ := net.InterfaceAddrs() // on error, assume that the address is not local
 	return slices.ContainsFunc(own, func(a net.Addr) bool {
 		prefix, err := netip.ParsePrefix(a.String())
 		return err == nil && prefix.Addr().String() == ip

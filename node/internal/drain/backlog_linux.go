@@ -7,18 +7,19 @@ import (
 	"syscall"
 )
 
-// maxBacklog ends the loop if clients connect faster than it accepts. It is the default of
+// maxBacklog stops the accept loop if clients connect faster than it can accept. It is the default of
 // net.core.somaxconn.
 const maxBacklog = 4096
 
-// takeBacklog accepts the connections that wait, and has the kernel refuse all later ones.
+// takeBacklog accepts the pending connections, and makes the kernel refuse all later ones.
 func takeBacklog(l *net.TCPListener) []net.Conn {
 	raw, err := l.SyscallConn()
 	if err != nil {
-		return nil // it is closed
+		return nil // the listener is closed
 	}
+
 	var files []*os.File
-	_ = raw.Control(func(listener uintptr) { // as above
+	_ = raw.Control(func(listener uintptr) { // fails only if the listener is closed
 		for range maxBacklog {
 			fd, _, err := syscall.Accept4(int(listener), syscall.SOCK_CLOEXEC)
 			if err == nil {
@@ -27,9 +28,11 @@ func takeBacklog(l *net.TCPListener) []net.Conn {
 				break
 			}
 		}
-		// Close would first wait for the goroutine in Accept, and the backlog could fill again.
+		// Use Shutdown, because Close would first wait for the goroutine in Accept, and the backlog could fill
+		// again.
 		_ = syscall.Shutdown(int(listener), syscall.SHUT_RD)
 	})
+
 	var conns []net.Conn
 	for _, f := range files {
 		if c, err := net.FileConn(f); err == nil {

@@ -4,5 +4,5 @@ package drain
 
 import "net"
 
-// takeBacklog saves no connection on this system.
+// takeBacklog returns nil, because saving pending connections is supported only on Linux.
 func takeBacklog(*net.TCPListener) []net.Conn { return nil }

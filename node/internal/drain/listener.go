@@ -6,13 +6,13 @@ import (
 	"sync/atomic"
 )
 
-// Stopper is a listener that can refuse new connections without closing those that clients have already.
+// Stopper is a listener that can refuse new connections without closing established ones.
 type Stopper interface {
-	// StopAccepting refuses new connections. Accept returns those that wait, and then net.ErrClosed.
+	// StopAccepting refuses new connections. Accept returns the pending connections, and then net.ErrClosed.
 	StopAccepting()
 }
 
-// StopAccepting stops a listener, as a Stopper if it is one. It may be called again.
+// StopAccepting calls l.StopAccepting if l is a Stopper, and closes l otherwise. It may be called repeatedly.
 func StopAccepting(l net.Listener) {
 	if s, ok := l.(Stopper); ok {
 		s.StopAccepting()
@@ -21,8 +21,9 @@ func StopAccepting(l net.Listener) {
 	l.Close()
 }
 
-// Listener is a TCP listener that is a Stopper. The kernel completes connections before a program accepts
-// them, and resets those in this backlog when the listener is closed. On Linux, a Listener saves them.
+// Listener is a TCP listener that implements Stopper. The kernel completes connections before a process
+// accepts them, and resets the connections in this backlog when the listener is closed. On Linux, a Listener
+// preserves them.
 type Listener struct {
 	tcp *net.TCPListener
 
@@ -31,7 +32,7 @@ type Listener struct {
 	backlog []net.Conn
 }
 
-// NewListener takes the listener over.
+// NewListener returns a Listener that takes ownership of tcp.
 func NewListener(tcp *net.TCPListener) *Listener { return &Listener{tcp: tcp} }
 
 // Addr implements net.Listener.
@@ -61,11 +62,11 @@ func (l *Listener) StopAccepting() {
 	defer l.mu.Unlock()
 	if !l.stopped {
 		l.stopped, l.backlog = true, takeBacklog(l.tcp)
-		_ = l.tcp.Close() // it takes no more connections either way
+		_ = l.tcp.Close() // even on error, it accepts no more connections
 	}
 }
 
-// Close implements net.Listener. It also closes the connections that nobody has accepted.
+// Close implements net.Listener. It also closes the pending connections that were never accepted.
 func (l *Listener) Close() error {
 	l.StopAccepting()
 	l.mu.Lock()

@@ -1,11 +1,11 @@
 // Package drain stops an HTTP server without losing requests.
 //
-// http.Server.Shutdown alone loses some in HTTP/1.1. It drops the first request of a connection that it has
-// just accepted, and it closes a connection right after an answer that told the client to keep it. A client
-// may not send a POST again after that. So a Server calls Shutdown only when no client is about to use a
-// connection, or when its time is over.
+// http.Server.Shutdown alone can lose HTTP/1.1 requests. It drops the first request on a newly accepted
+// connection, and it closes a connection right after a response that told the client to keep it alive. A
+// client may not retry a POST after that. A Server therefore calls Shutdown only when no client is about to
+// use a connection, or when the drain times out.
 //
-// It leaves hijacked connections, such as WebSockets, to the handler.
+// Hijacked connections, such as WebSockets, are the handler's responsibility.
 //
 // A client must still retry if its TCP handshake races with the closing of the listener, if it reuses an idle
 // HTTP/1.1 connection while that is being closed, or if its HTTP/2 request crosses the GOAWAY.
@@ -25,36 +25,36 @@ import (
 )
 
 const (
-	grace     = 5 * time.Second // for requests that still run
-	cutWait   = time.Second     // for a request that is cut, to tell its client why
+	grace     = 5 * time.Second // time for in-flight requests to finish
+	cutWait   = time.Second     // time for an aborted request to send an error
 	pollEvery = 10 * time.Millisecond
 )
 
-// Server is an http.Server and its connections.
+// Server wraps an http.Server and tracks its connections.
 type Server struct {
 	http     *http.Server
 	listener net.Listener
-	conns    sync.Map      // net.Conn to *conn; requests only read it, which takes no lock
-	accepted chan struct{} // closed when no more connections come
+	conns    sync.Map      // net.Conn to *conn; requests only read it, which is lock-free
+	accepted chan struct{} // closed when the server has stopped accepting connections
 
 	begin    sync.Once
-	deadline time.Time // when requests are cut; set by begin
+	deadline time.Time // when remaining requests are aborted; set by begin
 	draining atomic.Bool
 }
 
 // conn is the state of one connection.
 type conn struct {
-	idle atomic.Bool // between two requests; not before the first one
+	idle atomic.Bool // between requests; false before the first request
 }
 
-// New prepares the server for the listener. It wraps Handler and sets ConnState.
+// New returns a Server for server and its listener. It wraps server.Handler and sets server.ConnState.
 func New(server *http.Server, l net.Listener) *Server {
 	s := &Server{http: server, listener: l, accepted: make(chan struct{})}
 	handler := server.Handler
 	server.ConnState = s.track
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if s.Draining() && r.Header["Upgrade"] == nil {
-			w.Header().Set("Connection", "close") // HTTP/2 sends GOAWAY for it
+			w.Header().Set("Connection", "close") // makes HTTP/2 send GOAWAY
 		}
 		handler.ServeHTTP(w, r)
 	})
@@ -74,24 +74,26 @@ func (s *Server) track(c net.Conn, state http.ConnState) {
 	}
 }
 
-// Draining reports whether each answer should close its connection. The Server sees to that for requests
-// that arrive from now on; a handler that has waited can ask again before it answers.
+// Draining reports whether responses should close their connections. The Server handles this for newly
+// arriving requests. A handler that has been waiting can check again before it responds.
 func (s *Server) Draining() bool { return s.draining.Load() }
 
-// Drain stops accepting connections and has each answer close its own. It returns when all requests are
-// answered, and the remaining HTTP/1.1 connections have not been used for the time idle. It waits at most 5 s
-// longer than idle, counted from the first call.
+// Drain stops accepting connections and makes each response close its connection. It returns when all
+// requests have finished and the remaining HTTP/1.1 connections have been unused for idle. It waits at most
+// 5s longer than idle, counted from the first call.
 func (s *Server) Drain(ctx context.Context, idle time.Duration) {
 	s.begin.Do(func() {
 		s.deadline = time.Now().Add(idle + grace)
-		StopAccepting(s.listener) // before the first answer that makes a client connect anew
+		StopAccepting(s.listener) // must precede any response that makes a client reconnect
 		s.draining.Store(true)
 	})
+
 	ctx, cancel := context.WithDeadline(ctx, s.deadline)
 	defer cancel()
 	if wait.For(ctx, s.accepted) != nil {
 		return
 	}
+
 	lastBusy := time.Now()
 	for range wait.NowAndTicks(ctx, pollEvery) {
 		busy, reusable := s.inUse()
@@ -103,8 +105,8 @@ func (s *Server) Drain(ctx context.Context, idle time.Duration) {
 	}
 }
 
-// inUse reports whether a connection is new or has a request. If not, reusable says whether closing one could
-// lose a request that is on its way.
+// inUse reports whether any connection is new or has an active request. If not, reusable reports whether
+// closing a connection could lose a request that is in transit.
 func (s *Server) inUse() (busy, reusable bool) {
 	for c, state := range s.conns.Range {
 		if !state.(*conn).idle.Load() {
@@ -115,22 +117,23 @@ func (s *Server) inUse() (busy, reusable bool) {
 	return false, reusable
 }
 
-// hasGoAway reports whether the connection is known to use HTTP/2. There, the frame GOAWAY tells the client
-// which requests it can send again.
+// hasGoAway reports whether the connection is known to use HTTP/2, where a GOAWAY frame tells the client
+// which requests it can retry.
 func hasGoAway(c net.Conn) bool {
 	secure, ok := c.(*tls.Conn)
 	return ok && secure.ConnectionState().NegotiatedProtocol == "h2"
 }
 
-// Run calls serve, which is the http.Server's Serve or ServeTLS for the listener, until ctx ends. Then it
-// drains, without waiting for idle connections, and closes all of them. It calls cut when the time for
-// requests is over; those that still run then have one second to end.
+// Run calls serve, which must be the http.Server's Serve or ServeTLS for the listener, until ctx is canceled.
+// It then drains without waiting for idle connections, and closes all connections. It calls cut when the
+// grace period is over, after which the remaining requests have one second to finish.
 func (s *Server) Run(ctx context.Context, serve func() error, cut func()) error {
 	var err error
 	go func() {
 		defer close(s.accepted)
 		err = serve()
 	}()
+
 	select {
 	case <-s.accepted:
 		if !errors.Is(err, net.ErrClosed) {
@@ -139,6 +142,7 @@ func (s *Server) Run(ctx context.Context, serve func() error, cut func()) error 
 		<-ctx.Done() // open connections are still served
 	case <-ctx.Done():
 	}
+
 	ctx = context.WithoutCancel(ctx)
 	s.Drain(ctx, 0)
 	s.shutDown(ctx, s.deadline)
@@ -155,5 +159,5 @@ func (s *Server) Run(ctx context.Context, serve func() error, cut func()) error 
 func (s *Server) shutDown(ctx context.Context, deadline time.Time) {
 	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
-	_ = s.http.Shutdown(ctx) // what takes longer is cut
+	_ = s.http.Shutdown(ctx) // requests that miss the deadline are aborted by the caller
 }

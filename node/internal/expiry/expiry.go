@@ -27,7 +27,7 @@ const (
 	caNotice   = 30 * day
 	leafNotice = 14 * day
 
-	// reminder is how long a warning outlasts a certificate that may no longer be needed.
+	// reminder is how long a warning continues after the expiry of a certificate that may no longer be needed.
 	reminder = 7 * day
 
 	// largeBundle is the size above which a bundle counts as a vendor's or a system's list of roots. Such a list
@@ -37,7 +37,7 @@ const (
 
 // lapse is something that expires soon, or has expired.
 type lapse struct {
-	what     string // such as: the certificate "Laptops"
+	what     string // for example, `the certificate "Laptops"`
 	at       time.Time
 	optional bool // connections may work without it
 }
@@ -57,7 +57,8 @@ func (l *lapse) kind(now time.Time) iapmeshv1.WarningKind {
 	return iapmeshv1.WarningKind_WARNING_KIND_CERTIFICATE_EXPIRES
 }
 
-// text has no relative time, because a node sends its whole report whenever a text changes.
+// text describes the expiry. It avoids relative times, because a node resends its whole report whenever a
+// message changes.
 func (l *lapse) text(now time.Time) string {
 	if now.After(l.at) {
 		return l.what + " expired at " + phrase.Time(l.at)
@@ -65,7 +66,7 @@ func (l *lapse) text(now time.Time) string {
 	return l.what + " expires at " + phrase.Time(l.at)
 }
 
-// parsePEM returns the certificates that can be read. Other checks report damaged ones.
+// parsePEM returns the certificates that can be parsed. Other checks report corrupt ones.
 func parsePEM(text []byte) (out []*x509.Certificate) {
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
 		if block.Type != "CERTIFICATE" {
@@ -119,15 +120,15 @@ func checkBundle(bundle []*x509.Certificate, now time.Time, automatic bool) *lap
 	for _, c := range candidates {
 		if isDue(c, now, caNotice, automatic) && now.Sub(c.NotAfter) < reminder && !hasSuccessor(c, bundle, now) {
 			found := lapseOf(c)
-			found.optional = true // another certificate of the bundle is still valid, or this one is
+			found.optional = true // the bundle still has a valid certificate
 			return found
 		}
 	}
 	return nil
 }
 
-// checkLeaf checks a certificate that a node presents. Nobody renews a certificate by hand if it is valid for
-// less than a day.
+// checkLeaf checks a certificate that a node presents. A certificate that is valid for less than a day is
+// assumed to be renewed automatically.
 func checkLeaf(leaf *x509.Certificate, now time.Time, automatic bool) *lapse {
 	if !isDue(leaf, now, leafNotice, automatic || lifetime(leaf) < day) {
 		return nil
@@ -135,8 +136,8 @@ func checkLeaf(leaf *x509.Certificate, now time.Time, automatic bool) *lapse {
 	return lapseOf(leaf)
 }
 
-// checkIssuers checks the CAs that follow a leaf and expire before it. A peer may find another path to a root
-// that it trusts, so an expired one does not have to be fatal.
+// checkIssuers checks the CA certificates in a chain that expire before the leaf. A peer may find another
+// path to a root that it trusts, so an expired CA is not necessarily fatal.
 func checkIssuers(chain []*x509.Certificate, now time.Time) *lapse {
 	issuers := chain[1:]
 	for _, c := range slices.SortedFunc(slices.Values(issuers), byExpiry) {

@@ -29,14 +29,14 @@ const (
 	Server                    // an entry of tls.certificates
 )
 
-// File is a file with certificates that node.yaml names.
+// File is a certificate file that is configured in node.yaml.
 type File struct {
 	Field string // such as store.tls.ca_file
 	Path  string
 	Use   Use
 }
 
-// SecretPrefix begins the subject of a warning about a secret. The name of the secret follows.
+// SecretPrefix precedes the secret's name in the subject of a warning about a secret.
 const SecretPrefix = "Secret/"
 
 // secrets decrypts the secrets of a node; seal.Member implements it.
@@ -58,12 +58,12 @@ type Local struct {
 type tracked struct {
 	raw          []byte // the file, or the encrypted secret
 	certificates []*x509.Certificate
-	renewed      bool // the node has seen a renewal, so a program probably takes care of it
+	renewed      bool // a renewal was observed, so renewal is probably automatic
 }
 
 func (t *tracked) update(raw []byte, next []*x509.Certificate) {
 	t.raw = raw
-	if len(next) == 0 { // half written, or damaged: the check for a restart reports that
+	if len(next) == 0 { // partly written or corrupt; the restart check reports that
 		return
 	}
 
@@ -116,8 +116,8 @@ func (l *Local) FileWarnings(now time.Time, hostFiles []string) (out []*iapmeshv
 	return out
 }
 
-// read returns the certificates that the node uses. If it reads a file only when it starts, a new file does
-// not help before a restart, so the first content stays.
+// read returns the certificates in a file that the node is using. For a file that the node reads only at
+// startup, it keeps the first content, because a new file has no effect until a restart.
 func (l *Local) read(f File) *tracked {
 	if l.files == nil {
 		l.files = map[string]*tracked{}

@@ -21,15 +21,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxExpiryWarnings bounds the warnings of one kind that a status lists about certificates in resources, and
-// so the series of their metric.
+// maxExpiryWarnings limits the warnings of each kind about certificates in resources, and thus the number of
+// their metric series.
 const maxExpiryWarnings = 20
 
 // contents is what can expire in the value of a field. Fields with the same value share it.
 type contents struct {
 	certificates []*x509.Certificate
-	samlSigners  bool      // the mesh ignores their dates, but the provider replaces its key when they expire
-	validUntil   time.Time // of SAML metadata; zero: there is no limit
+	// SAML signing certificates: the mesh ignores their expiry, but the provider rotates its key then.
+	samlSigners bool
+	validUntil  time.Time // the expiry of SAML metadata; zero if there is none
 }
 
 func (c *contents) check(now time.Time) *lapse {
@@ -53,7 +54,7 @@ type field struct {
 	subject string // such as Route/shop
 	object  string // such as route/shop
 	name    string // such as upstreams[0].ca
-	effect  string // a sentence that says what depends on it
+	effect  string // a sentence explaining what depends on the field
 	*contents
 }
 
@@ -116,7 +117,8 @@ func (c *collector) addResource(spec resource.Spec) {
 	}
 }
 
-// addMetadata adds metadata that is pasted into a resource. Nodes fetch a metadata_url again by themselves.
+// addMetadata adds SAML metadata that is inlined in a resource. Metadata from a metadata_url is skipped,
+// because nodes refresh it automatically.
 func (c *collector) addMetadata(f field, s resource.SAML) {
 	if s.Metadata == "" {
 		return
@@ -133,7 +135,7 @@ func (c *collector) addMetadata(f field, s resource.SAML) {
 func spiffeAuthorities(t *resource.PlatformToken, bundle []byte) []*x509.Certificate {
 	keys, err := resource.ParsePlatformKeys(t.TrustDomain(), bundle)
 	if err != nil {
-		return nil // apply refuses it
+		return nil // apply rejects an invalid bundle
 	}
 	return keys.Certificates
 }
@@ -161,7 +163,7 @@ func warningsOf(fields []field, now time.Time) (out []*iapmeshv1.Warning) {
 	}
 	type group struct {
 		field
-		*lapse            // nil: there is nothing to warn about
+		*lapse            // nil if there is nothing to warn about
 		subjects, objects []string
 	}
 
@@ -201,7 +203,7 @@ func commandFor(subject string) string {
 	return "iapmesh describe " + subject
 }
 
-// OfChanges returns what apply says about the certificates in the resources that it creates or changes.
+// OfChanges returns the findings for apply about the certificates in created or changed resources.
 func OfChanges(
 	next *resource.Configuration, changes []*iapmeshv1.ResourceChange, now time.Time,
 ) finding.List {
@@ -229,7 +231,7 @@ func Review(now time.Time, specs ...resource.Spec) finding.List {
 type Resources struct {
 	mu     sync.Mutex
 	config *resource.Configuration
-	fields []field // of config
+	fields []field // the fields of config
 }
 
 // Warnings returns the warnings for a view. It parses the resources only after they have changed.

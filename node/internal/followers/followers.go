@@ -29,7 +29,7 @@ func Recipient(key string, value []byte) (node string) {
 
 	var record iapmeshv1.SigningKey
 	if proto.Unmarshal(value, &record) != nil {
-		return "" // every follower must stop accepting a key whose record is damaged
+		return "" // every follower must stop accepting a key whose record is corrupt
 	}
 
 	k := state.SigningKeyOf(&record, revision.Revision{})
@@ -39,8 +39,9 @@ func Recipient(key string, value []byte) (node string) {
 	return k.Node
 }
 
-// mayBeFirstRecord reports whether a write may be the one that creates a key. A key is created as announced,
-// or as active if its node has no active key. Either way, its state dates from the announcement.
+// mayBeFirstRecord reports whether a write may be the one that creates a key. A key is created in the
+// announced state, or in the active state if its node has no active key. In both cases, StateSince equals
+// AnnouncedAt.
 func mayBeFirstRecord(k *keyring.SigningKey) bool {
 	return k.State == keyring.SigningAnnounced || !k.RotateRequested && k.StateSince.Equal(k.AnnouncedAt)
 }

@@ -12,8 +12,9 @@ import (
 )
 
 // Routine reports whether a write or deletion may reach the followers of a large mesh about a second late.
-// It lists the bookkeeping that every node causes. Everything else is sent at once, including revocations,
-// quarantines, joins, configuration changes and records that cannot be decoded.
+// This applies only to the regular bookkeeping writes that every node causes. Everything else is sent
+// immediately, including revocations, quarantines, joins, configuration changes and records that cannot be
+// decoded.
 func Routine(e store.Entry) bool {
 	switch {
 	case strings.HasPrefix(e.Key, state.PrefixWrap):

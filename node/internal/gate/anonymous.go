@@ -1,6 +1,6 @@
 package gate
 
-// anonymousGap is the reason of a gap for a request beyond the anonymous share of the spool.
+// anonymousGap is the audit gap reason for a request that exceeds the spool's share for anonymous requests.
 const anonymousGap = "anonymous"
 
 // anonymousRoom returns an error while anonymous requests have used up their share of the spool.
@@ -11,8 +11,9 @@ func (g *Gate) anonymousRoom() error {
 	return nil
 }
 
-// checkShare treats an anonymous request beyond the share as if the spool were full: it returns
-// ErrNotRecorded, or counts a gap if the route serves without records. Call it right after begin.
+// checkShare treats an anonymous request as if the spool were full once anonymous requests have used up their
+// share. It returns ErrNotRecorded, or counts a gap if the route serves without records. Call it right after
+// begin.
 func (t *trail) checkShare() error {
 	if t.held.Actor.Subject != "" {
 		return nil

@@ -8,13 +8,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxAccount bounds what is recorded of an account. No route has such a long one.
+// maxAccount limits the recorded length of an account name. No route has an account that long.
 const maxAccount = 100
 
-// Authorize decides the request again, by the newest view, when a gateway has learned its account. The
-// decision has a record of its own, which is on disk when Authorize returns. If it returns nil, access lasts
-// only while this account is allowed. Otherwise the request must end: the error is a *Denial, ErrNotRecorded,
-// or why access has ended. It can be called once.
+// Authorize reevaluates the request against the newest view once a gateway knows the requested account. The
+// decision gets its own record, which is on disk when Authorize returns. If Authorize returns nil, access
+// lasts only while the account is allowed. Otherwise the request must end, and the error is a *Denial,
+// ErrNotRecorded, or the reason why access has ended. Authorize can be called only once.
 func (p *Permit) Authorize(op policy.Operation) error {
 	if p.asked.Swap(true) {
 		return fault.New(fault.Internal, "a connection can have only one account")
@@ -22,31 +22,35 @@ func (p *Permit) Authorize(op policy.Operation) error {
 	if err := p.Sync(Outcome{}); err != nil {
 		return err
 	}
+
 	g, r, now := p.gate, *p.request, p.gate.cfg.Now()
 	op.Account = strings.ToValidUTF8(op.Account[:min(len(op.Account), maxAccount)], "\uFFFD")
 	r.Op, r.View, r.Caller.Session = op, g.cfg.View(), p.Session()
 	if r.Route = g.Rematch(r.View, &r); r.Route == nil {
 		return session.ErrRouteGone
 	}
+
 	v := g.decide(&r, r.Caller.Session, r.View, r.Route, now)
-	if op.Account == "" { // to the policies, that is the opening of a tunnel
+	if op.Account == "" { // policies would treat an empty account as opening a tunnel
 		v = verdict{Decision: policy.Decision{Reason: "the client named no account"},
 			err: ErrDenied, age: v.age, barred: true}
-	} else if op.Account == policy.OwnAccount { // the server would get this name
+	} else if op.Account == policy.OwnAccount { // the server would receive this name literally
 		v = verdict{Decision: policy.Decision{Reason: "only rules can name the account " + op.Account},
 			err: ErrDenied, age: v.age, barred: true}
 	}
 	if v.err != nil {
 		return g.deny(&r, &v, now)
 	}
+
 	p.authorized.Store(&r)
 	var own trail
 	own.begin(g, &r, &v, now)
 	if err := own.sync(g.await); err != nil {
 		return err
 	}
-	// session.Live may have checked the permit against a newer view, or the end of a membership, before it had
-	// the account.
+
+	// Check again, because session.Live may have handled a newer view or the end of a membership before the
+	// permit had the account.
 	if view := g.cfg.View(); view != r.View || len(v.held) > 0 {
 		if err := p.redecide(view); err != nil {
 			return err
@@ -55,7 +59,7 @@ func (p *Permit) Authorize(op policy.Operation) error {
 	return p.Err()
 }
 
-// current is the request, with the operation that Authorize has allowed.
+// current returns the request, including the operation that Authorize has allowed, if any.
 func (p *Permit) current() *Request {
 	if r := p.authorized.Load(); r != nil {
 		return r

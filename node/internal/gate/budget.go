@@ -6,22 +6,23 @@ import (
 	"time"
 )
 
-// Each user has a budget for events at each node, over all their requests and routes. It refills at a fixed
-// rate. So an import passes at full speed, and nobody can fill the spool at once.
+// Each user has a byte budget for audit events on each node, shared by all their requests and routes. It
+// refills at a fixed rate. This lets a bulk import run at full speed, while preventing any one user from
+// filling the spool in a burst.
 const (
 	budgetPerSecond = 1 << 20 // bytes
 	budgetShare     = 8       // a full budget is the size of the spool divided by this
 )
 
-// budgets has only the users whose budget is not full.
+// budgets tracks the users whose budget is not full.
 type budgets struct {
 	mu    sync.Mutex
-	full  map[string]time.Time // when it will be, by subject
+	full  map[string]time.Time // when each subject's budget will be full again
 	swept time.Time
 }
 
-// Spend takes bytes from the caller's budget, and returns how long the events of this size must wait. A
-// negative number gives bytes back. All who have not signed in share one budget.
+// Spend deducts bytes from the caller's budget, and returns how long events of that size must wait. A
+// negative number refunds bytes. All anonymous callers share one budget.
 func (p *Permit) Spend(bytes int) time.Duration {
 	var subject string
 	if s := p.Session(); s != nil {
@@ -38,11 +39,11 @@ func refillTime(bytes int64) time.Duration {
 	return time.Duration(float64(bytes) / budgetPerSecond * float64(time.Second))
 }
 
-// spend returns how long it takes until the budget is full again.
+// spend deducts cost from a subject's budget, and returns the time until the budget is full again.
 func (b *budgets) spend(subject string, cost time.Duration) time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	now := time.Now() // steps of the node's clock must not count
+	now := time.Now() // monotonic, so jumps of the node's clock have no effect
 	if b.full == nil {
 		b.full = map[string]time.Time{}
 	}

@@ -11,9 +11,9 @@ import (
 
 const maxCheckResult = 600 // bytes
 
-// RecordCheck records that the node is about to log in at r.Upstream without a user, and returns when that is
-// on disk. No route serves a check without its record. The caller runs doctor; empty: nobody has asked. End
-// records the result.
+// RecordCheck records that the node is about to log in to r.Upstream for a check rather than for a user. It
+// returns when the record is on disk, and no route allows a check without its record. caller is the
+// administrator running doctor, or "" for an automatic check. Call end to record the result.
 func (g *Gate) RecordCheck(ctx context.Context, r *Request, caller string) (end func(error), err error) {
 	var rec audit.Record
 	began := g.cfg.Now()
@@ -21,15 +21,18 @@ func (g *Gate) RecordCheck(ctx context.Context, r *Request, caller string) (end 
 	rec.Destination, rec.Reason = r.Upstream, "the mesh checks its login at the server, after a failure"
 	addDetail(&rec, audit.DetailLoginCheck, "mesh")
 	if caller != "" {
-		// A proxy is not believed that an administrator has acted, so they are not the actor.
+		// The administrator is only a detail, not the actor, because a proxy is not trusted to claim that an
+		// administrator has acted.
 		rec.Reason = "doctor checks the login of the mesh at the server"
 		addDetail(&rec, audit.DetailLoginCheck, "doctor")
 		addDetail(&rec, "by", caller)
 	}
+
 	ticket, err := g.cfg.Spool.Append(&rec)
 	if err != nil {
 		return nil, err
 	}
+
 	select {
 	case <-ticket.Done():
 		err = ticket.Err()
@@ -41,6 +44,7 @@ func (g *Gate) RecordCheck(ctx context.Context, r *Request, caller string) (end 
 	if err != nil {
 		return nil, err
 	}
+
 	return func(result error) {
 		now := g.cfg.Now()
 		outcome := audit.Record{Kind: audit.KindOutcome, Time: now, RequestID: r.ID, Route: r.Route.Name,

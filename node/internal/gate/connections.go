@@ -16,49 +16,49 @@ import (
 )
 
 // A connection is a request that administrators can list and end: a tunnel, or a connection to a pod. Admit
-// recognises it, so a protocol does nothing for this. Other requests pay nothing.
+// recognizes connections, so protocols need no extra code. Other requests incur no overhead.
 
-// Connection describes an open one.
+// Connection describes an open connection.
 type Connection struct {
 	ID, Protocol, Route       string
-	Subject, Email, SessionID string // empty: nobody is signed in
-	Account, Server           string // empty: not known
+	Subject, Email, SessionID string // empty for an anonymous caller
+	Account, Server           string // empty if unknown
 	Source                    netip.Addr
 	Started                   time.Time
-	Via                       string // id of the node that the user has reached; empty: this one
-	AtServer                  bool   // this node has connected to the server itself
+	Via                       string // the ID of the node that the user connected to; empty for this node
+	AtServer                  bool   // this node is connected directly to the server
 }
 
-// EndedError is why access has ended, if an administrator has ended the connection. Its kind is Denied.
+// EndedError indicates that an administrator has ended the connection. Its kind is Denied.
 type EndedError struct {
-	By     string // for the record
-	Reason string // also for the user
+	By     string // the administrator, for the audit record
+	Reason string // recorded and shown to the user
 }
 
 func (e *EndedError) Error() string { return "ended by " + e.By + ": " + e.Reason }
 
 func (*EndedError) Unwrap() error { return ErrDenied }
 
-// connection is what a Permit has if it is one.
+// connection is the additional state of a Permit whose request is a connection.
 type connection struct {
 	cancel context.CancelCauseFunc
 	closed chan struct{}
-	server atomic.Pointer[string]     // the upstream to which this node has connected; nil: none
-	ended  atomic.Pointer[EndedError] // by the first administrator who has asked
+	server atomic.Pointer[string]     // the upstream to which this node has connected, or nil
+	ended  atomic.Pointer[EndedError] // set by the first administrator to end the connection
 
 	leftRunning atomic.Bool // see Permit.LeftRunning
 
 	mu   sync.Mutex
-	idle *IdleTimer // nil: see Permit.WatchIdle
+	idle *IdleTimer // nil until Permit.WatchIdle is called
 }
 
-// connections has the permits that are connections.
+// connections is the set of open permits that are connections.
 type connections struct {
 	mu   sync.Mutex
-	open map[*Permit]struct{} // not by id: another node chooses that of a request which it relays
+	open map[*Permit]struct{} // not keyed by ID, because a relaying node chooses the ID
 }
 
-// protocolOf names the protocol of a connection. It is empty for other requests.
+// protocolOf returns the protocol of a connection, or "" if the request is not a connection.
 func protocolOf(r *Request) string {
 	switch {
 	case !r.Stream:
@@ -67,16 +67,17 @@ func protocolOf(r *Request) string {
 		return r.Route.Gateway()
 	case r.Method == MethodConnect:
 		return scheme.TCP
-	case r.Route.Kubernetes == nil || r.Method == "GET": // a watch or a log
+	case r.Route.Kubernetes == nil || r.Method == "GET": // a watch or a log stream
 		return ""
 	}
 	if kind := resource.KubernetesConnection(r.Path.Clean); kind != "" {
 		return kind
 	}
-	return "kubernetes" // the console of an extension of the API
+	return "kubernetes" // a console provided by an API extension
 }
 
-// beginConnection makes the permit one, and returns the context that End cancels. It is listed by add.
+// beginConnection marks the permit as a connection, and returns the context that End cancels. The connection
+// is not listed until connections.add is called.
 func (p *Permit) beginConnection(ctx context.Context) context.Context {
 	p.connection = &connection{closed: make(chan struct{})}
 	ctx, p.connection.cancel = context.WithCancelCause(ctx)
@@ -92,7 +93,7 @@ func (c *connections) add(p *Permit) {
 	c.open[p] = struct{}{}
 }
 
-// remove may be called more than once.
+// remove unregisters a connection and marks it as closed. It may be called more than once.
 func (c *connections) remove(p *Permit) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -109,22 +110,22 @@ func (c *connections) all() []*Permit {
 	return slices.Collect(maps.Keys(c.open))
 }
 
-// Reached says that this node has connected to the application itself, and not to another node. Of the nodes
-// that a connection passes, lists show this one.
+// Reached records that this node has connected directly to the application, rather than to another node. When
+// a connection passes through several nodes, lists show this node.
 func (p *Permit) Reached(upstream string) {
 	if p.connection != nil {
 		p.connection.server.Store(new(upstream))
 	}
 }
 
-// LeftRunning notes that a gateway could not cancel the statement of a connection that has ended.
+// LeftRunning records that a gateway could not cancel the running statement of a connection that has ended.
 func (p *Permit) LeftRunning() {
 	if p.connection != nil {
 		p.connection.leftRunning.Store(true)
 	}
 }
 
-// outcomeReason adds to the reason in the last record whether a statement was left running.
+// outcomeReason returns the reason for the final audit record, with a note if a statement was left running.
 func (c *connection) outcomeReason(reason string) string {
 	if c == nil || !c.leftRunning.Load() {
 		return reason
@@ -132,7 +133,7 @@ func (c *connection) outcomeReason(reason string) string {
 	return strings.TrimPrefix(reason+"; its statement was not cancelled, and may still run", "; ")
 }
 
-// Connections lists those that still have access, in no order.
+// Connections returns the connections that still have access, in no particular order.
 func (g *Gate) Connections() []Connection {
 	var out []Connection
 	for _, p := range g.connections.all() {
@@ -153,6 +154,7 @@ func (p *Permit) describeConnection() Connection {
 	if r.Caller.Via != nil {
 		c.Via = r.Caller.Via.ID
 	}
+
 	upstream := p.connection.server.Load()
 	c.AtServer = upstream != nil
 	switch {
@@ -166,8 +168,8 @@ func (p *Permit) describeConnection() Connection {
 	return c
 }
 
-// objectOf returns NAMESPACE/NAME of a path such as /api/v1/namespaces/shop/pods/web-0/exec. It returns any
-// other path whole.
+// objectOf returns NAMESPACE/NAME for a path such as /api/v1/namespaces/shop/pods/web-0/exec. It returns any
+// other path unchanged.
 func objectOf(path string) string {
 	_, rest, _ := strings.Cut(path, "/namespaces/")
 	if parts := strings.SplitN(rest, "/", 4); len(parts) == 4 {
@@ -176,10 +178,10 @@ func objectOf(path string) string {
 	return path
 }
 
-// End ends access for the connection with this id after a delay, and reports whether there is one. Its last
-// record has the reason, also if it ends otherwise during the delay. Without a delay, access has ended when
-// End returns, and End waits until the connection is closed or ctx ends. The end is clean if the connection
-// has closed by then, and has left no statement running.
+// End ends access for the connection with the given ID after a delay, and reports whether the connection was
+// found. Its final record contains the reason, even if it ends for another cause during the delay. With no
+// delay, access has ended when End returns, and End waits until the connection is closed or ctx is done. The
+// clean result reports whether the connection closed by then without leaving a statement running.
 func (g *Gate) End(ctx context.Context, id string, why *EndedError, delay time.Duration) (found, clean bool) {
 	all := slices.DeleteFunc(g.connections.all(), func(p *Permit) bool { return p.request.ID != id })
 	for _, p := range all {

@@ -13,20 +13,21 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// verdict is the decision of the policies, with all else that decides about a request.
+// verdict is the policy decision for a request, combined with all other checks that apply to it.
 type verdict struct {
 	policy.Decision
-	err error         // why the request is denied; nil: it is allowed
-	age time.Duration // of the view; negative: not known
-	// If no policy allows the request of a user: the policy that comes closest, and what is missing.
+	err error         // why the request is denied; nil if it is allowed
+	age time.Duration // the age of the view; negative if unknown
+	// If no policy allows a user's request, nearest is the policy that comes closest, and missing is what the
+	// request lacks to match it.
 	nearest, missing string
 	endpoints        string            // see Denial.Endpoints
-	held             state.Memberships // of the user
+	held             state.Memberships // the user's temporary memberships
 	barred           bool              // denied outside the rules, for example by a service key's scope
 }
 
-// decide decides by one view, for who is the caller by now. It records nothing. assumed are further
-// temporary groups, for the question whether they would help.
+// decide evaluates a request against one view, with who as the caller's current session. It records nothing.
+// assumed lists additional temporary groups, to test whether they would grant access.
 func (g *Gate) decide(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
 	assumed ...string,
@@ -38,7 +39,7 @@ func (g *Gate) decide(
 	return g.decideWith(r, who, view, route, now, held, assumed)
 }
 
-// decideWith is decide for a user with these memberships.
+// decideWith is like decide, but uses the given memberships.
 func (g *Gate) decideWith(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time,
 	held state.Memberships, assumed []string,
@@ -46,10 +47,12 @@ func (g *Gate) decideWith(
 	if barred := r.Caller.Barred; barred != nil {
 		return verdict{Decision: policy.Decision{Reason: barred.Error()}, err: ErrDenied, age: -1, barred: true}
 	}
+
 	age, known := g.cfg.Age()
 	if !known {
 		age = -1
 	}
+
 	v := verdict{age: age}
 	q := policy.Request{
 		Anonymous: who == nil, Route: route.Name, Method: r.Method, Host: r.Host, Operation: r.Op,
@@ -63,7 +66,8 @@ func (g *Gate) decideWith(
 			return v
 		}
 	}
-	// The key of a service may not be for another route, whatever the policies of that one say.
+
+	// A service's key may not be valid for another route, regardless of that route's policies.
 	barred := func(other *resource.Route) (err error) {
 		if isService(who) && who.Proof == nil {
 			_, err = service.Recheck(view, now, g.Call(r, other), who)
@@ -77,8 +81,9 @@ func (g *Gate) decideWith(
 		v.Reason, v.Refused, v.err = "refused: "+err.Error(), true, ErrDenied
 		return v
 	}
+
 	paths := r.paths()
-	for i, path := range append(paths[:], decodings...) { // all must be allowed
+	for i, path := range append(paths[:], decodings...) { // every interpretation of the path must be allowed
 		if i > 0 && path == "" {
 			continue
 		}
@@ -91,6 +96,7 @@ func (g *Gate) decideWith(
 				v.Decision = d
 			}
 		}
+
 		if v.Allow {
 			continue
 		}
@@ -99,16 +105,18 @@ func (g *Gate) decideWith(
 		} else if v.Reason == resource.NoSuchServer {
 			v.err = ErrNoServer
 		} else if who != nil && len(v.Policies) == 0 && !v.Refused {
-			refused := q // only this copy is allocated
+			refused := q // copy q, so that it escapes to the heap only here
 			refused.Operation = route.OperationOf(&q)
 			v.nearest, v.missing = view.Config.Policy.Nearest(&refused)
 			v.endpoints = view.Config.Policy.MissedEndpoints(&refused)
 		}
 		return v
 	}
+
 	if err := r.Protocol.Check(route); err != nil {
 		return verdict{Decision: policy.Decision{Reason: err.Error()}, err: err, age: age, held: v.held}
 	}
+
 	switch limit := time.Duration(route.MaxStaleness); {
 	case limit <= 0 || known && age <= limit:
 	case route.RefusesAge(age):

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// await waits until a record is on disk. It does not end with the request: one that ended early gets a
-// response, too, and not before its record is there.
+// await waits until a record is on disk. It ignores the request's context, because a request that was
+// canceled still gets a response, which must not precede its record.
 func (g *Gate) await(ticket spool.Ticket) error {
 	done := ticket.Done()
 	select {
@@ -25,13 +25,13 @@ func (g *Gate) await(ticket spool.Ticket) error {
 	}
 }
 
-// deadline is shared by all who begin to wait at nearly the same time.
+// deadline is a timer shared by all requests that start waiting at nearly the same time.
 type deadline struct {
 	passed  chan struct{}
-	goodFor time.Time // those who begin before then
+	goodFor time.Time // waits that start before this time can share the timer
 }
 
-// late returns a channel that is closed after RecordWait, or up to a sixteenth of it later.
+// recordTimeout returns a channel that is closed after RecordWait, plus up to a sixteenth of it.
 func (g *Gate) late() <-chan struct{} {
 	d, now := g.deadline.Load(), time.Now()
 	if d == nil || now.After(d.goodFor) {
@@ -43,7 +43,7 @@ func (g *Gate) late() <-chan struct{} {
 	return d.passed
 }
 
-// maxAhead is how long responses of routes with after_answer may go on while a record is not on disk.
+// maxAhead is how long routes with after_answer may keep responding while a record is not yet on disk.
 const maxAhead = 25 * time.Millisecond
 
 // unsynced is a record whose response did not wait for it.
@@ -52,8 +52,8 @@ type unsynced struct {
 	due    time.Time
 }
 
-// awaitOverdue is await for a route with after_answer. It waits only for an earlier record that should be on
-// disk by now. So a slow disk slows responses, and what a crash can lose is bounded.
+// awaitOverdue replaces await on routes with after_answer. It waits only for an earlier record that should be
+// on disk by now. A slow disk therefore slows down responses, which limits how many records a crash can lose.
 func (g *Gate) awaitOverdue(ticket spool.Ticket) error {
 	earlier, now := g.unsynced.Load(), time.Now()
 	if earlier != nil {

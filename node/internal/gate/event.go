@@ -9,35 +9,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Event is something that has happened within a request. Its record is an outcome with the request's id and
-// actor, but without the id of the decision. node/internal/recording numbers events, and cuts text to fit.
+// Event is something that happened during a request. It is recorded as an outcome with the request's ID and
+// actor, but without the decision's ID. Package node/internal/recording numbers events and splits text to
+// fit.
 type Event struct {
-	Detail  map[string]string // with audit.DetailEvent; at most maxEventDetail bytes
-	Content []byte            // at most audit.MaxContent bytes; left out unless the route records content
+	Detail  map[string]string // must include audit.DetailEvent; at most maxEventDetail bytes
+	Content []byte            // at most audit.MaxContent bytes; omitted unless the route records content
 
-	// KeepContent records the content on every route. It is for text that the details would have, if all
-	// administrators could read it.
+	// KeepContent records the content even if the route does not record content. It is for text that would go
+	// in Detail, except that not all administrators may read it.
 	KeepContent bool
 }
 
-// maxEventDetail bounds names and values together: the record is not cut even if each byte is escaped.
+// maxEventDetail limits the total size of an event's detail names and values, so that the record is not
+// truncated even if every byte is escaped.
 const maxEventDetail = 8<<10 + 256
 
-// maxFullness is the share of the spool that events may fill: one command must not stop all routes.
+// maxFullness is the fraction of the spool that events may fill, so that one command cannot block all routes.
 const maxFullness = 0.5
 
-// maxUnsynced is how much one call leaves in the spool's memory, which all routes share. A short event counts
-// as 1 KiB.
+// maxUnsynced is how many unsynced bytes one call may leave in the spool's memory, which all routes share. A
+// short event counts as 1 KiB.
 const maxUnsynced = 1 << 20
 
-// RecordsContent reports whether the route had audit.content when the request was admitted, and this node
-// forwards it. That may be to another node, which then records by its own view: the protocol knows where the
-// request has gone, and must write events only if that is the application.
+// RecordsContent reports whether this node forwards the request and its route had audit.content when it was
+// admitted. The request may be forwarded to another node, which then records according to its own view. The
+// protocol knows the destination, and must write events only if it is the application.
 func (p *Permit) RecordsContent() bool { return p.request.Forwarded && p.request.Route.Audit.Content }
 
-// Record writes events after the decision, and returns nil when they are on disk and access has not ended.
-// Otherwise it returns ErrNotRecorded, or Err, and the request must end. A route that serves without records
-// counts the missing ones instead. A node that does not forward the request writes none.
+// Record writes events after the decision's record. It returns nil once they are on disk, if access has not
+// ended. Otherwise it returns ErrNotRecorded or the result of Err, and the request must end. A route that
+// serves without records counts a gap instead of failing. A node that does not forward the request writes no
+// events.
 func (p *Permit) Record(events ...Event) error {
 	if err := p.append(); err != nil {
 		return err
@@ -60,6 +63,7 @@ func (p *Permit) writeEvents(events []Event) error {
 	if err := g.anonymousRoom(); err != nil && r.Caller.Session == nil {
 		return err
 	}
+
 	var decision audit.Record
 	g.describe(&decision, r, audit.Allow, g.cfg.Now())
 	unsynced := 0
@@ -67,6 +71,7 @@ func (p *Permit) writeEvents(events []Event) error {
 		if err := e.check(); err != nil {
 			return err
 		}
+
 		rec := audit.Record{
 			Kind: audit.KindOutcome, Time: decision.Time, RequestID: r.ID, Route: r.Route.Name, Actor: decision.Actor,
 			SourceIP: decision.SourceIP, Region: g.cfg.Region, Detail: e.Detail,
@@ -77,13 +82,16 @@ func (p *Permit) writeEvents(events []Event) error {
 		if r.Route.SSH != nil && len(e.Content) == 0 {
 			p.nameTarget(&rec, &decision)
 		}
+
 		ticket, err := g.cfg.Spool.Append(&rec)
 		if err != nil {
 			return err
 		}
+
 		p.count(e)
 		unsynced += max(e.detailSize()+len(e.Content), 1<<10)
-		if unsynced >= maxUnsynced || i == len(events)-1 { // the spool writes in order
+		// The spool writes in order, so waiting for the last is enough.
+		if unsynced >= maxUnsynced || i == len(events)-1 {
 			if err := g.await(ticket); err != nil {
 				return err
 			}
@@ -93,7 +101,7 @@ func (p *Permit) writeEvents(events []Event) error {
 	return nil
 }
 
-// nameTarget adds the server and the account to an event of SSH, so that a reader or a SIEM learns where a
+// nameTarget adds the server and the account to an SSH event, so that a reader or a SIEM can tell where a
 // command ran without looking up the decision.
 func (p *Permit) nameTarget(event, decision *audit.Record) {
 	event.Destination = p.request.Upstream
@@ -105,8 +113,8 @@ func (p *Permit) nameTarget(event, decision *audit.Record) {
 	}
 }
 
-// count notes a shell, a command or a statement for the record of the outcome, so that a reader of that need
-// not search all events.
+// count tallies shells, commands and statements for the outcome record, so that its readers need not search
+// all events.
 func (t *trail) count(e Event) {
 	name, part := e.Detail[audit.DetailEvent], e.Detail["part"]
 	first := part == "" || strings.HasPrefix(part, "1/") // a long command has several events
@@ -121,7 +129,8 @@ func (t *trail) count(e Event) {
 	t.counts[name]++
 }
 
-// countsAsDetail returns the details shells, commands and statements; nil if there was none.
+// countsAsDetail returns the counts as the details "shells", "commands" and "statements", or nil if nothing
+// was counted.
 func (t *trail) countsAsDetail() map[string]string {
 	t.mu.Lock()
 	defer t.mu.Unlock()

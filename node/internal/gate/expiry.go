@@ -12,19 +12,20 @@ import (
 
 const (
 	warnBefore = 5 * time.Minute
-	// The node's clock can step, and each view can move the end. So no timer is set for it.
+	// expiryCheckEvery is the polling interval for expiring memberships. A timer would not work, because the
+	// node's clock can jump and any new view can change the expiry.
 	lookForExpiryEach = time.Second
 )
 
-// Expiry is the end of a membership in a temporary group, with which access ends.
+// Expiry describes the expiry of a temporary group membership that will end a request's access.
 type Expiry struct {
-	Group string // its name, without the prefix
+	Group string // the group's name, without the prefix
 	At    time.Time
 	Left  time.Duration
 }
 
-// WarnOfExpiry calls warn when a membership that the request needs ends within five minutes. It calls it once
-// for each end, so again after an extension. It returns when ctx ends, or access does.
+// WarnOfExpiry calls warn when a membership that the request needs expires within five minutes. It warns once
+// per expiry time, and so warns again after an extension. It returns when ctx is done or access ends.
 func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
 	tick := time.NewTicker(lookForExpiryEach)
 	defer tick.Stop()
@@ -44,17 +45,19 @@ func (p *Permit) WarnOfExpiry(ctx context.Context, warn func(Expiry)) {
 	}
 }
 
-// expiry finds the first end within warnBefore after which the request would be denied.
+// expiry returns the first membership expiry within warnBefore after which the request would be denied.
 func (p *Permit) expiry() (_ Expiry, soon bool) {
 	g, who := p.gate, p.Session()
 	if who == nil {
 		return Expiry{}, false
 	}
+
 	view, now := g.cfg.View(), g.cfg.Now()
 	held := view.Memberships(&who.Identity, now)
 	slices.SortFunc(held, func(a, b *iapmeshv1.AccessRequest) int {
 		return state.Time(a.EndsAt).Compare(state.Time(b.EndsAt))
 	})
+
 	for i, m := range held {
 		at := state.Time(m.EndsAt)
 		if at.Sub(now) > warnBefore {

@@ -1,17 +1,20 @@
-// Package gate decides about a request, records the decision, and ends access when it no longer holds. Every
-// protocol goes through it: it describes its request as a Request, and Admit returns a Permit or an error.
+// Package gate authorizes requests, records the decisions, and ends access when it is no longer allowed.
+// Every protocol uses it: the protocol describes a request as a Request, and Admit returns a Permit or an
+// error.
 //
-// Invariants. A request is decided by one view, and the decision calls no other node. There is no decision
-// without a record: Admit makes both, and if the record cannot be written, on_failure of the route says what
-// happens. A denial is on disk when Admit returns. A protocol sends nothing to the user before Permit.Sync
-// has returned nil. The context of a Permit ends when the caller may no longer make the request.
+// Invariants. A request is evaluated against a single view, without calling other nodes. There is no decision
+// without a record: Admit produces both, and if the record cannot be written, the route's on_failure setting
+// determines what happens. A denial is on disk when Admit returns. A protocol sends nothing to the user
+// before Permit.Sync has returned nil. A Permit's context is canceled when the caller is no longer allowed to
+// make the request.
 //
-// It also limits what one caller has open at a time: see Quota. And it keeps the rate of a route, whose
-// refusals are the only ones that do not all have a record: see RateError. Administrators can list and end
-// tunnels and connections to pods: see Connection. A route can have idle tunnels closed: see IdleTimer.
+// The gate also limits what one caller can have open at a time (see Quota), and enforces the rate limits of
+// routes (see RateError). Rate-limited requests are the only refusals that are not all recorded.
+// Administrators can list and end tunnels and connections to pods (see Connection), and a route can close
+// idle tunnels (see IdleTimer).
 //
-// It leaves to the protocol how a caller is authenticated, how the application is reached, and how a refusal
-// is shown. It knows nothing of HTTP.
+// Protocols are responsible for authenticating callers, connecting to the application, and presenting
+// refusals. The gate knows nothing about HTTP.
 package gate
 
 import (
@@ -32,14 +35,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Spool keeps records; spool.Spool is one.
+// Spool stores audit records. It is implemented by spool.Spool.
 type Spool interface {
 	Append(*audit.Record) (spool.Ticket, error)
 	Healthy() error // nil if there is room for a record
 	Gap(route, reason string)
 }
 
-// The gate looks for these methods by type assertion, because the released proxy.Spool cannot gain them.
+// The gate finds these optional methods by type assertion, because they cannot be added to the released
+// proxy.Spool interface.
 type (
 	anonymousShare interface{ AdmitsAnonymous() error }
 	sizedSpool     interface{ MaxBytes() int64 }
@@ -52,17 +56,17 @@ var (
 	_ measuredSpool  = (*spool.Spool)(nil)
 )
 
-// Config is a Gate's. All fields are required.
+// Config configures a Gate. All fields are required.
 type Config struct {
-	Node       string // id of this node
+	Node       string // the ID of this node
 	Region     string
-	View       func() *state.View                     // the newest one
-	Age        func() (age time.Duration, known bool) // of the view
+	View       func() *state.View                     // returns the newest view
+	Age        func() (age time.Duration, known bool) // returns the age of the view
 	Live       *session.Live
 	Services   *service.Verifier
 	Spool      Spool
 	RecordWait time.Duration       // how long a record may take to reach the disk
-	Decided    prometheus.Observer // gets the seconds that each decision took
+	Decided    prometheus.Observer // observes the duration of each decision, in seconds
 	Now        func() time.Time
 }
 
@@ -81,7 +85,7 @@ type Gate struct {
 	connections connections
 }
 
-// New makes a Gate.
+// New returns a new Gate.
 func New(cfg Config) *Gate {
 	g := &Gate{cfg: cfg}
 	g.records.New = func() any { return new(audit.Record) }
@@ -89,15 +93,17 @@ func New(cfg Config) *Gate {
 	return g
 }
 
-// Errors of Admit that are no Denial.
+// Errors from Admit that are not a Denial.
 var (
-	// ErrAnonymous says that the caller must sign in first. Nothing was recorded: the protocol counts these.
+	// ErrAnonymous indicates that the caller must sign in first. Nothing is recorded; the protocol counts these
+	// requests.
 	ErrAnonymous = fault.New(fault.Unauthenticated, "nobody is signed in")
-	// ErrNotRecorded says that the record is not on disk, and that the route does not serve without one.
+	// ErrNotRecorded indicates that the record could not be written to disk, and the route does not serve
+	// without one.
 	ErrNotRecorded = fault.New(fault.Unavailable, "the decision could not be recorded")
 )
 
-// Why a request is denied. A Denial wraps one of these, or the error of Protocol.Check.
+// Reasons for denying a request. A Denial wraps one of these, or the error from Protocol.Check.
 var (
 	ErrDenied        = fault.New(fault.Denied, "denied by policy")
 	ErrStale         = fault.New(fault.Unavailable, "the view is older than the route allows")
@@ -108,14 +114,14 @@ var (
 		"the application may read the path as another one, which is denied")
 )
 
-// Denial is the error of Admit for a request that was denied. Its record is on disk. Call Close when the
-// caller has been told.
+// Denial is the error that Admit returns for a denied request. Its record is already on disk. Call Close
+// after responding to the caller.
 type Denial struct {
 	Reason string // for the audit log and for administrators, not for the caller
-	// Ask is the name of a temporary group for which the user may ask, and with which alone the request would
-	// be allowed. Empty: there is none.
+	// Ask is the name of a temporary group that the user may request, and that by itself would allow the
+	// request. It is empty if there is no such group.
 	Ask string
-	// StepUps are the ways in which a new sign-in would get the request allowed, those that ask least first.
+	// StepUps lists the step-up sign-ins that would allow the request, least demanding first.
 	StepUps []identity.StepUp
 	// Endpoints describes the route's MCP endpoints, if the caller has a tool rule and used another path.
 	Endpoints string
@@ -127,9 +133,9 @@ func (d *Denial) Error() string { return d.cause.Error() }
 
 func (d *Denial) Unwrap() error { return d.cause }
 
-// Admit decides about a request and records the decision. An error is a *Denial, a *RateError,
-// ErrAnonymous or ErrNotRecorded. The gate keeps r, which must not change until the Permit or the Denial is
-// closed. The context of the Permit ends with ctx at the latest.
+// Admit authorizes a request and records the decision. The error is a *Denial, a *RateError, ErrAnonymous or
+// ErrNotRecorded. The gate retains r, which must not be modified until the Permit or Denial is closed. The
+// Permit's context is derived from ctx.
 func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 	now := g.cfg.Now()
 	v := g.decide(r, r.Caller.Session, r.View, r.Route, now)
@@ -142,20 +148,24 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 		v.Reason = "the session is of identity provider " + foreign.Identity.Provider() +
 			", which the route does not name"
 	}
+
 	if v.err != nil {
 		return nil, g.deny(r, &v, now)
 	}
+
 	if r.Route.Rate.Requests() > 0 {
 		if err := g.countRate(r, &v, now); err != nil {
 			return nil, err
 		}
 	}
+
 	p := &Permit{member: memberOf(r, v.held), admitted: now}
 	p.begin(g, r, &v, now)
 	if err := p.checkShare(); err != nil {
 		return nil, err
 	}
-	// Without room for the record, the application must not get the request.
+
+	// If the spool may have no room for the record, append it now, before the application receives the request.
 	if g.cfg.Spool.Healthy() != nil {
 		if err := p.append(); err != nil {
 			return nil, err
@@ -167,6 +177,7 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 			return nil, err
 		}
 	}
+
 	p.open(ctx)
 	return p, nil
 }
@@ -182,7 +193,8 @@ func (g *Gate) deny(r *Request, v *verdict, now time.Time) error {
 	if errors.Is(v.err, ErrDenied) {
 		stepUps = g.stepUps(r, r.Caller.Session, r.View, r.Route, now)
 
-		// If a step-up allows all spellings of the path, the user needs that and not another address.
+		// If a step-up would allow all spellings of the path, the user needs the step-up rather than a different
+		// URL.
 		if v.Spelling && len(stepUps) == 0 {
 			v.err = ErrOtherSpelling
 		}

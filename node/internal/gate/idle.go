@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// IdleError is why access has ended, if a connection was idle for its route's idle_timeout.
+// IdleError indicates that access has ended because the connection was idle for its route's idle_timeout.
 type IdleError struct{ Timeout time.Duration }
 
 func (e *IdleError) Error() string {
@@ -20,9 +20,9 @@ func (e *IdleError) Error() string {
 // no lock, and do nothing on a nil IdleTimer. Without a timeout, no timer runs and no clock is read.
 type IdleTimer struct {
 	expire  func(cause error)
-	created time.Time // for its monotonic clock: a step of the wall clock must not close connections
+	created time.Time // the monotonic time base, so that wall clock jumps do not close connections
 
-	timeout atomic.Int64 // a time.Duration; 0: off. It is written with mu held
+	timeout atomic.Int64 // a time.Duration, or 0 if disabled; written with mu held
 	last    atomic.Int64 // the time from created to the last activity
 	busy    atomic.Int64 // operations between Begin and End
 
@@ -68,7 +68,8 @@ func (t *IdleTimer) SetTimeout(timeout time.Duration) {
 	t.check()
 }
 
-// check ends the connection, or schedules the next check; mu is held.
+// check ends the connection if it has timed out, and otherwise schedules the next check. The caller must hold
+// mu.
 func (t *IdleTimer) check() {
 	if t.timer != nil {
 		t.timer.Stop()
@@ -115,7 +116,7 @@ func (p *Permit) updateIdleTimeout() {
 		return
 	}
 
-	c.mu.Lock() // before the view is read, so that an older view cannot overwrite a newer one
+	c.mu.Lock() // lock before reading the view, so that an older view cannot overwrite a newer one
 	defer c.mu.Unlock()
 	if c.idle == nil {
 		return

@@ -18,18 +18,18 @@ type Permit struct {
 	trail
 	ctx     lazyContext
 	place   place
-	renewed atomic.Pointer[session.Session] // nil: the session of the request still counts
+	renewed atomic.Pointer[session.Session] // nil until the request's session is renewed
 
 	asked      atomic.Bool             // Authorize was called
-	authorized atomic.Pointer[Request] // by Authorize; nil: it has allowed none
+	authorized atomic.Pointer[Request] // the request that Authorize has allowed, or nil
 
-	member   *member // nil: the caller was in no temporary group
+	member   *member // nil if the caller was in no temporary group
 	admitted time.Time
 
-	connection *connection // nil: the request is none
+	connection *connection // nil unless the request is a connection
 }
 
-// open has access checked from now on, and bounds how long the record of the decision is held.
+// open starts monitoring the permit's access, and limits how long the decision's record is held back.
 func (p *Permit) open(ctx context.Context) {
 	if protocolOf(p.request) != "" {
 		ctx = p.beginConnection(ctx)
@@ -43,19 +43,19 @@ func (p *Permit) open(ctx context.Context) {
 	p.catchUp()
 }
 
-// catchUp has the permit checked if there is a newer view than the one that granted it.
+// catchUp starts watching the permit if there is a newer view than the one that granted it.
 func (p *Permit) catchUp() {
 	if p.gate.cfg.View() != p.request.View {
 		p.ctx.watch()
 	}
 }
 
-// Context ends when access ends, and when the context of Admit does. Its Done method makes a short request
-// cost more, and so does each context with a cancel function that is derived from it.
+// Context returns a context that is canceled when access ends or the context passed to Admit is done. Calling
+// its Done method, or deriving a cancelable context from it, adds overhead to short requests.
 func (p *Permit) Context() context.Context { return &p.ctx }
 
-// Err says why access has ended, or that the node stops. It is nil while access lasts, and if the caller has
-// left.
+// Err returns the reason why access has ended, which may be that the node is shutting down. It returns nil
+// while access lasts, and if the caller has disconnected.
 func (p *Permit) Err() error { return endedBy(p.ctx.current()) }
 
 func endedBy(ctx context.Context) error {
@@ -65,7 +65,7 @@ func endedBy(ctx context.Context) error {
 	return nil
 }
 
-// Session is whose request it is by now; nil: nobody's.
+// Session returns the caller's current session, or nil for an anonymous request.
 func (p *Permit) Session() *session.Session {
 	if s := p.renewed.Load(); s != nil {
 		return s
@@ -73,9 +73,10 @@ func (p *Permit) Session() *session.Session {
 	return p.request.Caller.Session
 }
 
-// Sync returns nil when the response may begin: the decision is on disk, and access has not ended. Otherwise
-// it returns ErrNotRecorded, or Err. If the request then ends as expected, it has only this one record.
-// On a route with after_answer, the record of a request that is no stream only has its place in the log.
+// Sync returns nil when the response may start: the decision is on disk, and access has not ended. Otherwise
+// it returns ErrNotRecorded or the result of Err. If the request then ends as expected, it needs no second
+// record. On a route with after_answer, the record of a non-streaming request is only appended to the log,
+// and may not be on disk yet.
 func (p *Permit) Sync(expected Outcome) error {
 	if expected != (Outcome{}) {
 		p.expect(expected)
@@ -91,9 +92,9 @@ func (p *Permit) Sync(expected Outcome) error {
 	return p.Err()
 }
 
-// Allows reports whether the same request would be allowed with another operation, by the newest view, at
-// once or after a step-up. It records nothing: it is for lists of what the caller may use, and must not admit
-// anything.
+// Allows reports whether the newest view would allow the same request with another operation, either
+// immediately or after a step-up. It records nothing, so it is only for listing what the caller may use, and
+// must not be used to grant access.
 func (p *Permit) Allows(op policy.Operation) bool {
 	other, view := *p.request, p.gate.cfg.View()
 	other.Op, other.Unless = op, policy.Operation{}
@@ -109,14 +110,15 @@ func (p *Permit) AllowsNow(op policy.Operation) bool {
 	return route != nil && p.gate.decide(&other, p.Session(), view, route, p.gate.cfg.Now()).err == nil
 }
 
-// Abandon ends the context, because the caller has left.
+// Abandon cancels the permit's context because the caller has disconnected.
 func (p *Permit) Abandon() { p.ctx.close() }
 
-// Close ends the context, and records how the request has ended. If access ended before, that is the reason.
+// Close cancels the permit's context and records the request's outcome. If access ended earlier, its cause is
+// recorded as the reason.
 func (p *Permit) Close(o Outcome) {
 	if cause := p.Err(); cause != nil {
 		o.Reason, o.cause = cause.Error(), causeOf(cause)
-	} else if c := p.connection; c != nil && c.ended.Load() != nil { // the next node has ended it first
+	} else if c := p.connection; c != nil && c.ended.Load() != nil { // the next node ended the connection first
 		o.Reason, o.cause = c.ended.Load().Error(), diag.CauseEndedByAdmin
 	}
 	o.Reason = p.connection.outcomeReason(o.Reason)
@@ -129,13 +131,15 @@ func (p *Permit) Close(o Outcome) {
 	}
 }
 
-// redecide is asked by session.Live when the configuration or a membership has changed, and each minute.
+// redecide reevaluates the request. session.Live calls it when the configuration or a membership has changed,
+// and once a minute.
 func (p *Permit) redecide(view *state.View) error {
 	p.updateIdleTimeout()
 	return p.decideAs(p.Session(), view)
 }
 
-// decideAs says why this session may not make the request by another view; nil if it may.
+// decideAs evaluates the request with another session and view. It returns nil if the request is still
+// allowed.
 func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 	route := p.gate.Rematch(view, p.request)
 	if route == nil {
@@ -152,21 +156,22 @@ func (p *Permit) decideAs(who *session.Session, view *state.View) error {
 	return v.err
 }
 
-// renew is asked by session.Live while the user's token is past the middle of its life.
+// renew tries to renew the user's session. session.Live calls it once the token is past half its lifetime.
 func (p *Permit) renew(ctx context.Context) (*session.Session, error) {
 	s, err := p.request.Protocol.Renew(ctx, p.Session())
 	if s == nil {
 		return nil, err
 	}
-	// The provider may only have left out a group. That is no refusal: access lasts as long as the old token.
+	// The provider may merely have omitted a group, so do not treat this as a refusal. Access lasts as long as
+	// the old token.
 	if s.Open.Only && p.decideAs(s, p.gate.cfg.View()) != nil {
 		return nil, err
 	}
-	p.renewed.Store(s) // also if the browser must see the provider for a token: a connection cannot
+	p.renewed.Store(s) // even if a browser would need to revisit the provider, since a connection cannot
 	return s, nil
 }
 
-// recheckService says whether the call of a service may go on by another view.
+// recheckService returns an error if a service's call is no longer allowed in view.
 func (p *Permit) recheckService(view *state.View) error {
 	g, have := p.gate, p.Session()
 	if have.Proof != nil {

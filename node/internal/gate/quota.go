@@ -8,21 +8,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// What one caller may have at one node at a time, over all their sessions and routes (docs/limits.md).
+// Limits per caller and node, across all of the caller's sessions and routes (docs/limits.md).
 const (
-	// connectionBytes is the memory that one connection stands for, with its freeBytes. One with larger
-	// buffers of a fixed size counts as several: see Widen.
+	// connectionBytes is the memory budgeted for one connection, including its freeBytes. A connection with
+	// larger fixed-size buffers counts as several (see Widen).
 	connectionBytes = 192 << 10
 	maxMemory       = 1 << 30
 
 	maxConnections        = (maxMemory - maxBuffered) / connectionBytes
 	maxServiceConnections = 32768 // all instances of a service are one caller
 	maxBuffered           = 256 << 20
-	slowFrom              = 128 << 20 // what can wait leaves the rest to what cannot
-	freeBytes             = 64 << 10  // of each connection, so that small things work at the limit
+	slowFrom              = 128 << 20 // streams that can wait slow down here, leaving the rest to others
+	freeBytes             = 64 << 10  // always allowed per connection, so small transfers work at the limit
 )
 
-// Errors of a Quota. Their texts are for the caller.
+// Errors returned by a Quota. Their messages are shown to the caller.
 var (
 	ErrTooManyConnections = fault.New(fault.Exhausted,
 		"you have too many open connections at this proxy; close some of them")
@@ -30,13 +30,13 @@ var (
 		"too much of your data waits in this proxy; end transfers that are stuck, or run fewer at once")
 )
 
-// accounts has only the callers who have a connection.
+// accounts tracks the usage of callers that have an open connection.
 type accounts struct {
 	mu sync.Mutex
 	of map[holder]*account
 }
 
-// holder is a subject, or the network of somebody who has not signed in.
+// holder identifies a caller: by subject, or by network if the caller is anonymous.
 type holder struct {
 	subject string
 	network netip.Prefix
@@ -49,27 +49,27 @@ type account struct {
 	bytes       atomic.Int64
 }
 
-// Quota is the part that one connection or call has of its caller's limits. Its methods may be called
-// concurrently, and also after Close.
+// Quota is one connection's or call's share of its caller's limits. Its methods may be called concurrently,
+// even after Close.
 type Quota struct {
 	all     *accounts
 	account *account
 
 	mu     sync.Mutex
 	bytes  int
-	extra  int // connections, by Widen
+	extra  int // additional connections counted by Widen
 	closed bool
 }
 
-// OpenQuota counts a connection or call, or returns ErrTooManyConnections. It comes before Admit, because a
-// protocol may have to read a request before it can be decided.
+// OpenQuota counts a connection or call against the caller's limit, or returns ErrTooManyConnections. It is
+// called before Admit, because a protocol may have to read a request before it can be authorized.
 func (g *Gate) OpenQuota(c Caller) (*Quota, error) {
 	var h holder
 	if c.Session != nil {
 		h.subject = c.Session.Identity.Subject
 	} else {
 		source := c.Source.Unmap()
-		h.network, _ = source.Prefix(min(source.BitLen(), 64)) // the length is valid
+		h.network, _ = source.Prefix(min(source.BitLen(), 64)) // the prefix length is always valid
 	}
 	if isService(c.Session) {
 		return g.accounts.open(h, maxServiceConnections)
@@ -95,11 +95,11 @@ func (all *accounts) open(h holder, limit int) (*Quota, error) {
 	return &Quota{all: all, account: a}, nil
 }
 
-// Another is OpenQuota for a connection within this one, such as a channel of SSH.
+// Another is like OpenQuota for a connection nested in this one, such as an SSH channel.
 func (q *Quota) Another() (*Quota, error) { return q.all.open(q.account.holder, q.account.limit) }
 
-// Widen counts more connections for buffers of a fixed size, or returns ErrTooManyConnections and counts
-// nothing. A negative number gives connections back.
+// Widen counts additional connections to account for fixed-size buffers. If that would exceed the limit, it
+// counts nothing and returns ErrTooManyConnections. A negative number releases connections.
 func (q *Quota) Widen(connections int) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -127,14 +127,14 @@ func (q *Quota) Reserve(bytes int) error {
 	return nil
 }
 
-// Add counts bytes that cannot be refused any more. A negative number gives bytes back.
+// Add counts bytes unconditionally, for data that can no longer be refused. A negative number releases bytes.
 func (q *Quota) Add(bytes int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.add(bytes)
 }
 
-// add returns the caller's sum; mu is held.
+// add counts bytes and returns the total for the account. q.mu must be held.
 func (q *Quota) add(bytes int) int64 {
 	if q.closed {
 		bytes = 0
@@ -143,13 +143,12 @@ func (q *Quota) add(bytes int) int64 {
 	return q.account.bytes.Add(int64(bytes))
 }
 
-// MustWait reports whether a stream that has this many bytes in memory must pass some on before it reads
-// more.
+// MustWait reports whether a stream that has this many bytes buffered must forward some before it reads more.
 func (q *Quota) MustWait(bytes int) bool {
 	return bytes > freeBytes && q.account.bytes.Load() > slowFrom
 }
 
-// Close gives back the connection and all its bytes. Calls after the first do nothing.
+// Close releases the connection and all its bytes. Subsequent calls do nothing.
 func (q *Quota) Close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// RefusalRecord returns the record of a request that its protocol refuses, with what is known so far: its
-// View and its Route may be nil.
+// RefusalRecord returns the audit record for a request that its protocol refuses, using what is known so far.
+// r.View and r.Route may be nil.
 func (g *Gate) RefusalRecord(r *Request, cause string) audit.Record {
 	var rec audit.Record
 	g.describe(&rec, r, audit.Deny, g.cfg.Now())
@@ -25,7 +25,7 @@ func (g *Gate) RefusalRecord(r *Request, cause string) audit.Record {
 	return rec
 }
 
-// describe makes rec the record of a decision about a request.
+// describe fills in rec as the record of a decision about a request.
 func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time.Time) {
 	*rec = audit.Record{
 		Kind: audit.KindDecision, Time: now, RequestID: r.ID, TraceID: r.TraceID, Method: r.Method, Host: r.Host,
@@ -37,6 +37,7 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	if port, ok := strings.CutPrefix(r.Path.Clean, resource.TunnelPrefix); ok && r.Method == MethodConnect {
 		rec.Host, rec.Path = r.Host+":"+port, ""
 	}
+
 	if r.Route != nil {
 		rec.Route = r.Route.Name
 		if r.Route.IsFleet() {
@@ -46,17 +47,20 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	if via := r.Caller.Via; via != nil {
 		addDetail(rec, "from_node", via.Name)
 	}
+
 	addDetail(rec, "tool", r.Op.Tool)
-	if decision == audit.Deny { // explain decides again by it
+	if decision == audit.Deny { // explain needs the tool to repeat the decision
 		addDetail(rec, "tool", r.Unless.Tool)
 	}
 	if r.Op.NotMCP {
 		addDetail(rec, "not_mcp", "yes")
 	}
 	addDetail(rec, "account", r.Op.Account)
+
 	if r.View == nil {
 		return
 	}
+
 	rec.Manifest, rec.Revision = g.manifestOf(r.View.Config), audit.Revision(r.View.Revision)
 	s := r.Caller.Session
 	if s == nil && decision == audit.Deny {
@@ -68,6 +72,7 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 			MintingProvisioningKey: s.MintingKey, MintingNode: s.MintingNode, SigningKID: s.KID,
 		}
 	}
+
 	if s != nil && r.Route != nil && r.Route.MCP != nil {
 		addDetail(rec, "client", clientOf(s))
 	}
@@ -76,6 +81,7 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 			addDetail(rec, name, value)
 		}
 	}
+
 	if s != nil && decision == audit.Deny {
 		rec.Actor.Groups = namedGroups(r.View.Config.Policy, s)
 		rec.Actor.SignedInAt, rec.Actor.CheckedAt = s.SignedInAt, s.CheckedAt
@@ -86,13 +92,15 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 			addDetail(rec, diag.DetailGroupsCause, s.Identity.GroupsCause)
 		}
 	}
+
 	if node := r.View.Keyring.Nodes[g.cfg.Node]; node != nil {
 		rec.Actor.ProvisioningKey = node.ProvisioningKey
 	}
 }
 
-// namesSignIn reports whether a record has the class and the device of the user's sign-in. Some providers
-// give every sign-in a class, which must cost nothing on routes that do not read it.
+// namesSignIn reports whether a record should include the authentication class and device of the user's
+// sign-in. Some providers set a class on every sign-in, which must add no overhead on routes that do not use
+// it.
 func namesSignIn(r *Request, who *identity.Identity, decision string) bool {
 	if who.Device != nil {
 		return true
@@ -101,7 +109,7 @@ func namesSignIn(r *Request, who *identity.Identity, decision string) bool {
 		(decision == audit.Deny || r.Route != nil && len(r.View.Config.Policy.Demands(r.Route.Name).ACR) > 0)
 }
 
-// clientOf names the program that calls an MCP server.
+// clientOf returns the name of the client that calls an MCP server.
 func clientOf(s *session.Session) string {
 	switch {
 	case s.Client != "":
@@ -112,12 +120,13 @@ func clientOf(s *session.Session) string {
 	return "iapmesh token"
 }
 
-// addTo adds to the record of a decision what it was made on.
+// addTo adds the verdict's reasons and inputs to the record of a decision.
 func (v *verdict) addTo(rec *audit.Record, r *Request) {
 	rec.Destination, rec.Reason, rec.Policies, rec.ViewAgeMS = r.Upstream, v.Reason, v.Policies, -1
 	if v.age >= 0 {
 		rec.ViewAgeMS = v.age.Milliseconds()
 	}
+
 	paths := r.paths()
 	for i, path := range paths[1:] {
 		addDetail(rec, target.RecordedPaths[i], path)
@@ -127,6 +136,7 @@ func (v *verdict) addTo(rec *audit.Record, r *Request) {
 			addDetail(rec, target.RecordedRawPaths[i], path.Raw)
 		}
 	}
+
 	addDetail(rec, diag.DetailCause, v.cause())
 	addDetail(rec, "policy_errors", strings.Join(v.Errors, "; "))
 	addDetail(rec, "nearest_policy", v.nearest)
@@ -134,7 +144,7 @@ func (v *verdict) addTo(rec *audit.Record, r *Request) {
 	addMemberships(rec, v.held)
 }
 
-// addDetail leaves out an empty value.
+// addDetail sets a detail of a record, unless value is empty.
 func addDetail(rec *audit.Record, name, value string) {
 	switch {
 	case value == "":
@@ -145,10 +155,10 @@ func addDetail(rec *audit.Record, name, value string) {
 	}
 }
 
-// maxGroups bounds the groups in a record.
+// maxGroups is the maximum number of groups in a record.
 const maxGroups = 32
 
-// namedGroups returns the groups of a user that policies name, and how many others there are.
+// namedGroups returns the user's groups that policies refer to, followed by a count of the remaining groups.
 func namedGroups(policies *policy.Set, s *session.Session) (out []string) {
 	for _, group := range s.Identity.Groups {
 		if len(out) < maxGroups && policies.Names(group) {
@@ -161,7 +171,7 @@ func namedGroups(policies *policy.Set, s *session.Session) (out []string) {
 	return out
 }
 
-// manifest is the digest of a configuration, as records have it.
+// manifest caches the hex encoding of a configuration's digest for audit records.
 type manifest struct {
 	digest [32]byte
 	text   string

@@ -14,63 +14,66 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Caller is who sent a request. The protocol has verified it.
+// Caller is the sender of a request, as authenticated by the protocol.
 type Caller struct {
-	Session *session.Session // nil: anonymous
-	// Foreign is a session of a provider that the route does not name. The caller is anonymous then, but the
-	// record of a denial names them.
+	Session *session.Session // nil for an anonymous caller
+	// Foreign is a session from an identity provider that the route does not accept. The caller is treated as
+	// anonymous, but is identified in the record of a denial.
 	Foreign *session.Session
-	Barred  error         // why the key of this service does not allow the call; nil: it does
-	Source  netip.Addr    // the caller's address, as far as it can be believed
-	Via     *keyring.Node // the node of another region that the caller has reached; nil: this one
+	Barred  error         // why the service's key does not allow the call; nil if it does
+	Source  netip.Addr    // the caller's address, as far as it can be trusted
+	Via     *keyring.Node // the relaying node in another region; nil for a direct request
 }
 
-// MethodConnect is the Method of a request for a TCP application. Its Path is that of the route.
+// MethodConnect is the Method of a request for a TCP application. The request's Path is the route's path.
 const MethodConnect = "CONNECT"
 
-// Request is what the gate decides about: an HTTP request, or a whole connection.
+// Request is what the gate authorizes: an HTTP request or an entire connection.
 type Request struct {
 	ID, TraceID  string
 	Host, Method string // as policies and records see them
 	Path         target.Path
-	MovesTo      target.Path      // where a WebDAV request copies or moves to; it must be allowed, too
-	Op           policy.Operation // what a gateway has learned; zero: plain HTTP or TCP
-	// Unless is an operation that needs no allow, but refuses the request if a deny matches it. Zero: none.
+	MovesTo      target.Path      // the destination of a WebDAV copy or move, which must also be allowed
+	Op           policy.Operation // the operation found by a gateway; zero for plain HTTP or TCP
+	// Unless is an optional operation that needs no allow rule, but denies the request if a deny rule matches
+	// it.
 	Unless    policy.Operation
-	Detail    map[string]string // what a gateway adds to the record; it may be nil
+	Detail    map[string]string // optional details that a gateway adds to the record
 	Caller    Caller
 	View      *state.View
-	Route     *resource.Route // of View, as Match has found it
-	Upstream  string          // the name of the upstream that was chosen, or of the ingress that asks
-	Forwarded bool            // if it is allowed, this node sends it to an application or another node
-	Stream    bool            // it has no end of its own, like a WebSocket or a tunnel
+	Route     *resource.Route // the route that Match found in View
+	Upstream  string          // the name of the chosen upstream, or of the requesting ingress
+	Forwarded bool            // if allowed, this node forwards the request to an application or another node
+	Stream    bool            // the request is open-ended, like a WebSocket or a tunnel
 	Protocol  Protocol
 }
 
-// Protocol is what the gate asks of the protocol of a request. While the Permit is open, other goroutines
-// call these methods, too.
+// Protocol is the interface that a request's protocol provides to the gate. While the Permit is open, its
+// methods are also called from other goroutines.
 type Protocol interface {
-	// Check applies the protocol's own rules to a request that the policies of this route allow. An error
-	// denies it, and is the reason in the record.
+	// Check applies the protocol's own rules to a request that the route's policies allow. An error denies the
+	// request, and is recorded as the reason.
 	Check(*resource.Route) error
-	// Renew returns the successor of a user's session; nil if there is none.
+	// Renew returns a renewed session for the user, or nil if there is none.
 	Renew(context.Context, *session.Session) (*session.Session, error)
-	// Interrupt is called when access has ended. It unblocks what does not follow the Permit's context.
+	// Interrupt is called when access has ended. It unblocks operations that do not observe the Permit's
+	// context.
 	Interrupt()
 }
 
-// Errors of Match, beside those of kind Invalid.
+// Errors returned by Match, in addition to errors of kind Invalid.
 var (
 	ErrNoRoute   = fault.New(fault.NotFound, "no route has this host and path")
 	ErrNotServed = fault.New(fault.Unavailable, "this node may not serve the route")
 )
 
-// paths are those that a request reads or writes, in both readings; empty where there is none.
+// paths returns the clean and literal forms of the paths that a request reads or writes. Unused entries are
+// empty.
 func (r *Request) paths() [4]string {
 	return [4]string{r.Path.Clean, r.Path.Literal, r.MovesTo.Clean, r.MovesTo.Literal}
 }
 
-// decodings returns the further paths that the route's application may decode the request's paths to.
+// decodings returns the other paths to which the route's application may decode the request's paths.
 func (r *Request) decodings(route *resource.Route) ([]string, error) {
 	own, err := r.Path.Decodings(route)
 	if err != nil {
@@ -81,14 +84,14 @@ func (r *Request) decodings(route *resource.Route) ([]string, error) {
 	return append(own, destination...), err
 }
 
-// Call is what node/service must know of the request, if it is one for this route.
+// Call returns the service.Call that describes r as a request for route.
 func (g *Gate) Call(r *Request, route *resource.Route) service.Call {
 	return service.Call{Host: r.Host, Route: route, Source: r.Caller.Source, Region: g.cfg.Region}
 }
 
-// Match finds the route of a request's host and path. All its paths must lead to that route, and both this
-// node and the one that the caller has reached must be allowed to serve it. Unless the error is ErrNoRoute,
-// the route is returned with it.
+// Match finds the route for a request's host and path. All of the request's paths must match that route, and
+// both this node and any relaying node must be allowed to serve it. The route is returned even with an error,
+// except for ErrNoRoute.
 func (g *Gate) Match(view *state.View, r *Request) (*resource.Route, error) {
 	route := view.Config.Match(r.Host, r.Path.Clean)
 	if route == nil {
@@ -122,8 +125,8 @@ func (g *Gate) Match(view *state.View, r *Request) (*resource.Route, error) {
 	return route, nil
 }
 
-// Rematch returns r.Route as another view has it; nil if the request no longer leads there, or if the
-// route has another gateway now.
+// Rematch returns the version of r.Route in another view. It returns nil if the request no longer matches
+// that route, or if the route's gateway has changed.
 func (g *Gate) Rematch(view *state.View, r *Request) *resource.Route {
 	route, err := g.Match(view, r)
 	if err != nil || view.Problem != nil || route.Name != r.Route.Name || route.Gateway() != r.Route.Gateway() {

@@ -10,8 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// stepUps returns the ways in which a new sign-in would get a denied request allowed. assumed is as in
-// decide.
+// stepUps returns the step-up sign-ins that would allow a denied request. See decide for assumed.
 func (g *Gate) stepUps(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time, assumed ...string,
 ) []identity.StepUp {
@@ -25,7 +24,7 @@ func (g *Gate) stepUps(
 	})
 }
 
-// withinReach reports whether a request is allowed, at once or after a new sign-in.
+// withinReach reports whether a request is allowed, either immediately or after a step-up.
 func (g *Gate) withinReach(
 	r *Request, who *session.Session, view *state.View, route *resource.Route, now time.Time, assumed ...string,
 ) bool {
@@ -33,9 +32,9 @@ func (g *Gate) withinReach(
 	return err == nil || errors.Is(err, ErrDenied) && len(g.stepUps(r, who, view, route, now, assumed...)) > 0
 }
 
-// asOpened is a later session of an open request, as its policies see it. The authentication stays as old as
-// it was when the request was admitted: a connection cannot be asked for a second factor. And no renewal
-// brings a device that the caller did not have.
+// asOpened returns the session to use when reevaluating an open request. The authentication age is frozen at
+// the time of admission, because an open connection cannot be prompted for MFA. A renewal also cannot add a
+// device that the caller did not have at admission.
 func (p *Permit) asOpened(who *session.Session, now time.Time) *session.Session {
 	first := p.request.Caller.Session
 	if who == nil || first == nil {

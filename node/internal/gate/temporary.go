@@ -11,14 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// member is what a Permit keeps of a user who was in temporary groups when the request was admitted.
+// member holds the temporary groups that a Permit's user was in when the request was admitted.
 type member struct {
-	identity identity.Identity // with these groups
-	told     []string          // those that the application is told: the request ends with each of them
-	until    time.Time         // when the first of those ends, unless it is extended; zero if there is none
+	identity identity.Identity // the user's identity, including the temporary groups
+	told     []string          // the groups sent to the application; losing any of them ends the request
+	until    time.Time         // the earliest expiry of those groups, unless extended; zero if there is none
 }
 
-// memberOf returns nil for a caller who is in no temporary group.
+// memberOf returns the member for a request, or nil if the caller is in no temporary group.
 func memberOf(r *Request, held state.Memberships) *member {
 	if len(held) == 0 {
 		return nil
@@ -37,7 +37,7 @@ func memberOf(r *Request, held state.Memberships) *member {
 	return m
 }
 
-// groups are the temporary groups with which the request was admitted. m may be nil.
+// groups returns the temporary groups with which the request was admitted. m may be nil.
 func (m *member) groups() []string {
 	if m == nil {
 		return nil
@@ -45,7 +45,7 @@ func (m *member) groups() []string {
 	return m.identity.Temporary
 }
 
-// lost reports whether the application was told a group in which the user no longer is. m may be nil.
+// lost reports whether the user has left a group that was asserted to the application. m may be nil.
 func (m *member) lost(held state.Memberships) bool {
 	if m == nil {
 		return false
@@ -54,8 +54,9 @@ func (m *member) lost(held state.Memberships) bool {
 	return slices.ContainsFunc(m.told, func(group string) bool { return !slices.Contains(groups, group) })
 }
 
-// Identity is who the application may be told that the caller is, with their temporary groups, and until when
-// that holds; zero: as long as the session. The caller must be signed in.
+// Identity returns the caller's identity to assert to the application, including temporary groups, and the
+// time until which it is valid. A zero time means that it is valid as long as the session. The caller must be
+// signed in.
 func (p *Permit) Identity() (who *identity.Identity, until time.Time) {
 	if p.member == nil {
 		return &p.request.Caller.Session.Identity, time.Time{}
@@ -63,8 +64,9 @@ func (p *Permit) Identity() (who *identity.Identity, until time.Time) {
 	return &p.member.identity, p.member.until
 }
 
-// toAsk returns the name of a temporary group for which the user may ask, and with which alone the denied
-// request would be allowed; empty if there is none. With orStepUp, it may also take a new sign-in.
+// suggestGroup returns the name of a temporary group that the user may request, and that by itself would
+// allow the denied request. It returns "" if there is none. With orStepUp, it also considers groups that
+// additionally require a step-up.
 func (g *Gate) toAsk(r *Request, v *verdict, orStepUp bool, now time.Time) string {
 	who, view, route := r.Caller.Session, r.View, r.Route
 	if who == nil || len(view.Config.TemporaryGroups) == 0 ||
@@ -85,7 +87,8 @@ func (g *Gate) toAsk(r *Request, v *verdict, orStepUp bool, now time.Time) strin
 	return emergency
 }
 
-// addMemberships links the record of a decision to the requests by which the user is in temporary groups.
+// addMemberships adds the user's temporary groups, and the access requests that granted them, to the record
+// of a decision.
 func addMemberships(rec *audit.Record, held state.Memberships) {
 	if len(held) == 0 {
 		return

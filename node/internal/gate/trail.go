@@ -16,18 +16,18 @@ import (
 
 // A short request has one record (docs/decisions/0042-a-short-request-has-one-record.md).
 const (
-	holdFor = 25 * time.Millisecond  // how long the record of a decision waits for the response
-	onTime  = 100 * time.Millisecond // how long a response may take that was expected to be sent at once
+	holdFor = 25 * time.Millisecond  // how long a decision's record is held back for the response
+	onTime  = 100 * time.Millisecond // how much longer than expected a response may take without a second record
 )
 
-// Outcome is how a request has ended. The zero Outcome is one that is not known.
+// Outcome describes how a request ended. The zero value means that the outcome is unknown.
 type Outcome struct {
 	Status            int
 	BytesIn, BytesOut int64
 	Duration          time.Duration
-	Receipt           string // the application's
-	Upstream          string // the one that answered; empty: Request.Upstream
-	Reason            string // why the caller got no whole response, or a failure in it; empty: neither
+	Receipt           string // the receipt from the application
+	Upstream          string // the upstream that responded; if empty, Request.Upstream
+	Reason            string // why the response was incomplete or reported a failure; otherwise empty
 	cause             string // the code for Reason, if access has ended
 }
 
@@ -37,24 +37,25 @@ func (o *Outcome) addTo(rec *audit.Record) {
 	rec.Destination = cmp.Or(o.Upstream, rec.Destination)
 }
 
-// trail writes the records of one request: its decision, and its outcome if the decision does not have it.
+// trail writes the audit records of one request: the decision, and a separate outcome record if the
+// decision's record does not include the outcome.
 type trail struct {
 	gate    *Gate
 	request *Request
-	settled atomic.Bool // nobody has to wait for the record any more
+	settled atomic.Bool // there is no need to wait for the record anymore
 	denied  bool
 
 	mu        sync.Mutex
-	held      *audit.Record // of the decision, until it is appended
-	forwarded bool          // the application may have the request
-	expected  Outcome       // what the record of the decision says about the end
-	ticket    spool.Ticket  // zero: the record was not appended
-	err       error         // why there is no record, and the request gets no response
+	held      *audit.Record // the decision's record, until it is appended
+	forwarded bool          // the application may have received the request
+	expected  Outcome       // the outcome included in the decision's record
+	ticket    spool.Ticket  // zero if the record was not appended
+	err       error         // why the record is missing, in which case no response may be sent
 
-	counts map[string]int // of some events, by their names
+	counts map[string]int // the number of shells, commands and statements, by event name
 }
 
-// begin makes the record of a decision, and holds it.
+// begin builds the record of a decision, and holds it without appending it.
 func (t *trail) begin(g *Gate, r *Request, v *verdict, now time.Time) {
 	decision := audit.Allow
 	if v.err != nil {
@@ -66,7 +67,8 @@ func (t *trail) begin(g *Gate, r *Request, v *verdict, now time.Time) {
 	g.cfg.Decided.Observe(g.cfg.Now().Sub(now).Seconds())
 }
 
-// DecisionID names the record of the decision. It is zero until the record has its place in the audit log.
+// DecisionID returns the ID of the decision's record. It is zero until the record has been appended to the
+// audit log.
 func (t *trail) DecisionID() audit.ID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -76,7 +78,7 @@ func (t *trail) DecisionID() audit.ID {
 	return t.ticket.ID()
 }
 
-// expect adds to the record of the decision how the request will end, if that record is still held.
+// expect adds the expected outcome to the decision's record, if that record is still held.
 func (t *trail) expect(o Outcome) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -86,9 +88,9 @@ func (t *trail) expect(o Outcome) {
 	}
 }
 
-// append appends the record of the decision, if it is still held. If there is no room for it, the error says
-// why the request gets no response; it is nil where the route serves all the same. The missing record is
-// counted then, and also if the application has got the request.
+// append appends the decision's record to the spool, if it is still held. If the spool has no room, append
+// returns an error, unless the route serves without records. It counts a gap if the route serves without
+// records or the application has already received the request.
 func (t *trail) append() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -105,7 +107,7 @@ func (t *trail) append() error {
 	return t.err
 }
 
-// fail notes that the record is missing; mu is held.
+// fail handles a missing record. The caller must hold mu.
 func (t *trail) fail(err error, reason string, count bool) {
 	route := t.request.Route
 	if count || route.ServeUnrecorded() {
@@ -118,8 +120,8 @@ func (t *trail) fail(err error, reason string, count bool) {
 	}
 }
 
-// sync appends the record of the decision, and waits for the disk by Gate.await or Gate.awaitOverdue. It
-// returns nil, too, where the route serves without the record.
+// sync appends the decision's record and calls wait, which is Gate.await or Gate.awaitOverdue. If the route
+// serves without records, sync returns nil even if the record is missing.
 func (t *trail) sync(wait func(spool.Ticket) error) error {
 	if err := t.append(); err != nil {
 		return err
@@ -127,7 +129,7 @@ func (t *trail) sync(wait func(spool.Ticket) error) error {
 	if t.settled.Load() {
 		return nil
 	}
-	err := wait(t.ticket) // without mu, which the sweep of all permits takes
+	err := wait(t.ticket) // do not hold mu, which the sweep of all permits needs
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if err != nil {
@@ -137,13 +139,13 @@ func (t *trail) sync(wait func(spool.Ticket) error) error {
 	return t.err
 }
 
-// Close records how the request has ended, unless the record of the decision says it. It does not wait for
+// Close records the request's outcome, unless the decision's record already includes it. It does not wait for
 // the disk.
 func (t *trail) Close(o Outcome) {
 	if o.Reason == "" {
 		t.expect(o)
 	}
-	_ = t.append() // it has counted the missing record
+	_ = t.append() // append itself counts a missing record
 	onSchedule := o
 	onSchedule.Duration = t.expected.Duration
 	if t.ticket == (spool.Ticket{}) || onSchedule == t.expected && o.Duration-t.expected.Duration < onTime {
@@ -157,7 +159,7 @@ func (t *trail) Close(o Outcome) {
 	o.addTo(&rec)
 	addDetail(&rec, diag.DetailCause, o.cause)
 
-	// The decision is described again, so that a short request does not pay for keeping its record.
+	// Rebuild the decision's record, so that short requests avoid the cost of retaining it.
 	var decision audit.Record
 	t.gate.describe(&decision, r, audit.Allow, rec.Time)
 	auditfacts.CopyRequest(&rec, &decision)
@@ -166,6 +168,6 @@ func (t *trail) Close(o Outcome) {
 	}
 
 	if _, err := cfg.Spool.Append(&rec); err != nil {
-		cfg.Spool.Gap(rec.Route, "outcome") // the decision itself is kept
+		cfg.Spool.Gap(rec.Route, "outcome") // only the outcome is lost, not the decision
 	}
 }

@@ -9,20 +9,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Most requests are over within milliseconds. Such a request needs no context and no timer of its own, and no
-// entry in session.Live: Sync looks for a newer view before the response begins. So a permit is watched only
-// when it is as old as holdFor, when there is a newer view, or when somebody waits for the end of its
-// context (docs/decisions/0058-one-gate-for-all-protocols.md).
+// Most requests finish within milliseconds. Such requests need no context, timer or session.Live entry of
+// their own, because Sync checks for a newer view before the response starts. A permit is therefore watched
+// only once it is older than holdFor, when there is a newer view, or when a caller waits on its context
+// (docs/decisions/0058-one-gate-for-all-protocols.md).
 //
-// iapmesh_live_open omits most short requests.
+// As a result, iapmesh_live_open omits most short requests.
 
-// lazyContext is the context of a Permit. Until it is watched, it is the context of Admit.
+// lazyContext is the context of a Permit. Until it is watched, it delegates to the context passed to Admit.
 type lazyContext struct {
 	permit  *Permit
 	parent  context.Context
 	watched atomic.Pointer[watch]
 
-	mu     sync.Mutex // held while watched is set
+	mu     sync.Mutex // held while setting watched
 	closed atomic.Bool
 }
 
@@ -30,7 +30,7 @@ type lazyContext struct {
 type watch struct {
 	ctx     context.Context
 	release func()
-	stop    func() bool // keeps Protocol.Interrupt from being called
+	stop    func() bool // prevents Protocol.Interrupt from being called
 }
 
 func (c *lazyContext) current() context.Context {
@@ -51,7 +51,7 @@ func (c *lazyContext) Err() error {
 	return c.current().Err()
 }
 
-// watch registers the permit with session.Live, which checks it against the newest view at once.
+// watch registers the permit with session.Live, which immediately checks it against the newest view.
 func (c *lazyContext) watch() *watch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -59,6 +59,7 @@ func (c *lazyContext) watch() *watch {
 	if w != nil {
 		return w
 	}
+
 	w = new(watch)
 	if p := c.permit; c.closed.Load() {
 		w.ctx, w.release = context.WithCancel(c.parent)
@@ -71,11 +72,12 @@ func (c *lazyContext) watch() *watch {
 			}
 		})
 	}
+
 	c.watched.Store(w)
 	return w
 }
 
-// close ends the context. Calls after the first do nothing.
+// close cancels the context. Subsequent calls do nothing.
 func (c *lazyContext) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -99,16 +101,16 @@ func (p *Permit) entry() session.Entry {
 	return e
 }
 
-// youngPermits are those that were granted less than holdFor ago, and are still open. One timer serves all.
+// youngPermits is the list of open permits that were granted less than holdFor ago. They share one timer.
 type youngPermits struct {
 	mu    sync.Mutex
-	ring  place // its next is the oldest
-	armed bool  // sweep will be called
+	ring  place // the list's sentinel; ring.next is the oldest permit
+	armed bool  // a sweep is scheduled
 }
 
-// place is a permit's among youngPermits, and guarded by their mu.
+// listNode is a permit's node in the youngPermits list. It is guarded by youngPermits.mu.
 type place struct {
-	prev, next *place // nil: it is not there
+	prev, next *place // nil if the permit is not in the list
 	permit     *Permit
 	due        time.Time
 }
@@ -139,7 +141,7 @@ func (at *place) unlink() {
 	}
 }
 
-// sweep has the permits that are no longer young watched, and their decisions recorded.
+// sweep starts watching the permits that are older than holdFor, and appends their decision records.
 func (y *youngPermits) sweep() {
 	var old []*Permit
 	y.mu.Lock()

@@ -1,11 +1,12 @@
-// Package gateway says what a node gives to the gateway of a protocol that arrives through a tunnel. The
-// gateways are the packages below it.
+// Package gateway defines the interface between a node and the gateways for tunneled protocols. The gateways
+// are in its subpackages.
 //
 // Invariants. Only the node that connects to the application runs a gateway. When access ends, the server's
-// connection is closed at once (but see Stream.OnInterrupt), and the user's a few seconds later at most: time
-// enough to say why. All that a gateway has written reaches the user before the tunnel closes.
+// connection is closed immediately (but see Stream.OnInterrupt). The user's connection is closed at most a
+// few seconds later, which leaves time to send the reason. Everything that a gateway has written reaches the
+// user before the tunnel closes.
 //
-// It leaves to node/proxy who the user is, and to each gateway its protocol.
+// Package node/proxy authenticates the user, and each gateway implements its own protocol.
 package gateway
 
 import (
@@ -21,11 +22,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Func is a gateway. It serves one stream, and returns when all its goroutines have ended. Its error is for
-// the audit log: the gateway itself tells the user, or returns a *Notice.
+// Func is a gateway. It serves one stream, and returns when all its goroutines have exited. The error goes to
+// the audit log. To inform the user, the gateway either sends its own message or returns a *Notice.
 type Func func(*Stream) error
 
-// Notice is an error that a gateway cannot tell the user in its protocol. "iapmesh connect" prints its Text.
+// Notice is an error that a gateway cannot report to the user within its protocol. "iapmesh connect" prints
+// its Text.
 type Notice struct {
 	Text string // ASCII, at most 120 bytes; it follows "the node closed the connection: "
 	Err  error
@@ -35,13 +37,14 @@ func (n *Notice) Error() string { return n.Err.Error() }
 
 func (n *Notice) Unwrap() error { return n.Err }
 
-// ErrSetup is in the error of a login that has failed by the route's credential, or by what the route trusts.
+// ErrSetup is wrapped by the error for a login that failed because of the route's credential or trust
+// settings.
 var ErrSetup = errors.New("the mesh cannot log in at the server")
 
-// ErrStalled ends a connection that passes nothing on while Quota.MustWait holds. Never written.
+// ErrStalled ends a connection that makes no progress while Quota.MustWait is true. It is never modified.
 var ErrStalled error = &Notice{Text: gate.ErrTooManyBytes.Error(), Err: gate.ErrTooManyBytes}
 
-// Permit is what a gateway may do with a gate.Permit.
+// Permit is the subset of gate.Permit that a gateway may use.
 type Permit interface {
 	Context() context.Context
 	Err() error
@@ -54,60 +57,65 @@ type Permit interface {
 // IdleTimer enforces a route's idle_timeout.
 type IdleTimer = gate.IdleTimer
 
-// IsIdleTimeout reports whether an error of Permit says that the connection was idle for too long.
+// IsIdleTimeout reports whether an error from Permit means that the connection was idle for too long.
 func IsIdleTimeout(err error) bool { return errors.As(err, new(*gate.IdleError)) }
 
-// Stream is one connection of a user. The caller closes Client, Server, Permit and Quota.
+// Stream is a user's connection through a gateway. The caller closes Client, Server, Permit and Quota.
 type Stream struct {
 	Permit Permit
-	// Quota has counted the connection. The gateway counts what it buffers beyond a small, fixed amount.
+	// Quota already accounts for the connection. The gateway must account for anything that it buffers beyond a
+	// small, fixed amount.
 	Quota *gate.Quota
-	// Idle ends access unless the gateway reports activity. The login is activity, because it has its own
-	// deadline. Keep-alives are not.
+	// Idle ends access unless the gateway reports activity. The login counts as activity, because it has its
+	// own deadline. Keep-alives do not count.
 	Idle *IdleTimer
-	// Client leads to the user's program. It has no buffer. After Read has returned io.EOF, Write still works.
+	// Client is the unbuffered connection to the user's client. Write still works after Read has returned
+	// io.EOF.
 	Client net.Conn
-	// Server is a new TCP connection to Upstream. It is closed when access ends, and when the user is lost.
-	// If the user is lost during a MySQL handshake, the gateway first gets a few seconds to finish it.
+	// Server is a new TCP connection to Upstream. It is closed when access ends or the user disconnects. If the
+	// user disconnects during a MySQL handshake, the gateway first gets a few seconds to finish it.
 	Server   net.Conn
 	Route    *resource.Route // as it was when the tunnel opened
 	Upstream resource.Upstream
-	TLS      *tls.Config // verifies Upstream, and must not be changed; nil: the protocol runs without TLS
-	// Dial connects to the address of Server again. It also works after access has ended.
+	TLS      *tls.Config // verifies Upstream, and must not be modified; nil for plaintext
+	// Dial opens another connection to the address of Server. It works even after access has ended.
 	Dial func(context.Context) (net.Conn, error)
 
-	User      string // for people: the e-mail address if there is one. It is one line
+	User      string // a one-line display name: the email address if there is one
 	Subject   string // provider/id
 	RequestID string
 
-	// Secret returns the value that a secret has for this node's region, without a line break at its end. It
-	// never returns one that all regions can decrypt.
+	// Secret returns a secret's value for this node's region, without a trailing newline. It never returns a
+	// secret that all regions can decrypt.
 	Secret func(name string) (string, error)
-	// Refusal is one line that tells the user about an error of Permit, Quota or Secret, or about ErrSetup.
-	// Of any other, it says that the application cannot be reached. It never has the text of the error.
+	// Refusal returns a one-line message for the user about ErrSetup or an error from Permit, Quota or Secret.
+	// For any other error, the message says that the application is unreachable. It never includes the error's
+	// text.
 	Refusal func(error) string
-	// Tell has "iapmesh connect" print a line, before it passes on what is written next. nil: it is too old.
+	// Tell makes "iapmesh connect" print a line before it forwards the next write. It is nil if the client is
+	// too old to support this.
 	Tell func(line string)
-	// LeftRunning reports that the connection has ended, but its statement could not be cancelled.
+	// LeftRunning reports that the connection has ended, but its statement could not be canceled.
 	LeftRunning func()
-	// Warn calls say with a line for a terminal, five minutes before a temporary membership ends the connection.
-	// It returns when ctx ends, or access does. nil: there are no such lines.
+	// Warn calls say with a line for a terminal, five minutes before an expiring temporary membership ends the
+	// connection. It returns when ctx is done or access ends. If nil, there are no warnings.
 	Warn func(ctx context.Context, say func(line string))
 
-	// Logins is told how each login at the server has ended; nil: nobody is. Login has no account yet.
+	// Logins, if not nil, is notified of the result of each login to the server. Login describes those logins,
+	// except for the account.
 	Logins *probe.Monitor
 	Login  probe.Login
-	// OnLogin is also told how each login has ended, even for a personal account. The risk is only set after a
-	// failure. It may be nil.
+	// OnLogin, if not nil, is also notified of the result of each login, even for a personal account. The risk
+	// is set only after a failure.
 	OnLogin func(account string, worked bool, risk probe.Risk)
 
-	// OnInterrupt has the proxy call f instead of closing Server when access ends or the user is lost. It is for
-	// a gateway that needs the connection to cancel a statement. Once f is called, the gateway must stop
-	// relaying, and close Server within seconds. It is nil in a probe.
+	// OnInterrupt makes the proxy call f instead of closing Server when access ends or the user disconnects. It
+	// is for gateways that need the connection to cancel a statement. Once f is called, the gateway must stop
+	// relaying, and close Server within seconds. OnInterrupt is nil in a probe.
 	OnInterrupt func(f func())
 }
 
-// LoggedIn reports a login that has worked. See probe.Hints for the scope.
+// LoggedIn reports a successful login. See probe.Hints for the scope.
 func (s *Stream) LoggedIn(account, scope string) {
 	if s.OnLogin != nil {
 		s.OnLogin(account, true, probe.Harmless)
@@ -117,7 +125,7 @@ func (s *Stream) LoggedIn(account, scope string) {
 	}
 }
 
-// LoginFailed reports a login that has failed, unless that is because access has ended.
+// LoginFailed reports a failed login, unless it failed because access has ended.
 func (s *Stream) LoginFailed(account, scope string, risk probe.Risk) {
 	if s.OnLogin != nil && s.Permit.Err() == nil {
 		s.OnLogin(account, false, risk)
@@ -127,7 +135,8 @@ func (s *Stream) LoginFailed(account, scope string, risk probe.Risk) {
 	}
 }
 
-// watches is false for a personal account: no probe may log in as somebody.
+// watches reports whether logins to an account are monitored. Personal accounts are not, because a probe must
+// never log in as a person.
 func (s *Stream) watches(account string) bool {
 	return s.Logins != nil && s.Route.RefusesAccount(account) == ""
 }

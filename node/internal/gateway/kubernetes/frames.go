@@ -5,24 +5,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
-// frames reads one direction of a WebSocket (RFC 6455 §5.2) in which the first byte of each message names
-// its stream. It keeps no payload, so a frame may have any size.
+// frames parses one direction of a WebSocket (RFC 6455 §5.2) in which the first byte of each message
+// identifies its stream. It does not buffer payloads, so frames may have any size.
 type frames struct {
-	masked bool // the frames are a client's
+	masked bool // the frames come from a client
 
-	header  []byte  // the part of a frame's header that has come
-	mask    [4]byte // of the frame; zero for a server's
-	at      uint64  // bytes of the frame's payload that have come
-	length  uint64  // of all its payload
-	control bool    // the frame is not part of a message
+	header  []byte  // the part of the frame header received so far
+	mask    [4]byte // the frame's masking key; zero for a server's frames
+	at      uint64  // payload bytes of the frame received so far
+	length  uint64  // the frame's total payload length
+	control bool    // the frame is a control frame, not part of a message
 	open    bool    // a message continues in the next frame
-	named   bool    // the first byte of the message has come
-	stream  byte    // which is this
+	named   bool    // the message's stream byte has been received
+	stream  byte    // the stream of the current message
 }
 
 var errFrame = fault.New(fault.Unavailable, "a WebSocket frame cannot be read, so it cannot be recorded")
 
-// read calls found with the parts of messages in the next bytes. A client's are still masked.
+// read parses the next bytes and calls found with each message fragment. A client's data is still masked.
 func (f *frames) read(next []byte, found func(stream byte, data []byte)) error {
 	for len(next) > 0 {
 		n := min(f.length-f.at, uint64(len(next)))
@@ -43,10 +43,10 @@ func (f *frames) read(next []byte, found func(stream byte, data []byte)) error {
 	return nil
 }
 
-// unmask returns byte i of the data that found has got.
+// unmask returns the unmasked byte i of the data that was passed to found.
 func (f *frames) unmask(data []byte, i int) byte { return data[i] ^ f.mask[(int(f.at%4)+i)%4] }
 
-// readHeader begins a frame if its header is complete.
+// readHeader starts a new frame once its header is complete.
 func (f *frames) readHeader() error {
 	h, complete := wsframe.Parse(f.header)
 	switch {
@@ -55,6 +55,7 @@ func (f *frames) readHeader() error {
 	case !complete:
 		return nil
 	}
+
 	f.header, f.at, f.length, f.mask = f.header[:0], 0, h.Length, h.Mask
 	f.control = h.Op >= wsframe.Close && h.Op <= wsframe.Pong
 	switch {

@@ -1,11 +1,12 @@
-// Package kubernetes is what a proxy knows about the API of Kubernetes, for routes with `kubernetes: {}`:
-// what a request asks for, how the cluster learns who sends it, how kubectl is refused, and where the output
-// of a command is in a WebSocket (docs/kubernetes-access.md).
+// Package kubernetes implements the Kubernetes API support for routes with `kubernetes: {}`. It classifies
+// requests, impersonates users, formats refusals for kubectl, and extracts command output from WebSockets
+// (docs/kubernetes-access.md).
 //
-// Invariants. The cluster sees only users and groups that begin with Prefix. A command is refused if its
-// record could not hold all of it. Output that cannot be read is not passed on.
+// Invariants. The cluster sees only users and groups that begin with Prefix. A command is refused if it does
+// not fit in its audit record. Output that cannot be parsed is not forwarded.
 //
-// The gate decides and records, node/proxy forwards, and the cluster's RBAC says what a user may do.
+// The gate authorizes and records requests, node/proxy forwards them, and the cluster's RBAC determines what
+// a user may do.
 package kubernetes
 
 import (
@@ -20,39 +21,42 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// maxCommand bounds the command and the container's name, in bytes of JSON. A longer record would be cut.
+// maxCommand limits the command and container name, in bytes of JSON. A longer record would be truncated.
 const maxCommand = 32 << 10
 
-// Call is what a request asks of the cluster.
+// Call describes a request to the Kubernetes API.
 type Call struct {
-	Method string // by which policies decide
-	Stream bool   // it has no end of its own
-	SPDY   bool   // it asks for SPDY, at a path where that is permitted
-	// Process says that it is an exec or attach, and Terminal that this has one.
+	Method string // the method that policies see
+	Stream bool   // the request is open-ended
+	SPDY   bool   // the request upgrades to SPDY, at a path where that is permitted
+	// Process is set for an exec or attach, and Terminal is set if it has a TTY.
 	Process, Terminal bool
-	// RecordInput is the route's audit.input. Read leaves it to the caller.
+	// RecordInput is the route's audit.input setting. Read does not set it; the caller does.
 	RecordInput bool
-	// For the record: the container and the command, if it names them. An argument is in quotes unless it is a
-	// plain word.
+	// Detail holds the container and command for the audit record, if the request specifies them. Arguments are
+	// quoted unless they are plain words.
 	Detail map[string]string
 }
 
-// Read reads a request whose decoded and cleaned path is path. The error is Invalid.
+// Read classifies a request, given its decoded and cleaned path. All errors are of kind Invalid.
 func Read(r *http.Request, path string) (Call, error) {
 	query, err := url.ParseQuery(r.URL.RawQuery)
-	if err != nil { // the cluster may read more of it than the record would have
+	if err != nil { // the cluster may parse more of the query than would be recorded
 		return Call{}, fault.New(fault.Invalid, "query: %w", err)
 	}
+
 	c := Call{Method: resource.KubernetesMethod(r.Method, path),
 		Stream: r.Method == http.MethodGet && (isSet(query["watch"]) || isSet(query["follow"]))}
 	c.SPDY = opensSPDY(r, path)
-	// Extensions of the API have consoles at paths of their own.
+	// API extensions have consoles at their own paths, so treat any upgrade other than a watch as a connection.
 	if len(r.Header["Upgrade"]) > 0 && !opensWatch(r, path, isSet(query["watch"])) {
 		c.Method = resource.KubernetesConnectionMethod(r.Method)
 	}
+
 	if to := resource.KubernetesConnection(path); to != "exec" && to != "attach" {
 		return c, nil
 	}
+
 	c.Process, c.Terminal = true, isSet(query["tty"])
 	c.Detail = map[string]string{"command": commandLine(query["command"]), "container": query.Get("container")}
 	maps.DeleteFunc(c.Detail, func(_, value string) bool { return value == "" })
@@ -63,12 +67,12 @@ func Read(r *http.Request, path string) (Call, error) {
 	return c, nil
 }
 
-// isSet reads a parameter as Kubernetes does (runtime.Convert_Slice_string_To_bool).
+// isSet parses a boolean parameter as Kubernetes does (runtime.Convert_Slice_string_To_bool).
 func isSet(values []string) bool {
 	return len(values) > 0 && values[0] != "0" && !strings.EqualFold(values[0], "false")
 }
 
-// commandLine joins arguments so that no two lists give the same text.
+// commandLine joins arguments unambiguously, quoting them where necessary.
 func commandLine(arguments []string) string {
 	words := make([]string, len(arguments))
 	for i, a := range arguments {

@@ -12,13 +12,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/probe"
 )
 
-// probeUser has no /, so it is the subject of no user.
+// probeUser is the user that probes impersonate. It contains no slash, so it cannot be a real user's subject.
 const probeUser = "login-check"
 
-const maxStatus = 4 << 10 // bytes that are read of a refusal
+const maxStatus = 4 << 10 // bytes to read from an error response
 
-// Probe is a probe.Func. It asks for the versions of the API, as a user without groups. A cluster tells them
-// to every user, but not to strangers.
+// Probe is a probe.Func. It requests the API versions as a user without groups. A cluster returns them to
+// every authenticated user, but not to anonymous clients.
 func Probe(ctx context.Context, t *probe.Trial) error {
 	r, _ := http.NewRequestWithContext(ctx, http.MethodGet, "/api", nil) // the path is valid
 	Impersonate(r.Header, &identity.Identity{Subject: probeUser}, nil, t.RequestID)
@@ -37,12 +37,14 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 	return res.Err("GET /api")
 }
 
-// mayImpersonate asks about a right that the request of each user needs, whichever users the cluster allows.
+// mayImpersonate is an access review for a permission that every user's request needs, regardless of which
+// users the cluster allows.
 const mayImpersonate = `{"apiVersion":"authorization.k8s.io/v1","kind":"SelfSubjectAccessReview","spec":` +
 	`{"resourceAttributes":{"verb":"impersonate","group":"authentication.k8s.io","resource":"userextras",` +
 	`"subresource":"request-id"}}}`
 
-// probeImpersonation finds out whether a cluster that refuses probeUser refuses all. It stores nothing.
+// probeImpersonation determines whether a cluster that refuses probeUser also refuses all other users. The
+// request stores nothing in the cluster.
 func probeImpersonation(ctx context.Context, t *probe.Trial) error {
 	r, _ := http.NewRequestWithContext(ctx, http.MethodPost, // the path is valid
 		"/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", strings.NewReader(mayImpersonate))
@@ -51,8 +53,9 @@ func probeImpersonation(ctx context.Context, t *probe.Trial) error {
 	if err != nil {
 		return err
 	}
+
 	var review struct{ Status struct{ Allowed *bool } }
-	_ = json.Unmarshal(res.Body, &review) // what is no review proves nothing
+	_ = json.Unmarshal(res.Body, &review) // an unparsable body leaves the result inconclusive
 	switch allowed := review.Status.Allowed; {
 	case res.Status == http.StatusForbidden && bytes.Contains(res.Body, []byte("system:anonymous")):
 		return &probe.Failure{Cause: "it gets no credential from the route",
@@ -65,18 +68,18 @@ func probeImpersonation(ctx context.Context, t *probe.Trial) error {
 		Remedy: "let the service account impersonate this user, too"}
 }
 
-// RefusesImpersonation reports whether a response says that the mesh may not act as the user. Its body can
-// still be read.
+// RefusesImpersonation reports whether a response says that the mesh may not impersonate the user. The body
+// can still be read afterwards.
 func RefusesImpersonation(res *http.Response) bool {
 	return refusesWith(res, http.StatusForbidden, "cannot impersonate")
 }
 
-// refusesWith reports whether a response has this code, and a short body with this text.
+// refusesWith reports whether a response has the given status code and a short body that contains text.
 func refusesWith(res *http.Response, code int, text string) bool {
 	if res.StatusCode != code || res.ContentLength <= 0 || res.ContentLength > maxStatus {
 		return false
 	}
-	status, _ := io.ReadAll(res.Body) // the next reader meets the error again
+	status, _ := io.ReadAll(res.Body) // the next reader gets the same error
 	res.Body = struct {
 		io.Reader
 		io.Closer

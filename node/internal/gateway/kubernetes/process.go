@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// In these subprotocols of exec and attach, the first byte of each message names its stream.
+// In these subprotocols of exec and attach, the first byte of each message identifies its stream.
 const (
 	protocolV4 = "v4.channel.k8s.io"
 	protocolV5 = "v5.channel.k8s.io"
@@ -23,8 +23,8 @@ const (
 	headerExtensions = "Sec-Websocket-Extensions"
 )
 
-// OfferReadable leaves only what a Process can read in the headers of an exec or attach: its subprotocols,
-// and no compression. The error is Invalid, and says that the client offers none of them.
+// OfferReadable restricts the headers of an exec or attach to the subprotocols that a Process can parse, and
+// disables compression. It returns Invalid if the client offers none of those subprotocols.
 func OfferReadable(h http.Header) error {
 	var kept []string
 	for offer := range strings.SplitSeq(strings.Join(h[headerProtocol], ","), ",") {
@@ -41,32 +41,32 @@ func OfferReadable(h http.Header) error {
 	return nil
 }
 
-// Recorder keeps what a Process finds; recording.Recorder is one.
+// Recorder records the input and output of a Process. It is implemented by recording.Recorder.
 type Recorder interface {
 	Output(terminal bool) io.Writer
 	Input(detail map[string]string) io.Writer
 	Resize(columns, rows int) error
 }
 
-// Process is the WebSocket of an exec or attach, to the cluster. It records what the command prints before
-// Read returns it, and the size of the terminal. With RecordInput and without a terminal, it records the
-// standard input before Write passes it on. After an error, the connection must end.
+// Process is the cluster side of an exec or attach WebSocket. It records the command's output before Read
+// returns it, and also records the terminal size. With RecordInput and without a terminal, it records
+// standard input before Write forwards it. After an error, the connection must be closed.
 type Process struct {
 	io.ReadWriteCloser
 	recorder Recorder
 
 	fromCluster frames
 	output      io.Writer
-	printed     []byte // by the last Read
+	printed     []byte // the output found by the last Read
 	err         error
 
 	fromClient frames
-	input      io.Writer // nil: it is not recorded
-	sent       []byte    // by the last Write
-	size       []byte    // the part of a resize message that has come
+	input      io.Writer // nil if input is not recorded
+	sent       []byte    // the input found by the last Write
+	size       []byte    // the part of a resize message received so far
 }
 
-// maxSize bounds a resize message, which is {"Width":80,"Height":24}.
+// maxSize limits the length of a resize message, such as {"Width":80,"Height":24}.
 const maxSize = 128
 
 // Readable reports whether the cluster has accepted a WebSocket whose messages a Process can read.
@@ -75,7 +75,7 @@ func Readable(accepted http.Header) bool {
 	return (chosen == protocolV4 || chosen == protocolV5) && accepted[headerExtensions] == nil
 }
 
-// Record takes the connection that the cluster has accepted with these headers.
+// Record returns a Process that records conn. accepted holds the headers of the cluster's upgrade response.
 func Record(conn io.ReadWriteCloser, accepted http.Header, call Call, r Recorder) (*Process, error) {
 	if !Readable(accepted) {
 		return nil, fault.New(fault.Unavailable, "the cluster chose a protocol whose output cannot be recorded")
@@ -88,7 +88,7 @@ func Record(conn io.ReadWriteCloser, accepted http.Header, call Call, r Recorder
 	return p, nil
 }
 
-// Err says why output could not be recorded, once no Read is under way.
+// Err returns the reason why output could not be recorded. It must not be called during a Read.
 func (p *Process) Err() error { return p.err }
 
 func (p *Process) Read(b []byte) (int, error) {
@@ -111,17 +111,19 @@ func (p *Process) Read(b []byte) (int, error) {
 func (p *Process) Write(b []byte) (int, error) {
 	var last struct{ Width, Height uint16 }
 	p.sent = p.sent[:0]
+
 	err := p.fromClient.read(b, func(stream byte, data []byte) {
 		for i := 0; stream == stdin && p.input != nil && i < len(data); i++ {
 			p.sent = append(p.sent, p.fromClient.unmask(data, i))
 		}
 		for i := 0; stream == resize && i < len(data) && len(p.size) < maxSize; i++ {
 			if p.size = append(p.size, p.fromClient.unmask(data, i)); p.size[len(p.size)-1] == '}' {
-				_ = json.Unmarshal(p.size, &last) // a wrong size only spoils the replay
+				_ = json.Unmarshal(p.size, &last) // a wrong size only affects the replay
 				p.size = p.size[:0]
 			}
 		}
 	})
+
 	if err == nil && len(p.sent) > 0 {
 		_, err = p.input.Write(p.sent)
 	}

@@ -9,28 +9,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/wsframe"
 )
 
-// Terminal is the user's side of a Readable WebSocket of an exec or attach with a TTY. It can put a line of
-// the mesh between the cluster's messages.
+// Terminal is the user's side of a Readable WebSocket for an exec or attach with a TTY. It can insert a
+// message from the mesh between the cluster's messages.
 //
-// With a TTY, kubectl opens no stream for standard error, so the line must go to that of standard output.
-// That may lead to a file or a pipe. kubectl sends the size of the terminal only if it does not, so the line
-// waits for a size.
+// With a TTY, kubectl opens no stream for standard error, so the message must go to standard output, which
+// may be redirected to a file or pipe. kubectl sends the terminal size only if the output is not redirected,
+// so the message is held until a size arrives.
 type Terminal struct {
 	net.Conn
 	fromClient frames
-	unreadable bool // what the client sends
+	unreadable bool // the client's frames cannot be parsed
 	sized      atomic.Bool
 
 	mu          sync.Mutex
 	fromCluster frames
-	lost        bool   // it is not known where the cluster's messages end
-	waiting     []byte // a frame that is not written yet
+	lost        bool   // the boundaries of the cluster's messages are unknown
+	waiting     []byte // a frame that has not been written yet
 }
 
-// maxLine bounds what Say shows, in bytes.
+// maxLine is the maximum length in bytes of a line that Say shows.
 const maxLine = 4 << 10
 
-// NewTerminal takes the user's connection, and what has been read from it already.
+// NewTerminal wraps the user's connection. early holds any bytes that were already read from it.
 func NewTerminal(user net.Conn, early []byte) *Terminal {
 	t := &Terminal{Conn: user, fromClient: frames{masked: true}}
 	t.lookForSize(early)
@@ -47,7 +47,7 @@ func (t *Terminal) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// lookForSize reports whether these bytes have the first size.
+// lookForSize reports whether sent contains the client's first resize message.
 func (t *Terminal) lookForSize(sent []byte) (found bool) {
 	if t.sized.Load() || t.unreadable {
 		return false
@@ -70,8 +70,8 @@ func (t *Terminal) Write(b []byte) (written int, err error) {
 	return written, err
 }
 
-// follow reads bytes of the cluster, and returns how many. While a line waits, it stops at the end of a
-// message.
+// follow parses bytes from the cluster, and returns how many it consumed. While a line is pending, it stops
+// at the end of a message.
 func (t *Terminal) follow(b []byte) (n int) {
 	f := &t.fromCluster
 	for n < len(b) && !t.lost {
@@ -95,12 +95,12 @@ func (t *Terminal) mayFlush() bool {
 
 func (t *Terminal) flush() {
 	if t.mayFlush() {
-		_, _ = t.Conn.Write(t.waiting) // the next read or write fails, too
+		_, _ = t.Conn.Write(t.waiting) // on error, the next read or write fails too
 		t.waiting = nil
 	}
 }
 
-// Say shows a line as soon as that is possible, in place of one that still waits.
+// Say shows a line as soon as possible, replacing any line that is still pending.
 func (t *Terminal) Say(line string) {
 	const final, twoBytes = 0x80, 126 // RFC 6455 §5.2
 	message := append([]byte{stdout}, "\r\n"+line[:min(len(line), maxLine)]+"\r\n"...)
@@ -114,7 +114,7 @@ func (t *Terminal) Say(line string) {
 	t.flush()
 }
 
-// CloseWrite closes only the direction to the user, if the connection can do that.
+// CloseWrite half-closes the connection to the user, or closes it fully if half-closing is not supported.
 func (t *Terminal) CloseWrite() error {
 	if c, ok := t.Conn.(interface{ CloseWrite() error }); ok {
 		return c.CloseWrite()

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 )
 
-// With the extension MCP Apps, a tool names an HTML page in its _meta, and the client fetches that page with
+// With the MCP Apps extension, a tool names an HTML page in its _meta, and the client fetches that page with
 // resources/read (github.com/modelcontextprotocol/ext-apps, specification/2026-01-26/apps.mdx):
 //
 //	{"name": "get_weather", "_meta": {"ui": {"resourceUri": "ui://weather/dashboard"}}}
@@ -34,22 +34,22 @@ func (c *Call) AppPage() string {
 	return uri
 }
 
-// ToolLookup finds the tools that name an app page, by tools/list requests in the name of the caller who
-// reads the page.
+// ToolLookup finds the tools that refer to an app page, by sending tools/list requests on behalf of the
+// caller who reads the page.
 type ToolLookup struct {
 	page   string
-	meta   []byte // of the caller: a server may name pages only to clients that declare the extension
-	cursor []byte // as JSON; nil: the beginning of the list
-	id     string // of the latest request
+	meta   []byte // the caller's _meta, since servers may name pages only to clients with the extension
+	cursor []byte // as JSON; nil for the first page of the list
+	id     string // the ID of the latest request
 }
 
-// LookUpTools begins a lookup for a call that has an AppPage.
+// LookUpTools starts a lookup for a call that has an AppPage.
 func (c *Call) LookUpTools() *ToolLookup {
 	return &ToolLookup{page: c.AppPage(), meta: member(member(bytes.TrimSpace(c.Body), "params"), "_meta")}
 }
 
-// Request returns the request for the next part of the list. It has the credentials and the session of read,
-// which is the request for the page. The id must be ASCII, and one that the client cannot guess.
+// Request returns the request for the next part of the list. It uses the credentials and session of read, the
+// original request for the page. id must be ASCII and unguessable by the client.
 func (l *ToolLookup) Request(ctx context.Context, read *http.Request, id string) *http.Request {
 	var params [][]byte
 	if l.meta != nil {
@@ -75,8 +75,8 @@ func (l *ToolLookup) Request(ctx context.Context, read *http.Request, id string)
 	return r
 }
 
-// ReadList takes the response to the latest Request, as Filter has passed it on. It returns the tools that
-// name the page, and whether the list continues.
+// ReadList parses the response to the latest Request, after Filter has processed it. It returns the tools
+// that refer to the page, and whether the list continues.
 func (l *ToolLookup) ReadList(h http.Header, body []byte) (tools []string, more bool, _ error) {
 	result := l.resultIn(h, body)
 	list := member(result, "tools")
@@ -95,7 +95,7 @@ func (l *ToolLookup) ReadList(h http.Header, body []byte) (tools []string, more 
 	return tools, !isNull(l.cursor), nil
 }
 
-// resultIn returns the result for the latest request; nil if the response has none.
+// resultIn returns the result for the latest request, or nil if the response has none.
 func (l *ToolLookup) resultIn(h http.Header, body []byte) []byte {
 	if !IsStream(h) {
 		return l.resultOf(body)
@@ -135,7 +135,7 @@ func pageOf(tool []byte) string {
 	return text(uri)
 }
 
-// member returns the value of a key; nil if the key is missing, or if value is not an object.
+// member returns the value of a key in a JSON object, or nil if the key is missing or value is not an object.
 func member(value []byte, name string) []byte {
 	if len(value) == 0 || value[0] != '{' {
 		return nil

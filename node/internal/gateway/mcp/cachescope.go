@@ -25,8 +25,8 @@ type privateBody struct {
 	io.ReadCloser
 	scanner scanner
 
-	atScope  bool // the next token begins the value of cacheScope
-	dropping bool // within the server's own value
+	atScope  bool // the next token starts the value of cacheScope
+	dropping bool // the server's original value is being skipped
 	out      bytes.Buffer
 	err      error
 }

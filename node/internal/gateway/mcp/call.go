@@ -1,10 +1,11 @@
-// Package mcp reads the calls of the Model Context Protocol over Streamable HTTP, in the revisions
-// 2026-07-28, 2025-11-25 and 2025-06-18, and removes refused tools from the server's lists.
+// Package mcp parses Model Context Protocol calls over Streamable HTTP, in revisions 2026-07-28, 2025-11-25
+// and 2025-06-18, and removes denied tools from the server's lists.
 //
-// Invariants. The server gets exactly the bytes that were read. A request that two servers could read
-// differently is refused. An answer that may have a list of tools, and cannot be read, is not passed on.
+// Invariants. The server receives exactly the bytes that were parsed. A request that two servers could
+// interpret differently is refused. A response that may contain a list of tools is not forwarded if it cannot
+// be parsed.
 //
-// It leaves to node/proxy who calls, the decision, the record and the forwarding.
+// Package node/proxy authenticates the caller, and authorizes, records and forwards the call.
 package mcp
 
 import (
@@ -20,8 +21,8 @@ import (
 
 // The limits of a message.
 const (
-	maxName = 256 // bytes of a method or an id
-	maxKeys = 64  // of params
+	maxName = 256 // bytes in a method or an ID
+	maxKeys = 64  // keys in params
 )
 
 const (
@@ -37,18 +38,19 @@ const statelessRevision = "2026-07-28"
 // inputKey is the key in params under which a client repeats a call with the input that the server asked for.
 const inputKey = "inputResponses"
 
-// Call is a request to an MCP server. That of a GET or DELETE has no message.
+// Call is a request to an MCP server. A GET or DELETE request has no message.
 type Call struct {
 	Body   []byte
-	ID     json.RawMessage // nil: the message expects no answer
-	Method string          // empty: a response to the server, or no message
-	// Tool is what policies decide by: the name in tools/call, or the method. It is empty for what every client
-	// needs to connect.
+	ID     json.RawMessage // nil if the message expects no response
+	Method string          // empty for a response to the server, or if there is no message
+	// Tool is the name that policies evaluate: the tool's name for tools/call, and otherwise the method. It is
+	// empty for the calls that every client needs in order to connect.
 	Tool string
-	// Accompanies says that Tool is a method which only continues an earlier call, so it needs no rule of its
+	// Accompanies is set if Tool is a method that only continues an earlier call, and so needs no rule of its
 	// own.
 	Accompanies bool
-	// Arguments are those of the tool as they were sent, or the params of another method. Nil without a Tool.
+	// Arguments holds the tool's arguments as they were sent, or the params of another method. It is nil if
+	// Tool is empty.
 	Arguments []byte
 	// Input is what the server has asked the client for, such as a form that the user filled in. It is the
 	// inputResponses of a tool call or, before revision 2026-07-28, the result or error of a response. Other
@@ -58,16 +60,17 @@ type Call struct {
 
 	revision string // the client's Mcp-Protocol-Version; empty if it sent none
 
-	name  []byte // the value that the header Mcp-Name repeats; nil: it means nothing to this method
-	uri   []byte // in params
-	lists bool   // the answer may have a list of tools or capabilities
+	name  []byte // the value that the Mcp-Name header must match; nil if the method has none
+	uri   []byte // the uri in params
+	lists bool   // the response may contain a list of tools or capabilities
 }
 
-// Listens reports whether the answer may be a stream without an end.
+// Listens reports whether the response may be an open-ended stream.
 func (c *Call) Listens() bool { return c.Body == nil || c.Method == listen }
 
-// Object returns the prompt or the resource that the call names, with its key in a record. A URI is without
-// the parts in which secrets are usual: user, query, fragment, and the content of data:.
+// Object returns the prompt or resource that the call refers to, and the detail key under which to record it.
+// URIs are stripped of the parts that often contain secrets: user info, query, fragment, and the content of
+// data: URIs.
 func (c *Call) Object() (key, name string) {
 	switch c.Method {
 	case "prompts/get":
@@ -94,22 +97,25 @@ func withoutSecrets(uri string) string {
 	return uri
 }
 
-// Parse reads one JSON-RPC message. With an error, the Call has the ID, if that could be read.
+// Parse parses one JSON-RPC message. On error, the returned Call still has the ID if it could be read.
 func Parse(body []byte) (Call, *Error) {
 	c := Call{Body: body}
 	if !utf8.Valid(body) || !isValid(body) {
 		return c, bad(codeParse, "the body is not valid JSON in UTF-8")
 	}
+
 	var m [6][]byte
 	others, err := pick(bytes.TrimSpace(body), m[:], "jsonrpc", "id", "method", "params", "result", "error")
 	if err != nil {
 		return c, err
 	}
+
 	version, id, method, params, result, failure := m[0], m[1], m[2], m[3], m[4], m[5]
 	named := id != nil && len(id) <= maxName && strings.IndexByte(`"-0123456789`, id[0]) >= 0
 	if named && method != nil {
 		c.ID = id
 	}
+
 	switch {
 	case others > 0 || string(version) != `"2.0"`:
 		return c, bad(codeRequest, "the body is not a message of JSON-RPC 2.0")
@@ -124,6 +130,7 @@ func Parse(body []byte) (Call, *Error) {
 	case id != nil && !named:
 		return c, bad(codeRequest, "the id must be a number or a short string")
 	}
+
 	if c.Method = text(method); !isWord(c.Method) {
 		c.Method = ""
 		return c, bad(codeRequest, "the method must be a short string of visible ASCII characters")
@@ -131,8 +138,8 @@ func Parse(body []byte) (Call, *Error) {
 	return c, c.readParams(params)
 }
 
-// readParams finds the tool. The method counts, with or without an id: a server may also run a call that
-// expects no answer.
+// readParams extracts the tool from params. It does so even if the message has no ID, because a server may
+// also run a call that expects no response.
 func (c *Call) readParams(params []byte) *Error {
 	var p [5][]byte
 	if !isNull(params) {
@@ -140,6 +147,7 @@ func (c *Call) readParams(params []byte) *Error {
 			return err
 		}
 	}
+
 	name, arguments, uri, notifications := p[0], p[1], p[2], p[3]
 	c.uri = uri
 	switch c.Method {
@@ -164,6 +172,7 @@ func (c *Call) readParams(params []byte) *Error {
 	case readResource:
 		c.name = uri
 	}
+
 	if alike(c.Method, callTool) || alike(c.Method, listTools) || alike(c.Method, listen) {
 		return bad(codeRequest, "the method is another spelling of a method of MCP")
 	}
@@ -173,7 +182,7 @@ func (c *Call) readParams(params []byte) *Error {
 	return nil
 }
 
-// readListen decides a subscription to resources like the method that older revisions have for it.
+// readListen treats a subscription to resources like resources/subscribe, its equivalent in older revisions.
 func (c *Call) readListen(params, notifications []byte) *Error {
 	if isNull(notifications) {
 		return nil
@@ -188,12 +197,14 @@ func (c *Call) readListen(params, notifications []byte) *Error {
 	return nil
 }
 
-// pick sets values to those of the wanted keys of an object, and counts its other keys. It refuses keys that
-// some decoder would take for one another. No decision depends on inputKey, so it is taken in any spelling.
+// pick stores the values of an object's wanted keys in values, and returns the number of other keys. It
+// rejects keys that some decoder could confuse with each other. No decision depends on inputKey, so any
+// spelling of it is accepted.
 func pick(object []byte, values [][]byte, wanted ...string) (others int, _ *Error) {
 	if object[0] != '{' {
 		return 0, bad(codeRequest, "a message and its params must be objects; batches are not supported")
 	}
+
 	seen := make([]string, 0, 8)
 	for quoted, value := range members(object) {
 		key := text(quoted)

@@ -4,11 +4,12 @@ import (
 	"fmt"
 )
 
-// Clients use what a server declares as soon as they connect, and many give up after an error. So a list that
-// the caller may not read is empty, and other capabilities that they may not use are not declared.
+// Clients use a server's declared capabilities as soon as they connect, and many give up after an error. So a
+// list that the caller may not read is returned as empty, and other capabilities that the caller may not use
+// are removed.
 
-// EmptyList returns the answer to a refused request for a list; nil for all other calls. Revisions before
-// 2026-07-28 ignore the last three keys.
+// EmptyList returns the response to a denied list request, or nil for any other call. Revisions before
+// 2026-07-28 ignore the result's last three keys.
 func (c *Call) EmptyList() []byte {
 	key := map[string]string{"resources/list": "resources", "resources/templates/list": "resourceTemplates",
 		"prompts/list": "prompts", "tasks/list": "tasks"}[c.Method]
@@ -20,7 +21,7 @@ func (c *Call) EmptyList() []byte {
 		c.ID, key)
 }
 
-// declared returns the capabilities of a server without those whose method is refused.
+// declared returns a server's capabilities without those whose methods are denied.
 func declared(capabilities []byte, allows func(string) bool) []byte {
 	if capabilities[0] != '{' {
 		return capabilities

@@ -8,12 +8,12 @@ import (
 	"github.com/go-json-experiment/json/jsontext"
 )
 
-// These functions find the parts of JSON that isValid has accepted. Unlike a decoder, they show keys that
-// are repeated, and copy nothing. A value has no white space around it.
+// These functions operate on JSON that isValid has accepted. Unlike a decoder, they expose duplicate keys and
+// copy nothing. Values have no surrounding white space.
 
 const space = " \t\r\n"
 
-// isValid accepts what json.Valid does, in less time.
+// isValid is a faster equivalent of json.Valid.
 func isValid(b []byte) bool {
 	return jsontext.Value(b).IsValid(jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 }
@@ -30,11 +30,13 @@ func members(object []byte) iter.Seq2[[]byte, []byte] {
 	}
 }
 
-// next returns the next key or value in an object or array, and what follows it; nil at the end.
+// next returns the next key or value in an object or array, and the remaining bytes. It returns nil at the
+// end.
 func next(b []byte) (value, rest []byte) {
 	for b[0] <= ' ' || b[0] == ',' || b[0] == ':' {
 		b = b[1:]
 	}
+
 	switch b[0] {
 	case '}', ']':
 		return nil, nil
@@ -43,10 +45,11 @@ func next(b []byte) (value, rest []byte) {
 		end := bytes.IndexAny(b, ",}]"+space)
 		return b[:end], b[end:]
 	}
+
 	for i, depth := 0, 0; ; i++ {
 		switch b[i] {
 		case '"':
-			for escaped := true; escaped; { // a quote is, after an odd number of backslashes
+			for escaped := true; escaped; { // a quote is escaped if an odd number of backslashes precede it
 				i += 1 + bytes.IndexByte(b[i+1:], '"')
 				escaped = (i-len(bytes.TrimRight(b[:i], `\`)))%2 == 1
 			}
@@ -61,7 +64,7 @@ func next(b []byte) (value, rest []byte) {
 	}
 }
 
-// text decodes a string. It is empty for other values.
+// text decodes a JSON string. It returns "" for other values.
 func text(value []byte) string {
 	if len(value) == 0 || value[0] != '"' {
 		return ""
@@ -70,7 +73,7 @@ func text(value []byte) string {
 		return string(value[1 : len(value)-1])
 	}
 	var s string
-	_ = json.Unmarshal(value, &s) // it is valid
+	_ = json.Unmarshal(value, &s) // the JSON is known to be valid
 	return s
 }
 

@@ -15,25 +15,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/cachecontrol"
 )
 
-// maxAnswer is the longest message of a server in an answer that may have a list of tools.
+// maxAnswer is the size limit for a server's message in a response that may contain a list of tools.
 const maxAnswer = 16 << 20
 
 var errUnreadable = errors.New("the answer of the MCP server is not a message of JSON-RPC")
 
-// Prepare asks the server for an uncompressed answer, if the proxy has to read it or may have to end it with
-// an error.
+// Prepare requests an uncompressed response if the proxy has to parse it, or may have to end it with an
+// error.
 func (c *Call) Prepare(h http.Header) {
 	switch {
 	case c.lists || c.mayBeCached():
 		h["Accept-Encoding"] = []string{"identity"}
 	case c.ID != nil:
-		delete(h, "Accept-Encoding") // servers take this for the same, and a tool call saves an allocation
+		delete(h, "Accept-Encoding") // equivalent for servers, and saves an allocation per tool call
 	}
 }
 
-// Filter removes the tools and capabilities that the caller may not use from an answer, and makes its
-// cacheScope private. It reads JSON with a list at once, and all else as the body is read. After an error,
-// nothing more of the answer may be passed on.
+// Filter removes the tools and capabilities that the caller may not use from a response, and makes its
+// cacheScope private. A JSON response that may contain a list is filtered immediately, and other responses
+// are filtered as the body is read. After an error, no more of the response may be forwarded.
 func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve Reserve) error {
 	if !c.lists && !c.mayBeCached() || res.StatusCode >= http.StatusMultipleChoices || res.ContentLength == 0 {
 		return nil
@@ -50,6 +50,7 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve
 		res.Header.Del("Content-Length")
 		return nil
 	}
+
 	if kind, _, _ := strings.Cut(res.Header.Get("Content-Type"), ";"); strings.EqualFold(strings.TrimSpace(kind),
 		"text/event-stream") {
 		e := &events{Closer: res.Body, lines: bufio.NewScanner(res.Body), allows: allows, reserve: reserve}
@@ -59,6 +60,7 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve
 		res.Header.Del("Content-Length")
 		return nil
 	}
+
 	body, err := readAll(res.Body, res.ContentLength, maxAnswer, reserve)
 	if err == nil {
 		body, err = filter(body, allows)
@@ -66,6 +68,7 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve
 	if err != nil {
 		return err
 	}
+
 	res.Body = struct {
 		io.Reader
 		io.Closer
@@ -77,16 +80,18 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve
 	return nil
 }
 
-// filter returns a message without the refused tools, and with a private cacheScope. A message that has
-// neither a list nor a cacheScope stays as it is.
+// filter returns a message without the denied tools, and with a private cacheScope. A message that has
+// neither a list nor a cacheScope is returned unchanged.
 func filter(message []byte, allows func(string) bool) ([]byte, error) {
 	if bytes.IndexByte(message, '{') < 0 { // such as "Accepted", or an event that keeps a stream open
 		return message, nil
 	}
+
 	object := bytes.TrimSpace(message)
 	if !isValid(message) || object[0] != '{' {
 		return nil, errUnreadable
 	}
+
 	changes := false
 	for key, result := range members(object) {
 		changes = changes || is(key, "result") && has(result, "tools", "capabilities", cacheScopeKey)
@@ -94,6 +99,7 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 	if !changes {
 		return message, nil
 	}
+
 	return replace(object, func(key, result []byte) []byte {
 		if !is(key, "result") || result[0] != '{' {
 			return result
@@ -112,16 +118,18 @@ func filter(message []byte, allows func(string) bool) ([]byte, error) {
 	}), nil
 }
 
-// allowed returns a list with the tools that have one name, which is allowed.
+// allowed filters a JSON list of tools, keeping those that have exactly one name and are allowed.
 func allowed(tools []byte, allows func(string) bool) []byte {
 	if tools[0] != '[' {
 		return []byte("[]")
 	}
+
 	var kept [][]byte
 	for tool, rest := next(tools[1:]); tool != nil; tool, rest = next(rest) {
 		if tool[0] != '{' {
 			continue
 		}
+
 		name, names := "", 0
 		for key, value := range members(tool) {
 			if is(key, "name") {
@@ -135,7 +143,8 @@ func allowed(tools []byte, allows func(string) bool) []byte {
 	return fmt.Appendf(nil, "[%s]", bytes.Join(kept, []byte(",")))
 }
 
-// is compares a key as the most tolerant client would.
+// is reports whether a quoted key matches name case-insensitively, as the most lenient client would compare
+// it.
 func is(key []byte, name string) bool { return strings.EqualFold(text(key), name) }
 
 // has reports whether a value is an object with one of these keys.
@@ -150,7 +159,8 @@ func has(value []byte, names ...string) bool {
 	return false
 }
 
-// replace returns an object with the same keys, and the values that with returns. Nil removes a key.
+// replace returns a copy of object in which each value is replaced by the result of with. A nil result
+// removes the key.
 func replace(object []byte, with func(key, value []byte) []byte) []byte {
 	out := append(make([]byte, 0, len(object)), '{')
 	for key, value := range members(object) {
@@ -165,20 +175,20 @@ func replace(object []byte, with func(key, value []byte) []byte) []byte {
 	return append(out, '}')
 }
 
-// events filters a stream of server-sent events (HTML §9.2.6). It writes each event anew, so that no client
-// finds other events in it.
+// events filters a stream of server-sent events (HTML §9.2.6). It re-encodes each event, so that no client
+// can parse the stream differently.
 type events struct {
 	io.Closer
 	lines  *bufio.Scanner
 	allows func(string) bool
 
 	reserve  Reserve
-	reserved int // the longest event so far: the buffer of lines does not shrink
+	reserved int // the size of the longest event so far, since the line buffer never shrinks
 
-	afterCR  bool   // the last line ended with CR, so an LF belongs to it
-	searched int    // bytes of the next line that do not end it
-	fields   []byte // of the event that is being read, but for its data
-	data     []byte // its lines, each with an LF
+	afterCR  bool   // the last line ended with CR, so a following LF is part of that ending
+	searched int    // bytes of the next line already searched for a line ending
+	fields   []byte // the current event's fields, except for data
+	data     []byte // the current event's data lines, each ending in LF
 	out      bytes.Buffer
 	err      error
 }
@@ -198,11 +208,12 @@ func (e *events) readLine() error {
 		if err := e.lines.Err(); err != nil {
 			return fmt.Errorf("read an event: %w", err)
 		}
-		if err := e.pass(""); err != nil { // some clients take an event without an end
+		if err := e.pass(""); err != nil { // some clients accept an unterminated event
 			return err
 		}
 		return io.EOF
 	}
+
 	line := bytes.TrimPrefix(e.lines.Bytes(), []byte("\uFEFF"))
 	if len(line) == 0 {
 		return e.pass("\n")
@@ -210,6 +221,7 @@ func (e *events) readLine() error {
 	if len(e.fields)+len(e.data)+len(line) > maxAnswer {
 		return errTooLong
 	}
+
 	switch field, value, _ := bytes.Cut(line, []byte(":")); string(field) {
 	case "": // a comment keeps the connection open
 		e.out.Write(line)
@@ -222,7 +234,7 @@ func (e *events) readLine() error {
 	return nil
 }
 
-// pass writes the event that was read.
+// pass filters the current event and writes it to e.out.
 func (e *events) pass(end string) error {
 	data, err := filter(e.data, e.allows)
 	if err != nil {
@@ -239,7 +251,8 @@ func (e *events) pass(end string) error {
 	return nil
 }
 
-// split finds lines, which end with LF, CR or both. It does not wait for what follows a CR.
+// split is a bufio.SplitFunc for lines that end with LF, CR or CRLF. It does not wait for the byte after a
+// CR.
 func (e *events) split(b []byte, atEnd bool) (advance int, line []byte, _ error) {
 	if more := len(b) + len(e.fields) + len(e.data) - e.reserved; more > 0 {
 		if err := e.reserve(more); err != nil {
@@ -247,15 +260,18 @@ func (e *events) split(b []byte, atEnd bool) (advance int, line []byte, _ error)
 		}
 		e.reserved += more
 	}
+
 	start := 0
 	if e.afterCR && len(b) > 0 && b[0] == '\n' {
 		start = 1
 	}
+
 	from := max(start, e.searched)
 	if i := bytes.IndexAny(b[from:], "\r\n"); i >= 0 {
 		e.afterCR, e.searched = b[from+i] == '\r', 0
 		return from + i + 1, b[start : from+i], nil
 	}
+
 	if atEnd && len(b) > start {
 		e.searched = 0
 		return len(b), b[start:], nil

@@ -7,18 +7,18 @@ import (
 	"sync/atomic"
 )
 
-// Outcome reads along with a response. It notices that a call has failed, which the HTTP status does not say,
-// and whether the client could resume the response's stream.
+// Outcome inspects a response body as it is read. It detects failed calls, which the HTTP status does not
+// reveal, and whether the client could resume the response's stream.
 type Outcome struct {
 	io.ReadCloser
 	failure atomic.Pointer[string]
 
 	scanner    scanner
 	canResume  bool // the client's revision of MCP has resumable streams
-	failsAfter byte // if the next value begins with this byte, the call has failed; 0: no value means that
+	failsAfter byte // the first byte of the next value that would indicate failure, or 0
 }
 
-// Watch begins to read along with an answer. It returns nil for a call without a tool.
+// Watch wraps a response's body in an Outcome. It returns nil for a call without a tool.
 func (c *Call) Watch(res *http.Response) *Outcome {
 	if c.Tool == "" || c.ID == nil || res.StatusCode != http.StatusOK {
 		return nil
@@ -30,12 +30,12 @@ func (c *Call) Watch(res *http.Response) *Outcome {
 	return o
 }
 
-// IsStream reports whether an answer with these headers is an event stream.
+// IsStream reports whether a response with these headers is an event stream.
 func IsStream(h http.Header) bool {
 	return strings.HasPrefix(strings.ToLower(h.Get("Content-Type")), "text/event-stream")
 }
 
-// Failure says how the call has failed, without words of the server. It is empty if nothing says so.
+// Failure describes how the call failed, without quoting the server. It returns "" if no failure was seen.
 func (o *Outcome) Failure() string {
 	if o == nil || o.failure.Load() == nil {
 		return ""
@@ -59,7 +59,7 @@ func (o *Outcome) Read(p []byte) (int, error) {
 	}
 }
 
-// token takes a byte of JSON outside of strings.
+// token processes a JSON byte that is outside a string.
 func (o *Outcome) token(b byte) {
 	switch {
 	case b != o.failsAfter:

@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The first message of a client, before the revision 2026-07-28 and in it.
+// A client's first message is initialize before revision 2026-07-28, and discover in that revision.
 const (
 	probeClient = `{"name":"iapmesh login check","version":"1"}`
 	initialize  = `{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",` +
@@ -21,13 +21,13 @@ const (
 		`"io.modelcontextprotocol/clientInfo":` + probeClient + `}}}`
 )
 
-// Endpoints lists the paths at which the server of a route may take calls, the likeliest first.
+// Endpoints lists the paths at which a route's server may accept calls, most likely first.
 func Endpoints(r *resource.Route) []string {
 	outside, inside := target.Prefixes(r)
 	if r.MCP != nil && r.MCP.AtRoot {
 		return []string{inside + "/"}
 	}
-	if outside == "" { // the route does not say it
+	if outside == "" { // the route does not specify the path
 		return []string{inside + "/mcp", inside + "/", inside + "/mcp/"}
 	}
 	if inside == "" {
@@ -36,18 +36,20 @@ func Endpoints(r *resource.Route) []string {
 	return []string{inside, inside + "/", inside + "/mcp", inside + "/mcp/"}
 }
 
-// Probe is a probe.Func. It sends the first message of a client, and ends the session that this may begin.
+// Probe is a probe.Func. It sends a client's first message, and ends any session that the message starts.
 func Probe(ctx context.Context, t *probe.Trial) (result error) {
 	for _, path := range Endpoints(t.Route) {
 		res, err := greet(ctx, t, path)
 		if err != nil {
 			return err
 		}
+
 		kind := res.Header.Get("Content-Type")
 		if res.Status == http.StatusOK && (strings.HasPrefix(kind, "application/json") ||
 			strings.HasPrefix(kind, "text/event-stream")) {
 			return nil
 		}
+
 		if result == nil || !isElsewhere(res.Status) {
 			result = res.Err("the first message of a client at " + path)
 		}
@@ -58,7 +60,7 @@ func Probe(ctx context.Context, t *probe.Trial) (result error) {
 	return result
 }
 
-// isElsewhere reports whether a status says that a path is not the endpoint.
+// isElsewhere reports whether a status indicates that the path is not the MCP endpoint.
 func isElsewhere(status int) bool {
 	return status == http.StatusNotFound || status == http.StatusMethodNotAllowed || status/100 == 3
 }
@@ -71,6 +73,7 @@ func greet(ctx context.Context, t *probe.Trial, path string) (*probe.Response, e
 		h.Set("Accept", "application/json, text/event-stream")
 		return t.Send(r, 0)
 	}
+
 	res, err := send(http.MethodPost, initialize, http.Header{})
 	switch {
 	case err != nil:
@@ -79,7 +82,7 @@ func greet(ctx context.Context, t *probe.Trial, path string) (*probe.Response, e
 		return send(http.MethodPost, discover,
 			http.Header{"Mcp-Protocol-Version": {"2026-07-28"}, "Mcp-Method": {"server/discover"}})
 	case res.Status == http.StatusOK && res.Header.Get(SessionHeader) != "":
-		// A server need not let clients end a session.
+		// Ignore errors, because servers are not required to let clients end a session.
 		_, _ = send(http.MethodDelete, "", http.Header{SessionHeader: res.Header[SessionHeader]})
 	}
 	return res, nil

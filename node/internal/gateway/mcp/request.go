@@ -16,10 +16,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 )
 
-// The longest body of a request. It is in memory until the call ends.
+// Size limits for a request body, which stays in memory until the call ends.
 const (
 	MaxBody          = 4 << 20
-	MaxAnonymousBody = 64 << 10 // without a sign-in: as much as a request's headers may take
+	MaxAnonymousBody = 64 << 10 // for anonymous callers; the same as the limit for request headers
 )
 
 // The error codes of JSON-RPC and MCP.
@@ -30,15 +30,15 @@ const (
 	codeMismatch = -32020
 )
 
-// Reserve is told of the bytes that a call keeps in memory until it ends. Its error ends the reading.
+// Reserve accounts for bytes that a call keeps in memory until it ends. An error aborts the read.
 type Reserve func(bytes int) error
 
-// Error is why a request is refused, in words for its sender.
+// Error is the reason why a request was refused. Its text is meant for the client.
 type Error struct {
-	Status int // of HTTP
-	Code   int // of JSON-RPC
+	Status int // the HTTP status
+	Code   int // the JSON-RPC error code
 	Text   string
-	Cause  error // of reading the body; it may be nil
+	Cause  error // the error from reading the body, if any
 }
 
 func (e *Error) Error() string { return e.Text }
@@ -50,8 +50,8 @@ func refuse(status, code int, text string) *Error {
 	return &Error{Status: status, Code: code, Text: text}
 }
 
-// Answer returns a JSON-RPC error for the call, with the mesh's own code for the reason, and the id of the
-// request in the audit log.
+// Answer returns a JSON-RPC error response for the call. It includes the mesh's own reason code and the
+// request's ID in the audit log.
 func (c *Call) Answer(code int, reason, message, requestID string) []byte {
 	var a struct {
 		Version string          `json:"jsonrpc"`
@@ -67,16 +67,18 @@ func (c *Call) Answer(code int, reason, message, requestID string) []byte {
 	}
 	a.Version, a.ID, a.Error.Code, a.Error.Data.RequestID = "2.0", c.ID, code, requestID
 	a.Error.Data.Code = reason
-	a.Error.Message = message + " (request " + requestID + ")" // most clients show nothing else
+	a.Error.Message = message + " (request " + requestID + ")" // most clients show only the message
 	body, _ := json.Marshal(a)                                 // the id is valid JSON
 	return body
 }
 
-// Read reads a request, with a body of at most limit bytes. With an error, the Call has what could be read.
+// Read parses a request whose body has at most limit bytes. On error, the returned Call contains whatever
+// could be parsed.
 func Read(r *http.Request, limit int, reserve Reserve) (Call, *Error) {
 	if err := checkHead(r); err != nil {
 		return Call{}, err
 	}
+
 	var c Call
 	if r.Method == http.MethodPost {
 		body, err := readBody(r, limit, reserve)
@@ -87,11 +89,13 @@ func Read(r *http.Request, limit int, reserve Reserve) (Call, *Error) {
 			return c, err
 		}
 	}
-	// A server sends the answer to tools/list in a resumed stream, too. Within a session, it may also send it
-	// in answer to another request with the same id.
+
+	// A server may also send the result of tools/list in a resumed stream or, within a session, in response to
+	// another request with the same ID.
 	c.Session, c.revision = r.Header.Get(SessionHeader), r.Header.Get("Mcp-Protocol-Version")
 	c.lists = c.Method == listTools || r.Method == http.MethodGet || c.Session != "" ||
 		r.Header["Last-Event-Id"] != nil || c.Method == "initialize" || c.Method == "server/discover"
+
 	if sent := r.Header["Mcp-Method"]; sent != nil && sent[0] != c.Method {
 		return c, bad(codeMismatch, "the header Mcp-Method does not match the body")
 	}
@@ -113,7 +117,8 @@ func IsPlainHTTP(r *http.Request) bool {
 	return false
 }
 
-// checkHead refuses a request whose body the server could decode otherwise, or that is not MCP.
+// checkHead refuses a request that is not MCP, or whose body the server could decode differently than the
+// proxy.
 func checkHead(r *http.Request) *Error {
 	var buf [128]byte
 	for name, lines := range r.Header {
@@ -130,6 +135,7 @@ func checkHead(r *http.Request) *Error {
 			}
 		}
 	}
+
 	switch {
 	case !target.IsMCPMethod(r.Method):
 		return refuse(http.StatusMethodNotAllowed, codeRequest, "MCP uses only "+target.MCPMethods)
@@ -142,7 +148,8 @@ func checkHead(r *http.Request) *Error {
 	return nil
 }
 
-// isJSON refuses other character sets: in UTF-7, which Express decodes, letters can stand for a quote.
+// isJSON reports whether contentType is JSON in UTF-8. Other charsets are unsafe: in UTF-7, which Express
+// decodes, letters can encode a quote.
 func isJSON(contentType string) bool {
 	if contentType == "application/json" {
 		return true
@@ -170,16 +177,18 @@ func readBody(r *http.Request, limit int, reserve Reserve) ([]byte, *Error) {
 
 var errTooLong = errors.New("a message is too long")
 
-// readAll reads a body of a length, which is -1 if it is not known. It takes memory as the bytes arrive: to
-// announce many of them costs the sender nothing.
+// readAll reads a body of the given length, or -1 if unknown. It allocates memory only as bytes arrive,
+// because announcing a large length costs the sender nothing.
 func readAll(r io.Reader, length int64, limit int, reserve Reserve) ([]byte, error) {
 	if length > int64(limit) {
 		return nil, errTooLong
 	}
+
 	size := min(length+1, 16<<10)
 	if length < 0 {
 		size = 512
 	}
+
 	b := make([]byte, 0, size)
 	for {
 		n, err := r.Read(b[len(b):min(cap(b), limit+1)])
@@ -199,7 +208,7 @@ func readAll(r io.Reader, length int64, limit int, reserve Reserve) ([]byte, err
 	}
 }
 
-// decodeName decodes a header of the form =?base64?…?=. One that is not valid is empty.
+// decodeName decodes a header value of the form =?base64?…?=. It returns "" if the base64 is invalid.
 func decodeName(header string) string {
 	rest, begins := strings.CutPrefix(header, "=?base64?")
 	encoded, ends := strings.CutSuffix(rest, "?=")

@@ -8,21 +8,21 @@ import (
 const (
 	dataField = "data:"
 	idField   = "id:"
-	maxWord   = 64 // bytes of a key: enough for each key that matters, even if all its letters are escaped
+	maxWord   = 64 // bytes per key; enough for every relevant key, even if fully escaped
 )
 
 // lineKind is what the current line of an event stream holds.
 type lineKind uint8
 
 const (
-	lineUnknown lineKind = iota // the name of its field is not complete yet
+	lineUnknown lineKind = iota // the field name is not complete yet
 	lineData
 	lineID
 	lineOther
 )
 
-// scanner follows the JSON-RPC messages of a response as its bytes pass, so a response of any length takes no
-// memory and is not delayed. It does not validate them.
+// scanner tracks the JSON-RPC messages in a response as its bytes pass through, without buffering or delaying
+// them. It does not validate them.
 type scanner struct {
 	isStream bool
 
@@ -32,7 +32,7 @@ type scanner struct {
 	column    int // bytes in field
 	afterCR   bool
 	pendingID bool // the latest id field is not empty
-	hasID     bool // the same, counting only complete events
+	hasID     bool // like pendingID, but only for complete events
 
 	json jsonPosition
 }
@@ -43,7 +43,7 @@ type jsonPosition struct {
 	inString, escaped bool
 	inResult          bool // the current member of the message is its result
 	word              [maxWord]byte
-	wordLen           int // word holds the beginning of the last string
+	wordLen           int // the length of word, which holds the start of the last string
 }
 
 // nextToken consumes p up to and including the next byte of JSON that is neither white space nor inside a
@@ -71,7 +71,7 @@ func (s *scanner) nextToken(p []byte) int {
 	return len(p)
 }
 
-// endLine takes a CR or an LF. An empty line ends the event.
+// endLine processes a CR or an LF. An empty line ends the event.
 func (s *scanner) endLine(b byte) {
 	endsCRLF := b == '\n' && s.afterCR
 	if s.column == 0 && !endsCRLF {
@@ -80,7 +80,7 @@ func (s *scanner) endLine(b byte) {
 	s.line, s.column, s.afterCR = lineUnknown, 0, b == '\r'
 }
 
-// readField takes a byte of a line that is not known to hold data.
+// readField processes a byte of a line that is not known to be a data line.
 func (s *scanner) readField(b byte) {
 	if s.line != lineUnknown {
 		s.pendingID = s.pendingID || s.line == lineID && b != ' '
@@ -99,7 +99,7 @@ func (s *scanner) readField(b byte) {
 	}
 }
 
-// advance takes a byte of JSON outside of strings.
+// advance processes a JSON byte that is outside a string.
 func (j *jsonPosition) advance(b byte) {
 	switch b {
 	case '"':
@@ -115,7 +115,7 @@ func (j *jsonPosition) advance(b byte) {
 	}
 }
 
-// keyIs compares the last string as the most tolerant client would.
+// keyIs reports whether the last string matches name, as the most lenient client would compare it.
 func (j *jsonPosition) keyIs(name string) bool {
 	word := j.word[:j.wordLen]
 	if bytes.IndexByte(word, '\\') >= 0 {
@@ -124,10 +124,10 @@ func (j *jsonPosition) keyIs(name string) bool {
 	return bytes.EqualFold(word, []byte(name))
 }
 
-// atMessageKey reports, after a colon, whether it follows this key of the message.
+// atMessageKey reports whether the colon just read follows the named top-level key of the message.
 func (j *jsonPosition) atMessageKey(name string) bool { return j.depth == 1 && j.keyIs(name) }
 
-// atResultKey reports, after a colon, whether it follows this key of the message's result.
+// atResultKey reports whether the colon just read follows the named key of the message's result.
 func (j *jsonPosition) atResultKey(name string) bool {
 	return j.depth == 2 && j.inResult && j.keyIs(name)
 }

@@ -14,15 +14,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// shape says where the answer to a command ends.
+// shape is the structure of a command's response, which determines where the response ends.
 type shape int
 
 const (
 	noAnswer shape = iota
 	onePacket
-	rows        // up to an EOF
-	results     // each is an OK, or columns and rows
-	preparation // an OK, and the parameters and columns that it counts
+	rows        // rows terminated by an EOF
+	results     // one or more results, each an OK or a result set
+	preparation // an OK, followed by parameter and column definitions
 )
 
 // Flags in the status of an OK or EOF.
@@ -32,7 +32,7 @@ const (
 )
 
 const (
-	askForFile = 0xfb // begins the answer to LOAD DATA LOCAL
+	askForFile = 0xfb // the first byte of the response to LOAD DATA LOCAL
 	maxHead    = 2 * sqllog.MaxDetail
 )
 
@@ -41,35 +41,37 @@ var (
 	errUnasked = errors.New("the database has sent a packet without a command")
 )
 
-// answers passes what the database sends to the user. It reads only the beginning of each packet.
+// responses relays the database's responses to the user. It parses only the start of each packet.
 type answers struct {
 	in       *bufio.Reader
 	out      *bufio.Writer
 	calls    chan *call
 	recorder *recording.Recorder
-	withEOF  bool // one follows each list of columns
+	withEOF  bool // an EOF packet follows each list of columns
 
-	head []byte // of the last packet
-	size int    // of the last packet, or MaxPayload if it went on in others
-	next byte   // the number of the next packet; 0 between two answers
-	torn bool   // the user has got a part of a packet
+	head []byte // the start of the last packet
+	size int    // the size of the last packet, or MaxPayload if it was split
+	next byte   // the sequence number of the next packet; 0 between responses
+	torn bool   // the user has received a partial packet
 
-	wasIdle bool // the connection has ended between two commands, and the server has not said why
+	wasIdle bool // the server closed the connection between commands, without an error message
 }
 
 func (a *answers) run() error {
-	saidWhy := false // the last answer was a connection error, such as a packet that is too large
+	saidWhy := false // the last response was a connection error, such as an oversized packet
 	for {
 		if _, err := a.in.Peek(1); err != nil {
 			a.wasIdle = len(a.calls) == 0 && !saidWhy
 			return err
 		}
+
 		var c *call
 		select {
 		case c = <-a.calls:
 		default:
 			return a.lastWords()
 		}
+
 		if c.internal != nil {
 			if err := a.readInternal(c); err != nil {
 				return err
@@ -84,12 +86,14 @@ func (a *answers) run() error {
 			c.Code, c.errno = cmp.Or(sqllog.Clip(e.State, len("HY000")), "HY000"), strconv.Itoa(int(e.Number))
 			c.Message, err = sqllog.Clip(e.Message, sqllog.MaxDetail), nil
 		}
+
 		saidWhy = strings.HasPrefix(c.Code, "08")
-		flushed := a.out.Flush() // also after an error, because the user then gets one more packet
+		flushed := a.out.Flush() // flush even after an error, since the user then gets one more packet
 		a.torn = a.torn || flushed != nil
 		if err != nil {
 			return err
 		}
+
 		a.next = 0
 		c.finish(a.recorder)
 		c.markDone()
@@ -99,7 +103,8 @@ func (a *answers) run() error {
 	}
 }
 
-// readInternal reads the answer to a command of the gateway. An error packet does not end the connection.
+// readInternal reads the response to one of the gateway's own commands. An error packet does not end the
+// connection.
 func (a *answers) readInternal(c *call) error {
 	row, _, err := readRow(a.in, a.withEOF)
 	if err != nil && !errors.As(err, new(*mysqlwire.Error)) {
@@ -111,7 +116,7 @@ func (a *answers) readInternal(c *call) error {
 	return nil
 }
 
-// lastWords passes on why the database ends an idle connection.
+// passFinalError relays the error packet that the database sends when it closes an idle connection.
 func (a *answers) lastWords() error {
 	start, err := a.in.Peek(mysqlwire.HeaderSize + 1)
 	if err != nil || start[mysqlwire.HeaderSize] != mysqlwire.Failure {
@@ -123,7 +128,7 @@ func (a *answers) lastWords() error {
 	return cmp.Or(a.out.Flush(), io.EOF)
 }
 
-// answer returns errFailed if it has ended with an error.
+// answer relays the response to a call. It returns errFailed if the response ends with an error packet.
 func (a *answers) answer(c *call) error {
 	switch c.answer {
 	case rows:
@@ -149,12 +154,14 @@ func (a *answers) result(c *call) (status uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if start[mysqlwire.HeaderSize] == askForFile { // it was not offered, and the file would pass for commands
+	if start[mysqlwire.HeaderSize] == askForFile { // never offered; the file would be mistaken for commands
 		return 0, fmt.Errorf("%w: the database asks for a file of the user", mysqlwire.ErrMalformed)
 	}
+
 	if err := a.pass(); err != nil {
 		return 0, err
 	}
+
 	f := mysqlwire.Fields{Rest: a.head}
 	columns := f.Count()
 	if columns == mysqlwire.OK {
@@ -162,6 +169,7 @@ func (a *answers) result(c *call) (status uint64, err error) {
 		f.Count()
 		return f.Number(2), nil
 	}
+
 	if err := a.columns(columns); err != nil {
 		return 0, err
 	}
@@ -188,14 +196,14 @@ func (a *answers) rows(c *call) (status uint64, err error) {
 		if err := a.pass(); err != nil {
 			return 0, err
 		}
-		// A row begins so only if its first value has 16 MiB.
+		// A row starts with the EOF byte only if its first value is at least 16 MiB.
 		if a.size > 0 && a.head[0] == mysqlwire.EOF && a.size < mysqlwire.MaxPayload {
 			return a.status(), nil
 		}
 	}
 }
 
-// status reads that of an EOF.
+// status returns the status flags of the last packet, which must be an EOF.
 func (a *answers) status() uint64 {
 	f := mysqlwire.Fields{Rest: a.head}
 	f.Number(1)
@@ -203,7 +211,7 @@ func (a *answers) status() uint64 {
 		f.Number(2) // warnings
 	} else {
 		f.Count() // rows
-		f.Count() // the last id
+		f.Count() // last insert ID
 	}
 	return f.Number(2)
 }
@@ -223,7 +231,7 @@ func (a *answers) preparation(p *prepared) error {
 	return a.columns(columns)
 }
 
-// pass copies a packet, and those that continue it. It returns errFailed for an error of the database.
+// pass relays a packet and its continuation packets. It returns errFailed for an error packet.
 func (a *answers) pass() error {
 	for first, size := true, mysqlwire.MaxPayload; size == mysqlwire.MaxPayload; first = false {
 		header, err := a.in.Peek(mysqlwire.HeaderSize)
@@ -239,11 +247,13 @@ func (a *answers) pass() error {
 			}
 			a.head, a.size = append(a.head[:0], start[mysqlwire.HeaderSize:]...), size
 		}
+
 		a.torn, a.next = true, sequence+1
 		if err := a.copy(mysqlwire.HeaderSize + size); err != nil {
 			return err
 		}
 	}
+
 	a.torn = false
 	if a.size > 0 && a.head[0] == mysqlwire.Failure {
 		return errFailed
@@ -261,7 +271,7 @@ func (a *answers) copy(size int) error {
 			return err
 		}
 		size -= len(part)
-		_, _ = a.in.Discard(len(part)) // it is in the buffer
+		_, _ = a.in.Discard(len(part)) // cannot fail, because the bytes are buffered
 	}
 	return nil
 }

@@ -15,16 +15,17 @@ import (
 // the same user, the gateway delivers the KILL. Any other id, such as one from SHOW PROCESSLIST, means a
 // connection on the server that the sender is connected to.
 
-// cancellation is a user's KILL on its way.
+// cancellation is a user's KILL that is being processed.
 type cancellation struct {
 	request killRequest
-	target  *match // nil: the sender's own server gets the KILL as it is
-	dropped bool   // the target's proxy still held the statement
+	target  *match // if nil, the KILL is forwarded unchanged to the sender's server
+	dropped bool   // the statement was dropped before the target's proxy sent it
 	failure *mysqlwire.Error
 }
 
-// beginKill finds the target of a KILL, and drops its statement if a proxy still holds that. This comes
-// before the record of the KILL, which may have to wait behind the records of that very statement.
+// beginKill finds the target of a KILL, and drops the target's statement if a proxy has not sent it yet. It
+// runs before the KILL is recorded, because that record may have to wait behind the records of the same
+// statement.
 func (r *requests) beginKill(ctx context.Context, command killCommand) *cancellation {
 	self := r.session
 	k := &cancellation{request: killRequest{killCommand: command, Subject: self.subject,
@@ -52,8 +53,8 @@ func (r *requests) beginKill(ctx context.Context, command killCommand) *cancella
 	return k
 }
 
-// deliverKill follows the record of a KILL. It reports whether the sender's own server must get the command.
-// Otherwise the KILL is done, or has k.failure.
+// deliverKill runs after a KILL is recorded. It reports whether the command must be forwarded to the sender's
+// own server. If not, the KILL has either been delivered or failed with k.failure.
 func (r *requests) deliverKill(ctx context.Context, k *cancellation) (forward bool) {
 	switch {
 	case k.failure != nil, k.dropped && k.request.QueryOnly:
@@ -64,7 +65,7 @@ func (r *requests) deliverKill(ctx context.Context, k *cancellation) (forward bo
 
 	target := k.target.Identity
 	if target.Server == r.session.identity.Server {
-		if target.Port == "" { // an SQL proxy interprets the ids that it has made up
+		if target.Port == "" { // an SQL proxy translates the IDs that it assigned
 			if r.gateway.knowsOtherServer(r.session) {
 				k.failure = killError(errUnidentified)
 			}
@@ -82,7 +83,8 @@ func (r *requests) deliverKill(ctx context.Context, k *cancellation) (forward bo
 	return false
 }
 
-// ask sends a command of the gateway between two commands of the user, who does not get its answer.
+// ask runs one of the gateway's own commands between two of the user's commands. The user does not see the
+// response.
 func (r *requests) ask(ctx context.Context, command []byte) ([]string, error) {
 	c := &call{internal: &internalAnswer{}, done: make(chan struct{})}
 	select {
@@ -138,7 +140,7 @@ func parseKill(command []byte) (k killCommand, ok bool) {
 }
 
 // nextWord returns the next run of letters and digits, or else one byte. It skips white space, comments,
-// quotes, parentheses and semicolons. The text in a versioned comment counts: /*!50000 QUERY */.
+// quotes, parentheses and semicolons, but not the text in a versioned comment such as /*!50000 QUERY */.
 func nextWord(sql []byte) (word, rest []byte) {
 	const digits = "0123456789"
 	for {

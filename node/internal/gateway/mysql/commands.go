@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqlmask"
 )
 
-// The first bytes of commands.
+// Command codes, which are the first byte of a command packet.
 const (
 	comQuit            = 0x01
 	comInitDB          = 0x02
@@ -30,24 +30,28 @@ const (
 	comResetConnection = 0x1f
 )
 
-// eventCommand is for one that has no SQL, and eventRefused for one that the database does not get.
+// eventCommand is the audit event for a command without SQL, and eventRefused is the event for a command that
+// is not forwarded to the database.
 const (
 	eventCommand = "command"
 	eventRefused = "refused"
 )
 
-// maxChunk is how much of a long text shares one sync. Its events are in memory beside it.
+// maxChunk is how many bytes of a long text are recorded per disk sync. A chunk's events are held in memory
+// in addition to the text.
 const maxChunk = 256 << 10
 
-// command is how the gateway passes one on.
+// command describes how the gateway handles one kind of command.
 type command struct {
-	// record returns when the database may get it. nil: it runs nothing, and reads no data.
+	// record records the command, and returns when it may be forwarded to the database. It is nil for commands
+	// that run nothing and read no data.
 	record func(r *requests, ctx context.Context, c *call, body []byte) error
 	answer shape
 }
 
-// commands has all that the database can get. Any other is refused, also one that a later server adds.
-var commands = map[byte]command{ // never written
+// commands is the allowlist of commands that are forwarded to the database. All others are refused, including
+// any that future servers add.
+var commands = map[byte]command{ // never modified
 	comQuit:            {nil, noAnswer},
 	comPing:            {nil, onePacket},
 	comQuery:           {(*requests).query, results},
@@ -56,7 +60,7 @@ var commands = map[byte]command{ // never written
 	comRefresh:         {numbered("refresh", 1), onePacket}, // FLUSH, as mysqldump --flush-logs sends it
 	comStatistics:      {named("statistics"), onePacket},
 	comProcessKill:     {numbered("process_kill", 4), onePacket},
-	comSetOption:       {nil, onePacket}, // whether a text may have several statements
+	comSetOption:       {nil, onePacket}, // toggles multi-statement queries
 	comResetConnection: {(*requests).resetConnection, onePacket},
 	comPrepare:         {(*requests).prepare, preparation},
 	comExecute:         {(*requests).execute, results},
@@ -66,7 +70,7 @@ var commands = map[byte]command{ // never written
 	comClose:           {(*requests).closePrepared, noAnswer},
 }
 
-// refusalOf says why a command is not in the table.
+// refusalOf returns the error message for a command that is not in commands.
 func refusalOf(first byte) string {
 	const binlogDump, registerReplica, binlogDumpGTID = 0x12, 0x15, 0x1e
 	switch first {
@@ -78,7 +82,7 @@ func refusalOf(first byte) string {
 	return "the command " + strconv.Itoa(int(first)) + " is not possible through this route: send SQL instead"
 }
 
-// named records a command by its name, with the rest of its packet.
+// named returns a function that records a command by name, with the rest of its packet as the argument.
 func named(name string) func(*requests, context.Context, *call, []byte) error {
 	return func(r *requests, ctx context.Context, c *call, body []byte) error {
 		return r.recordText(ctx, eventCommand, map[string]string{"statement": r.begin(c), "command": name},
@@ -86,7 +90,7 @@ func named(name string) func(*requests, context.Context, *call, []byte) error {
 	}
 }
 
-// numbered is named for a command whose argument is a number of size bytes.
+// numbered is like named, for a command whose argument is an integer of size bytes.
 func numbered(name string, size uint64) func(*requests, context.Context, *call, []byte) error {
 	return func(r *requests, ctx context.Context, c *call, body []byte) error {
 		argument := (&mysqlwire.Fields{Rest: body}).Number(size)
@@ -94,7 +98,7 @@ func numbered(name string, size uint64) func(*requests, context.Context, *call, 
 	}
 }
 
-// begin gives a call the next number, and returns that.
+// begin assigns the next statement number to a call, and returns it.
 func (r *requests) begin(c *call) string {
 	r.number++
 	c.Number = strconv.Itoa(r.number)
@@ -105,7 +109,8 @@ func (r *requests) query(ctx context.Context, c *call, sql []byte) error {
 	return r.recordSQL(ctx, sqllog.Statement, c, sql)
 }
 
-// recordSQL records a statement without its passwords. If it is masked, its full text follows for owners.
+// recordSQL records a statement with its passwords removed. If the statement is masked, its full text is also
+// recorded for owners.
 func (r *requests) recordSQL(ctx context.Context, event string, c *call, sql []byte) error {
 	text := r.masking.Mask(sqlmask.MySQL, string(sql))
 	c.SQL, c.Private, c.Masked = sqllog.Clip(text.SQL, sqllog.MaxDetail), text.Private, text.Masked()
@@ -126,7 +131,7 @@ func (r *requests) recordSQL(ctx context.Context, event string, c *call, sql []b
 	return err
 }
 
-// recordText writes a text of any length, a chunk at a time.
+// recordText records a text of any length, one chunk at a time.
 func (r *requests) recordText(
 	ctx context.Context, event string, detail map[string]string, key, text string,
 ) error {

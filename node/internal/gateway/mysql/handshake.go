@@ -17,29 +17,30 @@ import (
 )
 
 // A server blocks an address after 100 aborted handshakes without a successful login in between
-// (max_connect_errors), however far apart they are. A login that is refused does not count. So the gateway
-// ends each handshake that it cannot use with such a login (server.decline). Where that is impossible, for
-// example without a common TLS version, a circuit breaker makes the attempts ever rarer.
-// See docs/decisions/0114.
+// (max_connect_errors), however far apart they are. A refused login does not count. So the gateway ends each
+// handshake that it cannot use with a login that will be refused (server.decline). Where that is impossible,
+// for example without a common TLS version, a circuit breaker spaces out the attempts. See
+// docs/decisions/0114.
 //
 // Failures from proxies behind one NAT address add up.
 
 const (
-	maxAborted      = 10 // handshakes in a row before the breaker opens
+	maxAborted      = 10 // consecutive aborted handshakes before the breaker opens
 	firstAbortPause = 10 * time.Second
-	// With this growth, the 80th handshake comes after years, and a pause is about a quarter of the outage.
+	// abortPauseGrowth is the backoff factor. With this value, the 80th handshake is reached only after years,
+	// and each pause is about a quarter of the outage so far.
 	abortPauseGrowth = 1.25
 )
 
-// connector logs in at the servers of one upstream.
+// connector logs in to the servers of one upstream.
 type connector struct {
 	upstream resource.Upstream
-	tls      *tls.Config // nil: plaintext
+	tls      *tls.Config // nil for plaintext
 	breaker  *breaker
 }
 
-// logIn answers the server's greeting, and returns its OK. If the server refuses the login, the error is a
-// *mysqlwire.Error.
+// logIn responds to the server's greeting, and returns the server's OK packet. If the server refuses the
+// login, the error is a *mysqlwire.Error.
 func (c connector) logIn(ctx context.Context, s *server, l mysqlwire.Login, as credential) ([]byte, error) {
 	address := s.conn.RemoteAddr().String()
 	settings := func() [sha256.Size]byte { return c.digest(as.name) }
@@ -53,15 +54,16 @@ func (c connector) logIn(ctx context.Context, s *server, l mysqlwire.Login, as c
 	case err == nil:
 		c.breaker.reset(address)
 	case s.declined, errors.As(err, new(*mysqlwire.Error)): // the handshake is complete
-	case errors.Is(ctx.Err(), context.Canceled), errors.Is(err, net.ErrClosed): // a user must not open it
+	// Users must not trip the breaker.
+	case errors.Is(ctx.Err(), context.Canceled), errors.Is(err, net.ErrClosed):
 	default:
 		c.breaker.countAbort(address, settings(), err)
 	}
 	return ok, err
 }
 
-// logInAlone reads the greeting and logs in for the mesh itself, to no database. It returns the server also
-// with an error. The caller sets the deadline of the connection.
+// logInSelf reads the greeting and logs in for the mesh's own use, without selecting a database. It returns
+// the server even on error. The caller must set the connection's deadline.
 func (c connector) logInAlone(ctx context.Context, conn net.Conn, as credential, id string) (*server, error) {
 	s, err := greet(ctx, conn)
 	if err != nil {
@@ -74,7 +76,7 @@ func (c connector) logInAlone(ctx context.Context, conn net.Conn, as credential,
 	return s, err
 }
 
-// digest covers what an administrator can change in the mesh to repair a handshake.
+// digest returns a hash of the settings that an administrator can change in the mesh to fix a handshake.
 func (c connector) digest(account string) [sha256.Size]byte {
 	text := fmt.Appendf(nil, "%q %+v", account, c.upstream)
 	if c.tls != nil && c.tls.GetClientCertificate != nil {
@@ -95,10 +97,11 @@ type breaker struct {
 
 type aborts struct {
 	count int
-	// retries counts the attempts after a pause, and makes the pauses grow. Logins that fail together, as a
-	// pool's do while the server hangs, raise only count: otherwise one short outage would cost hours.
+	// retries counts the attempts after a pause, and determines the backoff. Logins that fail together, such as
+	// a pool's while the server hangs, increase only count. Otherwise one short outage would cause a pause of
+	// hours.
 	retries int
-	pauses  map[[sha256.Size]byte]pause // by connector.digest: other settings may work
+	pauses  map[[sha256.Size]byte]pause // by connector.digest, since other settings may work
 }
 
 type pause struct {
@@ -115,7 +118,7 @@ func (a *aborts) nextAttempt() time.Time {
 	return time.Now().Add(time.Duration(growth * float64(firstAbortPause)))
 }
 
-// allow returns an error that wraps the last failure if the server must not get a handshake now.
+// allow returns an error that wraps the last failure if no handshake with the server may be attempted now.
 func (b *breaker) allow(address string, settings func() [sha256.Size]byte) error {
 	b.mu.Lock()
 	a := b.servers[address]
@@ -139,7 +142,7 @@ func (b *breaker) allow(address string, settings func() [sha256.Size]byte) error
 	if a.count >= maxAborted {
 		a.retries++
 	}
-	a.pauses[key] = pause{a.nextAttempt(), p.cause} // concurrent logins do not try as well
+	a.pauses[key] = pause{a.nextAttempt(), p.cause} // hold back concurrent logins during this attempt
 	return nil
 }
 
@@ -158,15 +161,15 @@ func (b *breaker) countAbort(address string, settings [sha256.Size]byte, cause e
 	a.pauses[settings] = pause{a.nextAttempt(), cause}
 }
 
-// reset follows a successful login, with which the server forgets its count, too.
+// reset clears the count after a successful login, as the server does.
 func (b *breaker) reset(address string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	delete(b.servers, address)
 }
 
-// verifier lets a TLS handshake finish even if the server's certificate does not verify, so that the gateway
-// can decline the login. While err is not nil, the server must get nothing secret.
+// verifier lets a TLS handshake finish even if the server's certificate is invalid, so that the gateway can
+// decline the login. While err is not nil, no secret may be sent to the server.
 type verifier struct {
 	config *tls.Config
 	err    error
@@ -224,7 +227,8 @@ func (v *verifier) verify(state tls.ConnectionState) error {
 	return err
 }
 
-// clientCertificate shows none to an unverified server. A certificate that cannot be read sets v.err.
+// clientCertificate returns the client certificate, or an empty one if the server is unverified. It sets
+// v.err if the certificate cannot be read.
 func (v *verifier) clientCertificate(request *tls.CertificateRequestInfo) (*tls.Certificate, error) {
 	var certificate *tls.Certificate
 	if v.err == nil {
@@ -241,7 +245,7 @@ func (v *verifier) Get(key string) (*tls.ClientSessionState, bool) {
 	return v.config.ClientSessionCache.Get(key)
 }
 
-// Put implements tls.ClientSessionCache. It keeps no session with an unverified server.
+// Put implements tls.ClientSessionCache. It does not cache sessions with unverified servers.
 func (v *verifier) Put(key string, session *tls.ClientSessionState) {
 	if v.err != nil {
 		session = nil

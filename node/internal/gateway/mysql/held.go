@@ -9,23 +9,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// The database knows nothing of a statement while the gateway receives and records it, so a KILL QUERY would
-// be lost. The gateway therefore drops the statement, and answers as the database would. An interrupted
-// statement leaves its transaction open in MySQL, so the database need not be told.
+// The database does not know about a statement while the gateway is still receiving and recording it, so a
+// KILL QUERY would be lost. The gateway therefore drops the statement, and responds as the database would. In
+// MySQL, an interrupted statement leaves its transaction open, so the database need not be notified.
 
 var errInterrupted = errors.New("the user has cancelled the statement")
 
-// progress says how far the user's current command has got. A KILL reads it from another goroutine.
+// progress tracks the state of the user's current command. A KILL reads it from another goroutine.
 type progress struct {
 	parent context.Context
 
 	mu        sync.Mutex
 	last      *call
-	hasSent   bool // last
+	hasSent   bool // last has been sent to the database
 	holds     bool // a statement is being received or recorded
-	dropped   bool // a KILL has reached it
+	dropped   bool // a KILL has dropped the held statement
 	recordCtx context.Context
-	stopWait  context.CancelCauseFunc // ends recordCtx, and so the wait for the user's budget
+	stopWait  context.CancelCauseFunc // cancels recordCtx, and thus any wait for the user's budget
 }
 
 func newProgress(ctx context.Context) *progress {
@@ -39,7 +39,7 @@ func isStatement(first byte) bool {
 	return first == comQuery || first == comPrepare || first == comExecute
 }
 
-// unanswered returns the call that waits for its answer; nil if there is none.
+// unanswered returns the call that is waiting for its response, or nil.
 func (p *progress) unanswered() *call {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,28 +49,29 @@ func (p *progress) unanswered() *call {
 	return p.last
 }
 
-// isRunning reports whether the database may be working. Nothing can be sent once its connection is closed.
+// isRunning reports whether the database may be executing a command. Once the database connection is closed,
+// no further command can be sent.
 func (p *progress) isRunning() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.hasSent && !p.last.isDone()
 }
 
-// isBusy reports whether the user waits for an answer.
+// isBusy reports whether the user is waiting for a response.
 func (p *progress) isBusy() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.holds || p.hasSent && !p.last.isDone()
 }
 
-// beginReceiving notes the start of a large statement.
+// beginReceiving marks the start of a large statement.
 func (p *progress) beginReceiving() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.holds = true
 }
 
-// hold notes a command that has been received, and returns the context for its record.
+// hold registers a command that has been received, and returns the context for recording it.
 func (p *progress) hold(c *call, statement bool) context.Context {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -78,7 +79,8 @@ func (p *progress) hold(c *call, statement bool) context.Context {
 	return p.recordCtx
 }
 
-// release reports whether the database may get the command, or a KILL has dropped it.
+// release reports whether the held command may be sent to the database. It returns false if a KILL has
+// dropped the command.
 func (p *progress) release() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -90,15 +92,15 @@ func (p *progress) release() bool {
 	return p.hasSent
 }
 
-// clear forgets the last command after its answer.
+// clear forgets the last command once its response is complete.
 func (p *progress) clear() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.last, p.hasSent = nil, false
 }
 
-// interrupt drops the statement that is held. If a large one is on its way to the database, it waits until
-// all of it is written.
+// interrupt drops the held statement, if any. If a large statement is being sent to the database, it waits
+// until the write is complete.
 func (p *progress) interrupt(ctx context.Context) killReply {
 	p.mu.Lock()
 	last, running := p.last, p.hasSent && !p.last.isDone()
@@ -120,13 +122,13 @@ func (p *progress) interrupt(ctx context.Context) killReply {
 	}
 }
 
-// drop answers a statement that a KILL has reached before the database got it.
+// drop responds to a statement that was killed before it was sent to the database.
 func (r *requests) drop(ctx context.Context, c *call) error {
 	if r.packets[0] == comExecute {
 		p, sendsTypes := r.parseExecute()
 		p.typesLost = p.typesLost || sendsTypes
 
-		// The database would add the long data of this execution to the next one.
+		// Reset the statement, or the database would add this execution's long data to the next execution.
 		_, err := r.ask(ctx, append([]byte{comReset}, r.packets[1:min(len(r.packets), 5)]...))
 		if err != nil && !errors.As(err, new(*mysqlwire.Error)) {
 			return err
@@ -135,8 +137,8 @@ func (r *requests) drop(ctx context.Context, c *call) error {
 	return r.fail(c, mysqlwire.Interrupted.With("Query execution was interrupted"))
 }
 
-// lacksTypes reports whether an execution relies on parameter types that were sent with a dropped one. The
-// database would read its values with older types.
+// lacksTypes reports whether an execution relies on parameter types that were sent with a dropped execution.
+// The database would then decode its values with outdated types.
 func (r *requests) lacksTypes() bool {
 	p, sendsTypes := r.parseExecute()
 	p.typesLost = p.typesLost && !sendsTypes
@@ -152,7 +154,7 @@ func (r *requests) parseExecute() (p *prepared, sendsTypes bool) {
 	return p, p.parameters > 0 && f.Number(1) != 0
 }
 
-// fail answers a recorded command with an error, in the place of the database.
+// fail responds to a recorded command with an error, without involving the database.
 func (r *requests) fail(c *call, e *mysqlwire.Error) error {
 	c.Code, c.errno, c.Message = e.State, strconv.Itoa(int(e.Number)), e.Message
 	c.finish(r.recorder)

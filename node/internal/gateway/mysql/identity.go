@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// KILL names a connection by an id that is only unique within one run of one server. Behind a load balancer,
-// the next connection may reach a server where the same id belongs to somebody else. So the gateway notes the
-// identity of each connection at its login, and compares it before it sends KILL.
+// KILL identifies a connection by an ID that is unique only within one run of one server. Behind a load
+// balancer, the next connection may reach a server where the same ID belongs to another user. So the gateway
+// records the identity of each connection at login, and verifies it before it sends KILL.
 //
 // Clients keep the real connection ID, so it matches CONNECTION_ID().
 
-// identityQuery describes the server, and the connection with an id. Any account may run it. Only MySQL has a
-// server_uuid, and MariaDB skips a comment with this version.
+// identityQuery returns information that identifies the server and the connection with a given ID. Any
+// account may run it. Only MySQL has server_uuid, and MariaDB skips the versioned comment that reads it.
 const identityQuery = "SELECT CONNECTION_ID(), " +
 	"HEX(CONCAT_WS(' ', @@hostname, @@port, @@server_id, @@datadir /*!50700 , @@server_uuid */)), " +
 	"(SELECT CONCAT(command, ':', host) FROM information_schema.processlist WHERE id = %d) LIMIT 1"
@@ -30,23 +30,24 @@ const identityQuery = "SELECT CONNECTION_ID(), " +
 // checkQuery works for every account that can run statements at all.
 const checkQuery = "SELECT 1"
 
-// identity tells a connection from all others, on any server.
+// identity uniquely identifies a connection across all servers.
 type identity struct {
 	ID     uint32
-	Server string // a digest of its variables. If Port is empty, it is only the address that the proxy dialed
-	// Port is the client's TCP port as the server sees it. The host is left out, because it changes while a
-	// routine runs as its definer. Empty: the server does not say, so the connection cannot be recognized.
+	Server string // a digest of the server's variables, or just the dialed address if Port is empty
+	// Port is the client's TCP port as the server sees it. The host is omitted, because it changes while a
+	// routine runs as its definer. Port is empty if the server does not report it, in which case the connection
+	// cannot be identified.
 	Port string
 }
 
-// queryFunc runs a statement of the gateway on one connection, and returns the first row, if there is one.
-// If the server refuses the statement, the error is a *mysqlwire.Error.
+// queryFunc runs one of the gateway's own statements on a connection, and returns the first row, if any. If
+// the server refuses the statement, the error is a *mysqlwire.Error.
 type queryFunc func(sql string) ([]string, error)
 
-// sighting is what a server says about an id.
+// processInfo is what a server reports about a connection ID.
 type sighting struct {
 	identity
-	askedBy string // the id of the connection that has asked
+	askedBy string // the ID of the connection that ran the query
 	idle    bool
 }
 
@@ -62,24 +63,25 @@ func lookUp(query queryFunc, id uint32) (sighting, error) {
 		strings.HasPrefix(row[2], "Sleep:")}, nil
 }
 
-// identify runs the first statement of a connection. It fails if the account can run none, as in the sandbox
-// for an expired password, where a user could do nothing but choose the new password.
+// identify determines the connection's identity by running its first statement. It fails if the account
+// cannot run any statements, as in the sandbox mode for an expired password, where a user could only set a
+// new password.
 func (s *server) identify() (identity, error) {
 	id := s.greeting.Connection
 	seen, err := lookUp(s.query, id)
 
 	// Other servers that speak the protocol may refuse the query. MySQL 8.0.35 and later leave a deprecation
-	// warning, which the user must not find in their session. The next statement clears it.
+	// warning, which the user must not see in their session. Running another statement clears it.
 	refused := errors.As(err, new(*mysqlwire.Error))
 	if refused || err == nil && s.warned {
 		_, next := s.query(checkQuery)
 		hasClosed := refused && next != nil && !errors.As(next, new(*mysqlwire.Error))
-		if !hasClosed { // otherwise the first error says why, for example that init_connect has failed
+		if !hasClosed { // otherwise keep the first error, such as a failed init_connect
 			err = next
 		}
 	}
 
-	// An SQL proxy makes up connection ids of its own.
+	// An SQL proxy assigns its own connection IDs, so fall back to the dialed address.
 	if seen.Port == "" || seen.askedBy != strconv.FormatUint(uint64(id), 10) {
 		return identity{ID: id, Server: s.conn.RemoteAddr().String()}, err
 	}
@@ -91,10 +93,11 @@ var (
 	errGone        = errors.New("the connection has ended, or runs a routine of another account")
 )
 
-// confirm returns nil if a KILL that follows the query reaches this connection. Otherwise it returns
+// confirm checks that a KILL sent through query would reach this connection. If not, it returns
 // errOtherServer, errGone or the query's error.
 //
-// A server ignores KILL QUERY while it still reads a statement. So after a large one, confirm gives it time.
+// A server ignores KILL QUERY while it is still reading a statement, so if large is set, confirm waits for
+// the statement to start.
 func (i identity) confirm(ctx context.Context, query queryFunc, large bool) error {
 	const pollEvery, readWithin = 20 * time.Millisecond, 2 * time.Second
 	for began := time.Now(); ; {
@@ -116,7 +119,7 @@ func (i identity) confirm(ctx context.Context, query queryFunc, large bool) erro
 	}
 }
 
-// query is a queryFunc for a connection that passes no commands of a user yet.
+// query is a queryFunc for a connection that is not yet relaying the user's commands.
 func (s *server) query(sql string) ([]string, error) {
 	if _, err := s.conn.Write(mysqlwire.Packet(0, queryCommand(sql))); err != nil {
 		return nil, err
@@ -129,8 +132,8 @@ func (s *server) query(sql string) ([]string, error) {
 
 func queryCommand(sql string) []byte { return append([]byte{comQuery}, sql...) }
 
-// readRow reads a whole answer with at most one short row, and reports whether the result has warnings.
-// NULL is an empty text.
+// readRow reads a complete response with at most one short row, and reports whether the result has warnings.
+// NULL is returned as an empty string.
 func readRow(from io.Reader, withEOF bool) (row []string, warned bool, err error) {
 	const mostColumns, null = 8, 0xfb
 	x := mysqlwire.Exchange{ReadWriter: readOnly{Reader: from}, Next: 1}
@@ -177,7 +180,7 @@ func readRow(from io.Reader, withEOF bool) (row []string, warned bool, err error
 			f.Number(1)
 			if !withEOF { // it is an OK packet
 				f.Count()   // rows
-				f.Count()   // the last id
+				f.Count()   // last insert ID
 				f.Number(2) // status
 			}
 			return row, f.Number(2) > 0, nil
@@ -195,7 +198,7 @@ func readRow(from io.Reader, withEOF bool) (row []string, warned bool, err error
 	}
 }
 
-// readOnly is for an Exchange that sends nothing.
+// readOnly adapts a Reader for an Exchange that never writes.
 type readOnly struct {
 	io.Reader
 	io.Writer

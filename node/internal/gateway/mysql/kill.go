@@ -16,9 +16,10 @@ import (
 )
 
 const (
-	maxKillLogins = 24 // to reach one server behind a load balancer
-	// killSetbacks ends the search early. It counts errors, and servers that look right but lack the
-	// connection: clones of one server can have the same variables.
+	maxKillLogins = 24 // attempts to reach a specific server behind a load balancer
+	// killSetbacks is the number of failures after which the search stops early. Failures include errors, and
+	// servers that appear to match but lack the connection, since clones of a server can have the same
+	// variables.
 	killSetbacks = 3
 )
 
@@ -42,7 +43,7 @@ func (k killCommand) sql() string {
 
 func (k killCommand) process() string { return strconv.FormatUint(uint64(k.ID), 10) }
 
-// record writes the outcome. The failure is empty if the KILL has reached its connection.
+// record records the outcome of the KILL. failure is empty if the KILL was delivered.
 func (k killCommand) record(to *recording.Recorder, failure string) {
 	if failure == "" {
 		to.Later(sqllog.Cancel, map[string]string{"process": k.process()})
@@ -52,8 +53,8 @@ func (k killCommand) record(to *recording.Recorder, failure string) {
 		map[string]string{"process": k.process(), "message": sqllog.Clip(failure, sqllog.MaxDetail)})
 }
 
-// killRunning stops what the database does for this connection. Closing it is not enough: the database only
-// notices that when it writes.
+// killRunning kills this connection's running statement. Closing the connection is not enough, because the
+// database notices that only when it writes.
 func (c *connection) killRunning() {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Permit.Context()), endWithin)
 	defer cancel()
@@ -68,8 +69,8 @@ func (c *connection) killRunning() {
 
 var errUnidentified = errors.New("the server does not identify connections, so KILL could hit another one")
 
-// kill logs in until it reaches the server that has the session, and sends KILL there. See identity.confirm
-// for large.
+// kill logs in repeatedly until it reaches the server that has the session, and sends KILL there. See
+// identity.confirm for large.
 func (g *Gateway) kill(ctx context.Context, s *session, command killCommand, large bool) error {
 	if s.identity.Port == "" {
 		return errUnidentified
@@ -114,8 +115,8 @@ func (g *Gateway) kill(ctx context.Context, s *session, command killCommand, lar
 type killLogin struct {
 	*session
 	newest  string   // the password that has worked most recently
-	refused []string // passwords; each is tried only once
-	refusal error    // the last one
+	refused []string // passwords that were refused; each is tried only once
+	refusal error    // the error from the last refusal
 }
 
 func (l *killLogin) next(ctx context.Context) (*server, error) {
@@ -130,7 +131,7 @@ func (l *killLogin) next(ctx context.Context) (*server, error) {
 		}
 
 		deadline, _ := ctx.Deadline()
-		_ = conn.SetDeadline(deadline) // if it is closed, the login says so
+		_ = conn.SetDeadline(deadline) // if the connection is closed, the login fails
 		s, err := l.logInAlone(ctx, conn, credential{l.account.name, password}, l.requestID)
 		if err == nil {
 			return s, nil
@@ -145,8 +146,8 @@ func (l *killLogin) next(ctx context.Context) (*server, error) {
 	}
 }
 
-// password returns one that the server has not refused. During a rotation, either the secret or the database
-// changes first. If it is the database, the secret may follow before ctx ends.
+// password returns a password that the server has not refused. During a rotation, either the secret or the
+// database changes first. In the latter case, password waits for the secret to change until ctx is done.
 func (l *killLogin) password(ctx context.Context) (string, error) {
 	const pollEvery = 250 * time.Millisecond
 	for {
@@ -167,7 +168,7 @@ func (l *killLogin) password(ctx context.Context) (string, error) {
 	}
 }
 
-// killError is what a user reads if their KILL was not delivered; nil for nil.
+// killError returns the error to show to a user whose KILL was not delivered, or nil if err is nil.
 func killError(err error) *mysqlwire.Error {
 	if err == nil {
 		return nil

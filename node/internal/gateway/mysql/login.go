@@ -18,21 +18,22 @@ import (
 )
 
 const (
-	loginWithin = time.Minute // from the opening of the tunnel
+	loginWithin = time.Minute // measured from the opening of the tunnel
 	greetWithin = 10 * time.Second
-	// The user's program must answer the greeting before the server gives up: see server.decline.
+	// answerWithin is how long the user's client has to respond to the greeting. It must respond before the
+	// server times out (see server.decline).
 	answerWithin = 8 * time.Second
-	admitWithin  = 9 * time.Second // with the records of the login; the default connect_timeout is 10 s
+	admitWithin  = 9 * time.Second // includes recording the login; the default connect_timeout is 10s
 )
 
-// What the server shows in performance_schema.session_connect_attrs.
+// Connection attributes that the server shows in performance_schema.session_connect_attrs.
 const (
 	attributePrefix  = "iapmesh_"
 	attributeUser    = attributePrefix + "user"
 	attributeRequest = attributePrefix + "request"
 )
 
-// open greets the user as the server does, and logs in with the account that they name.
+// open relays the server's greeting to the user, and logs in with the account that the user requests.
 func (c *connection) open() error {
 	ctx, cancel := context.WithTimeout(c.Permit.Context(), loginWithin)
 	defer cancel()
@@ -84,7 +85,8 @@ func (c *connection) newSession(login *mysqlwire.Login) *session {
 	return s
 }
 
-// admitInTime declines the server's greeting if admit fails, or waits too long for the audit log.
+// admitInTime calls admit, and declines the server's greeting if admit fails or waits too long for the audit
+// log.
 func (c *connection) admitInTime(ctx context.Context) (*mysqlwire.Login, error) {
 	declined := make(chan struct{})
 	late := time.AfterFunc(admitWithin, func() {
@@ -104,8 +106,8 @@ func (c *connection) admitInTime(ctx context.Context) (*mysqlwire.Login, error) 
 	return login, err
 }
 
-// admit reads the user's login, and has it allowed and recorded. Its proof does not count: the tunnel has
-// proved who calls.
+// admit reads, authorizes and records the user's login. It ignores the client's password, because the tunnel
+// has already authenticated the user.
 func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 	login, err := c.askUser(ctx)
 	if own, ok := errors.AsType[*mysqlwire.Error](err); ok {
@@ -115,18 +117,21 @@ func (c *connection) admit(ctx context.Context) (*mysqlwire.Login, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	if err := c.Permit.Authorize(policy.Operation{Account: login.User}); err != nil {
 		text := c.Refusal(err)
-		if _, listed := c.Route.MySQL.Accounts[login.User]; !listed { // mysql takes that of the computer
+		if _, listed := c.Route.MySQL.Accounts[login.User]; !listed { // mysql defaults to the OS user name
 			text += fmt.Sprintf(" The client requested the account %.64q: specify an account with -u.", login.User)
 		}
 		return nil, told{err, mysqlwire.AccessDenied.With(text)}
 	}
+
 	c.account.name = login.User
 	if c.account.password, err = c.Secret(c.Route.MySQL.Accounts[login.User]); err != nil {
 		return nil, err
 	}
-	// The collation says what the bytes of statements mean.
+
+	// Record the collation, because it determines the encoding of statements.
 	settings := []string{sqllog.Setting("user", login.User), sqllog.Setting("database", login.Database),
 		sqllog.Setting("collation", strconv.Itoa(int(login.Collation)))}
 	for _, a := range login.Attributes {
@@ -140,14 +145,17 @@ func (c *connection) askUser(ctx context.Context) (*mysqlwire.Login, error) {
 	ctx, cancel := context.WithTimeout(ctx, answerWithin)
 	defer cancel()
 	defer setDeadline(ctx, c.Client)()
+
 	g := *c.server.greeting
 	g.Capabilities, g.Nonce = g.Capabilities&mysqlwire.Understood, mysqlwire.NewNonce()
 	if !mysqlwire.Knows(g.Method) {
 		g.Method = mysqlwire.NativePassword
 	}
+
 	if err := c.user.Send(g.Payload()); err != nil {
 		return nil, err
 	}
+
 	payload, err := c.user.Receive()
 	if err != nil {
 		return nil, err
@@ -167,20 +175,22 @@ func isWideCollation(id byte) bool {
 		128 <= id && id <= 151 || 159 <= id && id <= 183
 }
 
-// loginFailed reports the failure unless the user has caused it, and returns the error for them.
+// loginFailed reports a failed login unless the user caused it, and returns the error to show to the user.
 func (c *connection) loginFailed(err error) error {
 	refused, _ := errors.AsType[*mysqlwire.Error](err)
-	text := sqllog.Clip(err.Error(), sqllog.MaxDetail) // not wrapped: it must not count as a normal end
+	// Not wrapped, so that it is not mistaken for a normal close.
+	text := sqllog.Clip(err.Error(), sqllog.MaxDetail)
 	account := c.account.name
 	if all := c.Route.Accounts(); c.server.greeting == nil && len(all) > 0 {
-		account = all[0] // the server refuses this host, so any account shows it
+		account = all[0] // the server refuses this host, which affects any account
 	}
 	if account != "" && !isAboutDatabase(refused) {
 		c.LoginFailed(account, "", riskOf(refused))
 	}
 
 	switch {
-	case riskOf(refused) != probe.Harmless, isExpired(refused): // its own words would blame the user's password
+	// The server's message would blame the user's password.
+	case riskOf(refused) != probe.Harmless, isExpired(refused):
 		return told{errors.New("the database refused the login: " + text),
 			refused.With(c.Refusal(gateway.ErrSetup))}
 	case refused != nil:
@@ -191,8 +201,8 @@ func (c *connection) loginFailed(err error) error {
 	return errors.New("log in to the database: " + text)
 }
 
-// isAboutDatabase reports whether the server has taken the password, and refuses the database that the user
-// has named. e may be nil.
+// isAboutDatabase reports whether the server accepted the password but refused the database that the user
+// requested. e may be nil.
 func isAboutDatabase(e *mysqlwire.Error) bool {
 	const noAccess, unknown, badName = 1044, 1049, 1102
 	return e != nil && (e.Number == noAccess || e.Number == unknown || e.Number == badName)
@@ -204,7 +214,7 @@ func isExpired(e *mysqlwire.Error) bool {
 	return e != nil && (e.Number == inSandbox || e.Number == atLogin)
 }
 
-// riskOf is that of a login that has failed. e may be nil.
+// riskOf returns the risk of repeating a login that failed with e. e may be nil.
 func riskOf(e *mysqlwire.Error) probe.Risk {
 	const deniedWithoutPassword = 1698
 	if e != nil && (e.Number == mysqlwire.AccessDenied.Number || e.Number == deniedWithoutPassword) {

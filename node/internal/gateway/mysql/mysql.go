@@ -1,12 +1,13 @@
 // Package mysql is the gateway for mysql:// routes, to MySQL and MariaDB. It logs in to the database for the
-// user, passes commands on unchanged, and records statements (docs/mysql.md).
+// user, forwards commands unchanged, and records statements (docs/mysql.md).
 //
-// Invariants. The database's password never reaches the user. The database gets only the commands in a table,
-// one at a time, and one that can run code only after its whole text is on disk. Rows are not held in memory.
-// If a connection ends while the database works, that is killed. The gateway sends KILL only to a server that
-// has proved that it has the connection. An unverified server gets no password.
+// Invariants. The database's password never reaches the user. The database receives only allowlisted
+// commands, one at a time, and a command that can run code is forwarded only after its full text is on disk.
+// Rows are not held in memory. If a connection ends while a statement is running, the statement is killed.
+// The gateway sends KILL only to a server that it has verified to have the connection. An unverified server
+// never receives a password.
 //
-// It leaves to the database what an account may do, and parses no SQL
+// The database decides what an account may do. The gateway does not parse SQL
 // (docs/decisions/0063-a-statement-is-recorded-before-it-runs.md).
 package mysql
 
@@ -29,19 +30,19 @@ import (
 )
 
 const (
-	endWithin  = 5 * time.Second // for the last packet, and for KILL
+	endWithin  = 5 * time.Second // timeout for the last packet, and for KILL
 	bufferSize = 32 << 10
 )
 
-// connection is one of a user.
+// connection is a user's connection through the gateway.
 type connection struct {
 	*gateway.Stream
 	gateway  *Gateway
 	recorder *recording.Recorder
-	user     mysqlwire.Exchange // Client, until the login is over
+	user     mysqlwire.Exchange // wraps Client until the login is complete
 	server   *server
 	account  credential
-	session  *session // after the login
+	session  *session // set after the login
 }
 
 // Serve is a gateway.Func.
@@ -59,7 +60,7 @@ func (g *Gateway) Serve(s *gateway.Stream) error {
 	return c.relay()
 }
 
-// relay passes commands and answers on until one side ends, or access does.
+// relay forwards commands and responses until either side disconnects or access ends.
 func (c *connection) relay() error {
 	ctx, stop := context.WithCancel(c.Permit.Context())
 	defer stop()
@@ -74,7 +75,7 @@ func (c *connection) relay() error {
 	ended := make(chan error, 2)
 	passing.Go(func() {
 		err := requests.run(ctx)
-		if gateway.IsDisconnect(err) { // the server may have said why, so answers reads to the end first
+		if gateway.IsDisconnect(err) { // let the server's error message, if any, be relayed first
 			_ = wait.Sleep(ctx, endWithin)
 		}
 		ended <- err
@@ -88,7 +89,7 @@ func (c *connection) relay() error {
 
 	stop()
 	c.Server.Close()
-	_ = c.Client.SetReadDeadline(time.Now()) // these fail only if it is closed
+	_ = c.Client.SetReadDeadline(time.Now()) // these fail only if the connection is closed
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
 	var killing sync.WaitGroup
 	if requests.isRunning() && !c.server.hasEnded.Load() {
@@ -100,7 +101,8 @@ func (c *connection) relay() error {
 		open.Code = "interrupted"
 		open.finish(c.recorder)
 	} else if answers.wasIdle && errors.Is(err, syscall.ECONNRESET) {
-		// Only then does the user get the reset, too: it could discard an error message on its way.
+		// Pass the reset on to the user only for an idle connection, because a reset could discard an error
+		// message in transit.
 		err = &gateway.Notice{Text: tunnel.ServerReset, Err: err}
 	}
 	if answers.torn {
@@ -115,18 +117,18 @@ func (c *connection) relay() error {
 	return err
 }
 
-// told is an error with what the user reads.
+// told is an error together with the packet that reports it to the user.
 type told struct {
 	error
 	packet *mysqlwire.Error
 }
 
-// own makes an error of the gateway itself, whose text is for the user.
+// own returns an error that originates in the gateway, with a message for the user.
 func (c *connection) own(e *mysqlwire.Error) told {
 	return told{errors.New(e.Message), e.With(fmt.Sprintf("iapmesh: %s (request %s)", e.Message, c.RequestID))}
 }
 
-// tell says to the user why the connection ends, and returns the reason for the audit log.
+// sendError tells the user why the connection is ending, and returns the reason for the audit log.
 func (c *connection) tell(err error, sequence byte) error {
 	var packet *mysqlwire.Error
 	var known told
@@ -144,18 +146,19 @@ func (c *connection) tell(err error, sequence byte) error {
 	default:
 		packet = mysqlwire.Shutdown.With(c.Refusal(err))
 	}
-	if c.user.Next == 0 { // in the place of a greeting, an error has no state
+
+	if c.user.Next == 0 { // an error sent instead of a greeting has no SQL state
 		packet.State = ""
 	}
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
-	_, _ = c.Client.Write(mysqlwire.Packet(sequence, packet.Payload())) // the user may be gone
+	_, _ = c.Client.Write(mysqlwire.Packet(sequence, packet.Payload())) // the user may have disconnected
 	return err
 }
 
-// setDeadline gives a connection that of a context, and ends its reads and writes with it.
+// setDeadline applies ctx's deadline to a connection, and interrupts its reads and writes when ctx is done.
 func setDeadline(ctx context.Context, c net.Conn) (stop func()) {
 	deadline, _ := ctx.Deadline()
-	_ = c.SetDeadline(deadline) // if it is closed, the next read says so
+	_ = c.SetDeadline(deadline) // if the connection is closed, the next read fails
 	undo := context.AfterFunc(ctx, func() { _ = c.SetDeadline(time.Now()) })
 	return func() {
 		undo()

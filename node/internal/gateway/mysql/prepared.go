@@ -13,21 +13,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/recording"
 )
 
-// preparedSize is the memory of one, beside its text and what it has for each parameter.
+// preparedSize is the memory charged for a prepared statement, excluding its text and parameters.
 const preparedSize = 256
 
-// prepared is a statement that the database has under an id.
+// prepared is a prepared statement that the database knows by ID.
 type prepared struct {
 	id          uint32
-	number, sql string // of its event, and the beginning of its text
+	number, sql string // the number of its audit event, and the start of its text
 	private     bool
 	masked      bool
 	parameters  int
 	typesLost   bool // see requests.lacksTypes
 
-	// Only if the route records content.
-	types    []byte       // two bytes for each parameter, as the last execution has named them
-	longData map[int]bool // the parameters that have come before the next execution
+	// These fields are used only if the route records content.
+	types    []byte       // two bytes per parameter, as sent with the last execution
+	longData map[int]bool // the parameters sent as long data for the next execution
 }
 
 func (p *prepared) size() int { return preparedSize + len(p.sql) + 32*p.parameters }
@@ -54,12 +54,12 @@ func (r *requests) forget(id uint32) {
 	}
 }
 
-// find reads the id at the beginning of a command. For one that the database will not know either, the
-// statement has no text.
+// find reads the statement ID at the start of a command and returns the statement. For an unknown ID, which
+// the database will not know either, it returns a statement without text.
 func (r *requests) find(f *mysqlwire.Fields) *prepared {
 	id := uint32(f.Number(4))
 	p := r.prepared[id]
-	if id == math.MaxUint32 { // so MariaDB calls the last one
+	if id == math.MaxUint32 { // MariaDB's alias for the last prepared statement
 		p = r.latest
 	}
 	if p == nil {
@@ -78,7 +78,7 @@ func (r *requests) reset(_ context.Context, _ *call, body []byte) error {
 	return nil
 }
 
-// eventOf begins a call of a prepared statement.
+// eventOf starts a call of a prepared statement, and returns its audit event.
 func (r *requests) eventOf(name string, c *call, p *prepared) recording.Event {
 	c.SQL, c.Private, c.Masked = p.sql, p.private || p.parameters > 0, p.masked
 	return recording.Event{Detail: sqllog.Flag(map[string]string{
@@ -95,7 +95,7 @@ func (r *requests) execute(ctx context.Context, c *call, body []byte) error {
 	f := &mysqlwire.Fields{Rest: body}
 	p := r.find(f)
 	c.cursor = f.Number(1) != 0
-	f.Number(4) // how often, which is always 1
+	f.Number(4) // the iteration count, which is always 1
 	events := []recording.Event{r.eventOf(sqllog.Statement, c, p)}
 	if r.Permit.RecordsContent() && p.parameters > 0 {
 		events = append(events, parameterEvents(c.Number, p.readValues(f))...)
@@ -103,7 +103,7 @@ func (r *requests) execute(ctx context.Context, c *call, body []byte) error {
 	return r.recorder.Events(ctx, events...)
 }
 
-// longData takes a piece of a parameter. The database only keeps it for the next execution.
+// longData handles a chunk of a parameter's value. The database only stores it for the next execution.
 func (r *requests) longData(ctx context.Context, _ *call, body []byte) error {
 	f := &mysqlwire.Fields{Rest: body}
 	p, index := r.find(f), int(f.Number(2))
@@ -149,7 +149,7 @@ func (p *prepared) readValues(f *mysqlwire.Fields) (lines []byte) {
 	return lines
 }
 
-// Types of parameters that are no texts.
+// The non-string parameter types.
 const (
 	typeTiny      = 1
 	typeShort     = 2
@@ -172,6 +172,7 @@ func readValue(f *mysqlwire.Fields, kind byte, unsigned bool) string {
 		}
 		return strconv.FormatInt(int64(n<<unused)>>unused, 10)
 	}
+
 	switch kind {
 	case typeTiny:
 		return integer(1)
@@ -198,11 +199,12 @@ func readValue(f *mysqlwire.Fields, kind byte, unsigned bool) string {
 		}
 		return sign + readClock(&t, t.Number(4))
 	}
+
 	text := f.Counted()
 	return strconv.Quote(string(text[:min(len(text), sqllog.MaxParameters)]))
 }
 
-// readClock reads a time of day, from which a client may leave out the zeros at the end.
+// readClock reads a time of day. Clients may omit trailing fields that are zero.
 func readClock(t *mysqlwire.Fields, days uint64) string {
 	return fmt.Sprintf("%02d:%02d:%02d.%06d", 24*days+t.Number(1), t.Number(1), t.Number(1), t.Number(4))
 }

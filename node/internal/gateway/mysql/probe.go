@@ -12,14 +12,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway/sqllog"
 )
 
-// Probe is a probe.Func. It logs in to no database, and runs checkQuery.
+// Probe is a probe.Func. It logs in without selecting a database, and runs checkQuery.
 func (g *Gateway) Probe(ctx context.Context, t *probe.Trial) error {
 	secret := t.Route.MySQL.Accounts[t.Account]
 	password, err := t.Secret(secret)
 	if err != nil {
 		return err
 	}
-	if len(t.Refused) > 0 { // a server shows nothing of its password
+	if len(t.Refused) > 0 { // a server gives no sign that its password has changed
 		return probe.ErrUnchanged
 	}
 

@@ -19,28 +19,29 @@ import (
 )
 
 const (
-	maxCommand   = 64 << 20 // as max_allowed_packet of MySQL
-	smallCommand = 8 << 10  // what a connection keeps of its buffer
-	// maxDropped is how much of a larger command is read, so that its sender gets to the error.
+	maxCommand   = 64 << 20 // the same as MySQL's max_allowed_packet
+	smallCommand = 8 << 10  // the buffer size that a connection retains between commands
+	// maxDropped is how many bytes of an oversized command are read and discarded, so that the client can
+	// finish sending and receive the error.
 	maxDropped = 1 << 30
 )
 
-// call is a command, from when it is read to the end of its answer. It belongs to answers between its way
-// through the channel and the closing of done.
+// call tracks a command from when it is read until its response ends. The responses goroutine owns it from
+// when it is sent on the calls channel until done is closed.
 type call struct {
-	sqllog.Result // without a Number, it is not recorded
+	sqllog.Result // not recorded if Number is empty
 	answer        shape
-	cursor        bool // it may open one
-	next          byte // the number of the first packet of its answer
+	cursor        bool // the command may open a cursor
+	next          byte // the sequence number of the first response packet
 	began         time.Time
 	errno         string
-	prepares      *prepared // filled by its answer
+	prepares      *prepared // filled in from the response
 	done          chan struct{}
 
-	written  chan struct{}      // for a large command: closed when all of it is sent
-	kill     *killCommand       // if it is one
-	internal *internalAnswer    // if it is a command of the gateway
-	idle     *gateway.IdleTimer // if it is activity
+	written  chan struct{}      // for a large command, closed when it has been fully sent
+	kill     *killCommand       // set if the command is a KILL
+	internal *internalAnswer    // set for the gateway's own commands
+	idle     *gateway.IdleTimer // set if the command counts as activity
 }
 
 // internalAnswer is the result of readRow.
@@ -82,8 +83,8 @@ func (c *call) finish(to *recording.Recorder) {
 	}
 }
 
-// requests passes the user's commands to the database, each after the answer to the last one. It reads one
-// ahead, and so notices a user who leaves while the database works.
+// requests forwards the user's commands to the database, each after the response to the previous one. It
+// reads one command ahead, so it notices if the user disconnects while a statement is running.
 type requests struct {
 	*connection
 	*progress
@@ -91,9 +92,9 @@ type requests struct {
 	calls chan<- *call
 
 	packets  []byte // the command, without its headers
-	reserved int    // of the quota, for packets
-	next     byte   // the number of the packet after the command
-	number   int    // of the last statement
+	reserved int    // quota bytes reserved for packets
+	next     byte   // the sequence number of the packet after the command
+	number   int    // the number of the last statement
 	prepared map[uint32]*prepared
 	latest   *prepared
 	masking  sqlmask.Session
@@ -101,19 +102,21 @@ type requests struct {
 	previousSQL string // the beginning of the last statement other than a KILL
 }
 
-// run returns nil when the user has said that they leave.
+// run forwards commands until an error occurs. It returns nil when the user sends COM_QUIT.
 func (r *requests) run(ctx context.Context) error {
 	for {
 		err := r.read()
-		if errors.As(err, new(told)) { // it must follow the answer to the last command
+		if errors.As(err, new(told)) { // the error must follow the response to the previous command
 			return errors.Join(err, r.awaitAnswer(ctx))
 		}
+
 		if err == nil {
 			err = r.awaitAnswer(ctx)
 		}
 		if err == nil {
 			err = r.pass(ctx)
 		}
+
 		if err != nil || r.packets[0] == comQuit {
 			return err
 		}
@@ -124,22 +127,25 @@ func (r *requests) run(ctx context.Context) error {
 	}
 }
 
-// read reads the next command. One with a packet of the largest size goes on in the next.
+// read reads the next command. A packet of the maximum size is continued in the next packet.
 func (r *requests) read() error {
 	r.packets = r.packets[:0]
 	var failure error
 	var header [mysqlwire.HeaderSize]byte
+
 	for n, total := byte(0), 0; total <= maxDropped; n++ {
 		if _, err := io.ReadFull(r.in, header[:]); err != nil {
 			return err
 		}
+
 		size, sequence := mysqlwire.Header(header[:])
 		r.next = sequence + 1
 		if total += size; sequence != n || total == 0 {
 			return r.own(mysqlwire.OutOfOrder.With("a packet is empty or out of order"))
 		}
+
 		if n == 0 && size > smallCommand {
-			r.Idle.Begin() // it may arrive slowly
+			r.Idle.Begin() // a large command may arrive slowly
 			defer r.Idle.End()
 
 			first, err := r.in.Peek(1)
@@ -147,9 +153,11 @@ func (r *requests) read() error {
 				r.beginReceiving()
 			}
 		}
+
 		if failure == nil {
 			failure = r.makeRoom(total)
 		}
+
 		var err error
 		if failure == nil {
 			r.packets = r.packets[:total]
@@ -160,6 +168,7 @@ func (r *requests) read() error {
 		if err != nil {
 			return err
 		}
+
 		if size < mysqlwire.MaxPayload {
 			break
 		}
@@ -171,7 +180,8 @@ func (r *requests) makeRoom(size int) error {
 	if size > maxCommand {
 		return r.own(mysqlwire.TooLarge.With(fmt.Sprintf("a command can have at most %d MiB", maxCommand>>20)))
 	}
-	if more := 2*size - r.reserved; size > smallCommand && more > 0 { // to grow, it is copied
+	// Reserve double, because growing copies the buffer.
+	if more := 2*size - r.reserved; size > smallCommand && more > 0 {
 		if err := r.Quota.Reserve(more); err != nil {
 			return told{err, mysqlwire.TooLarge.With(r.Refusal(err))}
 		}
@@ -181,7 +191,7 @@ func (r *requests) makeRoom(size int) error {
 	return nil
 }
 
-// awaitAnswer returns when the user has got the answer to the last command.
+// awaitAnswer waits until the user has received the response to the last command.
 func (r *requests) awaitAnswer(ctx context.Context) error {
 	r.mu.Lock()
 	last := r.last
@@ -201,7 +211,8 @@ func (r *requests) awaitAnswer(ctx context.Context) error {
 	return nil
 }
 
-// pass is the only way for a command to the database: it records first.
+// pass records a command and then forwards it. It is the only path by which the user's commands reach the
+// database.
 func (r *requests) pass(ctx context.Context) error {
 	kind, ok := commands[r.packets[0]]
 	if !ok {
@@ -226,7 +237,7 @@ func (r *requests) pass(ctx context.Context) error {
 
 	if kind.record != nil {
 		err := kind.record(r, recordCtx, c, r.packets[1:])
-		if err != nil && !errors.Is(err, errInterrupted) { // then release fails
+		if err != nil && !errors.Is(err, errInterrupted) { // if interrupted, release below returns false
 			return err
 		}
 	}
@@ -242,7 +253,8 @@ func (r *requests) pass(ctx context.Context) error {
 		if kill.failure != nil {
 			return r.fail(c, r.own(kill.failure).packet)
 		}
-		r.packets = append(r.packets[:0], comPing) // its OK has the session's status, which drivers rely on
+		// Send a ping instead, since drivers rely on the session status in its OK.
+		r.packets = append(r.packets[:0], comPing)
 	}
 	if !r.release() {
 		r.latest = latest
@@ -260,12 +272,12 @@ func (r *requests) pass(ctx context.Context) error {
 	select {
 	case r.calls <- c:
 		return r.send()
-	default: // the server has not answered a command of the gateway
+	default: // the server has not responded to one of the gateway's own commands
 		return net.ErrClosed
 	}
 }
 
-// send writes the command in the packets that it came in.
+// send writes the command to the database, split into the same packets in which it arrived.
 func (r *requests) send() error {
 	if len(r.packets) <= smallCommand {
 		return r.write(mysqlwire.Packet(0, r.packets))
@@ -287,7 +299,7 @@ func (r *requests) write(data []byte) error {
 	return gateway.MarkDisconnect(err)
 }
 
-// refuse answers a command with an error. The connection goes on, as it would at a server.
+// refuse responds to a command with an error. The connection stays open, as it would with a real server.
 func (r *requests) refuse(why string) error {
 	if err := r.recorder.Event(eventRefused, map[string]string{"reason": why}); err != nil {
 		return err

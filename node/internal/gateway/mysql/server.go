@@ -21,22 +21,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gateway"
 )
 
-// credential is an account of the database.
+// credential is the name and password of a database account.
 type credential struct{ name, password string }
 
 // server is a connection to the database.
 type server struct {
-	conn         net.Conn      // with TLS, once that has begun
-	ahead        *bufio.Reader // below TLS
+	conn         net.Conn      // the TLS connection, once TLS has started
+	ahead        *bufio.Reader // the read buffer underneath TLS
 	x            mysqlwire.Exchange
 	greeting     *mysqlwire.Greeting
-	capabilities mysqlwire.Capabilities // of the login
+	capabilities mysqlwire.Capabilities // the capabilities sent in the login
 	declined     bool                   // see decline
 	warned       bool                   // the last result of query had warnings
-	hasEnded     atomic.Bool            // it has closed the connection
+	hasEnded     atomic.Bool            // the server has closed the connection
 }
 
-// errMethod says that the account needs a login that the mesh cannot make.
+// errMethod indicates that the account requires an authentication method that the mesh does not support.
 var errMethod = fmt.Errorf("the mesh logs in only with %s or %s", mysqlwire.CachingSHA2,
 	mysqlwire.NativePassword)
 
@@ -48,8 +48,8 @@ type readAhead struct {
 
 func (r readAhead) Read(p []byte) (int, error) { return r.from.Read(p) }
 
-// greet reads the greeting. If the server has refused the connection, the error is a *mysqlwire.Error. It
-// leaves the connection with the deadline of ctx.
+// greet reads the server's greeting. If the server has refused the connection, the error is a
+// *mysqlwire.Error. On success, the connection's read deadline is ctx's deadline.
 func greet(ctx context.Context, conn net.Conn) (*server, error) {
 	s := &server{ahead: bufio.NewReaderSize(conn, 2*bufferSize)}
 	s.conn = readAhead{conn, s.ahead}
@@ -61,7 +61,7 @@ func greet(ctx context.Context, conn net.Conn) (*server, error) {
 	if limited && deadline.Add(-timeToDecline).Before(greetBy) {
 		greetBy = deadline.Add(-timeToDecline)
 	}
-	_ = conn.SetReadDeadline(greetBy) // if it is closed, the read says so
+	_ = conn.SetReadDeadline(greetBy) // if the connection is closed, the read fails
 
 	payload, err := s.x.Receive()
 	if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -86,7 +86,7 @@ func plainLogin(g *mysqlwire.Greeting) mysqlwire.Login {
 		Collation: utf8mb4}
 }
 
-// logIn returns the server's OK. If it refuses, the error is a *mysqlwire.Error.
+// logIn logs in and returns the server's OK packet. If the server refuses, the error is a *mysqlwire.Error.
 func (s *server) logIn(
 	ctx context.Context, config *tls.Config, l mysqlwire.Login, as credential,
 ) ([]byte, error) {
@@ -110,7 +110,7 @@ func (s *server) logIn(
 	return s.prove(as.password, config != nil)
 }
 
-// startTLS returns nil only if the server is verified.
+// startTLS upgrades the connection to TLS. It returns nil only if the server is verified.
 func (s *server) startTLS(ctx context.Context, config *tls.Config, l mysqlwire.Login) error {
 	if s.greeting.Capabilities&mysqlwire.TLS == 0 {
 		s.decline()
@@ -127,14 +127,14 @@ func (s *server) startTLS(ctx context.Context, config *tls.Config, l mysqlwire.L
 	}
 	s.conn, s.x.ReadWriter = secured, secured
 
-	if v.err != nil { // the login must begin as the request for TLS did
+	if v.err != nil { // the login must start with the same fields as the TLS request
 		s.declineWith(mysqlwire.Login{Capabilities: l.Capabilities, MaxPacket: l.MaxPacket,
 			Collation: l.Collation})
 	}
 	return v.err
 }
 
-// prove answers the server until it has accepted or refused the password.
+// authenticate responds to the server's challenges until the server accepts or refuses the password.
 func (s *server) prove(password string, encrypted bool) ([]byte, error) {
 	const mostQuestions, askForKey = 8, 2
 	nonce, awaitsKey := s.greeting.Nonce, false
@@ -143,6 +143,7 @@ func (s *server) prove(password string, encrypted bool) ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		var answer []byte
 		switch text := string(question); {
 		case text == "":
@@ -165,11 +166,12 @@ func (s *server) prove(password string, encrypted bool) ([]byte, error) {
 			continue
 		case text != string([]byte{mysqlwire.MoreData, mysqlwire.SendPassword}):
 			return nil, fmt.Errorf("it asks for another factor, but %w", errMethod)
-		case encrypted: // its cache is cold
+		case encrypted: // the server has no cached hash, and needs the password
 			answer = append([]byte(password), 0)
 		default:
 			answer, awaitsKey = []byte{askForKey}, true
 		}
+
 		if err := s.x.Send(answer); err != nil {
 			return nil, err
 		}
@@ -177,7 +179,8 @@ func (s *server) prove(password string, encrypted bool) ([]byte, error) {
 	return nil, mysqlwire.ErrMalformed
 }
 
-// encrypt is for an upstream with plaintext. It keeps the password from those who only listen.
+// encrypt encrypts the password with the server's RSA key, for upstreams without TLS. This protects only
+// against passive eavesdroppers.
 func encrypt(password string, nonce, publicKey []byte) ([]byte, error) {
 	block, _ := pem.Decode(publicKey)
 	if block == nil {
@@ -198,43 +201,45 @@ func encrypt(password string, nonce, publicKey []byte) ([]byte, error) {
 // declinedUser is the account of a login that is meant to fail. It is sent without a password.
 const declinedUser = "iapmesh-declined"
 
-// decline answers the greeting with a login that fails. Unlike a connection that is just closed, that does
-// not count towards max_connect_errors.
+// decline responds to the greeting with a login that will fail. Unlike just closing the connection, this does
+// not count toward max_connect_errors.
 func (s *server) decline() { s.declineWith(plainLogin(s.greeting)) }
 
-// declineEarly is for a server that hangs before its greeting. It finds the login when it recovers. MySQL
-// counts the handshake as aborted unless the login names a method that it has.
+// declineEarly is like decline, for a server that hangs before its greeting. The server reads the login when
+// it recovers. MySQL counts the handshake as aborted unless the login names a method that it supports.
 func (s *server) declineEarly() {
 	s.declined = true
 	l := mysqlwire.Login{Capabilities: mysqlwire.Protocol41 | mysqlwire.SecureLogin | mysqlwire.PluginAuth,
 		User: declinedUser, Method: mysqlwire.CachingSHA2}
-	afterSwitch := mysqlwire.Packet(3, nil) // if the server asks for another method
+	afterSwitch := mysqlwire.Packet(3, nil) // sent in case the server switches to another method
 
 	_ = s.conn.SetWriteDeadline(time.Now().Add(time.Second))
-	_, _ = s.conn.Write(append(mysqlwire.Packet(1, l.Payload()), afterSwitch...)) // it is closed in any case
+	// The connection is closed in any case.
+	_, _ = s.conn.Write(append(mysqlwire.Packet(1, l.Payload()), afterSwitch...))
 }
 
 func (s *server) declineWith(l mysqlwire.Login) {
 	s.declined = true
 	l.User, l.Method = declinedUser, s.greeting.Method
 	l.Capabilities |= mysqlwire.PluginAuth
-	_ = s.conn.SetDeadline(time.Now().Add(time.Second)) // the user waits for the reason
+	_ = s.conn.SetDeadline(time.Now().Add(time.Second)) // short, because the user is waiting for the error
 	if s.x.Send(l.Payload()) != nil {
 		return
 	}
-	// For an account that it does not have, MySQL asks by any of its methods. Each takes an empty password.
+	// For an unknown account, MySQL may switch to any of its authentication methods. All of them accept an
+	// empty response.
 	if question, _ := s.x.Receive(); len(question) > 0 && question[0] == mysqlwire.EOF && s.x.Send(nil) == nil {
-		_, _ = s.x.Receive() // its refusal
+		_, _ = s.x.Receive() // the server's refusal
 	}
 }
 
-// quit closes the connection, and spares the server a line in its log.
+// quit sends COM_QUIT and closes the connection, so that the server does not log an aborted connection.
 func (s *server) quit() {
 	_, _ = s.conn.Write(mysqlwire.Packet(0, []byte{comQuit}))
 	s.conn.Close()
 }
 
-// flushing returns what reads the server's answers. Before it waits for more, the user gets what is in out.
+// flushing returns a reader for the server's responses that flushes out to the user before it blocks.
 func (s *server) flushing(out *bufio.Writer) io.Reader { return flushing{s, out} }
 
 type flushing struct {

@@ -20,22 +20,23 @@ const (
 	// keepClosed is how long a closed connection stays known. Drivers often send KILL after a timeout has
 	// closed the connection, and that KILL must not reach another server either.
 	keepClosed = time.Minute
-	findWithin = 2 * time.Second // for another proxy to list its connections with an id
+	findWithin = 2 * time.Second // timeout for another proxy to list its matching connections
 )
 
 // Gateway serves the mysql:// routes of one node. The zero value is ready.
 type Gateway struct {
-	// AskOthers passes a request to ServePeer of one other node, or with an empty node to all that serve the
-	// route. It returns the replies by node, and whether all have replied. Nil: there are no others.
+	// AskOthers sends a request to ServePeer on another node or, if node is empty, on all nodes that serve the
+	// route. It returns the replies by node, and whether all nodes replied. It is nil if there are no other
+	// nodes.
 	AskOthers func(ctx context.Context, route, node string, request []byte) (map[string][]byte, bool)
 
 	breaker breaker
 
 	mu       sync.Mutex
-	sessions map[string]map[*session]*requests // by route; nil for a connection that is closed
+	sessions map[string]map[*session]*requests // by route; the *requests is nil for a closed connection
 }
 
-// session is what a KILL needs to know of a connection. It does not change.
+// session holds what a KILL needs to know about a connection. It is immutable.
 type session struct {
 	connector
 	identity  identity
@@ -46,11 +47,11 @@ type session struct {
 	account   credential
 	loggedIn  time.Time
 
-	dial   func(context.Context) (net.Conn, error) // the same address again
+	dial   func(context.Context) (net.Conn, error) // connects to the same address again
 	secret func() (string, error)                  // the account's current password
 }
 
-// register makes a connection known, and returns the function to call when it has ended.
+// register adds a connection to the gateway's sessions, and returns the function to call when it has ended.
 func (g *Gateway) register(s *session, r *requests) (closed func()) {
 	g.setSession(s, r)
 	return func() {
@@ -78,7 +79,7 @@ func (g *Gateway) setSession(s *session, r *requests) {
 	g.sessions[s.route][s] = r
 }
 
-// sessionsOf returns the sessions of a route that a function selects. The function must not block.
+// sessionsOf returns the route's sessions for which selects returns true. selects must not block.
 func (g *Gateway) sessionsOf(route string, selects func(*session) bool) map[*session]*requests {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -91,15 +92,15 @@ func (g *Gateway) sessionsOf(route string, selects func(*session) bool) map[*ses
 	return found
 }
 
-// knowsOtherServer reports whether the route of a session has lately led to another server, too.
+// knowsOtherServer reports whether the session's route has recently connected to another server as well.
 func (g *Gateway) knowsOtherServer(of *session) bool {
 	return len(g.sessionsOf(of.route, func(s *session) bool {
 		return s.identity.Server != of.identity.Server
 	})) > 0
 }
 
-// newestPassword returns the password of the latest login to a session's account. If the route has moved to
-// another upstream, the old one must not get the new one's password.
+// newestPassword returns the password of the latest login to a session's account. It considers only the same
+// upstream, because an old upstream must not receive a new upstream's password.
 func (g *Gateway) newestPassword(of *session) string {
 	same := g.sessionsOf(of.route, func(s *session) bool {
 		return s.account.name == of.account.name && s.upstream.URL == of.upstream.URL
@@ -109,21 +110,21 @@ func (g *Gateway) newestPassword(of *session) string {
 	return newest.account.password
 }
 
-// The steps of a user's KILL. The node that has the target connection performs each.
+// The steps of a user's KILL. Each is performed by the node that has the target connection.
 const (
 	stepFind      = "find"      // list the user's connections with the id
 	stepInterrupt = "interrupt" // drop the statement that the node still holds
-	stepKill      = "kill"      // log in at the server, and send KILL
+	stepKill      = "kill"      // log in to the server and send KILL
 )
 
-// killRequest asks for one step. Between nodes, it is JSON.
+// killRequest requests one step of a KILL. It is sent between nodes as JSON.
 type killRequest struct {
 	killCommand
 	Step             string
-	Subject, Account string // a KILL only finds connections with the same ones
+	Subject, Account string // a KILL matches only connections with the same subject and account
 	Program          string
-	From, Target     string // the request ids of both connections. Target is empty for stepFind
-	Large            bool   // for stepKill, as stepInterrupt has reported it
+	From, Target     string // the request IDs of both connections; Target is empty for stepFind
+	Large            bool   // for stepKill, as reported by stepInterrupt
 }
 
 type killReply struct {
@@ -133,15 +134,16 @@ type killReply struct {
 	Error   *mysqlwire.Error // for the user
 }
 
-// match is a connection that a KILL may mean.
+// match is a candidate target of a KILL.
 type match struct {
 	RequestID string
 	Identity  identity
 	Rank      int
-	node      string // empty: this one
+	node      string // empty for this node
 }
 
-// A user can have the same id on several servers. The sum of these ranks says which one a KILL means.
+// A user can have the same connection ID on several servers. A KILL targets the connection with the highest
+// sum of these ranks.
 const (
 	rankOpen = 1 << iota
 	rankBusy
@@ -200,7 +202,7 @@ func rank(r *requests, sameProgram bool) (sum int) {
 	return sum
 }
 
-// find returns the connections that a KILL most likely means, and whether all nodes have been searched.
+// find returns the most likely targets of a KILL, and whether all nodes were searched.
 func (g *Gateway) find(ctx context.Context, route string, k killRequest) (best []match, complete bool) {
 	k.Step = stepFind
 	all, complete := g.perform(ctx, route, k).Matches, true
@@ -225,7 +227,7 @@ func (g *Gateway) find(ctx context.Context, route string, k killRequest) (best [
 	return slices.DeleteFunc(all, func(m match) bool { return m.Rank < highest }), complete
 }
 
-// performAt has a step performed by the node that has the connection.
+// performAt performs a step on the node that has the target connection.
 func (g *Gateway) performAt(ctx context.Context, route string, target match, k killRequest) killReply {
 	k.Target = target.RequestID
 	if target.node == "" {
@@ -242,13 +244,13 @@ func (g *Gateway) performAt(ctx context.Context, route string, target match, k k
 	return reply
 }
 
-// ask is AskOthers with decoded messages.
+// ask calls AskOthers, encoding the request and decoding the replies.
 func (g *Gateway) ask(ctx context.Context, route, node string, k killRequest) (map[string]killReply, bool) {
 	if g.AskOthers == nil {
 		return nil, true
 	}
 
-	request, _ := json.Marshal(k) // it has only texts, numbers and flags
+	request, _ := json.Marshal(k) // strings, numbers and booleans always encode
 	bodies, complete := g.AskOthers(ctx, route, node, request)
 	replies := map[string]killReply{}
 	for from, body := range bodies {
