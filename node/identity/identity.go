@@ -139,11 +139,11 @@ func generate(dir string, sealer *seal.Sealer, p Public) (*Identity, error) {
 	return id, id.save()
 }
 
-// repairHint is appended to errors about files that the node cannot recreate.
+// repair is the advice that is appended to errors about files that the node cannot recreate.
 const repair = "If the file is damaged, restore it from a backup. Otherwise, move the data directory aside " +
 	"and join the node again, or restore a snapshot if it is the only control node"
 
-// missingKeyHint is appended to errors about a data directory that no key provider can unseal.
+// findKey is the advice that is appended to errors about a data directory that no key provider can unseal.
 const findKey = "Keep the data directory: it opens again once its key is back. If a key file has moved, " +
 	"set its new path under \"seal\" in node.yaml. If seal.json or a key file is damaged, restore it from a " +
 	"backup"
