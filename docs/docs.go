@@ -1,4 +1,5 @@
-// Package docs gives programs the pages whose text they show. Its tests hold the guides against the code.
+// Package docs embeds documentation pages for programs that display their text. Its tests check the guides
+// against the code.
 package docs
 
 import _ "embed"
@@ -6,5 +7,6 @@ import _ "embed"
 //go:embed configuration.md
 var configuration string
 
-// Configuration is configuration.md, which explains every field of node.yaml and mesh.yaml.
+// Configuration returns the contents of configuration.md, which explains every field of node.yaml and
+// mesh.yaml.
 func Configuration() string { return configuration }

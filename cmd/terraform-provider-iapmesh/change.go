@@ -18,20 +18,21 @@ import (
 // terraformSource is the source of the resources that the provider writes.
 const terraformSource = "terraform"
 
-// errExists means that the mesh has a different resource with the planned name. It is Invalid, so that
-// mesh.change tries again: this run may still delete that resource.
+// errExists means that the mesh has a different resource with the planned name. It is wrapped as Invalid so
+// that mesh.change retries, because this run may still delete that resource.
 var errExists = errors.New("a different resource has this name")
 
-// stored is the configuration in force, or a part of it. Its maps are keyed by kind/name.
+// stored is all or part of the mesh's current configuration. Its maps are keyed by kind/name.
 type stored struct {
-	docs   []resource.Document // those that this provider can decode
+	docs   []resource.Document // the resources that this provider can decode
 	hashes map[string][]byte
 	owners map[string]string
 
 	unreadable []unreadable
 }
 
-// fetch reads one resource from the leader, or all for the zero Ref. A missing resource is no error.
+// fetch reads one resource from the leader, or all resources for the zero Ref. A missing resource is not an
+// error.
 func (m *mesh) fetch(ctx context.Context, only resource.Ref) (*stored, error) {
 	return m.get(ctx, &iapmeshv1.GetResourcesRequest{Kind: only.Kind, Name: only.Name})
 }
@@ -58,18 +59,18 @@ func (m *mesh) get(ctx context.Context, req *iapmeshv1.GetResourcesRequest) (*st
 
 func (s *stored) has(ref resource.Ref) bool { return s.hashes[ref.String()] != nil }
 
-// hasIdentical reports whether the mesh has a resource exactly as it is planned.
+// hasIdentical reports whether the mesh has a resource identical to doc.
 func (s *stored) hasIdentical(doc resource.Document) bool {
 	return bytes.Equal(s.hashes[doc.Ref().String()], doc.Hash[:])
 }
 
-// belongsTo reports whether a resource exists, and has this owner or none.
+// belongsTo reports whether a resource exists and is either unowned or owned by owner.
 func (s *stored) belongsTo(ref resource.Ref, owner string) bool {
 	has := s.owners[ref.String()]
 	return s.has(ref) && (has == "" || has == owner)
 }
 
-// isOwnedBy is belongsTo, but false for a resource without an owner.
+// isOwnedBy is like belongsTo, but returns false for an unowned resource.
 func (s *stored) isOwnedBy(ref resource.Ref, owner string) bool {
 	return owner != "" && s.has(ref) && s.owners[ref.String()] == owner
 }
@@ -94,9 +95,9 @@ func (s *stored) document(ref resource.Ref) (resource.Document, bool) {
 
 // change is the creation, update or rename of one resource.
 type change struct {
-	before resource.Document // from the state; zero for a creation
+	before resource.Document // from the Terraform state; zero for a creation
 	after  resource.Document
-	owner  string // from the state
+	owner  string // owner ID from the Terraform state
 
 	imported bool // see ownership.Unclaimed
 }
@@ -105,11 +106,11 @@ func (c change) creates() bool { return c.before.Spec == nil }
 
 func (c change) renames() bool { return !c.creates() && c.before.Ref() != c.after.Ref() }
 
-// takesName reports whether the change gives the resource a name that it has not had in the state.
+// takesName reports whether the change gives the resource a new name, by creating or renaming it.
 func (c change) takesName() bool { return c.creates() || c.renames() }
 
-// request returns the one Apply that makes the whole change, and the other resources that a rename updates.
-// If the change takes a name, newOwner becomes the resource's owner.
+// request builds a single ApplyRequest for the whole change. It also returns the other resources that a
+// rename updates. For a creation or rename, newOwner becomes the resource's owner.
 func (c change) request(
 	now *stored, run *ledger, newOwner string,
 ) (req *iapmeshv1.ApplyRequest, followers []follower) {
@@ -120,7 +121,7 @@ func (c change) request(
 	}
 
 	switch {
-	case now.hasIdentical(c.after): // it is adopted, or the answer to an earlier attempt was lost
+	case now.hasIdentical(c.after): // adopting the resource, or the response to an earlier attempt was lost
 		add(c.after, c.after.Hash[:])
 	case c.takesName():
 		add(c.after, now.hashes[c.after.Ref().String()])
@@ -142,8 +143,8 @@ func (c change) request(
 	req.Delete = []string{old.String()}
 	req.Base[old.String()], req.Owners[old.String()] = run.base(c.before, now), c.owner
 
-	// A route that keeps its address is the same application. Of other kinds, two elements of a list may differ
-	// only in their names, and must not inherit each other's rules.
+	// A route that keeps its address is the same application, so references follow it. For other kinds, two
+	// elements of a count list may differ only in name, and must not inherit each other's rules.
 	if old.Kind == "Route" || !c.shifts(now, run) {
 		followers, _ = c.followers(now)
 	}
@@ -162,15 +163,15 @@ func messageOf(doc resource.Document) *iapmeshv1.Resource {
 	return &iapmeshv1.Resource{Kind: doc.Ref().Kind, Name: doc.Ref().Name, Spec: doc.JSON, Source: doc.Source}
 }
 
-// outcome is what a successful change has done.
+// outcome is the result of a successful change.
 type outcome struct {
 	*iapmeshv1.ApplyResponse
-	owner   string // for the state
-	keptOld bool   // the old name of a rename is now a leftover
+	owner   string // owner ID to store in the Terraform state
+	keptOld bool   // a rename left the old name in the mesh as a leftover
 	shifted bool   // see change.shifts
 }
 
-// write makes a change, unless somebody else has changed the resource since Terraform read it.
+// write applies a change, unless another writer has modified the resource since Terraform read it.
 func (m *mesh) write(ctx context.Context, c change) (out outcome, err error) {
 	out.owner = c.owner
 	if c.takesName() {
@@ -181,7 +182,7 @@ func (m *mesh) write(ctx context.Context, c change) (out outcome, err error) {
 	return out, err
 }
 
-// maxConflicts limits how often an attempt starts over because the mesh changed between its two calls.
+// maxConflicts limits the attempts at a change when the mesh keeps changing between the read and the write.
 const maxConflicts = 5
 
 func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) {
@@ -195,7 +196,7 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 			return fetchErr
 		}
 		if c.takesName() && !c.mayTake(now, &m.run) {
-			// Two resources that swap their names would otherwise wait for each other.
+			// Release the old name, or two resources that swap names would wait for each other.
 			if c.renames() && now.belongsTo(c.before.Ref(), c.owner) &&
 				m.run.release(c.before.Ref(), release{owner: c.owner, state: c.before}) {
 				m.nextChange(true)
@@ -215,7 +216,7 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 		addFollowers(req, returning, now)
 		m.claimIfUnowned(c, now, req, out)
 		if proto.Equal(req, last) {
-			break // the conflict is real
+			break // retrying the same request would conflict again
 		}
 		last = req
 
@@ -228,7 +229,7 @@ func (m *mesh) attempt(ctx context.Context, c change, out *outcome) (err error) 
 	return err
 }
 
-// prepared is a change with its request, and the configuration for which the request was made.
+// prepared is a change together with its request and the configuration that the request is based on.
 type prepared struct {
 	change
 	now       *stored
@@ -244,7 +245,7 @@ func (m *mesh) commit(ctx context.Context, c prepared, out *outcome) (err error)
 	out.ApplyResponse, err = api.Apply(ctx, c.req)
 	if fault.Is(err, fault.Invalid) && deletes && len(c.followers) == 0 && c.mayKeepOldName(c.now, &m.run) {
 		resp, again := api.Apply(ctx, c.keepingOldName(c.req, c.now))
-		if !fault.Is(again, fault.Invalid) { // otherwise, the first refusal explains more
+		if !fault.Is(again, fault.Invalid) { // otherwise keep the first error, which is more informative
 			out.ApplyResponse, out.keptOld, err = resp, again == nil, again
 		}
 	}
@@ -268,14 +269,14 @@ func (m *mesh) commit(ctx context.Context, c prepared, out *outcome) (err error)
 	return nil
 }
 
-// deleted reports whether an Apply has deleted anything.
+// deleted reports whether the change deleted any resource.
 func (o outcome) deleted() bool {
 	return slices.ContainsFunc(o.GetChanges(),
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "delete" })
 }
 
-// remove deletes a resource, unless another Terraform resource has adopted it. The response is nil if that
-// happens in this run.
+// remove deletes a resource, unless another Terraform resource has adopted it. The response is nil if the
+// resource was adopted in this run.
 func (m *mesh) remove(
 	ctx context.Context, ref resource.Ref, as ownership,
 ) (resp *iapmeshv1.DeleteResourceResponse, err error) {

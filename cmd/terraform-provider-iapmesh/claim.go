@@ -18,8 +18,8 @@ import (
 // ownership.Unclaimed, and the next apply stores the owner with an update.
 // See docs/decisions/0138-terraform-claims-an-import-with-an-update.md.
 
-// ownerToShare returns the owner that another address takes on together with a resource, or "" if no
-// Terraform state has the resource.
+// ownerToShare returns the resource's owner ID, for another Terraform address to share when it imports the
+// resource. It returns "" if no Terraform state manages the resource.
 func (s *stored) ownerToShare(ref resource.Ref) string {
 	if owner := s.owners[ref.String()]; owner != restoredOwner {
 		return owner
@@ -27,7 +27,7 @@ func (s *stored) ownerToShare(ref resource.Ref) string {
 	return ""
 }
 
-// planClaim makes sure that Terraform updates an imported resource, and announces the takeover.
+// planClaim forces Terraform to plan an update of an imported resource, and warns about the takeover.
 func (c *configured) planClaim(
 	ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse,
 ) {
@@ -74,8 +74,9 @@ func (m *mesh) warnOfTakeover(ref resource.Ref, diags *diag.Diagnostics) {
 		texts: []string{afterTakeover}}, diags)
 }
 
-// claimIfUnowned adds an owner to an update if neither the state nor the mesh has one. Besides a new import,
-// this covers the states of earlier releases, which must not plan an update only for this.
+// claimIfUnowned adds an owner to an update if neither the state nor the mesh has one. This covers new
+// imports, and also states written by earlier releases, for which no update may be planned just to add an
+// owner.
 func (m *mesh) claimIfUnowned(c change, now *stored, req *iapmeshv1.ApplyRequest, out *outcome) {
 	ref := c.after.Ref()
 	if c.owner != "" || c.takesName() {
@@ -86,7 +87,7 @@ func (m *mesh) claimIfUnowned(c change, now *stored, req *iapmeshv1.ApplyRequest
 	case owner == "":
 		out.owner = cmp.Or(out.owner, m.run.newOwner())
 		req.Owners[ref.String()] = out.owner
-	case c.imported: // another state has claimed it since the import, or the answer to a claim was lost
+	case c.imported: // another state claimed it since the import, or the response to our claim was lost
 		out.owner = owner
 	}
 }

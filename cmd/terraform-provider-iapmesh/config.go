@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// configResource is iapmesh_config: a set of documents that changes in one commit. See
+// configResource implements iapmesh_config, a set of documents that is applied atomically. See
 // docs/decisions/0137-terraform-applies-a-set-of-documents.md.
 type configResource struct {
 	inMesh
@@ -27,11 +27,13 @@ type configResource struct {
 	run   *configRun
 }
 
-// configRun is what the iapmesh_config resources of one plan or apply know about each other. Its maps of
-// states are keyed by name.
+// configRun holds the data shared by all iapmesh_config resources during one plan or apply. Its state maps
+// are keyed by name.
 type configRun struct {
-	mu       sync.Mutex
-	states   map[string]configState // seen in the plan, where the creation of a replacement gets no state
+	mu sync.Mutex
+	// states holds the states seen during the plan, because Terraform passes no state when it plans the
+	// creation of a replacement.
+	states   map[string]configState
 	replaced map[string]configState // passed from Delete to the Create of the replacement
 	wanted   map[resource.Ref]bool  // the documents of all planned resources
 	deleted  map[resource.Ref]bool
@@ -80,7 +82,7 @@ func (*configResource) Schema(_ context.Context, _ framework.SchemaRequest, resp
 	}
 }
 
-// ValidateConfig checks each document alone. Terraform calls it again when it knows more values.
+// ValidateConfig validates each document in isolation. Terraform calls it again when more values are known.
 func (r *configResource) ValidateConfig(
 	_ context.Context, req framework.ValidateConfigRequest, resp *framework.ValidateConfigResponse,
 ) {
@@ -113,8 +115,9 @@ func (r *configResource) Update(
 	resp.State.Raw = tftypes.NewValue(req.Plan.Raw.Type(), state.attributes())
 }
 
-// apply makes the mesh match the arguments. It returns the new state, and whether the mesh may have resources
-// that belong to it. After a failure, the next refresh finds those resources by their owner.
+// apply updates the mesh to match the resource's arguments. It returns the new state, and whether the mesh
+// may contain resources that belong to that state. After a failure, the next refresh finds those resources by
+// their owner ID.
 func (r *configResource) apply(
 	ctx context.Context, prior configState, config tftypes.Value, diags *diag.Diagnostics,
 ) (state configState, keep bool) {
@@ -144,9 +147,9 @@ func (c configChange) state() configState {
 	return s
 }
 
-// commit makes a change, and reports its error or its warnings.
+// commit applies a change and adds its error or warnings to diags.
 func (r *configResource) commit(ctx context.Context, c configChange, diags *diag.Diagnostics) configResult {
-	// This reads the warnings that the mesh has before the change. Without them, all warnings are shown.
+	// Load the mesh's existing warnings, so that only new ones are shown. If this fails, all are shown.
 	_ = r.mesh.plan.load(ctx)
 
 	out, err := c.commit(ctx, r.mesh)
@@ -231,8 +234,8 @@ func (r *configResource) Delete(
 	}
 }
 
-// ImportState takes NAME, or NAME:KIND/NAME,KIND/NAME to include resources that have another manager. It runs
-// during the plan, so it claims nothing.
+// ImportState accepts the ID NAME, or NAME:KIND/NAME,KIND/NAME to include resources that are managed
+// elsewhere. It runs during the plan, so it does not claim ownership.
 func (r *configResource) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {

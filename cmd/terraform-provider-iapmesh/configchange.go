@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxListed limits how many resources one sentence names.
+// maxListed is the maximum number of resources to list in one message.
 const maxListed = 10
 
 // configChange is the creation, update or deletion of an iapmesh_config.
@@ -22,32 +22,32 @@ type configChange struct {
 	kinds kindSchemas
 	prior configState  // zero for a creation
 	name  string       // empty for a deletion, and while it is unknown
-	owner configOwner  // of the documents afterwards
+	owner configOwner  // owner of the documents after the change
 	input *configInput // empty for a deletion
 
 	destroys bool
 	isNoOp   bool // the plan equals the state, so Terraform will not apply it
 }
 
-// configRequest is the one Apply that makes a configChange, given the configuration in force.
+// configRequest is the single ApplyRequest that carries out a configChange against the current configuration.
 type configRequest struct {
 	*iapmeshv1.ApplyRequest
 
 	now     *stored
-	stored  map[resource.Ref]resource.Document // now.docs
+	stored  map[resource.Ref]resource.Document // now.docs, indexed by Ref
 	changed []resource.Document                // the documents that are created or updated
 	deleted []resource.Ref
 
-	// These are keyed by the resource, and have its owner before the change.
+	// These maps hold each resource's owner before the change.
 	taken    map[resource.Ref]configOwner // taken over from another writer
 	lost     map[resource.Ref]configOwner // still in the input, but taken over by another Terraform resource
-	released map[resource.Ref]configOwner // removed from the input, but not this state's to delete
+	released map[resource.Ref]configOwner // removed from the input, but not owned by this state
 }
 
 func (r *configRequest) isEmpty() bool { return len(r.Resources)+len(r.Delete) == 0 }
 
-// request decides what to write, take over and delete. It leaves out the documents that are not known yet.
-// Errors are Conflicts.
+// request decides which resources to write, take over and delete. It skips documents whose values are still
+// unknown. Its errors are of kind Conflict.
 func (c configChange) request(ctx context.Context, m *mesh, now *stored) (*configRequest, error) {
 	r := &configRequest{now: now, stored: make(map[resource.Ref]resource.Document, len(now.docs)),
 		ApplyRequest: &iapmeshv1.ApplyRequest{Via: confighistory.ViaTerraform, Base: map[string][]byte{},
@@ -71,7 +71,8 @@ func (c configChange) request(ctx context.Context, m *mesh, now *stored) (*confi
 	return r, c.checkForbids(ctx, m, r)
 }
 
-// checkName refuses a name that another iapmesh_config has, unless this one adopts all of its resources.
+// checkName returns Conflict if another iapmesh_config has the same name, unless this change adopts all of
+// that config's resources.
 func (c configChange) checkName(r *configRequest) error {
 	if c.name == "" || c.name == c.prior.name {
 		return nil
@@ -126,7 +127,7 @@ func (c configChange) addDocuments(r *configRequest) error {
 			r.Base[key], r.changed = c.base(r, ref), append(r.changed, d.doc)
 		}
 		if differs || owner != c.owner {
-			// The source keeps --prune away from the resource even after a restore has erased its owner.
+			// Setting the source protects the resource from --prune even after a restore erases its owner.
 			d.doc.Source = terraformSource
 			r.Resources, r.Owners[key] = append(r.Resources, messageOf(d.doc)), string(c.owner)
 		}
@@ -146,7 +147,8 @@ func (c configChange) addDocuments(r *configRequest) error {
 	return errors.Join(errs...)
 }
 
-// base returns the hash with which the leader accepts a change only if the resource is as the plan saw it.
+// base returns the base hash to send for a resource, so that the leader accepts the change only if the
+// resource is unchanged since the plan.
 func (c configChange) base(r *configRequest, ref resource.Ref) []byte {
 	if !c.prior.has(ref) {
 		return nil
@@ -157,7 +159,7 @@ func (c configChange) base(r *configRequest, ref resource.Ref) []byte {
 			return r.now.hashes[ref.String()]
 		}
 	}
-	return make([]byte, len(resource.Document{}.Hash)) // the leader's conflict says who has changed it
+	return make([]byte, len(resource.Document{}.Hash)) // force a conflict, whose message names who changed it
 }
 
 func (c configChange) addDeletions(r *configRequest) {
@@ -176,15 +178,16 @@ func (c configChange) addDeletions(r *configRequest) {
 		case c.prior.has(ref):
 			put(&r.released, ref, owner)
 			continue
-		case c.destroys && c.prior.isOwner(owner): // an apply whose response was lost has created it
+		case c.destroys && c.prior.isOwner(owner): // created by an apply whose response was lost
 		default:
 			continue
 		}
 		r.deleted, r.Delete = append(r.deleted, ref), append(r.Delete, ref.String())
 	}
 
-	// The leader skips a deletion if the owner has changed since now was read. It must not skip a route and
-	// still delete the route's forbid, so routes that are deleted together with a policy name no owner.
+	// The leader skips a deletion if the owner has changed since the configuration was read. It must not skip a
+	// route but still delete the route's forbid policy, so routes that are deleted together with a policy are
+	// sent without an owner.
 	withPolicy := slices.ContainsFunc(r.deleted, func(ref resource.Ref) bool { return ref.Kind == "Policy" })
 	for _, ref := range r.deleted {
 		if ref.Kind != "Route" || !withPolicy {
@@ -193,7 +196,8 @@ func (c configChange) addDeletions(r *configRequest) {
 	}
 }
 
-// checkForbids refuses to delete a forbid together with a route that would in fact stay.
+// checkForbids returns Conflict if the change would delete a forbid policy whose route stays in the mesh
+// under another owner.
 func (c configChange) checkForbids(ctx context.Context, m *mesh, r *configRequest) error {
 	if len(r.released) == 0 || len(r.deleted) == 0 {
 		return nil
@@ -230,7 +234,7 @@ func (c configChange) hasCedar(text string) bool {
 	return false
 }
 
-// handovers describes the resources that change hands, or have done so.
+// handovers returns warnings about the resources whose owner changes or has changed.
 func (r *configRequest) handovers() (all []warning) {
 	add := func(summary, format string, owners map[resource.Ref]configOwner) {
 		byManager := map[string][]string{}

@@ -15,15 +15,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// configResult is what the attempts at a configChange have done.
+// configResult is the combined result of all attempts to apply a configChange.
 type configResult struct {
 	request  *configRequest
 	response *iapmeshv1.ApplyResponse // nil if there was nothing to do
-	// uncertain is set once an Apply has failed without a verdict, so that it may have been committed.
+	// uncertain is set once an Apply has failed with an unknown outcome, so the change may have been committed.
 	uncertain bool
 }
 
-// commit makes the change in one Apply, unless somebody has changed its resources since the plan.
+// commit applies the change atomically, unless another writer has modified its resources since the plan.
 func (c configChange) commit(ctx context.Context, m *mesh) (out configResult, err error) {
 	err = m.change(ctx, func() error {
 		defer m.run.lock(resource.Ref{})()
@@ -32,8 +32,8 @@ func (c configChange) commit(ctx context.Context, m *mesh) (out configResult, er
 	return out, err
 }
 
-// attempt reads the configuration again after a conflict or a lost response. If the change has been
-// committed meanwhile, the next request is empty.
+// attempt applies the change, rereading the configuration and retrying after a conflict or a lost response.
+// If the change was committed in the meantime, the next request is empty.
 func (c configChange) attempt(ctx context.Context, m *mesh, out *configResult) (err error) {
 	var last *iapmeshv1.ApplyRequest
 	for range maxConflicts {
@@ -69,10 +69,10 @@ func (c configChange) attempt(ctx context.Context, m *mesh, out *configResult) (
 	return err
 }
 
-// warnOfResult reports the handovers and the leader's warnings, unless the plan has shown them or the mesh
-// had them before.
+// warnOfResult reports ownership changes and the leader's warnings, except for warnings that the plan already
+// showed or that predate the change.
 func (c configChange) warnOfResult(p *previewer, out configResult, diags *diag.Diagnostics) {
-	// The leader has kept these resources, because their owner changed at the last moment.
+	// Find the deletions that the leader skipped because the owner changed at the last moment.
 	deleted := map[string]bool{}
 	for _, ch := range out.response.GetChanges() {
 		deleted[ch.Kind+"/"+ch.Name] = ch.Action == "delete"
@@ -90,8 +90,8 @@ func (c configChange) warnOfResult(p *previewer, out configResult, diags *diag.D
 		diags)
 }
 
-// warn adds a warning with the texts that this run has not shown yet. The summary has the name, because
-// Terraform shows only the first of several warnings with the same summary.
+// warn adds a warning with the messages that this run has not shown yet. The summary includes the config's
+// name, because Terraform shows only the first of several warnings with the same summary.
 func (c configChange) warn(p *previewer, summary string, texts []string, diags *diag.Diagnostics) {
 	if texts = p.report.unseen(texts); len(texts) > 0 {
 		diags.AddWarning(fmt.Sprintf("%s (%s)", summary, cmp.Or(c.name, c.prior.name)), strings.Join(texts, "\n\n"))

@@ -21,8 +21,8 @@ import (
 // inputDocument is one document in the arguments of an iapmesh_config.
 type inputDocument struct {
 	doc   resource.Document // zero while a value is unknown
-	shown tftypes.Value     // its element of the resources attribute
-	typed tftypes.Value     // with the types of its kind; only for an HCL object
+	shown tftypes.Value     // the document's entry in the resources attribute
+	typed tftypes.Value     // converted to its kind's schema; set only for an HCL object
 	where string            // such as "documents[2]" or "mesh.yaml:14"
 }
 
@@ -33,10 +33,10 @@ type configInput struct {
 	docs map[resource.Ref]inputDocument
 	// incomplete is set while a file, a list, a kind or a name is unknown, so that docs may lack a document.
 	incomplete bool
-	warnings   []string // about the text of the files, which the leader does not get
+	warnings   []string // warnings about the files' source text, which the leader never sees
 
 	kinds    kindSchemas
-	problems []error // of the argument that is being read
+	problems []error // errors in the argument currently being read
 }
 
 // readInput parses the arguments as far as they are known, and reports their problems as errors.
@@ -49,7 +49,7 @@ func readInput(kinds kindSchemas, config tftypes.Value, diags *diag.Diagnostics)
 	in.readFiles(files)
 	in.report("files", diags)
 
-	// A fileset with a wrong path matches nothing, and must not delete everything.
+	// A fileset with a mistyped path matches no files. That mistake must not delete every resource.
 	if len(in.docs) == 0 && !in.incomplete && documents.IsNull() && !diags.HasError() {
 		diags.AddError("The iapmesh_config has no documents", "Set documents or files, and check that the files "+
 			"contain resources. To delete all of its resources, set documents = [].")
@@ -82,7 +82,7 @@ func (in *configInput) add(ref resource.Ref, d inputDocument) {
 	in.docs[ref] = d
 }
 
-// refs lists the documents in a stable order.
+// refs returns the references of all documents in a stable order.
 func (in *configInput) refs() []resource.Ref { return orderedRefs(in.docs) }
 
 func orderedRefs[V any](m map[resource.Ref]V) []resource.Ref {
@@ -98,7 +98,7 @@ func (in *configInput) readCollection(v tftypes.Value, where string) {
 		in.incomplete = true
 	case v.IsNull():
 	case v.As(&items) == nil:
-		// Elements of a set that are not known yet may turn out to be the same element.
+		// Unknown elements of a set may turn out to be duplicates, so its length is unknown too.
 		if v.Type().Is(tftypes.Set{}) && !v.IsFullyKnown() {
 			in.incomplete = true
 			return
@@ -159,7 +159,8 @@ func (in *configInput) readObject(v tftypes.Value, where string) {
 	in.add(ref, d)
 }
 
-// unknownKindText points to the resource for a secret or a key. For other kinds, it returns the text of err.
+// unknownKindText returns the error message for an unknown kind. For a secret or a key, the message names the
+// Terraform resource to use instead.
 func unknownKindText(kind string, err error) string {
 	if hint := separateResourceHint(kind); hint != "" {
 		return hint
@@ -194,7 +195,7 @@ func (in *configInput) readFiles(files tftypes.Value) {
 	}
 }
 
-// readFile parses a file as iapmesh apply parses a file in a directory, which may be empty.
+// readFile parses a file the way iapmesh apply parses each file of a directory, so an empty file is allowed.
 func (in *configInput) readFile(name string, data []byte) {
 	docs, err := resource.Parse(name, data)
 	if errors.Is(err, resource.ErrNoResource) {
@@ -218,7 +219,7 @@ func (in *configInput) readFile(name string, data []byte) {
 		resource.FileWarnings(name, data))
 }
 
-// explainFile adds the hints for an invalid file that only apply to Terraform.
+// explainFile adds Terraform-specific hints for an invalid file.
 func (in *configInput) explainFile(name string, data []byte) {
 	if !strings.ContainsAny(string(data), ":\n") {
 		in.addProblem(name, "expected the content of the file, not its path: use the file function")
@@ -236,7 +237,7 @@ func (in *configInput) explainFile(name string, data []byte) {
 	}
 }
 
-// checkDocuments reports what is wrong with a document whatever the mesh has, such as a typo in a policy.
+// checkDocuments reports the errors that do not depend on the mesh's state, such as a typo in a policy.
 func (in *configInput) checkDocuments(diags *diag.Diagnostics) {
 	warnings := in.warnings
 	for _, ref := range in.refs() {

@@ -9,12 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// configOwner is the owner ID that an iapmesh_config gives its resources, such as "apps/N3QX7TBK2LA".
-// The first part comes from the name, and lets an import find the resources. The random part decides
-// ownership, so that two states which use the same name cannot delete each other's resources.
+// configOwner is the owner ID that an iapmesh_config assigns to its resources, such as "apps/N3QX7TBK2LA".
+// The label before the slash is derived from the name, and lets an import find the resources. The random part
+// determines ownership, so that two states with the same name cannot delete each other's resources.
 type configOwner string
 
-// The two parts and the slash fill the 32 bytes that the leader allows.
+// The two parts and the slash add up to 32 bytes, the leader's limit for an owner ID.
 const (
 	ownerLabelLength  = 20
 	ownerRandomLength = 11
@@ -31,7 +31,8 @@ func ownerLabel(name string) string {
 	return name[:ownerLabelLength-len(suffix)] + suffix
 }
 
-// parts returns empty strings for the owner ID of a single resource.
+// parts splits the owner ID into its label and random part. Both are empty if the owner is a standalone
+// Terraform resource rather than an iapmesh_config.
 func (o configOwner) parts() (label, random string) {
 	label, random, ok := strings.Cut(string(o), "/")
 	if !ok {
@@ -54,7 +55,7 @@ func (o configOwner) hasName(name string) bool {
 	return label != "" && label == ownerLabel(name)
 }
 
-// describe names the manager of a resource that has this owner.
+// describe returns a description of the owner for use in messages.
 func (o configOwner) describe() string {
 	label, _ := o.parts()
 	switch {
@@ -68,10 +69,10 @@ func (o configOwner) describe() string {
 
 func ownerIn(now *stored, ref resource.Ref) configOwner { return configOwner(now.owners[ref.String()]) }
 
-// isImported reports whether the state comes from an import that no apply has followed.
+// isImported reports whether the state was imported and has not been applied since.
 func (s configState) isImported() bool { return s.name != "" && s.owner == "" }
 
-// isOwner reports whether an owner ID in the mesh is this state's.
+// isOwner reports whether the owner ID o refers to this state.
 func (s configState) isOwner(o configOwner) bool {
 	if s.isImported() {
 		return o.hasName(s.name)
@@ -82,8 +83,8 @@ func (s configState) isOwner(o configOwner) bool {
 	return own != "" && own == other
 }
 
-// mayDelete reports whether a stored resource belongs to this state. A restore erases all owners, so a
-// resource of the state that Terraform wrote and nobody owns also counts.
+// mayDelete reports whether a stored resource belongs to this state. A restore erases all owners, so an
+// unowned resource also belongs to the state if the state lists it and Terraform wrote it.
 func (s configState) mayDelete(doc resource.Document, o configOwner) bool {
 	restored := o == "" && s.owner != "" && s.has(doc.Ref()) && doc.Source == terraformSource
 	return s.isOwner(o) || restored

@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// successorKey is the private state that holds the name in the plan of a creation. Delete sees it only as
-// part of a replacement.
+// successorKey is the private state key under which the plan of a creation stores the new name. Delete sees
+// the key only as part of a replacement.
 const successorKey = "successor"
 
 func loadSuccessor(ctx context.Context, from privateState, diags *diag.Diagnostics) (name string, ok bool) {
@@ -72,7 +72,7 @@ func (c configChange) plannedAttributes(config tftypes.Value) map[string]tftypes
 	return out
 }
 
-// check fails the plan of a change that cannot be applied, and otherwise shows its effects.
+// check fails the plan if the change cannot be applied, and otherwise shows the change's effects.
 func (r *configResource) check(ctx context.Context, c configChange, diags *diag.Diagnostics) {
 	if !r.mesh.isPlanning() {
 		return
@@ -107,7 +107,8 @@ func (r *configResource) check(ctx context.Context, c configChange, diags *diag.
 	configPreview{p: p, change: c, request: req}.show(ctx, diags)
 }
 
-// checkWithoutLeader makes the checks that need no mesh, because the same run may create the mesh.
+// checkWithoutLeader runs the checks that work offline. An unreachable leader is only a warning, because the
+// same run may create the mesh.
 func (r *configResource) checkWithoutLeader(c configChange, why error, diags *diag.Diagnostics) {
 	if c.isNoOp {
 		return
@@ -125,7 +126,7 @@ func (r *configResource) checkWithoutLeader(c configChange, why error, diags *di
 		"access: "+strings.TrimSuffix(why.Error(), ".")+". It still checks them during the apply.")
 }
 
-// checkAlone reports the mistakes and the new public rules in documents that get no dry run.
+// checkLocally reports errors and newly public rules in documents that cannot be included in a dry run.
 func (c configChange) checkAlone(refs []resource.Ref, diags *diag.Diagnostics) {
 	var public []string
 	for _, ref := range refs {
@@ -148,7 +149,7 @@ func (c configChange) checkAlone(refs []resource.Ref, diags *diag.Diagnostics) {
 	}
 }
 
-// mistakes returns what the leader refuses in a new or changed document.
+// mistakes returns the errors for which the leader would reject a new or changed document.
 func (c configChange) mistakes(ref resource.Ref, typed tftypes.Value) []error {
 	if !typed.IsFullyKnown() && c.prior.has(ref) {
 		return nil // it may turn out to be unchanged, and then the leader only warns
@@ -168,7 +169,7 @@ func (r *configResource) checkMoves(
 		return
 	}
 
-	// The single resources see these changes in their own dry runs, and the other way around.
+	// Share these changes with the dry runs of standalone resources, which share theirs in the same way.
 	p := &r.mesh.plan
 	for _, doc := range req.changed {
 		p.remember(plannedChange{change: change{before: req.stored[doc.Ref()], after: doc}})
@@ -200,7 +201,8 @@ func (r *configResource) checkMoves(
 	}
 }
 
-// notePlan records the plan of one iapmesh_config, and returns its resources that are both kept and deleted.
+// notePlan records the plan of one iapmesh_config. It returns the resources that one iapmesh_config keeps
+// while another deletes them.
 func (r *configRun) notePlan(wanted, deleted []resource.Ref) (both []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

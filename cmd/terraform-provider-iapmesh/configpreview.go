@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxEffects limits the losses of access, and the gains at new addresses, that a plan describes in full. It
-// describes every gain at an existing address.
+// maxEffects limits how many access losses, and how many gains at new addresses, a plan describes in full.
+// Gains at existing addresses are always described.
 const maxEffects = 20
 
 // configPreview is the leader's dry run of the planned change to an iapmesh_config.
@@ -57,8 +57,8 @@ func (v configPreview) show(ctx context.Context, diags *diag.Diagnostics) {
 	}
 }
 
-// checkable splits the changed documents into those that a dry run can include, and the rest: documents with
-// unknown values, and documents that need one of them to be created.
+// checkable splits the changed documents into those that a dry run can include and those that it cannot. A
+// document is unchecked if it has unknown values or depends on an unchecked document that does not exist yet.
 func (v configPreview) checkable() (docs []resource.Document, unchecked []resource.Ref) {
 	for _, ref := range v.change.input.refs() {
 		if !v.change.input.docs[ref].known() {
@@ -82,7 +82,8 @@ func (v configPreview) checkable() (docs []resource.Document, unchecked []resour
 	return docs, unchecked
 }
 
-// publish tells the rest of the plan what this change deletes, and what it cannot check.
+// publish records the deleted and unchecked resources of this change, for the previews of the plan's other
+// resources.
 func (v configPreview) publish(unchecked []resource.Ref, diags *diag.Diagnostics) {
 	for _, ref := range v.request.deleted {
 		v.p.note(&v.p.deleted, ref, diags)
@@ -111,8 +112,9 @@ func (v configPreview) warnOfUnknown(unchecked []resource.Ref, diags *diag.Diagn
 		"Not checked for errors or changes of access: "+what+". The apply is still atomic.")
 }
 
-// dryRun checks the documents. If they are not valid alone, or lack a secret, it checks them again together
-// with the changes that other resources have planned.
+// dryRun sends the documents to the leader as a dry run. If the leader rejects them, it retries together with
+// the changes that other resources have planned. If a secret is missing, it waits for other resources, which
+// may create the secret.
 func (v configPreview) dryRun(
 	ctx context.Context, docs []resource.Document,
 ) (*iapmeshv1.ApplyResponse, error) {
@@ -169,8 +171,8 @@ func (v configPreview) addOtherChanges(req *iapmeshv1.ApplyRequest) bool {
 	return len(req.Resources)+len(req.Delete) > before
 }
 
-// isFinal reports whether the apply would get the same refusal. Unknown values can resolve a refusal, unless
-// it concerns a policy that needs none of the unknown documents.
+// isFinal reports whether the apply is certain to be rejected like the dry run. Values that are still unknown
+// can resolve a rejection, unless it concerns a policy that depends on none of the unknown documents.
 func (v configPreview) isFinal(refusal error, docs []resource.Document, partial bool) bool {
 	v.p.mu.Lock()
 	unknown := maps.Clone(v.p.unknown)
@@ -191,7 +193,7 @@ func (v configPreview) isFinal(refusal error, docs []resource.Document, partial 
 	})
 }
 
-// showPossibleRefusal reports a refusal that changes which the dry run lacks may resolve.
+// showPossibleRefusal warns about a rejection that may be resolved by changes missing from the dry run.
 func (v configPreview) showPossibleRefusal(
 	docs []resource.Document, partial bool, refusal error, diags *diag.Diagnostics,
 ) {
@@ -209,7 +211,7 @@ func (v configPreview) showPossibleRefusal(
 		"changes that are not known yet resolve this.")
 }
 
-// showEffects shows the findings of a dry run that the mesh does not have already, and the changes of access.
+// showEffects shows the new findings of a dry run, and who gains or loses access.
 func (v configPreview) showEffects(
 	ctx context.Context, resp *iapmeshv1.ApplyResponse, partial bool, diags *diag.Diagnostics,
 ) {
@@ -230,7 +232,8 @@ func (v configPreview) showEffects(
 		warnOfPublic(f.public, wider, diags)
 	}
 	v.change.warn(v.p, "Side effects of the change", f.sideEffects, diags)
-	if !partial { // the missing documents may resolve them, as a route does for a forbid that applies to none
+	// The unchecked documents may resolve these warnings, for example by adding a route to an unused forbid.
+	if !partial {
 		v.change.warn(v.p, "The leader's dry run has warnings", f.warnings, diags)
 	}
 
@@ -264,7 +267,7 @@ func withoutHarmless(all finding.List, preview *access.Preview) finding.List {
 	})
 }
 
-// describeAccess says who gains and loses access, the gains at existing addresses first.
+// describeAccess describes who gains and loses access, starting with the gains at existing addresses.
 func describeAccess(preview *access.Preview, e effect) []string {
 	var existing, fresh []access.Effect
 	for _, gain := range preview.Gains {
@@ -303,8 +306,8 @@ func describeEffects(title string, effects []access.Effect, limit int) (texts []
 	return texts
 }
 
-// editorView answers the lists that zone editors cannot read as if they were empty. An editor's preview then
-// names the groups and services in the rules, but no users.
+// editorView is a connection that returns empty results for the lists that zone editors may not read. An
+// editor's preview then names the groups and services in the rules, but no users.
 type editorView struct{ *mesh }
 
 // Invoke implements grpc.ClientConnInterface.

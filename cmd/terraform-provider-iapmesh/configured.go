@@ -20,7 +20,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// inMesh is the part of each resource that gets the mesh from the provider.
+// inMesh is embedded in each resource to receive the mesh connection from the provider.
 type inMesh struct{ mesh *mesh }
 
 // Configure implements resource.ResourceWithConfigure.
@@ -30,13 +30,13 @@ func (r *inMesh) Configure(
 	r.mesh, _ = req.ProviderData.(*mesh)
 }
 
-// configured is a resource of mesh.yaml, of any kind.
+// configured implements the Terraform resource for one kind of mesh.yaml resource, such as Route.
 type configured struct {
 	inMesh
 	kind     string
-	full     schema.Schema // with the types of nested attributes
-	fullType tftypes.Type  // of full
-	schema   schema.Schema // for Terraform: nested attributes are dynamic
+	full     schema.Schema // the schema with typed nested attributes
+	fullType tftypes.Type  // the Terraform type of full
+	schema   schema.Schema // the schema that Terraform sees, with dynamic nested attributes
 }
 
 func newConfigured(kind string) *configured {
@@ -60,8 +60,8 @@ func (c *configured) Schema(_ context.Context, _ framework.SchemaRequest, resp *
 	resp.Schema = c.schema
 }
 
-// UpgradeState reads the state of version 0, in which nested attributes had types. They keep them until they
-// change, so that no output changes.
+// UpgradeState upgrades a version 0 state, in which nested attributes were typed. The attributes keep their
+// types until they change, so that the upgrade changes no outputs.
 func (c *configured) UpgradeState(context.Context) map[int64]framework.StateUpgrader {
 	return map[int64]framework.StateUpgrader{0: {PriorSchema: &c.full,
 		StateUpgrader: func(
@@ -71,7 +71,7 @@ func (c *configured) UpgradeState(context.Context) map[int64]framework.StateUpgr
 		}}}
 }
 
-// document reads a plan or a state that is fully known.
+// document converts a fully known plan or state to a resource document.
 func (c *configured) document(v tftypes.Value) (resource.Document, error) {
 	typed, problems := c.typed(v)
 	if len(problems) > 0 {
@@ -101,7 +101,7 @@ func (c *configured) Create(
 	}
 }
 
-// Update implements resource.Resource. It also renames.
+// Update implements resource.Resource. It also handles renames.
 func (c *configured) Update(
 	ctx context.Context, req framework.UpdateRequest, resp *framework.UpdateResponse,
 ) {
@@ -148,7 +148,7 @@ func (c *configured) Update(
 	is.save(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// apply completes a change with the plan and makes it.
+// apply sets ch.after from the plan and writes the change to the mesh.
 func (c *configured) apply(
 	ctx context.Context, ch change, plan tftypes.Value, diags *diag.Diagnostics,
 ) (out outcome, ok bool) {
@@ -235,7 +235,8 @@ func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *
 		return
 	}
 	if err == nil {
-		if old, unreadable := c.spelling(req.State.Raw); unreadable == nil { // else it is of another version
+		// An unreadable state is from another provider version.
+		if old, unreadable := c.spelling(req.State.Raw); unreadable == nil {
 			now.value, err = now.like(old)
 		}
 	}
@@ -246,7 +247,7 @@ func (c *configured) Read(ctx context.Context, req framework.ReadRequest, resp *
 	resp.State.Raw = c.stateOf(now.value, req.State.Raw)
 }
 
-// read asks the mesh for the resource.
+// read fetches the named resource from the mesh.
 func (c *configured) read(ctx context.Context, name string) (now spelling, err error) {
 	resp, err := iapmeshv1.NewConfigServiceClient(c.mesh).GetResources(ctx,
 		&iapmeshv1.GetResourcesRequest{Kind: c.kind, Name: name})
@@ -254,7 +255,7 @@ func (c *configured) read(ctx context.Context, name string) (now spelling, err e
 		return now, err
 	}
 
-	found := resp.Resources[0] // otherwise it would be NotFound
+	found := resp.Resources[0] // a missing resource would have returned NotFound
 	if now.meaning, err = decode(found.Spec); err != nil {
 		return now, err
 	}
@@ -262,7 +263,7 @@ func (c *configured) read(ctx context.Context, name string) (now spelling, err e
 	return now, err
 }
 
-// ImportState implements resource.ResourceWithImportState. The id is the name.
+// ImportState implements resource.ResourceWithImportState. The import ID is the resource's name.
 func (c *configured) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {
@@ -276,8 +277,8 @@ func (c *configured) ImportState(
 	}
 	resp.State.Raw = c.stateOf(now.value, tftypes.Value{})
 
-	// An import runs during the plan and must not write, so it shares the owner that the resource has.
-	// If there is none, the next apply claims the resource.
+	// An import runs during the plan and must not write, so it reuses the resource's existing owner ID. If
+	// there is none, the next apply claims the resource.
 	ref := resource.Ref{Kind: c.kind, Name: req.ID}
 	found, err := c.mesh.fetch(ctx, ref)
 	if err != nil {
@@ -326,7 +327,7 @@ func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership,
 		diags.AddWarning(ref.String()+" stays in the mesh", "Another Terraform resource has adopted "+
 			"it, so it is only removed from this state. To delete it anyway, run: iapmesh delete "+
 			strings.ToLower(ref.Kind)+" "+ref.Name)
-	case fault.Is(err, fault.Invalid): // Terraform deletes it before it changes what used it
+	case fault.Is(err, fault.Invalid): // Terraform deletes a resource before it updates its dependents
 		diags.AddError(ref.String()+" is still in use", err.Error()+"\n\n"+removeReferencesFirst+
 			" If it only moves to another address or index, just apply again."+restored)
 	case err != nil && !fault.Is(err, fault.NotFound):
@@ -334,7 +335,7 @@ func (c *configured) delete(ctx context.Context, ref resource.Ref, as ownership,
 	}
 }
 
-// refOf names the resource of a state.
+// refOf returns the kind and name of the resource in a Terraform state.
 func (c *configured) refOf(ctx context.Context, state tfsdk.State, diags *diag.Diagnostics) resource.Ref {
 	var name types.String
 	diags.Append(state.GetAttribute(ctx, path.Root("name"), &name)...)

@@ -18,7 +18,7 @@ import (
 // changes by field. An HCL object stays as it is written: Terraform plans again during the apply and requires
 // the same known values, and the canonical form of a partly unknown document cannot be predicted.
 
-// kindSchemas has the schema of each kind. Deriving a schema is slow, so it happens on first use.
+// kindSchemas maps each kind to its schema. Deriving a schema is slow, so it happens on first use.
 type kindSchemas map[string]func() *configured
 
 func newKindSchemas() kindSchemas {
@@ -29,7 +29,7 @@ func newKindSchemas() kindSchemas {
 	return all
 }
 
-// typed converts an object to the types of its kind. The problems begin with where.
+// typed converts an object to the schema of its kind. Each returned error is prefixed with where.
 func (k kindSchemas) typed(kind string, object tftypes.Value, where string) (tftypes.Value, []error) {
 	fields := maps.Clone(attributes(object))
 	delete(fields, "kind")
@@ -72,8 +72,8 @@ func (k kindSchemas) canonical(kind string, object tftypes.Value) tftypes.Value 
 	return shown
 }
 
-// refresh returns the object for a stored resource, and whether it means the same as the prior object. Fields
-// that mean the same keep their prior spelling, such as "60m" for "1h0m0s". prior may be zero.
+// refresh converts a stored resource to an object, and reports whether it is equivalent to prior. Equivalent
+// fields keep their prior spelling, such as "60m" for "1h0m0s". prior may be zero.
 func (k kindSchemas) refresh(
 	doc resource.Document, prior tftypes.Value,
 ) (_ tftypes.Value, same bool, _ error) {
@@ -173,7 +173,7 @@ type configState struct {
 	resources map[resource.Ref]tftypes.Value
 }
 
-// configStateOf reads a state. A null state gives the zero value.
+// configStateOf decodes a Terraform state. A null state yields an empty configState.
 func configStateOf(raw tftypes.Value) configState {
 	s := configState{name: stringAttribute(raw, "name"), owner: configOwner(stringAttribute(raw, "owner_id")),
 		resources: map[resource.Ref]tftypes.Value{}}
@@ -188,10 +188,10 @@ func configStateOf(raw tftypes.Value) configState {
 	return s
 }
 
-// stringAttribute returns "" for an attribute that is null or unknown.
+// stringAttribute returns the value of a string attribute, or "" if it is null or unknown.
 func stringAttribute(raw tftypes.Value, name string) (text string) {
 	if v := attributes(raw)[name]; !v.IsNull() && v.IsKnown() {
-		_ = v.As(&text) // the schema makes it a string
+		_ = v.As(&text) // the schema guarantees a string
 	}
 	return text
 }

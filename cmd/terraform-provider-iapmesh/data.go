@@ -18,11 +18,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// data is a data source.
+// data implements a Terraform data source from a schema and a read function.
 type data struct {
 	name   string
 	schema schema.Schema
-	// read returns the data for what the configuration says.
+	// read fetches the data that the data source's configuration requests.
 	read func(ctx context.Context, m *mesh, req datasource.ReadRequest) (any, error)
 	mesh *mesh
 }
@@ -73,7 +73,7 @@ func status(ctx context.Context, m *mesh) (*iapmeshv1.Status, error) {
 	return resp.GetStatus(), err
 }
 
-// up reports whether a node works, as `iapmesh status` counts it.
+// up reports whether a node is up, by the same criteria as `iapmesh status`.
 func up(n *iapmeshv1.NodeStatus) bool {
 	return n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE && (n.Leader || n.Live && !n.Unreached)
 }
@@ -113,6 +113,7 @@ func newStatusData() datasource.DataSource {
 		if err != nil {
 			return nil, err
 		}
+
 		out := &statusModel{Mesh: s.MeshId, TrustDomain: s.TrustDomain, Warnings: []warningModel{},
 			Revision: state.RevisionOf(s.Revision).String()}
 		for _, n := range s.Nodes {
@@ -126,6 +127,7 @@ func newStatusData() datasource.DataSource {
 				out.Leader = n.Node.Name
 			}
 		}
+
 		for _, w := range s.Warnings {
 			out.Warnings = append(out.Warnings, warningModel{w.Text, w.Command})
 		}
@@ -173,6 +175,7 @@ func newNodesData() datasource.DataSource {
 		if err != nil {
 			return nil, err
 		}
+
 		out := &nodesModel{Nodes: []nodeModel{}}
 		for _, n := range s.Nodes {
 			if n.Node.State == iapmeshv1.NodeState_NODE_STATE_LEFT ||
@@ -213,38 +216,45 @@ func newJWKSData() datasource.DataSource {
 		var host types.String
 		req.Config.GetAttribute(ctx, path.Root("host"), &host)
 		name := strings.ToLower(host.ValueString())
+
 		keys, err := iapmeshv1.NewKeyServiceClient(m).ListSigningKeys(ctx,
 			&iapmeshv1.ListSigningKeysRequest{Summary: true})
 		if err != nil {
 			return nil, err
 		}
+
 		provisioning, err := iapmeshv1.NewKeyServiceClient(m).ListKeys(ctx, &iapmeshv1.ListKeysRequest{})
 		if err != nil {
 			return nil, err
 		}
-		// The mesh's own code chooses the keys: not every node may speak to every application.
+
+		// Let the mesh's own code select the keys, because not every node may sign assertions for every
+		// application.
 		view := &state.View{Config: &config.Configuration{}, Keyring: &keyring.Snapshot{}}
 		view.Keyring.SigningKeys = map[string]*keyring.SigningKey{}
 		for _, k := range keys.Keys {
 			view.Keyring.SigningKeys[k.Key.Kid] = state.SigningKeyOf(k.Key, revision.Revision{})
 		}
+
 		view.Keyring.Keys = map[string]*keyring.Key{}
 		for _, k := range provisioning.Keys {
 			view.Keyring.Keys[k.Id] = &keyring.Key{Private: k.Private, Regions: k.Regions}
 		}
+
 		for _, kind := range []string{"Route", "Settings"} {
 			if err := m.readInto(ctx, view.Config, kind, name); err != nil {
 				return nil, err
 			}
 		}
+
 		body, _ := assertion.JWKS(view, name)
 		return &jwksModel{Host: host.ValueString(), URL: "https://" + name + assertion.PathJWKS,
 			JSON: string(body)}, nil
 	}}
 }
 
-// readInto adds the mesh's routes or its settings to a configuration that is not compiled. It fails if a
-// resource that affects the host is too new for this provider.
+// readInto adds the mesh's routes or settings, depending on kind, to the uncompiled configuration c. It fails
+// if a resource that affects the host is too new for this provider.
 func (m *mesh) readInto(ctx context.Context, c *config.Configuration, kind, host string) error {
 	all, err := iapmeshv1.NewConfigServiceClient(m).GetResources(ctx, &iapmeshv1.GetResourcesRequest{Kind: kind})
 	if err != nil {

@@ -15,7 +15,7 @@ var (
 	link = regexp.MustCompile(`\[([^\]]+)\]\([^)]+\)`)
 )
 
-// about is what docs/configuration.md says of a kind before the table of its fields.
+// about returns the description of a kind, taken from its introductory paragraph in docs/configuration.md.
 func about(kind string) string {
 	_, text, _ := strings.Cut(docs.Configuration(), "\n### "+kind+"\n\n")
 	text, _, _ = strings.Cut(text, "\n\n")
@@ -26,26 +26,28 @@ func about(kind string) string {
 	return strings.TrimSpace(text + " The attributes are the fields of `kind: " + kind + "` in mesh.yaml.")
 }
 
-// describe reads what docs/configuration.md says of the fields of a kind, by path: "upstreams[].url". The
-// keys of an item of allow and deny are below "items".
+// describe parses the documentation of a kind's fields from docs/configuration.md. The result is keyed by
+// path, such as "upstreams[].url". The keys of allow and deny items have the prefix "items.".
 func describe(kind string) map[string]field {
 	_, text, _ := strings.Cut(docs.Configuration(), "\n### "+kind+"\n")
 	out, table := map[string]field{}, ""
 	for line := range strings.Lines(text) {
 		if strings.HasPrefix(line, "## ") || strings.HasPrefix(line, "### ") {
-			break // the next kind
+			break // start of the next kind's section
 		}
+
 		cells := strings.Split(link.ReplaceAllString(line, "$1"), "|")
 		for i, c := range cells {
 			cells[i] = strings.TrimSpace(c)
 		}
+
 		var f field
 		switch {
 		case len(cells) == 1:
-			table = "" // it has ended
+			table = "" // end of the table
 			continue
 		case table == "":
-			table = cells[1] // its head
+			table = cells[1] // header row
 			continue
 		case table == "field" && len(cells) == 6:
 			f = field{cells[2], cells[3], cells[4]}
@@ -54,6 +56,7 @@ func describe(kind string) map[string]field {
 		default:
 			continue
 		}
+
 		for _, name := range code.FindAllStringSubmatch(cells[1], -1) {
 			if table == "key" {
 				name[1] = "items." + name[1]
@@ -64,7 +67,7 @@ func describe(kind string) map[string]field {
 	return out
 }
 
-// text is the description of an attribute.
+// text returns the attribute description for the field, including its default.
 func (f field) text() string {
 	switch f.preset {
 	case "", "required", "none":

@@ -25,24 +25,25 @@ import (
 // findings is the result of one dry run.
 type findings struct {
 	refusal error
-	failure error // why there is no result
+	failure error // set if the dry run could not be performed
 
 	public      []string // the routes that become public
 	wider       []string // the warnings about wider access
 	sideEffects []string // such as a lost role or a stranded key
 	warnings    []string // the other warnings that the change adds
 	gains       []string // who gains access to which route
-	gainers     string   // the same without the routes
+	gainers     string   // like gains, but without the route names
 	unchecked   []string
 }
 
-// send makes a dry run of a request. It leaves out the bases: Terraform shows others' changes by itself.
+// send performs a dry run of a request. It omits the base hashes, because Terraform itself shows changes made
+// by other writers.
 func (p *previewer) send(ctx context.Context, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	return iapmeshv1.NewConfigServiceClient(p.mesh).Apply(ctx, &iapmeshv1.ApplyRequest{DryRun: true,
 		Resources: req.Resources, Delete: req.Delete, Via: confighistory.ViaTerraform})
 }
 
-// isRefusal tells the leader's verdict on a change from a failure to get one.
+// isRefusal reports whether err means that the leader rejected a change, as opposed to a failed call.
 func isRefusal(err error) bool {
 	return fault.Is(err, fault.Invalid) || fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) ||
 		fault.Is(err, fault.Exhausted) || fault.CodeOf(err) == meshdiag.ErrorZoneBounds
@@ -69,7 +70,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	e := p.compiled.effectOf(resp.Changes)
 	f = p.classify(resp.Findings, e)
 
-	// If an update leaves a forbid without routes, that is worth a warning.
+	// A forbid that matches no routes deserves a warning only if an update caused it.
 	updates := slices.ContainsFunc(resp.Changes,
 		func(ch *iapmeshv1.ResourceChange) bool { return ch.Action == "update" })
 	if !updates && len(f.warnings) > 0 {
@@ -79,7 +80,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	preview, err := (&access.Mesh{API: p.mesh}).Preview(ctx, resp, 0)
-	if isDeniedToEditor(err) { // a warning would be in every plan, and the team could not resolve it
+	if isDeniedToEditor(err) { // don't warn: the warning would be in every plan, and editors cannot fix it
 		return f
 	}
 	if err != nil {
@@ -99,7 +100,7 @@ func (p *previewer) dryRun(ctx context.Context, req *iapmeshv1.ApplyRequest) (f 
 	return f
 }
 
-// classify sorts the leader's findings by the heading under which the plan shows them.
+// classify groups the leader's findings by the heading under which the plan shows them.
 func (p *previewer) classify(all finding.List, e effect) (f findings) {
 	f.public, f.wider = e.widenings(all)
 	f.sideEffects = finding.Texts(sideeffect.Filter(all))
@@ -107,7 +108,8 @@ func (p *previewer) classify(all finding.List, e effect) (f findings) {
 	return f
 }
 
-// describe adds who gains access. It leaves out new applications, whose rules the plan shows anyway.
+// describe adds a description of each access gain to f. It skips new applications, whose rules the plan shows
+// anyway.
 func (f *findings) describe(title string, gains []access.Effect, e effect) {
 	for _, g := range gains {
 		if e.isNewAddress(g.Route) && len(f.public) == 0 {
@@ -140,7 +142,7 @@ func (p *previewer) withoutPlannedSecrets(all []*iapmeshv1.Finding) (texts []str
 	return texts
 }
 
-// withSecretsRenamed returns a resource that has random names in place of these secrets.
+// withSecretsRenamed returns a copy of r in which the given secrets are replaced by random names.
 func withSecretsRenamed(r *iapmeshv1.Resource, secrets map[string]bool) (resource.Document, error) {
 	random := func() string { return "x" + strings.ToLower(rand.Text()) }
 	field := func(name string) []byte { return []byte(`"secret":` + strconv.Quote(name)) }
@@ -166,7 +168,8 @@ func withSecretsRenamed(r *iapmeshv1.Resource, secrets map[string]bool) (resourc
 	return resource.NewDocument(route, r.Source)
 }
 
-// show adds the findings as warnings, but returns the texts about wider access unless a route becomes public.
+// show adds the findings to diags as warnings. The messages about wider access are returned to the caller
+// instead, unless a route becomes public.
 func (p *previewer) show(ref resource.Ref, f findings, diags *diag.Diagnostics) (wider []string) {
 	report := &p.report
 	switch {

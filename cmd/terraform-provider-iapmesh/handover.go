@@ -17,11 +17,11 @@ import (
 
 // When a count list changes from [a, b, c] to [b, c], Terraform renames a to b, renames b to c and deletes c,
 // in any order and possibly one at a time. So a name can pass from one Terraform resource to another, and an
-// old name that is still in use stays in the mesh as a leftover until the run has updated its users.
-// See docs/decisions/0111-terraform-owns-and-renames-resources.md.
+// old name that is still in use stays in the mesh as a leftover until the run has updated its dependents. See
+// docs/decisions/0111-terraform-owns-and-renames-resources.md.
 //
 // Replacing such a resource would never finish, because Terraform deletes a resource before it updates its
-// users.
+// dependents.
 
 // release describes a name that a Terraform resource gives up in this run.
 type release struct {
@@ -31,7 +31,7 @@ type release struct {
 	deleteLeftover func(context.Context) (finding.List, error)
 }
 
-// release lets other resources take a name. It reports whether that is new.
+// release makes a name available to other resources. It reports whether the name was newly released.
 func (l *ledger) release(ref resource.Ref, r release) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -91,8 +91,8 @@ func (c change) mayKeepOldName(now *stored, run *ledger) bool {
 		func(doc resource.Document) bool { return refersTo(doc, old) && !now.isFromTerraform(doc) })
 }
 
-// keepingOldName returns the request of a rename without its deletion. Both names get the same owner, by
-// which a later run recognizes the leftover.
+// keepingOldName returns a copy of a rename request that does not delete the old name. Both names get the
+// same owner ID, which lets a later run recognize the leftover.
 func (c change) keepingOldName(req *iapmeshv1.ApplyRequest, now *stored) *iapmeshv1.ApplyRequest {
 	old, owner := c.before.Ref(), req.Owners[c.after.Ref().String()]
 	kept := &iapmeshv1.ApplyRequest{Resources: slices.Clone(req.Resources), Base: req.Base,
@@ -105,7 +105,7 @@ func (c change) keepingOldName(req *iapmeshv1.ApplyRequest, now *stored) *iapmes
 	return kept
 }
 
-// deleteLater makes a resource a leftover.
+// deleteLater marks a resource as a leftover, for deleteLeftovers to delete once it is unused.
 func (m *mesh) deleteLater(ref resource.Ref, owner string) {
 	m.run.release(ref, release{owner: owner, deleteLeftover: func(ctx context.Context) (finding.List, error) {
 		resp, err := iapmeshv1.NewConfigServiceClient(m).DeleteResource(ctx,
@@ -155,7 +155,7 @@ func (m *mesh) deleteLeftover(ctx context.Context, ref resource.Ref, diags *diag
 	return true
 }
 
-// warnOfLeftovers reports which of a renamed resource's names the mesh still has.
+// warnOfLeftovers warns about the old names of a renamed resource that are still in the mesh.
 func (m *mesh) warnOfLeftovers(kind string, names []string, diags *diag.Diagnostics) {
 	var left []string
 	for _, name := range names {
@@ -172,7 +172,7 @@ func (m *mesh) warnOfLeftovers(kind string, names []string, diags *diag.Diagnost
 	}
 }
 
-// ownedNames returns the names of a Terraform resource that the mesh still has with its owner.
+// ownedNames returns the names in o.Names that still exist in the mesh and are owned by o.Owner.
 func (m *mesh) ownedNames(ctx context.Context, kind string, o ownership) (names []string, err error) {
 	for _, name := range o.Names {
 		ref := resource.Ref{Kind: kind, Name: name}
@@ -187,21 +187,22 @@ func (m *mesh) ownedNames(ctx context.Context, kind string, o ownership) (names 
 	return names, nil
 }
 
-// vacancy is the old name of a rename that other resources have followed.
+// vacancy records a rename that freed a name, and the resources whose references were updated to follow it.
 type vacancy struct {
 	rename    change
 	followers []follower
 }
 
-// returningFollowers undoes what a rename did to other resources, if this change recreates the renamed
-// resource. Inserting n before a in a count list looks like renaming a to n, until the next element takes a.
+// returningFollowers returns the updates that point references back to their old name if this change
+// recreates a resource that was renamed in this run. Inserting n before a in a count list looks like renaming
+// a to n, until the next element takes the name a.
 func (c change) returningFollowers(now *stored, run *ledger) (back []follower, err error) {
 	v, vacated := run.vacancyOf(c.after.Ref())
 	if !vacated || !c.takesName() {
 		return nil, nil
 	}
 
-	// The provider cannot tell which of two different resources the configuration means by those references.
+	// If the two resources differ, the provider cannot tell which one the references are meant for.
 	if v.rename.before.Hash != c.after.Hash {
 		return nil, fault.New(fault.Conflict, "this run renamed another resource that had this name, and "+
 			"updated the rules that referred to it. Plan and apply again so that Terraform corrects those rules too")

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// provisioningKey is a provisioning key with all its successors: the state follows a rotation, whoever made
-// it.
+// provisioningKey implements the iapmesh_provisioning_key resource, which covers a key and all its
+// successors. The Terraform state follows every rotation, even one made outside Terraform.
 type provisioningKey struct{ inMesh }
 
 // keyModel is the state of a provisioningKey.
@@ -54,11 +54,11 @@ type keyModel struct {
 	Key      types.String        `tfsdk:"key"`
 }
 
-// scope are the attributes that no key can change. A successor has them, too.
+// scope lists the attributes that are immutable for a key and are inherited by its successors.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
 	"max_active", "replace_after", "leave_after", "private", "issuer", "claims", "jwks", "issuer_ca"}
 
-// request checks the attributes as the mesh does, and returns what asks for the key.
+// request validates the attributes as the mesh would, and returns the request that issues the key.
 func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	r := keyring.KeyRequest{PublicKey: public, Name: m.Name.ValueString(), Service: m.Service.ValueString(),
 		Regions: m.Regions, RouteSelector: m.Routes.ValueString(), TTL: duration(m.TTL), By: "terraform",
@@ -73,19 +73,23 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 		}
 		r.SourceCIDRs = append(r.SourceCIDRs, p)
 	}
+
 	if uses := uint32(m.MaxUses.ValueInt64()); !m.MaxUses.IsNull() && !m.MaxUses.IsUnknown() {
 		r.MaxUses = &uses
 	}
 	r.MaxActive, r.ReplaceAfter = uint32(m.MaxActive.ValueInt64()), duration(m.ReplaceAfter)
 	r.LeaveAfter = duration(m.LeaveAfter)
+
 	rule, err := m.rule()
 	if err != nil {
 		return nil, err
 	}
 	r.Token = rule.For(r.Name, "trust-domain") // the mesh sets the audience
+
 	if _, err := keyring.IssueKey(r); err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.IssueKeyRequest{PublicKey: public, Name: r.Name, Service: r.Service,
 		Grants: state.RolesProto(r.Grants), Regions: r.Regions, RouteSelector: r.RouteSelector,
 		SourceCidrs: m.SourceCIDRs, MaxUses: r.MaxUses, MaxActive: r.MaxActive}
@@ -95,6 +99,7 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	if rule != nil {
 		out.PublicKey, out.TokenPublicKey, out.TokenRule = nil, public, state.TokenRuleProto(rule)
 	}
+
 	if r.ReplaceAfter != 0 {
 		out.ReplaceAfter = durationpb.New(r.ReplaceAfter)
 	}
@@ -111,14 +116,16 @@ func (m *keyModel) request(public []byte) (*iapmeshv1.IssueKeyRequest, error) {
 	return out, nil
 }
 
-// public returns the public half of the key that the configuration hands over. Without one, a node makes the
-// key that will be used: then this is that of a key whose secret half nobody keeps. Or the key is no secret:
-// then it is made here, and goes into the plan.
+// public returns the public key to register. If key_wo is set, it is that key's public half. Otherwise,
+// public generates a key. With a rotator, the generated key is a placeholder whose secret is discarded, and
+// the rotator creates the real key. With only an issuer, the generated key is not secret and is stored in the
+// plan.
 func (r *provisioningKey) public(ctx context.Context, plan, config *keyModel) ([]byte, error) {
 	root, err := r.mesh.root(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	if config.KeyWO.IsNull() {
 		secret, err := keyring.GenerateKey(keyring.Pin(root), nil)
 		if config.makesKey() {
@@ -126,10 +133,12 @@ func (r *provisioningKey) public(ctx context.Context, plan, config *keyModel) ([
 		}
 		return secret.PublicKey(), err
 	}
+
 	secret, err := keyring.ParseSecret(config.KeyWO.ValueString())
 	if err != nil {
 		return nil, fmt.Errorf("key_wo: %w", err)
 	}
+
 	if secret.Pin() != keyring.Pin(root) {
 		return nil, fault.New(fault.Invalid, "key_wo: key %s is for another mesh, or for a CA that this mesh "+
 			"has replaced: generate a new key", secret.ID())
@@ -153,7 +162,7 @@ func (r *provisioningKey) Create(
 		return
 	}
 	plan.take(k)
-	// Also if the rest fails: then the next apply replaces it.
+	// Save the state before anything else can fail, so that the next apply replaces the key after a failure.
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
 	r.warnOfJoinedNodes(ctx, &plan, &resp.Diagnostics)
 
@@ -173,7 +182,7 @@ func (r *provisioningKey) Create(
 	}
 }
 
-// issue registers a key.
+// issue registers a new provisioning key with the mesh.
 func (r *provisioningKey) issue(
 	ctx context.Context, plan, config *keyModel,
 ) (*iapmeshv1.ProvisioningKey, error) {
@@ -181,12 +190,15 @@ func (r *provisioningKey) issue(
 	if err != nil {
 		return nil, err
 	}
+
 	want, err := plan.request(public)
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := r.issueWhenNameIsFree(ctx, want)
-	if want.Private && fault.Is(err, fault.Invalid) { // request has checked all that the leader's release knows
+	// The request passed local validation, so the leader may be too old.
+	if want.Private && fault.Is(err, fault.Invalid) {
 		return nil, fmt.Errorf("%w. If the leader's release does not support private, upgrade all nodes first", err)
 	}
 	if want.TokenRule != nil && fault.Is(err, fault.Invalid) {
@@ -195,10 +207,11 @@ func (r *provisioningKey) issue(
 	if !fault.Is(err, fault.Conflict) {
 		return resp.GetKey(), err
 	}
+
 	chain, missing := r.lineage(ctx, keyring.KeyID(public))
 	if fault.Is(missing, fault.NotFound) {
 		// The provider cannot tell whether this run is about to revoke the other key, and must not revoke a key
-		// that somebody else may depend on.
+		// that others may depend on.
 		return nil, fmt.Errorf("%w.\n\nWith create_before_destroy, which a key inherits from any resource that "+
 			"depends on it, every attempt to replace the key under the same name fails. Change the name too, or "+
 			"revoke the old key before you apply: iapmesh revoke key %s --cascade keep --reason replaced\n\n"+
@@ -208,7 +221,8 @@ func (r *provisioningKey) issue(
 	if missing != nil {
 		return nil, missing
 	}
-	// By an earlier attempt, whose answer was lost.
+
+	// The key is already registered, for example by an earlier attempt whose response was lost.
 	k := chain.current()
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || !sameScope(k, want) {
 		return nil, fault.New(fault.Conflict, "key_wo holds key %s, which cannot be reused: it %s. Generate a "+
@@ -233,6 +247,7 @@ func (r *provisioningKey) issueWhenNameIsFree(
 func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, resp *framework.ReadResponse) {
 	var m keyModel
 	resp.Diagnostics.Append(req.State.Get(ctx, &m)...)
+
 	chain, err := r.lineage(ctx, m.ID.ValueString())
 	if fault.Is(err, fault.NotFound) {
 		resp.State.RemoveResource(ctx)
@@ -242,22 +257,25 @@ func (r *provisioningKey) Read(ctx context.Context, req framework.ReadRequest, r
 		resp.Diagnostics.AddError("Cannot read provisioning key "+m.ID.ValueString(), err.Error())
 		return
 	}
+
 	k := chain.current()
-	if m.Name.IsNull() { // it is being imported
+	if m.Name.IsNull() { // the key is being imported
 		m.fill(k)
 	}
 	m.take(k)
 	m.follow(k, chain.Nodes)
+
 	m.warnOfReplacedKey(chain, &resp.Diagnostics)
 	warnOfExpiry(k, time.Now(), &resp.Diagnostics)
 	if k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED || k.State == iapmeshv1.KeyState_KEY_STATE_SUSPENDED {
 		resp.Diagnostics.AddWarning("Provisioning key "+k.Name+" cannot be used", "Key "+k.Id+" "+
 			whyNot(k)+". Terraform does not undo this.")
 	}
+
 	resp.Diagnostics.Append(resp.State.Set(ctx, &m)...)
 }
 
-// whyNot says why a key cannot be used, and what to do.
+// unusableReason explains why a key cannot be used and how to fix that.
 func whyNot(k *iapmeshv1.ProvisioningKey) string {
 	reason := ""
 	if k.Reason != "" {
@@ -304,16 +322,19 @@ func (r *provisioningKey) update(
 	if err != nil {
 		return nil, err
 	}
+
 	k := chain.current()
 	if (!config.KeyWO.IsNull() || config.makesKey()) && !plan.KeyWOVersion.Equal(old.KeyWOVersion) {
 		if k, err = r.rotate(ctx, chain, plan, config, diags); err != nil {
 			return nil, err
 		}
 	}
+
 	if plan.Rotator.Equal(old.Rotator) && duration(plan.RotateEvery) == duration(old.RotateEvery) &&
 		(plan.Rotator.IsNull() || duration(plan.RotateGrace) == duration(old.RotateGrace)) {
 		return k, nil
 	}
+
 	schedule := &iapmeshv1.ScheduleKeyRequest{Key: k.Id, Rotator: plan.Rotator.ValueString()}
 	if schedule.Rotator != "" {
 		schedule.RotateEvery = durationpb.New(duration(plan.RotateEvery))
@@ -323,13 +344,14 @@ func (r *provisioningKey) update(
 	if err != nil {
 		return nil, err
 	}
+
 	if config.KeyWO.IsNull() && schedule.Rotator != "" && !plan.Rotator.Equal(old.Rotator) {
 		return r.store(ctx, resp.Key, diags), nil // the new rotator may store it elsewhere
 	}
 	return resp.Key, nil
 }
 
-// rotate replaces the key by the one that the configuration hands over.
+// rotate replaces the current key with the new key from the configuration.
 func (r *provisioningKey) rotate(
 	ctx context.Context, chain *lineage, plan, config *keyModel, diags *diag.Diagnostics,
 ) (*iapmeshv1.ProvisioningKey, error) {
@@ -338,17 +360,18 @@ func (r *provisioningKey) rotate(
 	switch {
 	case err != nil:
 		return nil, err
-	case keyring.KeyID(public) == k.Id: // by an earlier attempt, or it was only written down anew
+	case keyring.KeyID(public) == k.Id: // an earlier attempt rotated it, or only the version changed
 		diags.AddAttributeWarning(path.Root("key_wo_version"), "The key is the same as before",
 			"key_wo still holds key "+k.Id+". If you wanted a new key, also increment the version of the "+
 				"secret that it is read from.")
 		return k, nil
-	case k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED: // it can have no successor
+	case k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED: // a revoked key cannot be rotated
 		if err := r.revoke(ctx, chain); err != nil { // its predecessor may be in its grace period
 			return nil, err
 		}
 		return r.issue(ctx, plan, config)
 	}
+
 	resp, err := iapmeshv1.NewKeyServiceClient(r.mesh).RotateKey(ctx, &iapmeshv1.RotateKeyRequest{Key: k.Id,
 		SuccessorPublicKey: public, Grace: durationpb.New(duration(plan.RotateGrace)),
 		Ttl: durationpb.New(duration(plan.TTL))})
@@ -358,15 +381,16 @@ func (r *provisioningKey) rotate(
 	if err != nil {
 		return nil, err
 	}
-	if awaitsApproval(resp.Successor) { // until then, the old key is in force
+
+	if awaitsApproval(resp.Successor) { // the old key stays current until the approval
 		diags.AddWarning(approvalNeeded(resp.Successor))
 		return resp.Predecessor, nil
 	}
 	return resp.Successor, nil
 }
 
-// findRotation returns the result of a rotation whose retry a leader of 0.6 or earlier has refused. If the
-// rotation has not happened, it returns the refusal.
+// findRotation looks up the result of a rotation after a leader of release 0.6 or earlier rejected its retry.
+// If the rotation did not happen, it returns refusal.
 func (r *provisioningKey) findRotation(
 	ctx context.Context, from, to string, refusal error,
 ) (*iapmeshv1.RotateKeyResponse, error) {
@@ -386,7 +410,8 @@ func (r *provisioningKey) findRotation(
 // storeTimeout is how long the rotator of a key may take to store its secret.
 const storeTimeout = 2 * time.Minute
 
-// store has the key's rotator make a key and store its secret, and returns that key.
+// store tells the key's rotator to generate a successor and store its secret. It returns the successor, or k
+// if the rotation did not happen.
 func (r *provisioningKey) store(
 	ctx context.Context, k *iapmeshv1.ProvisioningKey, diags *diag.Diagnostics,
 ) *iapmeshv1.ProvisioningKey {
@@ -396,10 +421,12 @@ func (r *provisioningKey) store(
 			k.Name+" --by-rotator")
 		return k
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, storeTimeout)
 	defer cancel()
 	_, err := iapmeshv1.NewRotationServiceClient(r.mesh).RequestKeyRotation(ctx,
 		&iapmeshv1.RequestKeyRotationRequest{Key: k.Id})
+
 	for err == nil {
 		var chain *lineage
 		if chain, err = r.lineage(ctx, k.Id); err != nil {
@@ -408,6 +435,7 @@ func (r *provisioningKey) store(
 		if now := chain.current(); now.Id != k.Id {
 			return now
 		}
+
 		select {
 		case <-ctx.Done():
 			err = fault.New(fault.Unavailable, "node %s did not store it within %s: its node.yaml must list the "+
@@ -416,11 +444,12 @@ func (r *provisioningKey) store(
 		case <-time.After(time.Second):
 		}
 	}
+
 	diags.AddError("The secret of provisioning key "+k.Name+" is not stored", err.Error())
 	return k
 }
 
-// Delete revokes the key, and its predecessors that still work. Nodes that have joined keep running.
+// Delete revokes the key and any predecessors that are still valid. Nodes that have joined keep running.
 func (r *provisioningKey) Delete(
 	ctx context.Context, req framework.DeleteRequest, resp *framework.DeleteResponse,
 ) {
@@ -439,7 +468,7 @@ func (r *provisioningKey) Delete(
 	}
 }
 
-// revoke ends all keys of the lineage that can be used or rotated.
+// revoke revokes every key in the lineage that can still be used or rotated.
 func (r *provisioningKey) revoke(ctx context.Context, chain *lineage) error {
 	for _, k := range chain.Keys {
 		switch k.Key.State {
@@ -455,7 +484,7 @@ func (r *provisioningKey) revoke(ctx context.Context, chain *lineage) error {
 	return nil
 }
 
-// ImportState takes the name or the id of a key.
+// ImportState imports a key by name or ID.
 func (r *provisioningKey) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {

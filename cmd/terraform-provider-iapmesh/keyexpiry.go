@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warnOfExpiry warns about a key that may still be needed, from the last quarter of its lifetime on. The mesh
-// warns only about keys that have nodes, which misses an auto scaling group that has scaled to zero.
+// warnOfExpiry warns if a key that may still be needed has expired or is in the last quarter of its lifetime.
+// The mesh warns only about keys that have nodes, which misses an auto scaling group that has scaled to zero.
 func warnOfExpiry(k *iapmeshv1.ProvisioningKey, now time.Time, diags *diag.Diagnostics) {
 	switch k.State {
 	case iapmeshv1.KeyState_KEY_STATE_ACTIVE, iapmeshv1.KeyState_KEY_STATE_EXHAUSTED,
@@ -19,7 +19,7 @@ func warnOfExpiry(k *iapmeshv1.ProvisioningKey, now time.Time, diags *diag.Diagn
 		return
 	}
 
-	// With leave_after, a node that leaves returns its use.
+	// A used-up key is no longer needed, unless it has leave_after: then a departing node frees up a use.
 	if k.MaxUses > 0 && k.Uses >= k.MaxUses && k.LeaveAfter.AsDuration() == 0 {
 		return
 	}

@@ -17,13 +17,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A change of scope replaces a key, but a node keeps the scope with which it joined. This file names the
-// nodes that the new scope does not reach.
+// Changing a key's scope replaces the key, but a node keeps the scope with which it joined. This file warns
+// about the nodes to which the new scope does not apply.
 
-// maxNamedNodes limits the nodes that a warning names for each attribute.
+// maxNamedNodes is the maximum number of nodes in each list of a warning.
 const maxNamedNodes = 50
 
-// warnOfPlannedScope names the affected nodes in a plan. If the scope is not known yet, Create names them.
+// warnOfPlannedScope warns during the plan about nodes that keep the old scope. If the new scope is not known
+// yet, Create warns instead.
 func (r *provisioningKey) warnOfPlannedScope(
 	ctx context.Context, req framework.ModifyPlanRequest, diags *diag.Diagnostics,
 ) {
@@ -40,13 +41,14 @@ func (r *provisioningKey) warnOfPlannedScope(
 		req.Plan.GetAttribute(ctx, path.Root("source_cidrs"), &m.SourceCIDRs),
 		req.Plan.GetAttribute(ctx, path.Root("routes"), &m.Routes),
 		req.Plan.GetAttribute(ctx, path.Root("private"), &m.Private))
-	if problems.HasError() || m.Routes.IsUnknown() || m.Private.IsUnknown() { // a slice cannot be unknown
+	// Reading an unknown list into a slice is an error.
+	if problems.HasError() || m.Routes.IsUnknown() || m.Private.IsUnknown() {
 		return
 	}
 	r.warnOfJoinedNodes(ctx, &m, diags)
 }
 
-// warnOfJoinedNodes compares the nodes of all keys that have had m's name with m's scope.
+// warnOfJoinedNodes warns about nodes that joined with any key of m's name and do not match m's scope.
 func (r *provisioningKey) warnOfJoinedNodes(ctx context.Context, m *keyModel, diags *diag.Diagnostics) {
 	name := m.Name.ValueString()
 	nodes, err := r.joinedNodes(ctx, name)
@@ -67,7 +69,8 @@ type joinedNode struct {
 	key *iapmeshv1.ProvisioningKey
 }
 
-// joinedNodes goes by the key's name, because a lineage ends with each replacement.
+// joinedNodes returns the nodes that are bound to any key with the given name. It matches by name because
+// each replacement starts a new lineage.
 func (r *provisioningKey) joinedNodes(ctx context.Context, name string) (joined []joinedNode, err error) {
 	keys, err := iapmeshv1.NewKeyServiceClient(r.mesh).ListKeys(ctx, new(iapmeshv1.ListKeysRequest))
 	if err != nil {
@@ -102,7 +105,7 @@ func (r *provisioningKey) joinedNodes(ctx context.Context, name string) (joined 
 	return joined, nil
 }
 
-// staleNodesText says what to do about the nodes that m's scope does not fit. It is empty if all fit.
+// staleNodesText explains how to fix the nodes that do not match m's scope. It returns "" if all nodes match.
 func (m *keyModel) staleNodesText(nodes []joinedNode) string {
 	var rejoin, rebind []string
 	for _, n := range nodes {
@@ -129,7 +132,8 @@ func (m *keyModel) staleNodesText(nodes []joinedNode) string {
 	return strings.Join(texts, "\n\n")
 }
 
-// keptBy describes what a node has that m's scope would not give it. It is empty if there is nothing.
+// scopeMismatch describes the roles, region, privacy and routes of a node that m's scope would not grant. It
+// returns "" if there are none.
 func (m *keyModel) keptBy(n *keyring.Node) string {
 	var kept []string
 	for _, role := range n.Roles {
@@ -164,7 +168,7 @@ func narrowsNetworks(before, after []string) bool {
 	}
 
 	return slices.ContainsFunc(before, func(text string) bool {
-		old, _ := netip.ParsePrefix(text) // an invalid prefix is within no other
+		old, _ := netip.ParsePrefix(text) // no prefix contains an invalid one
 		return !slices.ContainsFunc(after, func(text string) bool {
 			p, err := netip.ParsePrefix(text)
 			return err == nil && p.Bits() <= old.Bits() && p.Contains(old.Addr())

@@ -48,6 +48,7 @@ func (*provisioningKey) Schema(
 		return schema.Int64Attribute{Optional: true, Computed: true, MarkdownDescription: description,
 			PlanModifiers: append([]planmodifier.Int64{int64planmodifier.UseStateForUnknown()}, more...)}
 	}
+
 	ttl := text("How long the key is valid, such as `8h` or `720h`. Default: `24h`, or `2160h` for a "+
 		"service. A change applies to the next `key_wo_version`", stringplanmodifier.UseStateForUnknown(), sameDuration{})
 	ttl.Computed = true
@@ -56,6 +57,7 @@ func (*provisioningKey) Schema(
 	name := text("1 to 63 characters: a-z and 0-9, with `.`, `-` or `_` "+
 		"between them", stringplanmodifier.RequiresReplace())
 	name.Optional, name.Required = false, true
+
 	resp.Schema = schema.Schema{
 		MarkdownDescription: "A key that nodes use to join the mesh, or that a service uses to call " +
 			"applications. The secret is never stored in the state or in a plan. The exception is a key that " +
@@ -115,7 +117,7 @@ func (*provisioningKey) Schema(
 		}}
 }
 
-// sameDuration plans no change if a duration is only written in another way.
+// sameDuration is a plan modifier that suppresses the diff between equal durations, such as 60m and 1h.
 type sameDuration struct{}
 
 func (sameDuration) Description(context.Context) string {
@@ -133,7 +135,7 @@ func (sameDuration) PlanModifyString(
 	}
 }
 
-// attributes are those of a resource. They may be unknown.
+// attributes returns the attributes of an object by name. Their values may be unknown.
 func attributes(raw tftypes.Value) map[string]tftypes.Value {
 	var out map[string]tftypes.Value
 	if err := raw.As(&out); err != nil {
@@ -142,8 +144,8 @@ func attributes(raw tftypes.Value) map[string]tftypes.Value {
 	return out
 }
 
-// ValidateConfig checks everything but key_wo, which is often known only when the key is stored: whatever the
-// mesh would refuse is refused before that.
+// ValidateConfig validates every attribute except key_wo, which is often unknown until the key has been
+// stored. This way, a configuration that the mesh would reject fails before the key is stored.
 func (*provisioningKey) ValidateConfig(
 	ctx context.Context, req framework.ValidateConfigRequest, resp *framework.ValidateConfigResponse,
 ) {
@@ -153,11 +155,13 @@ func (*provisioningKey) ValidateConfig(
 			return
 		}
 	}
+
 	var m keyModel
 	resp.Diagnostics.Append(req.Config.Get(ctx, &m)...)
 	if resp.Diagnostics.HasError() {
 		return
 	}
+
 	for _, d := range []struct {
 		name string
 		text types.String
@@ -168,8 +172,10 @@ func (*provisioningKey) ValidateConfig(
 				"30m, 8h or 720h")
 		}
 	}
+
 	switch {
-	case !m.Private.IsNull() && !m.Private.ValueBool(): // else a change from null to false would replace the key
+	// Reject false, because changing null to false would replace the key.
+	case !m.Private.IsNull() && !m.Private.ValueBool():
 		resp.Diagnostics.AddAttributeError(path.Root("private"), "Invalid private",
 			"Set it to true, or omit it (null).")
 	case m.KeyWO.IsNull() && m.Rotator.IsNull() && !m.makesKey():
@@ -180,6 +186,7 @@ func (*provisioningKey) ValidateConfig(
 	case m.Rotator.IsNull() != m.RotateEvery.IsNull():
 		resp.Diagnostics.AddError("Incomplete schedule", "rotator and rotate_every must be set together.")
 	}
+
 	example, err := keyring.GenerateKey([32]byte{}, nil)
 	if err == nil {
 		_, err = m.request(example.PublicKey())
@@ -209,23 +216,26 @@ func (r *provisioningKey) ModifyPlan(
 	}
 }
 
-// planNewKey says what a new key changes, and refuses a new scope for the same key.
+// planNewKey marks the attributes that a new key will change as unknown. It rejects a change of scope that
+// comes without a new key.
 func planNewKey(ctx context.Context, req framework.ModifyPlanRequest, resp *framework.ModifyPlanResponse) {
 	old, plan := attributes(req.State.Raw), attributes(req.Plan.Raw)
-	if attributes(req.Config.Raw)["key_wo"].IsNull() { // its rotator makes a new key whenever one is needed
+	if attributes(req.Config.Raw)["key_wo"].IsNull() { // new keys are generated whenever they are needed
 		if !plan["key_wo_version"].IsKnown() {
 			resp.Diagnostics.Append(resp.Plan.SetAttribute(ctx, path.Root("key_wo_version"), types.Int64Null())...)
 		}
-		version := attributes(req.Config.Raw)["key_wo_version"] // of a key that is made here
+		version := attributes(req.Config.Raw)["key_wo_version"] // set only if the provider generates the key
 		if !plan["rotator"].Equal(old["rotator"]) || !version.IsNull() && !version.Equal(old["key_wo_version"]) {
 			unknownKey(ctx, resp)
 		}
 		return
 	}
+
 	if !plan["key_wo_version"].Equal(old["key_wo_version"]) {
 		unknownKey(ctx, resp)
 		return
 	}
+
 	for _, name := range scope {
 		if plan[name].IsFullyKnown() && !plan[name].Equal(old[name]) {
 			resp.Diagnostics.AddAttributeError(path.Root(name), "Cannot change a key's "+name,

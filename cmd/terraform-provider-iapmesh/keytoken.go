@@ -11,8 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rule returns nil only if none of its attributes is set. So an issuer that is empty by mistake is refused,
-// and yields no key that admits everybody who reads the state.
+// rule returns the key's token rule, or nil only if none of the rule's attributes is set. An accidentally
+// empty issuer is therefore rejected, instead of producing a key that admits anyone who can read the state.
 func (m *keyModel) rule() (*keyring.TokenRule, error) {
 	if m.Issuer.IsNull() && m.Claims == nil && m.JWKS.IsNull() && m.IssuerCA.IsNull() {
 		return nil, nil
@@ -22,17 +22,17 @@ func (m *keyModel) rule() (*keyring.TokenRule, error) {
 	return rule, jointoken.CheckRule(rule)
 }
 
-// makesKey reports whether a configuration lets Terraform make the key, and keep it in the state.
+// makesKey reports whether the provider generates the key itself and stores it in the Terraform state.
 func (m *keyModel) makesKey() bool {
 	return !m.Issuer.IsNull() && m.KeyWO.IsNull() && m.Rotator.IsNull()
 }
 
-// warnOfReplacedKey is for a key in the state that somebody else has rotated: Terraform cannot know the new
-// one.
+// warnOfReplacedKey warns if the key stored in the state was rotated outside Terraform, which has no way to
+// learn the new key.
 func (m *keyModel) warnOfReplacedKey(chain *lineage, diags *diag.Diagnostics) {
 	key, err := keyring.ParseSecret(m.Key.ValueString())
 	if err != nil {
-		return // the state has none
+		return // the state holds no key
 	}
 	for _, k := range chain.Keys {
 		if k.Key.Id == key.ID() && k.Key.Successor != "" {

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lineage is a key with its predecessors and successors. The leader answers, so it misses no change.
+// lineage is a key with its predecessors and successors. It is read from the leader, so it is never stale.
 type lineage struct{ *iapmeshv1.Lineage }
 
 func (r *provisioningKey) lineage(ctx context.Context, key string) (*lineage, error) {
@@ -23,15 +23,16 @@ func (r *provisioningKey) lineage(ctx context.Context, key string) (*lineage, er
 	return &lineage{resp.GetLineage()}, err
 }
 
-// current is the key that the rotations have led to.
+// current returns the newest key in the lineage.
 func (l *lineage) current() *iapmeshv1.ProvisioningKey { return l.Keys[len(l.Keys)-1].Key }
 
-// take writes down what a rotation changes.
+// setKey sets the attributes that a rotation changes, and any unknown computed attributes, from k.
 func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
 	m.ID = types.StringValue(k.Id)
 	m.PublicKey = types.StringValue(hex.EncodeToString(k.PublicKey))
 	m.ExpiresAt = types.StringValue(k.ExpiresAt.AsTime().Format(time.RFC3339))
 	m.Audience = textOrNull(k.TokenRule.GetAudience())
+
 	if m.Key.IsUnknown() {
 		m.Key = types.StringNull()
 	}
@@ -49,7 +50,7 @@ func (m *keyModel) take(k *iapmeshv1.ProvisioningKey) {
 	}
 }
 
-// fill writes down the scope of a key that is imported.
+// importScope sets the scope attributes from a key that is being imported.
 func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 	m.Name, m.Service, m.Routes = types.StringValue(k.Name), textOrNull(k.Service), textOrNull(k.RouteSelector)
 	for _, role := range state.RolesOf(k.Grants) {
@@ -57,6 +58,7 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 	}
 	m.Regions, m.SourceCIDRs = k.Regions, k.SourceCidrs
 	m.MaxUses, m.MaxActive = types.Int64Value(int64(k.MaxUses)), types.Int64Value(int64(k.MaxActive))
+
 	if k.Private {
 		m.Private = types.BoolValue(true)
 	}
@@ -70,13 +72,14 @@ func (m *keyModel) fill(k *iapmeshv1.ProvisioningKey) {
 		m.Issuer, m.Claims = types.StringValue(r.Issuer), r.Claims
 		m.JWKS, m.IssuerCA = textOrNull(r.Keys), textOrNull(r.CA)
 	}
+
 	m.RotateGrace = types.StringValue(defaultGrace)
 	if k.Rotator != "" {
-		m.Rotator = types.StringValue("") // to be followed
+		m.Rotator = types.StringValue("") // non-null, so that syncSchedule fills it in
 	}
 }
 
-// follow writes down the schedule, if Terraform has set one or is importing it.
+// syncSchedule updates the rotation schedule from k, if Terraform manages the schedule or is importing it.
 func (m *keyModel) follow(k *iapmeshv1.ProvisioningKey, nodes []*iapmeshv1.Node) {
 	if m.Rotator.IsNull() || k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED {
 		return
@@ -96,8 +99,9 @@ func (m *keyModel) follow(k *iapmeshv1.ProvisioningKey, nodes []*iapmeshv1.Node)
 	}
 }
 
-// rotatorText names a node: by its name, unless another node has that name now. The plan then shows that the
-// key has to be given to that one.
+// rotatorText returns the value of the rotator attribute for a node. It is normally the node's name. If
+// another active node has taken that name, it is the node's ID, so that the plan shows that the key must be
+// reassigned to the other node.
 func rotatorText(known, id string, nodes []*iapmeshv1.Node) string {
 	i := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id })
 	if known == id || i < 0 {
@@ -140,7 +144,7 @@ func textOrNull(s string) types.String {
 	return types.StringValue(s)
 }
 
-// duration reads an attribute that has been checked. Null is 0.
+// duration parses a duration attribute that has already been validated. It returns 0 for null.
 func duration(text types.String) time.Duration {
 	d, err := units.Duration(text.ValueString())
 	if err != nil {
@@ -149,7 +153,7 @@ func duration(text types.String) time.Duration {
 	return d
 }
 
-// durationText writes 24h0m0s as people do: 24h.
+// durationText formats a duration without trailing zero units, such as 24h instead of 24h0m0s.
 func durationText(d time.Duration) types.String {
 	text := d.String()
 	if strings.HasSuffix(text, "m0s") {

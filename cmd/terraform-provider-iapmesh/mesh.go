@@ -15,21 +15,22 @@ import (
 )
 
 const (
-	profileJSON = "IAPMESH_PROFILE_JSON" // the environment variable with a profile's content
+	profileJSON = "IAPMESH_PROFILE_JSON" // environment variable that holds a profile's contents
 
-	// patience covers the election of a new leader.
+	// callTimeout limits each call to the mesh. It is long enough to cover a leader election.
 	patience = time.Minute
-	// renewBefore is when the provider begins to warn that the profile expires.
+	// renewBefore is how long before the profile expires the provider starts to warn.
 	renewBefore = 14 * 24 * time.Hour
-	// otherChanges is how long a change that the mesh refuses waits for another one.
+	// retryWait is how long a rejected change waits for another change that may resolve the rejection.
 	otherChanges = 3 * time.Second
 )
 
-// mesh is the way to the mesh. It connects with the first call, because the same run may create the mesh.
+// mesh is the provider's connection to the mesh. It connects lazily, because the same run may create the
+// mesh.
 type mesh struct {
-	ref     string // of the profile
-	json    string // the profile's content, instead of ref
-	unknown bool   // the run has yet to find out ref
+	ref     string // profile name or path
+	json    string // the profile's contents, used instead of ref if set
+	unknown bool   // Terraform does not know the value of ref yet
 
 	plan      previewer
 	run       ledger
@@ -39,10 +40,10 @@ type mesh struct {
 
 	mu      sync.Mutex
 	client  *client.Client // guarded by mu
-	changed chan struct{}  // closed with the next change of this run; guarded by mu
+	changed chan struct{}  // closed when this run next makes a change; guarded by mu
 }
 
-// Invoke implements grpc.ClientConnInterface: it makes one call of the leader. The error carries a kind.
+// Invoke implements grpc.ClientConnInterface by calling the leader. Its errors have a fault.Kind.
 func (m *mesh) Invoke(ctx context.Context, method string, req, resp any, opts ...grpc.CallOption) error {
 	c, err := m.connect()
 	if err != nil {
@@ -64,15 +65,16 @@ func (m *mesh) NewStream(
 	return c.Conn().NewStream(ctx, desc, method, opts...)
 }
 
-// change makes a change of the configuration. Terraform makes several at once, and does not know of all that
-// one needs of another: a route with an identity provider needs Settings. So what the mesh refuses is tried
-// again after each other change of this run.
+// change calls do to modify the configuration. Terraform applies changes concurrently and does not know all
+// their dependencies: for example, a route with an identity provider needs Settings. So a rejected change is
+// retried after each other change in this run.
 func (m *mesh) change(ctx context.Context, do func() error) error {
 	m.applying.Store(true)
 	return m.retry(ctx, fault.Invalid, do)
 }
 
-// retry repeats a change after each other change of this run, while it fails with this kind of error.
+// retry calls do, and calls it again after each other change in this run for as long as it fails with an
+// error of kind refused.
 func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) error {
 	for {
 		next := m.nextChange(false)
@@ -93,11 +95,12 @@ func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) e
 	}
 }
 
-// isPlanning reports whether a plan is for the user to read. Terraform plans each resource again right before
-// it applies it, and a dry run would then only repeat the warnings.
+// isPlanning reports whether Terraform is computing the plan that the user reviews. Terraform plans each
+// resource again right before applying it, when a dry run would only repeat the warnings.
 func (m *mesh) isPlanning() bool { return m != nil && !m.applying.Load() }
 
-// nextChange returns what is closed with the next change. If that is now, it closes it.
+// nextChange returns a channel that is closed on this run's next change. If now is true, it signals a change
+// by closing that channel.
 func (m *mesh) nextChange(now bool) <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -117,24 +120,27 @@ func (m *mesh) connect() (*client.Client, error) {
 		return nil, fault.New(fault.Unavailable, "the provider's profile is not known yet: create the mesh "+
 			"first, with terraform apply -target")
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.client != nil {
 		return m.client, nil
 	}
+
 	var err error
 	if m.json == "" {
 		m.client, err = client.Dial(m.ref)
 	} else if m.client, err = client.DialJSON([]byte(m.json)); err != nil {
 		err = fmt.Errorf("%s: %w", profileJSON, err)
 	}
+
 	if fault.Is(err, fault.Unauthenticated) && !profile.SessionEnded(err) {
 		err = fmt.Errorf("%w. Ask another administrator for a new profile (iapmesh issue admin)", err)
 	}
 	return m.client, err
 }
 
-// expiresSoon says what to do if the profile expires soon.
+// expiryWarning returns a renewal reminder if the profile expires soon, and "" otherwise.
 func expiresSoon(c *client.Client) string {
 	name, expires := c.Admin()
 	if c.ShortLived() || time.Until(expires) > renewBefore {

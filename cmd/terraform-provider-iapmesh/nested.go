@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// Terraform drops the keys that a nested attribute does not have before the provider sees them. So Terraform
-// is told that these attributes are dynamic, and this file does what it would do, but refuses such keys. See
-// docs/decisions/0053-terraform-nested-attributes-are-dynamic.md.
+// Terraform silently drops unknown keys of a nested attribute before the provider sees them. So the provider
+// declares these attributes as dynamic, and this file performs Terraform's type conversion itself, rejecting
+// unknown keys. See docs/decisions/0053-terraform-nested-attributes-are-dynamic.md.
 
-// keys are the attributes of an object, by name.
+// keys maps the attribute names of an object to their schemas.
 type keys = map[string]schema.Attribute
 
-// keysOf returns the keys of an object, or of the objects in a list; nil for other attributes.
+// keysOf returns the keys of a nested object or list of objects. It returns nil for other attributes.
 func keysOf(a schema.Attribute) keys {
 	switch a := a.(type) {
 	case schema.SingleNestedAttribute:
@@ -35,7 +35,7 @@ func keysOf(a schema.Attribute) keys {
 
 func typeOf(a schema.Attribute) tftypes.Type { return a.GetType().TerraformType(context.Background()) }
 
-// withDynamic returns the schema that Terraform gets.
+// withDynamic returns the schema that Terraform sees, in which nested attributes are dynamic.
 func withDynamic(typed schema.Schema) schema.Schema {
 	out := typed
 	out.Attributes = maps.Clone(typed.Attributes)
@@ -43,6 +43,7 @@ func withDynamic(typed schema.Schema) schema.Schema {
 		if keysOf(a) == nil {
 			continue
 		}
+
 		text := "An object with these keys:"
 		if typeOf(a).Is(tftypes.List{}) {
 			text = "A list of objects with these keys:"
@@ -52,7 +53,9 @@ func withDynamic(typed schema.Schema) schema.Schema {
 		if about := a.GetMarkdownDescription(); about != "" {
 			text = about + ". " + text
 		}
-		// Computed, because only then may a plan have a null of another type than the configuration has.
+
+		// The attribute must be computed, or the plan could not contain a null of a different type than the
+		// configuration's null.
 		out.Attributes[name] = schema.DynamicAttribute{Required: a.IsRequired(), Optional: a.IsOptional(),
 			Computed: a.IsOptional(), MarkdownDescription: text + listKeys(keysOf(a), "")}
 		out.Version = 1
@@ -60,8 +63,8 @@ func withDynamic(typed schema.Schema) schema.Schema {
 	return out
 }
 
-// listKeys describes keys for the provider's pages and for editors. internal/release/surface reads these
-// lines, too, to compare them with a release.
+// listKeys formats keys as a Markdown list for the provider's documentation and for editors.
+// internal/release/surface also parses these lines, to compare them with a release.
 func listKeys(all keys, below string) string {
 	var b strings.Builder
 	for _, name := range slices.Sorted(maps.Keys(all)) {
@@ -76,7 +79,7 @@ func listKeys(all keys, below string) string {
 	return b.String()
 }
 
-// typeName names a type as the provider's pages do.
+// typeName returns the name of a type as it appears in the provider's documentation.
 func typeName(t tftypes.Type) string {
 	switch t := t.(type) {
 	case tftypes.List:
@@ -92,15 +95,15 @@ func typeName(t tftypes.Type) string {
 	return strings.TrimPrefix(t.String(), "tftypes.")
 }
 
-// converter gives values the types of the schema, by Terraform's rules: a tuple or a set can be a list, a map
-// can be an object, and "2" is a number. Its problems show no value, which may be sensitive.
+// converter converts values to the schema's types by Terraform's rules: a tuple or set converts to a list, a
+// map to an object, and "2" to a number. Its errors never include a value, which may be sensitive.
 type converter struct{ problems []error }
 
 func (c *converter) bad(at, format string, args ...any) {
 	c.problems = append(c.problems, meshdiag.FieldError(at, ": %s", fmt.Sprintf(format, args...)))
 }
 
-// value returns v with the type want, and null for the parts that have a problem. known are the keys of the
+// value converts v to the type want, replacing invalid parts with null. known lists the valid keys of the
 // objects in want.
 func (c *converter) value(v tftypes.Value, want tftypes.Type, known keys, at string) tftypes.Value {
 	if !v.IsKnown() {
@@ -110,6 +113,7 @@ func (c *converter) value(v tftypes.Value, want tftypes.Type, known keys, at str
 	if v.IsNull() {
 		return tftypes.NewValue(want, nil)
 	}
+
 	var items []tftypes.Value
 	var fields map[string]tftypes.Value
 	switch t := want.(type) {
@@ -138,6 +142,7 @@ func (c *converter) value(v tftypes.Value, want tftypes.Type, known keys, at str
 			return tftypes.NewValue(want, scalar)
 		}
 	}
+
 	c.bad(at, "must be of type %s", typeName(want))
 	return tftypes.NewValue(want, nil)
 }
@@ -166,11 +171,12 @@ func (c *converter) checkKey(name string, known keys, at string) {
 	}
 }
 
-// checkType checks the keys of a value that is not known yet, as far as its type has them.
+// checkType checks the keys of an unknown value, to the extent that its type reveals them.
 func (c *converter) checkType(t tftypes.Type, known keys, at string) {
 	if known == nil {
 		return
 	}
+
 	switch t := t.(type) {
 	case tftypes.List:
 		c.checkType(t.ElementType, known, at+"[*]")
@@ -188,15 +194,18 @@ func (c *converter) checkType(t tftypes.Type, known keys, at string) {
 	}
 }
 
-// scalarOf returns what tftypes.NewValue takes for a string, bool or number; nil if v cannot be one.
+// scalarOf converts v to the string, bool or number type want, in the form that tftypes.NewValue accepts. It
+// returns nil if v cannot be converted.
 func scalarOf(v tftypes.Value, want tftypes.Type) any {
 	if !isLeaf(v.Type()) || !v.Type().Is(want) && !v.Type().Is(tftypes.String) && !want.Is(tftypes.String) {
 		return nil
 	}
+
 	got, err := plain(v)
 	if err != nil {
 		return nil
 	}
+
 	text := fmt.Sprint(got)
 	switch {
 	case want.Is(tftypes.String):
@@ -213,8 +222,7 @@ func scalarOf(v tftypes.Value, want tftypes.Type) any {
 	return nil
 }
 
-// asWritten returns a typed value as people write it: without the keys that are not set, which a plan would
-// show.
+// asWritten returns a typed value as a user would write it, without the unset keys that would clutter a plan.
 func asWritten(v tftypes.Value) tftypes.Value {
 	var items []tftypes.Value
 	var fields map[string]tftypes.Value
@@ -241,7 +249,8 @@ func asWritten(v tftypes.Value) tftypes.Value {
 	return v
 }
 
-// typed returns a resource with the types of c.full, and the problems of its nested attributes, sorted.
+// typed converts a resource to the types of c.full. It also returns the sorted errors in its nested
+// attributes.
 func (c *configured) typed(v tftypes.Value) (tftypes.Value, []error) {
 	var to converter
 	out := maps.Clone(attributes(v))
@@ -254,8 +263,8 @@ func (c *configured) typed(v tftypes.Value) (tftypes.Value, []error) {
 	return tftypes.NewValue(c.fullType, out), to.problems
 }
 
-// stateOf returns a typed resource as a state. Its nested attributes stay as they are in prior, if they are
-// the same there. prior may be null.
+// stateOf converts a typed resource to a Terraform state. Nested attributes that are unchanged keep their
+// representation from prior, which may be null.
 func (c *configured) stateOf(typed, prior tftypes.Value) tftypes.Value {
 	var same map[string]tftypes.Value
 	if !prior.IsNull() {

@@ -14,7 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// newKey is a key that is made on this machine. No node can join with it until it is registered.
+// newKey is an ephemeral resource that generates a provisioning key locally. No node can join with the key
+// until it is registered.
 type newKey struct{ mesh *mesh }
 
 type newKeyModel struct {
@@ -58,8 +59,8 @@ func (e *newKey) Open(ctx context.Context, _ ephemeral.OpenRequest, resp *epheme
 	resp.Diagnostics.Append(resp.Result.Set(ctx, &newKeyModel{types.StringValue(secret.String())})...)
 }
 
-// root falls back to the profile's CA, so that a plan works without the mesh. The resource checks the pin
-// before it registers the key.
+// root returns the CA to pin. It falls back to the profile's CA, so that a plan works without the mesh. The
+// iapmesh_provisioning_key resource checks the pin before it registers the key.
 func (e *newKey) root(ctx context.Context) (*x509.Certificate, error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
@@ -70,7 +71,7 @@ func (e *newKey) root(ctx context.Context) (*x509.Certificate, error) {
 	return e.mesh.profileRoot()
 }
 
-// root asks the mesh which CA a new key must pin.
+// root queries the mesh for the CA that a new key must pin.
 func (m *mesh) root(ctx context.Context) (*x509.Certificate, error) {
 	own, err := m.profileRoot()
 	if err != nil {
@@ -85,7 +86,7 @@ func (m *mesh) root(ctx context.Context) (*x509.Certificate, error) {
 	return profile.RootToPin(own, resp.Authorities)
 }
 
-// profileRoot is the CA that issued the administrator's certificate.
+// profileRoot returns the CA that issued the administrator's certificate.
 func (m *mesh) profileRoot() (*x509.Certificate, error) {
 	c, err := m.connect()
 	if err != nil {

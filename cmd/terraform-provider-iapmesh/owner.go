@@ -11,15 +11,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Terraform does not tell a provider a resource's address. So Create invents an owner ID, and stores it both
-// in the mesh's manifest and in the resource's private state, which no plan shows. Delete succeeds only with
-// the same ID. See docs/decisions/0111-terraform-owns-and-renames-resources.md.
+// Terraform does not tell a provider a resource's address. So Create generates an owner ID, and stores it
+// both in the mesh's manifest and in the resource's private state, which no plan shows. Delete succeeds only
+// with the same ID. See docs/decisions/0111-terraform-owns-and-renames-resources.md.
 //
-// The owner ID is outside the resource's hash, so it causes no drift. The owner IDs of one apply share a
-// prefix, which tells the provider that a plan will also reach a deleted policy's routes, so the warning can
-// wait for them.
+// The owner ID is not part of the resource's hash, so it causes no drift. All owner IDs from one apply share
+// a prefix. The prefix tells the provider that a deleted policy and its routes are in the same state, so it
+// can postpone the warning about the policy until the routes are planned.
 
-// ownership is a resource's private state. It is zero in the states of 0.4.
+// ownership is a resource's private state. It is zero in states written by release 0.4.
 type ownership struct {
 	Owner string `json:"owner,omitempty"`
 	// Replaced is set in the plan of a creation. Delete sees it only as the first half of a replacement.
@@ -27,7 +27,7 @@ type ownership struct {
 	Replaced bool `json:"replaced,omitempty"`
 	// Names is set after a rename that left an old name in the mesh. It lists all names, the oldest first.
 	Names []string `json:"names,omitempty"`
-	// HandedOver is set in the plan of a deletion if another address of the same plan has the resource.
+	// HandedOver is set in the plan of a deletion if another address in the same plan adopts the resource.
 	HandedOver bool `json:"handed_over,omitempty"`
 	// Unclaimed is set by the import of a resource that has no owner, until an apply stores one.
 	Unclaimed bool `json:"unclaimed,omitempty"`
@@ -35,7 +35,7 @@ type ownership struct {
 
 const ownershipKey = "ownership"
 
-// privateState is the framework's type for it, which is internal.
+// privateState abstracts the framework's private state type, which is in an internal package.
 type privateState interface {
 	GetKey(ctx context.Context, key string) ([]byte, diag.Diagnostics)
 	SetKey(ctx context.Context, key string, value []byte) diag.Diagnostics
@@ -69,8 +69,8 @@ func warnOfOldLeader(diags *diag.Diagnostics) {
 			"it. Use a moved block, or upgrade the control nodes.")
 }
 
-// ledger is what this run has done to the configuration. It makes a change of address safe within one run
-// even if the leader records no owners.
+// ledger records this run's changes to the configuration. It makes moving a resource to another Terraform
+// address safe within one run, even if the leader does not record owners.
 type ledger struct {
 	all sync.RWMutex // see lock
 
@@ -78,10 +78,12 @@ type ledger struct {
 	id       string // see newOwner
 	locks    map[resource.Ref]*sync.Mutex
 	claimed  map[resource.Ref]bool
-	written  map[resource.Ref]bool // the resources that are as the configuration says
+	written  map[resource.Ref]bool // resources that this run has written
 	released map[resource.Ref]release
 	vacated  map[resource.Ref]vacancy
-	original map[[32]byte][32]byte // the hash of a resource that has followed renames → its hash before them
+	// original maps the hash of a resource whose references were updated by renames to its hash before the
+	// renames.
+	original map[[32]byte][32]byte
 }
 
 const runIDLength = 8
@@ -97,12 +99,13 @@ func (l *ledger) newOwner() string {
 	return l.id + rand.Text()[runIDLength:]
 }
 
-// fromSameRun reports whether one apply created both owners, and so put them into the same Terraform state.
+// fromSameRun reports whether the same apply created both owner IDs, which means that they are in the same
+// Terraform state.
 func fromSameRun(a, b string) bool {
 	return min(len(a), len(b)) > runIDLength && a[:runIDLength] == b[:runIDLength]
 }
 
-// lock keeps this run's other changes away from a resource, or from all resources for the zero Ref.
+// lock locks a resource against other changes in this run. The zero Ref locks all resources.
 func (l *ledger) lock(ref resource.Ref) (unlock func()) {
 	if ref == (resource.Ref{}) {
 		l.all.Lock()
@@ -125,7 +128,8 @@ func (l *ledger) lock(ref resource.Ref) (unlock func()) {
 	}
 }
 
-// lockFor locks what a change reads and writes: its own resource, or all resources for the zero scope.
+// lockFor locks the resources that a change reads and writes. scope is the change's own resource, or the zero
+// Ref if all resources are locked.
 func (l *ledger) lockFor(c change) (scope resource.Ref, unlock func()) {
 	if ref := c.after.Ref(); !c.renames() {
 		unlock = l.lock(ref)
@@ -164,7 +168,7 @@ func (l *ledger) hasClaimed(ref resource.Ref) bool {
 	return l.claimed[ref]
 }
 
-// vacate records that the references to a name have moved to another one.
+// vacate records that a rename has moved the references from an old name to a new one.
 func (l *ledger) vacate(v vacancy) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -179,7 +183,7 @@ func (l *ledger) vacancyOf(ref resource.Ref) (vacancy, bool) {
 }
 
 // noteFollowers records the versions that a rename is about to write, so that the planned updates of these
-// resources do not take them for somebody else's changes.
+// resources do not mistake them for another writer's changes.
 func (l *ledger) noteFollowers(followers []follower) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -192,7 +196,7 @@ func (l *ledger) noteFollowers(followers []follower) {
 	}
 }
 
-// base returns the hash that the mesh must have for a resource of the state to be changed.
+// base returns the hash that a resource must have in the mesh for this run to change it.
 func (l *ledger) base(state resource.Document, now *stored) []byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -204,7 +208,7 @@ func (l *ledger) base(state resource.Document, now *stored) []byte {
 	return state.Hash[:]
 }
 
-// put sets a key of a map that may still be nil.
+// put sets a key in a map, allocating the map if it is nil.
 func put[K comparable, V any](m *map[K]V, key K, value V) {
 	if *m == nil {
 		*m = map[K]V{}

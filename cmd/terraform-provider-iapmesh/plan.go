@@ -20,8 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// ValidateConfig checks the resource alone, as the mesh does. Terraform calls it again while it plans and
-// while it applies, when it knows more values.
+// ValidateConfig validates the resource in isolation, with the mesh's own checks. Terraform calls it again
+// during plan and apply, when more values are known.
 func (c *configured) ValidateConfig(
 	_ context.Context, req framework.ValidateConfigRequest, resp *framework.ValidateConfigResponse,
 ) {
@@ -39,7 +39,7 @@ func (c *configured) ValidateConfig(
 	}
 	c.warnOfText(config, &resp.Diagnostics)
 
-	// Without the state, nobody can tell whether the mesh has the resource like this already.
+	// Only warn: without the state, it is unknown whether the mesh already has the resource in this form.
 	var texts []string
 	for _, mistake := range c.mistakes(config) {
 		texts = append(texts, meshdiag.WithoutLocation(mistake))
@@ -50,11 +50,12 @@ func (c *configured) ValidateConfig(
 	}
 }
 
-// warnOfText shows the warnings that the leader cannot give, because it gets only the canonical resource.
+// warnOfText shows warnings about how the resource is written. The leader cannot give them, because it
+// receives only the canonical form.
 func (c *configured) warnOfText(config tftypes.Value, diags *diag.Diagnostics) {
 	text, err := textOf(c.kind, config)
 	if err != nil {
-		return // it is not known yet
+		return // some values are still unknown
 	}
 
 	// Without a file name, the warnings omit their positions in the generated JSON.
@@ -77,8 +78,8 @@ func (c *configured) refuse(problems []error, diags *diag.Diagnostics) {
 	}
 }
 
-// mistakes are what the mesh refuses in a resource that is new or changed, such as a text that cannot be a
-// name. They are looked for in the parts of a typed value that are known.
+// mistakes returns the errors for which the mesh would reject a new or changed resource, such as an invalid
+// name. It checks only the known parts of the typed value v.
 func (c *configured) mistakes(v tftypes.Value) []error {
 	var doc resource.Document
 	fields, err := plain(v)
@@ -89,9 +90,9 @@ func (c *configured) mistakes(v tftypes.Value) []error {
 		doc.Spec, err = resource.NewSpec(c.kind)
 	}
 	if err != nil || json.Unmarshal(doc.JSON, doc.Spec) != nil {
-		return nil // ValidateConfig tells, once all values are known
+		return nil // ValidateConfig reports the error once all values are known
 	}
-	// The warnings, and the names that are not found, are about the other resources: only the leader knows them.
+	// Ignore warnings and NotFound errors: they depend on other resources, which only the leader knows.
 	_, err = new(resource.Configuration).Review([]resource.Document{doc},
 		func(resource.Ref) bool { return true }, nil)
 	return slices.DeleteFunc(fault.List(err), func(e error) bool { return fault.Is(e, fault.NotFound) })
@@ -114,7 +115,7 @@ func (c *configured) ModifyPlan(
 		return
 	}
 
-	config, _ := c.typed(req.Config.Raw) // ValidateConfig has refused its problems
+	config, _ := c.typed(req.Config.Raw) // ValidateConfig has already reported any errors
 	if req.State.Raw.IsNull() || !c.mayStay(req.State.Raw, attributes(config)) {
 		c.refuse(c.mistakes(config), &resp.Diagnostics)
 	}
@@ -222,7 +223,7 @@ func (c *configured) allowsAnyone(raw tftypes.Value) bool {
 		return false
 	}
 
-	route, _ := c.typed(raw) // ValidateConfig has refused its problems
+	route, _ := c.typed(raw) // ValidateConfig has already reported any errors
 	var rules []tftypes.Value
 	if attributes(route)["allow"].As(&rules) != nil {
 		return false
@@ -234,7 +235,7 @@ func (c *configured) allowsAnyone(raw tftypes.Value) bool {
 	})
 }
 
-// movesAway reports whether the plan of a route keeps none of its addresses, as far as they are known.
+// movesAway reports whether a route's plan keeps none of its current addresses, judging by the known values.
 func movesAway(before resource.Document, plan tftypes.Value) bool {
 	route, ok := before.Spec.(*resource.Route)
 	if !ok {
@@ -265,29 +266,31 @@ func unknownAttributes(plan tftypes.Value) (names []string) {
 	return names
 }
 
-// settle leaves out of a plan what is only written in another way: each attribute is that of the state if
-// it means the same, otherwise that of the configuration.
+// settle removes purely cosmetic differences from a plan. Each attribute takes its value from the state if
+// that is equivalent to the configured value, and from the configuration otherwise.
 //
-// Terraform plans again while it applies, and wants the same types and known values. So an attribute is
-// postponed, unknown as a whole, if it is not certain yet which of two different forms it will have.
+// Terraform plans again during the apply, and requires the same types and known values. So if it is not yet
+// certain which of the two forms an attribute will take, settle marks the whole attribute as unknown and
+// returns postponed as true.
 func (c *configured) settle(plan, config, state tftypes.Value) (_ tftypes.Value, postponed bool) {
 	out, prior := maps.Clone(attributes(plan)), attributes(state)
 	typed, _ := c.typed(config)
+
 	for name, v := range attributes(config) {
 		a, old := c.schema.Attributes[name], prior[name]
 		same := func() bool {
 			return !old.IsNull() && c.mayStay(state, map[string]tftypes.Value{name: attributes(typed)[name]})
 		}
 		switch {
-		case name == "name": // as planned, which may be the default
-		case v.IsNull() && !state.IsNull() && old.IsNull(), // with its type, which an output has, too
+		case name == "name": // keep the planned name, which may be the default
+		case v.IsNull() && !state.IsNull() && old.IsNull(), // keep the null's type, which outputs depend on
 			v.IsNull() && a.IsComputed() && same(): // see canBeEmpty
 			out[name] = old
 		case v.IsNull():
 			out[name] = tftypes.NewValue(typeOf(a), nil)
 		case v.IsFullyKnown() && same():
 			out[name] = old
-		case !v.IsKnown() && !v.Type().Equal(typeOf(a)), // it may become a null without a type
+		case !v.IsKnown() && !v.Type().Equal(typeOf(a)), // the value may turn out to be an untyped null
 			!v.IsFullyKnown() && same() && !canBecome(v, old):
 			out[name], postponed = tftypes.NewValue(typeOf(a), tftypes.UnknownValue), true
 		default:
@@ -297,12 +300,13 @@ func (c *configured) settle(plan, config, state tftypes.Value) (_ tftypes.Value,
 	return tftypes.NewValue(plan.Type(), out), postponed
 }
 
-// mayStay reports whether the resource in the state means the same with these typed attributes, if what is
-// not known yet turns out to be as in the state.
+// mayStay reports whether the resource in state would stay equivalent with the given typed attributes,
+// assuming that unknown values turn out to match the state.
 func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value) bool {
 	old, _ := c.typed(state)
 	fields := maps.Clone(attributes(old))
 	maps.Copy(fields, with)
+
 	next, err := tftypes.Transform(tftypes.NewValue(c.fullType, fields),
 		func(p *tftypes.AttributePath, v tftypes.Value) (tftypes.Value, error) {
 			if v.IsKnown() {
@@ -316,6 +320,7 @@ func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value)
 	if err != nil {
 		return false
 	}
+
 	if next.Equal(old) {
 		return true
 	}
@@ -324,7 +329,7 @@ func (c *configured) mayStay(state tftypes.Value, with map[string]tftypes.Value)
 	return unreadable == nil && invalid == nil && before.Hash == after.Hash
 }
 
-// canBecome reports whether Terraform takes final for what was planned, once all of it is known.
+// canBecome reports whether Terraform would accept final as the fully known form of planned.
 func canBecome(planned, final tftypes.Value) bool {
 	can := final.Type().UsableAs(planned.Type())
 	_ = tftypes.Walk(planned, func(p *tftypes.AttributePath, v tftypes.Value) (bool, error) { // never fails

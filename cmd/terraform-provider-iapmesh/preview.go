@@ -19,12 +19,12 @@ import (
 )
 
 const (
-	// leaderTimeout is how long a plan waits for the leader's first answer. A plan that only creates resources
-	// must also pass without a mesh.
+	// leaderTimeout is how long a plan waits for the leader's first response. A plan that only creates
+	// resources must also succeed without a mesh.
 	leaderTimeout = 10 * time.Second
-	// dryRunBudget limits the time of all dry runs of one plan, added up.
+	// dryRunBudget limits the total time of all dry runs in one plan.
 	dryRunBudget = 5 * time.Minute
-	// otherResources is how long a plan waits for resources that may make a warning unnecessary.
+	// planWait is how long to wait for Terraform to plan other resources that may make a warning unnecessary.
 	otherResources = time.Second
 
 	uncheckedSummary = "The plan has changes that the leader has not checked"
@@ -32,42 +32,42 @@ const (
 	useMoved         = "If only the resource's address changes, use a moved block."
 )
 
-// previewer shows the leader's dry runs during one plan. It only ever adds warnings, so that a plan passes
-// whatever the leader answers.
+// previewer shows the leader's dry runs during one plan. It only adds warnings, so that the plan succeeds
+// regardless of the leader's response.
 type previewer struct {
 	mesh   *mesh
 	report reporter
 
 	once         sync.Once
 	now          *stored
-	compiled     compiled // of now
+	compiled     compiled // compiled form of now
 	known        []string // the warnings that the mesh has without any change
 	tracksOwners bool
-	err          error // why there are no dry runs
+	err          error // set if dry runs are unavailable
 
 	mu             sync.Mutex
 	planned        map[resource.Ref]plannedChange
 	kept           map[resource.Ref]bool // resources that stay in the state under some address
 	deleted        map[resource.Ref]bool
-	inUse          map[resource.Ref]bool // deleted resources whose users must be deleted too
+	inUse          map[resource.Ref]bool // deleted resources whose dependents must be deleted too
 	unknown        map[resource.Ref]bool // resources that cannot be checked before the apply
 	remaining      map[resource.Ref]bool // the old and new names of the resources that the plan does not delete
 	postponed      []postponedWarning
 	newSecrets     map[string]bool
-	deletedSecrets map[resource.Ref]string // their names
+	deletedSecrets map[resource.Ref]string // names of the secrets that the plan deletes
 	awaitedKinds   map[string]bool         // see handsOver
 	waitUntil      time.Time               // see awaitOtherResources
 	spent          time.Duration
 }
 
-// plannedChange is a change together with what its request does to other resources.
+// plannedChange is a change together with its effects on other resources.
 type plannedChange struct {
 	change
 	deletes   []string
 	followers []follower
 }
 
-// load reads the configuration in force, once for the whole plan.
+// load reads the current configuration, once per plan.
 func (p *previewer) load(ctx context.Context) error {
 	p.once.Do(func() { p.err = p.ask(ctx) })
 	return p.err
@@ -84,7 +84,7 @@ func (p *previewer) ask(ctx context.Context) (err error) {
 		return err
 	}
 
-	// The leader may refuse the stored configuration; the dry run of each change will then say why.
+	// Ignore a rejection of the stored configuration, because the dry run of each change will report it.
 	resp, err := p.send(ctx, new(iapmeshv1.ApplyRequest))
 	if err != nil && !isRefusal(err) {
 		return err
@@ -94,8 +94,8 @@ func (p *previewer) ask(ctx context.Context) (err error) {
 	return nil
 }
 
-// awaitOtherResources gives Terraform time to plan the resources that no reference orders before this one.
-// It reports whether it has waited.
+// awaitOtherResources gives Terraform time to plan the resources that no reference orders before the current
+// one. It reports whether it waited.
 func (p *previewer) awaitOtherResources(ctx context.Context) bool {
 	p.mu.Lock()
 	if p.waitUntil.IsZero() {
@@ -111,7 +111,7 @@ func (p *previewer) awaitOtherResources(ctx context.Context) bool {
 	return remaining > 0
 }
 
-// ready reports whether another dry run is possible, and otherwise warns that there is none.
+// ready reports whether another dry run is possible. If not, it warns that the resource is unchecked.
 func (p *previewer) ready(ctx context.Context, ref resource.Ref, diags *diag.Diagnostics) bool {
 	if err := p.load(ctx); err != nil {
 		warnUnchecked(ref, err.Error(), diags)
@@ -132,7 +132,7 @@ func warnUnchecked(ref resource.Ref, why string, diags *diag.Diagnostics) {
 		"%s. It still checks each change during the apply.", ref, strings.TrimSuffix(why, ".")))
 }
 
-// showUnknown says that a resource cannot be checked, because these attributes are unknown.
+// showUnknown warns that a resource cannot be checked because the given attributes are unknown.
 func (p *previewer) showUnknown(ref resource.Ref, attributes string, diags *diag.Diagnostics) {
 	p.mu.Lock()
 	put(&p.unknown, ref, true)
@@ -184,7 +184,7 @@ func (p *previewer) showChange(ctx context.Context, c change, diags *diag.Diagno
 	return f.failure == nil && f.refusal == nil
 }
 
-// check makes the dry run of a change. Like mesh.commit, it keeps an old name that is still in use.
+// check performs the dry run of a change. Like mesh.commit, it keeps an old name that is still in use.
 func (p *previewer) check(ctx context.Context, own plannedChange, diags *diag.Diagnostics) findings {
 	f := p.dryRun(ctx, p.withDependencies(own))
 	if f.refusal == nil || len(own.deletes) == 0 || len(own.followers) > 0 ||
@@ -206,7 +206,7 @@ func (p *previewer) check(ctx context.Context, own plannedChange, diags *diag.Di
 	return kept
 }
 
-// showRename says what a rename means for other resources.
+// showRename warns about the effects of a rename on other resources.
 func (p *previewer) showRename(c plannedChange, diags *diag.Diagnostics) {
 	old, ref := c.before.Ref(), c.after.Ref()
 	if p.now.has(ref) && !p.now.isOwnedBy(ref, c.owner) {
@@ -231,7 +231,8 @@ func (p *previewer) showRename(c plannedChange, diags *diag.Diagnostics) {
 	}
 }
 
-// showExisting warns of a new resource whose name is in use. It may be tainted, or have a new address.
+// showExisting warns that the name of a new resource is already in use, for example because the resource is
+// tainted or has moved to a new address.
 func (p *previewer) showExisting(ctx context.Context, c change, diags *diag.Diagnostics) {
 	ref := c.after.Ref()
 	texts := []string{"It differs from the plan, so the apply fails unless this plan also deletes or renames " +
@@ -296,8 +297,8 @@ func (p *previewer) plannedSoFar() map[resource.Ref]plannedChange {
 	return all
 }
 
-// withDependencies returns a change together with the planned changes of the resources that it needs, and of
-// its zone's policies. Terraform has planned those first, if the configuration has references to them.
+// withDependencies returns a request that combines a change with the planned changes to its dependencies and
+// to its zone's policies. Terraform has already planned those changes if the configuration references them.
 func (p *previewer) withDependencies(own plannedChange) *iapmeshv1.ApplyRequest {
 	others := p.plannedSoFar()
 	delete(others, own.after.Ref())
@@ -337,7 +338,7 @@ func (p *previewer) deletedAtAddressOf(doc resource.Document) []string {
 	return deletionOf(p.now.withUsers(replaced...)...).Delete
 }
 
-// coversZoneOf reports whether one document is a policy that names the zone of the other, a route.
+// coversZoneOf reports whether policy is a Policy that refers to the zone of route.
 func coversZoneOf(policy, route resource.Document) bool {
 	r, ok := route.Spec.(*resource.Route)
 	return ok && r.Zone != "" && policy.Ref().Kind == "Policy" &&
@@ -350,7 +351,8 @@ func needs(doc resource.Document, other resource.Ref) bool {
 	return other.Kind == "Settings" || other.Kind == "Service" && hasServiceGroups || refersTo(doc, other)
 }
 
-// merge joins several changes into one request. A resource's own plan wins over what renames make of it.
+// merge combines several changes into one request. A resource's own planned change takes precedence over the
+// reference updates caused by renames.
 func merge(changes []plannedChange) *iapmeshv1.ApplyRequest {
 	req, seen := new(iapmeshv1.ApplyRequest), map[string]bool{}
 	for _, c := range changes {
@@ -382,14 +384,16 @@ func follow(doc resource.Document, changes []plannedChange) resource.Document {
 		if len(c.followers) == 0 || !refersTo(doc, c.before.Ref()) {
 			continue
 		}
-		if next, err := withRenamed(doc, c.before.Ref(), c.after.Ref().Name); err == nil { // else the leader tells
+		// On error, let the leader report the stale reference.
+		if next, err := withRenamed(doc, c.before.Ref(), c.after.Ref().Name); err == nil {
 			doc = next
 		}
 	}
 	return doc
 }
 
-// afterPlannedRenames returns a resource of the state as it will be when its own change begins.
+// afterPlannedRenames returns doc with its references updated for the renames planned so far, as it will be
+// when its own change is applied.
 func (p *previewer) afterPlannedRenames(doc resource.Document) resource.Document {
 	return follow(doc, slices.Collect(maps.Values(p.plannedSoFar())))
 }

@@ -16,7 +16,7 @@ import (
 const removeReferencesFirst = "Remove the references to it and apply; then remove the resource and apply " +
 	"again."
 
-// showDeletion previews the deletion of a resource that the state has with this owner.
+// showDeletion previews the deletion of a resource. owner is the owner ID from the Terraform state.
 func (p *previewer) showDeletion(
 	ctx context.Context, ref resource.Ref, owner string, diags *diag.Diagnostics,
 ) {
@@ -33,7 +33,8 @@ func (p *previewer) showDeletion(
 		}
 	}
 
-	// Terraform may plan the deletion of the resource's users later, so only a user that stays is a problem.
+	// Terraform may plan the deletion of the resource's dependents later, so only a dependent that stays is a
+	// problem.
 	if f.refusal != nil {
 		if effects, ok := p.sideEffectsWithUsers(ctx, ref); ok {
 			p.note(&p.inUse, ref, diags)
@@ -57,7 +58,8 @@ func (p *previewer) showDeletion(
 }
 
 // sideEffectsWithUsers returns the side effects of deleting a resource that is in use, and whether the leader
-// would delete it together with its users. The users may only be edited, so their side effects are left out.
+// would delete it together with its dependents. The dependents may only be edited, so their own side effects
+// are omitted.
 func (p *previewer) sideEffectsWithUsers(ctx context.Context, ref resource.Ref) (texts []string, ok bool) {
 	resp, err := p.send(ctx, deletionOf(p.now.withUsers(ref)...))
 	for _, f := range sideeffect.Filter(resp.GetFindings()) {
@@ -68,7 +70,8 @@ func (p *previewer) sideEffectsWithUsers(ctx context.Context, ref resource.Ref) 
 	return texts, err == nil
 }
 
-// postponedWarning is about a deleted policy, and is true only if one of its routes remains.
+// postponedWarning is a warning about a deleted policy that applies only if one of the policy's routes
+// remains.
 type postponedWarning struct {
 	policy resource.Ref
 	routes []resource.Ref
@@ -76,8 +79,8 @@ type postponedWarning struct {
 }
 
 // postpone holds back the warning about a zone's deleted policy, and reports whether it did. Routes that
-// depend on the policy are planned after it, and may be deleted too. The warning is held back only if all of
-// them are in the policy's Terraform state, because this plan never hears of other routes.
+// depend on the policy are planned after it, and may be deleted too. The warning is held back only if all
+// those routes are in the policy's Terraform state, because this plan never sees other routes.
 func (p *previewer) postpone(policy resource.Ref, texts []string) bool {
 	config := p.compiled.config
 	if config == nil {
@@ -106,7 +109,8 @@ func (p *previewer) postpone(policy resource.Ref, texts []string) bool {
 	return len(routes) > 0
 }
 
-// noteRemaining records that the plan does not delete a resource, and shows the warnings that waited for it.
+// noteRemaining records that the plan does not delete a resource, and shows the postponed warnings that
+// depend on the resource.
 func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -127,7 +131,8 @@ func (p *previewer) handsOver(ctx context.Context, ref resource.Ref) bool {
 		return false
 	}
 
-	// Each kind is planned after the kinds that it needs, so it gets its own wait, unless the plan only deletes.
+	// Each kind is planned after the kinds that it depends on, so restart the wait once per kind, unless the
+	// plan only deletes.
 	p.mu.Lock()
 	if !p.awaitedKinds[ref.Kind] && len(p.kept)+len(p.planned) > 0 {
 		put(&p.awaitedKinds, ref.Kind, true)
@@ -140,8 +145,8 @@ func (p *previewer) handsOver(ctx context.Context, ref resource.Ref) bool {
 	return planned && c.takesName() && p.now.hasIdentical(c.after)
 }
 
-// routeDeletionWithUsers finds where the requests of a route go once its policies and the route are deleted.
-// Other kinds of resources have no effect after their users are gone.
+// routeDeletionWithUsers reports how access widens when a route and its policies are deleted and its requests
+// go to other routes. Deleting any other kind of resource has no effect once its dependents are gone.
 func (p *previewer) routeDeletionWithUsers(ref resource.Ref) (f findings) {
 	if ref.Kind != "Route" {
 		return findings{}
@@ -169,7 +174,7 @@ func deletionOf(refs ...resource.Ref) *iapmeshv1.ApplyRequest {
 	return req
 }
 
-// withUsers appends the resources from Terraform that need the given resources, directly or indirectly.
+// withUsers appends to refs the Terraform-managed resources that depend on them, directly or indirectly.
 func (s *stored) withUsers(refs ...resource.Ref) []resource.Ref {
 	for i := 0; i < len(refs); i++ {
 		for _, doc := range s.docs {
@@ -181,8 +186,8 @@ func (s *stored) withUsers(refs ...resource.Ref) []resource.Ref {
 	return refs
 }
 
-// deletedRoutesOf returns the routes under a policy's forbid that the plan deletes. It leaves out the routes
-// that the policy names, because they always outlive the policy.
+// deletedRoutesOf returns the routes that a forbid policy applies to and that the plan deletes. It omits the
+// routes that the policy names, because they always outlive the policy.
 func (p *previewer) deletedRoutesOf(policy resource.Ref) (routes []resource.Ref) {
 	doc, _ := p.now.document(policy)
 

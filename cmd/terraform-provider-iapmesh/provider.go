@@ -48,10 +48,12 @@ func (iapmesh) Configure(
 	if ref.IsNull() {
 		m.json = os.Getenv(profileJSON)
 	}
+
 	resp.ResourceData, resp.DataSourceData, resp.EphemeralResourceData = m, m, m
 	if m.unknown {
 		return
 	}
+
 	c, err := m.connect()
 	switch {
 	case fault.Is(err, fault.NotFound): // this run may create the mesh
@@ -67,7 +69,7 @@ func (iapmesh) Configure(
 
 // Resources implements provider.Provider.
 func (iapmesh) Resources(context.Context) []func() resource.Resource {
-	// The framework asks for a new resource in every call, so what they share is created here.
+	// The framework creates a new resource value for every call, so shared data is created here.
 	kinds, run := newKindSchemas(), new(configRun)
 	out := []func() resource.Resource{
 		func() resource.Resource { return &configResource{kinds: kinds, run: run} },

@@ -12,22 +12,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Terraform renames a resource before it updates those that refer to it, but the mesh allows no dangling
-// reference, and rules with a mix of both names would have gaps. So the rename also updates the references.
-// See docs/decisions/0111-terraform-owns-and-renames-resources.md.
+// Terraform renames a resource before it updates the resources that refer to it. But the mesh rejects
+// dangling references, and rules with a mix of both names would leave gaps. So the rename also updates the
+// references. See docs/decisions/0111-terraform-owns-and-renames-resources.md.
 
-// follower is a resource whose references follow a rename.
+// follower is a resource whose references are updated along with a rename.
 type follower struct {
-	before [32]byte // its hash
+	before [32]byte // hash before the update
 	after  resource.Document
 }
 
-// followers returns the resources that refer to the old name, with the new name in its place. If there are
-// such resources but they must not follow, obstacle says why.
+// followers returns the resources that refer to the old name, updated to use the new name. If such resources
+// exist but must not be updated, obstacle gives the reason.
 func (c change) followers(now *stored) (followers []follower, obstacle string) {
 	old, name := c.before.Ref(), c.after.Ref().Name
 
-	// The stored version differs from the state if it has followed an earlier rename of this run.
+	// The stored version differs from the state if an earlier rename in this run updated its references.
 	onlyRenames := differsOnlyInName(c.before, c.after) || slices.ContainsFunc(now.docs,
 		func(doc resource.Document) bool { return doc.Ref() == old && differsOnlyInName(doc, c.after) })
 
@@ -36,8 +36,8 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 			continue
 		}
 
-		// The provider cannot see whether the user has changed the references, too. Under these conditions,
-		// every rule keeps its meaning even if they have not.
+		// The provider cannot see whether the user has changed the references too. Update them only when every
+		// rule keeps its meaning either way.
 		switch {
 		case !onlyRenames:
 			return nil, fmt.Sprintf("%s refers to it, and other attributes change together with the name", doc.Ref())
@@ -56,7 +56,8 @@ func (c change) followers(now *stored) (followers []follower, obstacle string) {
 	return followers, ""
 }
 
-// differsOnlyInName compares two documents. In canonical JSON, the name comes first after the kind.
+// differsOnlyInName reports whether two documents are equal except for their names. It relies on the name
+// directly following the kind in canonical JSON.
 func differsOnlyInName(a, b resource.Document) bool {
 	field := func(d resource.Document) []byte { return []byte(`"name":` + strconv.Quote(d.Ref().Name)) }
 	return bytes.Equal(bytes.Replace(a.JSON, field(a), field(b), 1), b.JSON)
@@ -73,7 +74,7 @@ func refersTo(doc resource.Document, target resource.Ref) bool {
 	return r.found
 }
 
-// withRenamed returns a copy of a document whose references to target have another name.
+// withRenamed returns a copy of doc in which references to target use the name to.
 func withRenamed(doc resource.Document, target resource.Ref, to string) (resource.Document, error) {
 	clone, err := resource.FromJSON(doc.Ref(), doc.JSON, doc.Source)
 	if err != nil {
@@ -140,7 +141,8 @@ func (r *renamer) names(kind string, names []string) {
 	}
 }
 
-// qualifiedName handles a user or a group: "okta/finance", "temporary/oncall" or "email:okta/ADDRESS".
+// qualifiedName updates a reference in a user or group name, such as "okta/finance", "temporary/oncall" or
+// "email:okta/ADDRESS".
 func (r *renamer) qualifiedName(name *string) {
 	provider, rest, _ := strings.Cut(*name, "/")
 	switch {
@@ -168,7 +170,7 @@ var (
 	cedarSetTest = regexp.MustCompile(`\b(active|devices)\s*\.\s*contains(?:Any|All)?\s*\([^)]*\)`)
 )
 
-// cedar edits the text of a policy, to keep its layout and comments.
+// cedar updates the references in a Cedar policy. It edits the source text, to preserve layout and comments.
 func (r *renamer) cedar(text *string) {
 	edited := cedarEntity.ReplaceAllStringFunc(*text, func(entity string) string {
 		m := cedarEntity.FindStringSubmatch(entity)

@@ -12,14 +12,16 @@ import (
 
 // A new name is normally an update. This file decides when Terraform must replace the resource instead.
 
-// mayReplace reports whether a renamed resource is this address's to delete. Terraform plans again during the
-// apply and rejects a different action, so the answer must not depend on what the apply has already changed.
+// mayReplace reports whether this Terraform address may delete the resource that it renames. Terraform plans
+// again during the apply and rejects a different action, so the result must not depend on what the apply has
+// already changed.
 func (p *previewer) mayReplace(ctx context.Context, c change) bool {
 	return p.load(ctx) == nil && p.mesh.isPlanning() && p.now.belongsTo(c.before.Ref(), c.owner)
 }
 
-// blocksDeletion reports whether a renamed resource uses one that the plan deletes, as when a count list
-// refers to a for_each list. It must then be replaced, because an update would wait for that deletion.
+// blocksDeletion reports whether a renamed resource depends on a resource that the plan deletes, as when a
+// count list refers to a for_each list. The renamed resource must then be replaced, because an update would
+// wait for that deletion.
 func (p *previewer) blocksDeletion(ctx context.Context, c change, diags *diag.Diagnostics) bool {
 	if !p.mayReplace(ctx, c) || !p.usesDeleted(c.before) {
 		return false
@@ -29,7 +31,8 @@ func (p *previewer) blocksDeletion(ctx context.Context, c change, diags *diag.Di
 	return true
 }
 
-// usesDeleted reports whether a document names a resource or secret that no address has after this plan.
+// usesDeleted reports whether a document refers to a resource or secret that this plan deletes and no other
+// address takes over.
 func (p *previewer) usesDeleted(doc resource.Document) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -50,9 +53,10 @@ func (p *previewer) usesDeleted(doc resource.Document) bool {
 	return err == nil && renamed.Hash != doc.Hash
 }
 
-// mustReplaceRoute decides about a route that gets both another name and another address, and so is a
-// different application. Terraform deletes a replaced route before it changes the policies that the route
-// depends on, whereas an updated route would outlive its forbid. c.after is zero if the plan has unknowns.
+// mustReplaceRoute reports whether to replace a route that gets both a new name and a new address, and so is
+// a different application. Terraform deletes a replaced route before it changes the policies that the route
+// depends on, whereas an updated route would outlive its forbid. c.after is zero if the plan has unknown
+// values.
 func (p *previewer) mustReplaceRoute(
 	ctx context.Context, c change, to resource.Ref, diags *diag.Diagnostics,
 ) bool {
@@ -61,12 +65,12 @@ func (p *previewer) mustReplaceRoute(
 		return false
 	}
 
-	// Deleting first also frees the names of a list whose routes cannot adopt each other.
+	// Deleting first also frees up the names in a count list whose routes differ and so cannot be adopted.
 	occupied := p.now.has(to) && (c.after.Spec == nil || !p.now.hasIdentical(c.after))
 	if !occupied && len(forbidsOn(p.compiled.config, old.Name)) == 0 {
 		return false
 	}
-	if _, err := p.send(ctx, deletionOf(old)); err != nil || !p.mesh.isPlanning() { // it is in use
+	if _, err := p.send(ctx, deletionOf(old)); err != nil || !p.mesh.isPlanning() { // the route is in use
 		return false
 	}
 
@@ -74,9 +78,9 @@ func (p *previewer) mustReplaceRoute(
 	return true
 }
 
-// mustReplace reports whether a rename can neither update the references to its old name nor keep that name
-// for now. Terraform then replaces the resource, which works with create_before_destroy. Without it, the
-// leader refuses the deletion, and nothing changes.
+// mustReplace reports whether a rename can neither update the references to the old name nor keep that name
+// temporarily. Terraform then replaces the resource, which works with create_before_destroy. Without that
+// option, the leader rejects the deletion and nothing changes.
 func (p *previewer) mustReplace(ctx context.Context, c change, diags *diag.Diagnostics) bool {
 	if !p.mayReplace(ctx, c) || p.now.has(c.after.Ref()) {
 		return false

@@ -24,7 +24,7 @@ import (
 // from pruning, and lets later runs recognize it.
 const restoredOwner = "restored-by-terraform"
 
-// deletions is what one run has deleted, or tried to delete.
+// deletions tracks the deletions that one run has made or attempted.
 type deletions struct {
 	mu       sync.Mutex
 	before   *stored                    // the configuration before the first deletion of a policy
@@ -35,7 +35,7 @@ type deletions struct {
 
 func canHaveForbids(ref resource.Ref) bool { return ref.Kind == "Route" || ref.Kind == "Zone" }
 
-// beginDeletion records what a restoration would need.
+// beginDeletion records the information needed to restore policies if a deletion fails.
 func (m *mesh) beginDeletion(ctx context.Context, ref resource.Ref, as ownership) (err error) {
 	d := &m.deletions
 	d.mu.Lock()
@@ -55,8 +55,9 @@ func (m *mesh) beginDeletion(ctx context.Context, ref resource.Ref, as ownership
 	return nil
 }
 
-// endDeletion restores forbids if a deletion has left a route or zone without them. It returns the
-// deletion's error, or nil if the resource is gone after all, and what to add to the error.
+// endDeletion restores forbid policies if a failed deletion has left a route or zone unprotected. It returns
+// advice to append to the error message, and the deletion's error, which is nil if the resource is gone after
+// all.
 func (m *mesh) endDeletion(
 	ctx context.Context, ref resource.Ref, failure error, diags *diag.Diagnostics,
 ) (advice string, _ error) {
@@ -65,7 +66,7 @@ func (m *mesh) endDeletion(
 		return "", failure
 	}
 
-	ctx = context.WithoutCancel(ctx) // an interrupted apply must not leave a route open either
+	ctx = context.WithoutCancel(ctx) // finish restoring even if the apply is interrupted
 	defer m.run.lock(resource.Ref{})()
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -104,9 +105,9 @@ func (m *mesh) recoverFrom(
 
 	now, err := m.fetch(ctx, resource.Ref{})
 	if err != nil {
-		return "", failure // restore has named any policy that is missing
+		return "", failure // restore has already reported any missing policy
 	}
-	if !now.has(ref) && fault.Is(failure, fault.Invalid) { // it was in another deletion's group
+	if !now.has(ref) && fault.Is(failure, fault.Invalid) { // already deleted with another resource's group
 		return "", nil
 	}
 
@@ -183,7 +184,8 @@ func (m *mesh) restore(
 	return protected
 }
 
-// putBack stores the policy as it was, or else a version of its forbids that the mesh accepts.
+// restorePolicy stores the original policy or, if that is not possible, a rewritten version of its forbids
+// that the mesh accepts.
 func (m *mesh) putBack(ctx context.Context, r restoration, diags *diag.Diagnostics) error {
 	send := func(doc resource.Document) error {
 		ref := doc.Ref().String()
@@ -216,15 +218,16 @@ func (m *mesh) putBack(ctx context.Context, r restoration, diags *diag.Diagnosti
 	return nil
 }
 
-// group is restored policies, and the routes and zones with which they can be deleted.
+// group is a set of restored policies, and the routes and zones that must be deleted together with them.
 type group struct {
 	policies []resource.Ref
 	targets  []resource.Ref
 	others   []resource.Ref // the routes that the policies also protect
 }
 
-// groupOf returns the restored policies on a route or zone, with all else on which this run is stuck that
-// they protect. Deleting the policies with only one of these would open the others.
+// groupOf returns the restored policies that protect a route or zone, together with the other resources that
+// they protect and that this run has yet to delete. Deleting the policies with only one of those resources
+// would leave the others unprotected.
 func (m *mesh) groupOf(ctx context.Context, ref resource.Ref, now *stored) group {
 	g, p := group{targets: []resource.Ref{ref}}, protection{now, m.compile(ctx, now)}
 	var policies []resource.Document
@@ -283,7 +286,7 @@ func (m *mesh) deleteGroup(ctx context.Context, g group, now *stored, diags *dia
 	return nil
 }
 
-// advice names the group's policies, and ends with the command that deletes the group.
+// advice returns a message that lists the group's policies and ends with the command to delete the group.
 func (g group) advice() string {
 	text := "So that " + joinRefs(g.targets) + " would not lose a forbid, Terraform has restored " +
 		joinRefs(g.policies) + ". A restored policy is no longer in the Terraform state."

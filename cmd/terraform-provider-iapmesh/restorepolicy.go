@@ -15,16 +15,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// This file decides which deleted policies protected a route or zone, and in which form they can return.
+// This file determines which deleted policies protected a route or zone, and in what form they can be
+// restored.
 
-// protection is a configuration, for finding out where its forbids apply.
+// protection pairs a stored configuration with its compiled form, to determine where its forbids apply.
 type protection struct {
 	*stored
 	compiled
 }
 
-// protects reports whether a policy of the configuration has a forbid that names a route or zone, or may
-// apply to one of the routes that are in it now. If the configuration does not compile, any forbid counts.
+// protects reports whether policy has a forbid that names the target route or zone, or that may apply to one
+// of the target's current routes. If the configuration does not compile, every forbid is assumed to apply.
 func (p protection) protects(policy resource.Document, target resource.Ref, now *stored) bool {
 	if p.config != nil && slices.ContainsFunc(now.routesIn(target), func(route resource.Ref) bool {
 		return slices.Contains(forbidsOn(p.config, route.Name), policy.Ref().Name)
@@ -40,7 +41,8 @@ func (p protection) protects(policy resource.Document, target resource.Ref, now 
 	})
 }
 
-// routesIn returns a route itself, or the routes of a zone and of the zones below it.
+// routesIn returns target if it is a route. For a zone, it returns the routes of the zone and its
+// descendants.
 func (s *stored) routesIn(target resource.Ref) (routes []resource.Ref) {
 	if target.Kind == "Route" {
 		return []resource.Ref{target}
@@ -71,8 +73,8 @@ type restoration struct {
 	before, now protection
 }
 
-// isNeeded is false if the policy is still there, or if this run has created a successor with the same name
-// that protects the targets.
+// isNeeded reports whether the policy must be restored. It returns false if the policy still exists, or if
+// this run has created a successor with the same name that protects the targets.
 func (r restoration) isNeeded() bool {
 	successor, exists := r.now.document(r.policy.Ref())
 	if !exists || successor.Hash == r.policy.Hash {
@@ -87,14 +89,15 @@ func (r restoration) nameIsTaken() bool {
 	return r.now.has(r.policy.Ref()) && !r.now.isOwnedBy(r.policy.Ref(), restoredOwner)
 }
 
-// mayBeVerbatim is false for a policy with a permit, which would give back access that the run has revoked.
+// mayBeVerbatim reports whether the policy can be restored unchanged. Its name must be free, and it must
+// contain no permit, which would bring back access that the run has revoked.
 func (r restoration) mayBeVerbatim() bool {
 	return !r.nameIsTaken() && !slices.ContainsFunc(statementsOf(r.policy),
 		func(s *ast.Policy) bool { return s.Effect == ast.EffectPermit })
 }
 
 // rewritten returns a policy with only the forbids that protect the targets. On the targets, it forbids at
-// least what the original did, but it names no resource that is gone. Its IDs have a suffix, because the run
+// least what the original did, but it refers to no deleted resource. Its IDs get a suffix, because the run
 // may have given the original IDs to another policy. The result is zero if no forbid can match anymore.
 func (r restoration) rewritten() (resource.Document, error) {
 	suffix := "-restored-" + hex.EncodeToString(r.policy.Hash[:3])
@@ -134,8 +137,8 @@ func (r restoration) rewritten() (resource.Document, error) {
 	return policyOf(name, strings.Join(texts, "\n\n")+"\n")
 }
 
-// split returns each statement of the policy as a policy of its own, and the earlier configuration with
-// these in place of the original.
+// split returns each statement of the policy as a separate policy, and the earlier configuration with those
+// policies in place of the original.
 func (r restoration) split() (parts []resource.Document, _ protection, _ error) {
 	for i, s := range statementsOf(r.policy) {
 		part, err := policyOf(fmt.Sprintf("statement-%d-%x", i, r.policy.Hash[:8]), cedarOf(s))
@@ -154,9 +157,9 @@ func (r restoration) split() (parts []resource.Document, _ protection, _ error) 
 	return parts, split, nil
 }
 
-// removeMissingNames takes out the parts of a forbid that name a deleted or renamed resource. That can only
-// make the forbid match more requests, so it is then limited to the targets. It returns false for a
-// forbid whose principal has been deleted.
+// removeMissingNames removes the parts of a forbid that name a deleted or renamed resource. This can only
+// make the forbid match more requests, so the forbid is then limited to the targets. It returns false if the
+// forbid's principal has been deleted.
 func (r restoration) removeMissingNames(s *ast.Policy, targets []resource.Ref) (canMatch bool) {
 	var missing []resource.Ref
 	for _, doc := range r.before.docs {
@@ -196,8 +199,8 @@ func (r restoration) removeMissingNames(s *ast.Policy, targets []resource.Ref) (
 	return true
 }
 
-// wasRenamed reports whether a missing resource's owner still has a resource. A resource without an owner
-// counts as renamed if any other resource of its kind is new.
+// wasRenamed guesses whether a missing resource was renamed, by checking whether its owner still has a
+// resource of the same kind. An unowned resource is considered renamed if any resource of its kind is new.
 func (r restoration) wasRenamed(ref resource.Ref) bool {
 	owner := r.before.owners[ref.String()]
 	return slices.ContainsFunc(r.now.docs, func(doc resource.Document) bool {
@@ -249,7 +252,7 @@ func withoutTests(node ast.IsNode, result bool, unwanted func(ast.IsNode) bool) 
 	return right
 }
 
-// failureText tells the user how to close a route whose forbid could not be restored.
+// failureText tells the user how to secure a route whose forbid could not be restored.
 func (r restoration) failureText(err error) string {
 	return fmt.Sprintf("This apply deleted %s, could not delete %s, and could not restore the policy: %v\n\n"+
 		"Requests that the policy refused may be admitted now. Delete %[2]s, or put the policy back into your "+

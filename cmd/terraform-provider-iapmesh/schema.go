@@ -16,13 +16,14 @@ import (
 
 const settingsName = "mesh"
 
-// schemaOf derives the schema of a kind from its struct: an attribute for each field, with the same name.
-// Only kind is left out, which the type of the resource says.
+// schemaOf derives the Terraform schema of a kind from its struct, with one attribute per field under the
+// same name. The kind field is omitted, because the resource type implies it.
 func schemaOf(kind string) schema.Schema {
 	spec, err := resource.NewSpec(kind)
 	if err != nil {
-		panic(err) // a test makes all schemas
+		panic(err) // unreachable: a test builds every schema
 	}
+
 	s := schemas{describe(kind)}
 	attributes := s.attributes(reflect.TypeOf(spec).Elem(), "")
 	name := schema.StringAttribute{
@@ -30,11 +31,13 @@ func schemaOf(kind string) schema.Schema {
 		MarkdownDescription: "1 to 63 characters: a-z, 0-9, `-` and `.`. Changing the name renames the " +
 			"resource atomically",
 	}
-	if kind == "Settings" { // there is one
+
+	if kind == "Settings" { // Settings is a singleton
 		name.Required, name.Optional, name.Computed, name.Default = false, true, true,
 			stringdefault.StaticString(settingsName)
 		name.MarkdownDescription = "always `" + settingsName + "`"
 	}
+
 	attributes["name"] = name
 	return schema.Schema{MarkdownDescription: about(kind), Attributes: attributes}
 }
@@ -51,7 +54,8 @@ func (s schemas) attributes(t reflect.Type, at string) map[string]schema.Attribu
 		path := strings.TrimPrefix(at+"."+name, ".")
 		described := s.fields[path]
 		required := !strings.Contains(options, "omit") &&
-			(described.preset == "required" || described.preset == "none") // none: but its parent is optional
+			// "none" marks a required field of an optional parent.
+			(described.preset == "required" || described.preset == "none")
 		out[name] = s.attribute(f.Type, path, required, described.text())
 	}
 	return out
@@ -61,6 +65,7 @@ func (s schemas) attribute(t reflect.Type, path string, required bool, text stri
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
 	}
+
 	computed := !required && !strings.ContainsAny(path, ".[") // see canBeEmpty
 	switch {
 	case isText(t):
@@ -90,10 +95,10 @@ func (s schemas) attribute(t reflect.Type, path string, required bool, text stri
 			MarkdownDescription: text,
 			ElementType:         element(t.Elem())}
 	}
-	panic(path + ": no attribute for " + t.String()) // a test makes all schemas
+	panic(path + ": no attribute for " + t.String()) // unreachable: a test builds every schema
 }
 
-// element is the type of what a list or map holds.
+// element returns the Terraform type for the elements of a list or map.
 func element(t reflect.Type) attr.Type {
 	if t.Kind() == reflect.Slice {
 		return types.ListType{ElemType: element(t.Elem())}
@@ -104,7 +109,7 @@ func element(t reflect.Type) attr.Type {
 	return types.StringType
 }
 
-// isText reports whether a value of the type is written as text, like a duration.
+// isText reports whether values of type t are written as strings, as durations are.
 func isText(t reflect.Type) bool {
 	return t.Kind() == reflect.String ||
 		reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]())

@@ -21,7 +21,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// secret is a secret that the configuration refers to by name. Nobody can read its value back.
+// secret implements the iapmesh_secret resource, a secret that the configuration refers to by name. Its value
+// is write-only.
 type secret struct{ inMesh }
 
 type secretModel struct {
@@ -32,7 +33,8 @@ type secretModel struct {
 	Version types.Int64  `tfsdk:"value_wo_version"`
 }
 
-// ofRegion is nil for a secret of all regions. An empty region is not that: the mesh refuses it.
+// regionSecret identifies a secret that is restricted to a region. It returns nil if the secret is for all
+// regions. An empty region does not mean all regions; the mesh rejects it.
 func (m secretModel) ofRegion() *iapmeshv1.RegionSecret {
 	if m.Region.IsNull() && m.Routes.IsNull() {
 		return nil
@@ -127,12 +129,13 @@ func (s *secret) ModifyPlan(
 func (p *previewer) noteNewSecret(name string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if name != "" { // otherwise, it is not known yet
+	if name != "" { // empty while the name is unknown
 		put(&p.newSecrets, name, true)
 	}
 }
 
-// noteDeletedSecret reports whether the plan has the secret at another address.
+// noteDeletedSecret records that the plan deletes a secret, and reports whether another Terraform address
+// keeps it.
 func (p *previewer) noteDeletedSecret(ctx context.Context, m secretModel) (kept bool) {
 	p.awaitOtherResources(ctx)
 
@@ -142,8 +145,8 @@ func (p *previewer) noteDeletedSecret(ctx context.Context, m secretModel) (kept 
 	return p.kept[m.ref()]
 }
 
-// Create implements resource.Resource. It overwrites an existing secret, which can be an earlier attempt's,
-// and warns of that: the secret may have appeared after the plan.
+// Create implements resource.Resource. It overwrites an existing secret, which may come from an earlier
+// attempt. It warns when it does, because the secret may have been created after the plan.
 func (s *secret) Create(ctx context.Context, req framework.CreateRequest, resp *framework.CreateResponse) {
 	var m secretModel
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &m)...)
@@ -173,6 +176,7 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 	if diags.HasError() {
 		return
 	}
+
 	var warnings []string
 	err := s.mesh.change(ctx, func() error {
 		defer s.mesh.run.lock(m.ref())()
@@ -194,9 +198,11 @@ func (s *secret) set(ctx context.Context, config tfsdk.Config, to *tfsdk.State, 
 		diags.AddError("Cannot set secret "+m.Name.ValueString(), err.Error())
 		return
 	}
+
 	for _, w := range warnings {
 		diags.AddWarning("Secret "+m.Name.ValueString(), w)
 	}
+
 	m.Value = types.StringNull()
 	diags.Append(to.Set(ctx, &m)...)
 }
@@ -246,7 +252,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 
 	err := s.mesh.change(ctx, func() error {
 		defer s.mesh.run.lock(m.ref())()
-		if s.mesh.run.hasClaimed(m.ref()) { // it has a new address
+		if s.mesh.run.hasClaimed(m.ref()) { // the secret has moved to a new address
 			return nil
 		}
 
@@ -255,7 +261,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 			return err
 		}
 
-		// Terraform updates the secret's users only after it has created the replacement.
+		// Terraform updates the secret's dependents only after it has created the replacement.
 		s.mesh.run.release(m.ref(), release{
 			deleteLeftover: func(ctx context.Context) (finding.List, error) { return nil, s.delete(ctx, m) }})
 		resp.Diagnostics.AddWarning("Secret "+name+" was still in use when it was replaced", "This apply deletes "+
@@ -269,7 +275,7 @@ func (s *secret) Delete(ctx context.Context, req framework.DeleteRequest, resp *
 	s.mesh.deleteLeftovers(ctx, &resp.Diagnostics)
 }
 
-// delete makes one attempt. The error is Invalid if the secret is in use.
+// delete tries once to delete the secret. It returns Invalid if the secret is in use.
 func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
 	if secret := m.ofRegion(); secret != nil {
 		_, err = iapmeshv1.NewRegionSecretServiceClient(s.mesh).DeleteRegionSecret(ctx,
@@ -285,7 +291,7 @@ func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
 	return err
 }
 
-// ImportState takes NAME, NAME/REGION or NAME/REGION/ROUTES.
+// ImportState accepts the ID NAME, NAME/REGION or NAME/REGION/ROUTES.
 func (s *secret) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {

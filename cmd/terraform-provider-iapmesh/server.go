@@ -7,15 +7,15 @@ import (
 	"github.com/hashicorp/terraform-plugin-go/tfprotov6"
 )
 
-// server is the framework's server, with one flag of the protocol that the framework does not offer.
+// server wraps the framework's provider server to set a protocol flag that the framework does not expose.
 type server struct{ tfprotov6.ProviderServer }
 
 func newServer() tfprotov6.ProviderServer { return server{providerserver.NewProtocol6(iapmesh{})()} }
 
 type allowUnknownKey struct{}
 
-// allowUnknown lets the plan that is being made call a configured attribute unknown. Terraform allows this
-// only to providers of its first SDK, so this one plan says that it is from one. Decision 0053 says why.
+// allowUnknown lets the current plan mark a configured attribute as unknown. Terraform allows this only for
+// providers built on the legacy SDK, so this plan's response sets the legacy flag. See decision 0053.
 func allowUnknown(ctx context.Context) {
 	if allowed, ok := ctx.Value(allowUnknownKey{}).(*bool); ok {
 		*allowed = true

@@ -24,7 +24,8 @@ func (c change) checkUnreadable(now *stored) error {
 	return nil
 }
 
-// errTooOld is a Conflict, so that mesh.change does not try again.
+// errTooOld returns the error for a resource that is too new for this provider. It is a Conflict, so that
+// mesh.change does not retry.
 func errTooOld(gap *skew.Gap) error {
 	return fault.New(fault.Conflict, "%s: install the provider version that matches the mesh", gap)
 }

@@ -12,15 +12,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// documentOf reads a value of Terraform as the mesh reads a document of mesh.yaml, with the same rules. The
-// value must be fully known.
+// documentOf parses a Terraform value with the same rules as a document in mesh.yaml. The value must be fully
+// known.
 func documentOf(kind string, v tftypes.Value) (resource.Document, error) {
 	body, err := textOf(kind, v)
 	if err != nil {
 		return resource.Document{}, err
 	}
 
-	docs, err := resource.Parse(terraformSource, body) // JSON is YAML
+	docs, err := resource.Parse(terraformSource, body) // JSON is valid YAML
 	if err != nil {
 		return resource.Document{}, err
 	}
@@ -50,8 +50,9 @@ func textOf(kind string, v tftypes.Value) ([]byte, error) {
 	return body, nil
 }
 
-// plain is a value as encoding/json knows it. Attributes that are null are left out, and so is what is not
-// known yet. An unknown object is empty, so that those after it in a list keep their index.
+// plain converts a Terraform value to the generic types of encoding/json. Null and unknown values are
+// omitted, except that an unknown object in a list becomes an empty object, so that later elements keep their
+// index.
 func plain(v tftypes.Value) (any, error) {
 	switch {
 	case !v.IsKnown() && v.Type().Is(tftypes.Object{}):
@@ -59,6 +60,7 @@ func plain(v tftypes.Value) (any, error) {
 	case v.IsNull():
 		return nil, nil
 	}
+
 	var err error
 	switch t := v.Type(); {
 	case t.Is(tftypes.String):
@@ -89,6 +91,7 @@ func plain(v tftypes.Value) (any, error) {
 		}
 		return out, err
 	}
+
 	var fields map[string]tftypes.Value
 	if err := v.As(&fields); err != nil {
 		return nil, err
@@ -105,7 +108,7 @@ func plain(v tftypes.Value) (any, error) {
 	return out, nil
 }
 
-// decode reads the JSON of a resource, as the mesh writes it.
+// decode decodes a resource's canonical JSON into a map.
 func decode(spec []byte) (out map[string]any, err error) {
 	d := json.NewDecoder(bytes.NewReader(spec))
 	d.UseNumber()
@@ -113,18 +116,19 @@ func decode(spec []byte) (out map[string]any, err error) {
 	return out, err
 }
 
-// valueOf turns what decode returned into a value of Terraform.
+// valueOf converts the result of decode to a Terraform value of type t.
 func valueOf(t tftypes.Type, got any) (tftypes.Value, error) {
 	if got == nil {
 		return tftypes.NewValue(t, nil), nil
 	}
+
 	switch t := t.(type) {
 	case tftypes.Object:
 		fields, _ := got.(map[string]any)
 		out := map[string]tftypes.Value{}
 		for name, at := range t.AttributeTypes {
 			f := fields[name]
-			if f == "" { // the mesh writes some fields that are not set
+			if f == "" { // the mesh writes some unset fields as empty strings
 				f = nil
 			}
 			v, err := valueOf(at, f)
@@ -163,6 +167,7 @@ func valueOf(t tftypes.Type, got any) (tftypes.Value, error) {
 		}
 		return tftypes.NewValue(t, out), nil
 	}
+
 	if n, ok := got.(json.Number); ok {
 		f, _, err := big.ParseFloat(n.String(), 10, 512, big.ToNearestEven)
 		if err != nil {
@@ -170,26 +175,27 @@ func valueOf(t tftypes.Type, got any) (tftypes.Value, error) {
 		}
 		got = f
 	}
+
 	if err := tftypes.ValidateValue(t, got); err != nil {
 		return tftypes.Value{}, err
 	}
 	return tftypes.NewValue(t, got), nil
 }
 
-// spelling is a value, and what it means: the JSON of the resource as the mesh has it, without defaults and
-// with 60m as 1h0m0s.
+// spelling pairs a value as written with its meaning. The meaning is the resource's canonical JSON, which
+// omits defaults and normalizes values such as 60m to 1h0m0s.
 type spelling struct {
 	value   tftypes.Value
 	meaning map[string]any
 }
 
-// like returns the value of s, but spelled like prior wherever both mean the same, so that a plan shows only
-// what changes. This includes what one of them leaves out, such as api = false.
+// like returns the value of s, using the spelling from prior wherever the two are equivalent, so that a plan
+// shows only real changes. This also covers a default that only one side omits, such as api = false.
 func (s spelling) like(prior spelling) (tftypes.Value, error) {
 	return tftypes.Transform(s.value, func(p *tftypes.AttributePath, v tftypes.Value) (tftypes.Value, error) {
 		old := valueAt(prior.value, p)
 		if old.Type() == nil || !reflect.DeepEqual(at(s.meaning, p), at(prior.meaning, p)) {
-			return v, nil // it is new
+			return v, nil // new or changed
 		}
 		return old, nil
 	})
@@ -198,7 +204,7 @@ func (s spelling) like(prior spelling) (tftypes.Value, error) {
 func at(meaning map[string]any, p *tftypes.AttributePath) any {
 	v, _, err := tftypes.WalkAttributePath(meaning, p)
 	if err != nil {
-		return nil // it is absent
+		return nil // no value at this path
 	}
 	return v
 }
@@ -207,16 +213,17 @@ func isLeaf(t tftypes.Type) bool {
 	return t.Is(tftypes.String) || t.Is(tftypes.Bool) || t.Is(tftypes.Number)
 }
 
-// A mesh does not tell api = false from no api at all, nor deny = [] from no deny. Terraform does. After an
-// import, nobody knows which of them the configuration says. So the state then says false and [], and because
-// these attributes are computed, too, a plan may keep that where the configuration says nothing.
+// Unlike Terraform, the mesh does not distinguish api = false from an omitted api, or deny = [] from an
+// omitted deny. An import cannot tell which form the configuration uses, so it stores false and [] in the
+// state. These attributes are also computed, so a plan may keep those values if the configuration omits them.
 
-// canBeEmpty reports whether false or [] means the same as nothing: for attributes of the resource itself.
+// canBeEmpty reports whether false or an empty collection is equivalent to null at path p. This is true only
+// for top-level attributes.
 func canBeEmpty(p *tftypes.AttributePath, t tftypes.Type) bool {
 	return len(p.Steps()) == 1 && (t.Is(tftypes.Bool) || t.Is(tftypes.List{}) || t.Is(tftypes.Map{}))
 }
 
-// withEmpty returns what is imported, with false and [] for what is not set.
+// withEmpty replaces the unset attributes of an imported value with false or an empty collection.
 func withEmpty(v tftypes.Value) (tftypes.Value, error) {
 	return tftypes.Transform(v, func(p *tftypes.AttributePath, v tftypes.Value) (tftypes.Value, error) {
 		if v.IsNull() && canBeEmpty(p, v.Type()) {
@@ -236,7 +243,7 @@ func empty(t tftypes.Type) tftypes.Value {
 	return tftypes.NewValue(t, map[string]tftypes.Value{})
 }
 
-// valueAt returns a part of a value; null if there is none.
+// valueAt returns the part of v at path p, or a null value if there is none.
 func valueAt(v tftypes.Value, p *tftypes.AttributePath) tftypes.Value {
 	found, _, err := tftypes.WalkAttributePath(v, p)
 	if part, ok := found.(tftypes.Value); err == nil && ok {

@@ -19,15 +19,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// reporter keeps the warnings of one plan or apply short.
+// reporter deduplicates the warnings of one plan or apply.
 type reporter struct {
 	mu    sync.Mutex
 	seen  map[string]bool
-	first map[string]resource.Ref // by topic
+	first map[string]resource.Ref // first resource warned about, by topic
 }
 
-// unseen returns the texts that are new in this run. With each change, the leader sends the warnings of the
-// whole configuration.
+// unseen returns the messages that this run has not seen yet, and marks them as seen. The leader repeats the
+// warnings for the whole configuration with every change.
 func (r *reporter) unseen(all []string) (texts []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -45,7 +45,7 @@ type warning struct {
 	about   resource.Ref
 	summary string
 	texts   []string
-	topic   string // what similar warnings have in common; by default, the texts without the resource's name
+	topic   string // topic groups similar warnings. It defaults to texts without the resource's name.
 }
 
 // add shows a warning, unless it has no texts. Further warnings on the same topic share one summary, so that
@@ -78,7 +78,7 @@ func (r *reporter) addSideEffects(ref resource.Ref, texts []string, diags *diag.
 		diags)
 }
 
-// warnOfDeleted shows the findings with which the leader has accepted a deletion.
+// warnOfDeleted shows the findings that the leader returned for a successful deletion.
 func (m *mesh) warnOfDeleted(ref resource.Ref, all finding.List, diags *diag.Diagnostics) {
 	effects := finding.Texts(sideeffect.Filter(all))
 	m.report.addSideEffects(ref, effects, diags)
@@ -91,7 +91,8 @@ func (m *mesh) warnOfDeletion(ref resource.Ref, texts []string, diags *diag.Diag
 		topic: "deleted " + ref.Kind}, diags)
 }
 
-// warnOfPublic gives the routes that become public a summary that no other warning has.
+// warnOfPublic warns about routes that become public. The summary is unique, so that Terraform does not fold
+// the warning into others.
 func warnOfPublic(routes, texts []string, diags *diag.Diagnostics) {
 	verb := " becomes public"
 	if len(routes) > 1 {
@@ -100,7 +101,7 @@ func warnOfPublic(routes, texts []string, diags *diag.Diagnostics) {
 	diags.AddWarning(phrase.Some(routes, 3)+verb, strings.Join(texts, "\n\n"))
 }
 
-// warnOfApplied shows the new warnings with which the leader has accepted a change.
+// warnOfApplied shows the new warnings that the leader returned for a successful change.
 func (m *mesh) warnOfApplied(
 	ctx context.Context, ref resource.Ref, resp *iapmeshv1.ApplyResponse, diags *diag.Diagnostics,
 ) {
@@ -127,7 +128,7 @@ func without(texts, unwanted []string) []string {
 	return slices.DeleteFunc(slices.Clone(texts), func(s string) bool { return slices.Contains(unwanted, s) })
 }
 
-// compiled is a configuration of the mesh. config is nil if the provider cannot compile it, for example
+// compiled is a compiled mesh configuration. config is nil if the provider cannot compile it, for example
 // because the mesh is newer.
 type compiled struct {
 	config  *resource.Configuration
@@ -149,7 +150,7 @@ func (m *mesh) compile(ctx context.Context, s *stored) (c compiled) {
 // judge changes that no dry run covers, such as the deletion of a route that is still in use.
 type effect struct{ before, after *resource.Configuration }
 
-// effectOf works whether or not the configuration already has the changes.
+// effectOf returns the configuration before and after the changes, whether or not c already includes them.
 func (c compiled) effectOf(changes []*iapmeshv1.ResourceChange) effect {
 	if c.config == nil {
 		return effect{}
@@ -163,7 +164,8 @@ func (c compiled) effectOf(changes []*iapmeshv1.ResourceChange) effect {
 	return e
 }
 
-// with returns the configuration with one version of each changed resource; nil if it is invalid.
+// with returns the configuration with the selected version of each changed resource, or nil if the result is
+// invalid.
 func (c compiled) with(
 	changes []*iapmeshv1.ResourceChange, version func(*iapmeshv1.ResourceChange) []byte,
 ) *resource.Configuration {
@@ -190,7 +192,7 @@ func (c compiled) with(
 	return config
 }
 
-// widenings returns the routes and addresses that become public, and the texts about wider access.
+// widenings returns the routes and addresses that become public, and the messages about wider access.
 func (e effect) widenings(all []*iapmeshv1.Finding) (public, texts []string) {
 	for _, f := range all {
 		route := cmp.Or(meshdiag.Route.Names(f.Objects)...) // for an address, its former route
@@ -229,8 +231,8 @@ func pathOf(r *resource.Route) string {
 	return "/" + strings.Trim(r.Path, "/")
 }
 
-// emptyZoneWarnings returns the warnings that the forbid of a zone applies to no route. That is normal for a
-// moment, because the policy must be created before the zone's routes and deleted after them.
+// emptyZoneWarnings returns the warnings that a zone's forbid applies to no route. That is briefly normal,
+// because the policy must be created before the zone's routes and deleted after them.
 func (e effect) emptyZoneWarnings(all []*iapmeshv1.Finding) (texts []string) {
 	if e.after == nil {
 		return nil
@@ -255,7 +257,7 @@ func (e effect) emptyZoneWarnings(all []*iapmeshv1.Finding) (texts []string) {
 	return texts
 }
 
-// forbidsOn names the policies with a forbid that may apply to a route. config may be nil.
+// forbidsOn returns the names of the policies with a forbid that may apply to a route. config may be nil.
 func forbidsOn(config *resource.Configuration, route string) []string {
 	if config == nil {
 		return nil

@@ -21,51 +21,52 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CommandLine runs the binary as an administrator does.
+// CommandLine runs the iapmesh CLI as an administrator.
 type CommandLine struct {
 	T       testing.TB
-	Dir     string // where commands run
+	Dir     string // working directory for commands
 	Env     []string
-	Profile string                // a file
-	Start   func(*exec.Cmd) error // on the host of the administrator
+	Profile string                // path of the profile file
+	Start   func(*exec.Cmd) error // starts a command on the administrator's host
 
-	Executable string // another binary than the one under test, if not empty
+	Executable string // if set, used instead of the binary under test
 }
 
-// By is the same administrator with another binary.
+// By returns a copy of c that runs a different binary.
 func (c *CommandLine) By(program string) *CommandLine {
 	other := *c
 	other.Executable = program
 	return &other
 }
 
-// NewCommandLine keeps the user's own configuration out of the test: config is another.
+// NewCommandLine returns a CommandLine that runs in dir. It uses config as the home and configuration
+// directory, to isolate the test from the user's own configuration.
 //
-// Examples name real hosts, such as identity providers, which a leader would contact. So HTTP for any host but
-// this one goes to a proxy at port 0, where nothing can listen.
+// Examples name real hosts, such as identity providers, which a leader would contact. So all non-loopback
+// HTTP traffic goes to a proxy on port 0, where nothing can listen.
 func NewCommandLine(t testing.TB, dir, config string) CommandLine {
 	const nowhere, loopback = "http://127.0.0.1:0", "localhost,.localhost,127.0.0.1,127.0.0.0/8,::1"
 	return CommandLine{
 		T: t, Dir: dir, Start: (*exec.Cmd).Start,
 		Env: append(os.Environ(), "XDG_CONFIG_HOME="+config, "HOME="+config, "IAPMESH_PROFILE=", "NO_COLOR=1",
 			"HTTPS_PROXY="+nowhere, "HTTP_PROXY="+nowhere, "NO_PROXY="+loopback,
-			"DBUS_SESSION_BUS_ADDRESS=none:"), // the keyring of whoever runs this is not for tests
+			"DBUS_SESSION_BUS_ADDRESS=none:"), // keep tests away from the user's keyring
 	}
 }
 
-// WithProxy returns the environment with another proxy for all HTTPS. It is empty for programs in network
-// namespaces, from which there is no way out.
+// WithProxy returns a copy of env that sends all HTTPS traffic through proxy. Pass an empty proxy for
+// programs in network namespaces, which have no route to the outside.
 func WithProxy(env []string, proxy string) []string {
 	return append(slices.Clone(env), "HTTPS_PROXY="+proxy, "https_proxy="+proxy, "HTTP_PROXY=", "NO_PROXY=",
 		"no_proxy=")
 }
 
-// Try runs a command line of the administrator.
+// Try runs a command with the administrator's profile and returns its standard output.
 func (c *CommandLine) Try(args ...string) (string, error) {
 	return c.tryAs("IAPMESH_PROFILE="+c.Profile, args...)
 }
 
-// RunByDefault names no profile.
+// RunByDefault is like Run, but uses the default profile.
 func (c *CommandLine) RunByDefault(args ...string) string {
 	c.T.Helper()
 	out, err := c.tryAs("IAPMESH_PROFILE=", args...)
@@ -76,7 +77,7 @@ func (c *CommandLine) RunByDefault(args ...string) string {
 }
 
 func (c *CommandLine) tryAs(profile string, args ...string) (string, error) {
-	// Any process of the mesh may stop for seconds.
+	// Use a long timeout, because any process of the mesh may stall for several seconds.
 	return c.execute(profile, []string{"--timeout=2m"}, args)
 }
 
@@ -104,7 +105,7 @@ func (c *CommandLine) execute(profile string, flags, args []string) (string, err
 	return stdout.String(), nil
 }
 
-// Run is try, and must succeed.
+// Run is like Try, but fails the test on error.
 func (c *CommandLine) Run(args ...string) string {
 	c.T.Helper()
 	out, err := c.Try(args...)
@@ -114,8 +115,8 @@ func (c *CommandLine) Run(args ...string) string {
 	return out
 }
 
-// VerifiesAuditLog has the audit log prove itself, and returns what was said. An aggregator that is slow to
-// answer is asked again.
+// VerifiesAuditLog runs "iapmesh audit verify" and returns its output. It retries if an aggregator is slow to
+// respond.
 func (c *CommandLine) VerifiesAuditLog() string {
 	c.T.Helper()
 	var out string
@@ -130,7 +131,7 @@ func (c *CommandLine) VerifiesAuditLog() string {
 	return out
 }
 
-// Ask runs a command and reads its message.
+// Ask runs a command with JSON output and decodes the output into a protobuf message.
 func (c *CommandLine) Ask(into proto.Message, args ...string) error {
 	out, err := c.Try(append(args, "-o", "json")...)
 	if err != nil {
@@ -148,7 +149,7 @@ func (c *CommandLine) Status() (*iapmeshv1.Status, error) {
 	return s, c.Ask(s, "status")
 }
 
-// Audit asks the audit log.
+// Audit queries the audit log and returns all matching records.
 func (c *CommandLine) Audit(args ...string) ([]Record, error) {
 	out, err := c.Try(append([]string{"audit", "query", "--limit", "0", "-o", "json"}, args...)...)
 	if err != nil {
@@ -165,7 +166,7 @@ func (c *CommandLine) Audit(args ...string) ([]Record, error) {
 	return all, nil
 }
 
-// MissingRecords are the requests that were answered and are not in the audit log.
+// MissingRecords returns the request IDs in ids that have no decision record in records.
 func MissingRecords(records []Record, ids []string) []string {
 	have := map[string]bool{}
 	for _, r := range records {
@@ -182,7 +183,7 @@ func MissingRecords(records []Record, ids []string) []string {
 	return gone
 }
 
-// Record is what the audit log says, as far as these tests read it.
+// Record holds the fields of an audit record that the tests use.
 type Record struct {
 	Kind      string `json:"kind"`
 	RequestID string `json:"request_id"`
@@ -199,7 +200,8 @@ type Record struct {
 	} `json:"detail"`
 }
 
-// Says runs a command until what it prints has a text. fails is whether it must end with an error.
+// Says reruns a command until its output or error contains text. fails specifies whether the command must
+// fail or succeed.
 func Says(c *CommandLine, fails bool, text string, args ...string) {
 	c.T.Helper()
 	Eventually(c.T, DoneWithin, "iapmesh "+strings.Join(args, " "), func() error {
@@ -211,7 +213,7 @@ func Says(c *CommandLine, fails bool, text string, args ...string) {
 	})
 }
 
-// WarnsOf is nil if one warning has all these words.
+// WarnsOf returns nil if a single status warning contains all the words, and an error otherwise.
 func (c *CommandLine) WarnsOf(words ...string) error {
 	status, err := c.QuickStatus()
 	if err != nil {
@@ -229,7 +231,7 @@ func (c *CommandLine) WarnsOf(words ...string) error {
 	return fmt.Errorf("the warnings are %v", status.Warnings)
 }
 
-// QuickStatus is status where no leader may answer.
+// QuickStatus is like Status with a short timeout, for use when there may be no leader.
 func (c *CommandLine) QuickStatus() (*iapmeshv1.Status, error) {
 	s := &iapmeshv1.Status{}
 	return s, c.Ask(s, "status", "--timeout=5s")

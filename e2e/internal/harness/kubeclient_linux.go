@@ -80,7 +80,7 @@ func (c KubeClient) Try(t testing.TB, method, path, body string) (int, []byte) {
 	return response.StatusCode, text
 }
 
-// Do is Try for a request that must succeed.
+// Do is like Try, but fails the test unless the request succeeds.
 func (c KubeClient) Do(t testing.TB, method, path, body string) []byte {
 	t.Helper()
 	status, text := c.Try(t, method, path, body)

@@ -26,32 +26,32 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// The machine that runs Kubernetes.
+// Settings of the machine that runs Kubernetes.
 const (
-	KubeAddress = "10.0.0.5" // of the machine, as testdata/kubernetes says it
+	KubeAddress = "10.0.0.5" // the machine's IP address; must match testdata/kubernetes
 	kubeWithin  = 10 * time.Minute
 )
 
-// KubeCluster is a real Kubernetes on one machine, from the programs that `make kubernetes` installs. The
-// machine has its own network, mounts, processes and cgroups, and no route out.
+// KubeCluster is a real single-machine Kubernetes cluster, run from the binaries that `make kubernetes`
+// installs. The machine has its own network, mount, PID and cgroup namespaces, and no route to the outside.
 type KubeCluster struct {
 	T        *testing.T
-	Dir      string // where commands run; it has a link to deploy/
+	Dir      string // working directory for commands, with a symlink to deploy/
 	Programs string
 	Env      []string
-	PID      int // of the machine's first process
+	PID      int // host PID of the machine's init process
 	input    io.Writer
 	replies  *bufio.Reader
 }
 
-// StartKubeAPI starts only the API server. It checks and stores objects, and runs nothing.
+// StartKubeAPI starts only the API server, which validates and stores objects but runs no pods.
 func StartKubeAPI(t *testing.T) *KubeCluster {
 	t.Helper()
 	return StartKubeMachine(t, nil)
 }
 
-// StartKubernetes also runs pods. It has the released image as registry.example.com/iapmesh:1.2.3, and ten
-// disks.
+// StartKubernetes starts a cluster that can run pods. It provides the release image as
+// registry.example.com/iapmesh:1.2.3, and ten persistent volumes.
 func StartKubernetes(t *testing.T) *KubeCluster {
 	t.Helper()
 	NeedsReleaseTools(t, "nft")
@@ -59,10 +59,12 @@ func StartKubernetes(t *testing.T) *KubeCluster {
 	if err != nil || len(images) != 1 {
 		t.Fatalf("images %q, %v", images, err)
 	}
+
 	k := StartKubeMachine(t, NewKubeCgroups(t))
 	k.tell("services")
 	k.Await("the machine is ready", "kubectl wait --for=condition=Ready node/node && kubectl get serviceaccount default")
 	k.Does("sh images.sh " + images[0])
+
 	var disks strings.Builder
 	for i := range 10 {
 		fmt.Fprintf(&disks, `---
@@ -76,7 +78,8 @@ func StartKubernetes(t *testing.T) *KubeCluster {
 	return k
 }
 
-// NewKubeCgroups makes a cgroup below that of the test in each hierarchy, and returns their directories.
+// NewKubeCgroups creates a child of the test's cgroup in each hierarchy, and returns the directories by
+// hierarchy.
 func NewKubeCgroups(t *testing.T) map[string]string {
 	t.Helper()
 	own, err := os.ReadFile("/proc/self/cgroup")
@@ -86,6 +89,7 @@ func NewKubeCgroups(t *testing.T) map[string]string {
 		}
 		Lacks(t, "cgroup v1")
 	}
+
 	name, dirs := "iapmesh-e2e-"+rand.Text(), map[string]string{}
 	for line := range strings.Lines(string(own)) {
 		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
@@ -93,6 +97,7 @@ func NewKubeCgroups(t *testing.T) map[string]string {
 		if hierarchy == "" {
 			continue
 		}
+
 		dir := filepath.Join("/sys/fs/cgroup", strings.TrimPrefix(hierarchy, "name="), fields[2], name)
 		if err := os.Mkdir(dir, 0o755); err != nil {
 			Lacks(t, "the right to make cgroups: "+err.Error())
@@ -102,11 +107,12 @@ func NewKubeCgroups(t *testing.T) map[string]string {
 				func() error { return removeCgroup(dir) })
 		})
 		dirs[hierarchy] = dir
-		// Beside the machines of other tests, pods would get too little time to hold an election.
+
+		// Raise the CPU share, or pods that compete with other tests would be too starved to elect a leader.
 		if slices.Contains(strings.Split(hierarchy, ","), "cpu") {
 			WriteFile(t, dir+"/cpu.shares", "4096")
 		}
-		if hierarchy == "cpuset" { // a new one has no processors
+		if hierarchy == "cpuset" { // a new cpuset has no CPUs
 			if err := Exec("sh", "-ec", `cd "$0"; cat ../cpuset.cpus >cpuset.cpus; cat ../cpuset.mems >cpuset.mems
 				echo 1 >cgroup.clone_children`, dir); err != nil {
 				t.Fatal(err)
@@ -126,7 +132,7 @@ func removeCgroup(dir string) error {
 	return errors.Join(err, os.Remove(dir))
 }
 
-// StartKubeMachine starts the API server, and all that pods need if there are cgroups for them.
+// StartKubeMachine starts the API server. If cgroups is not nil, it also starts the components that run pods.
 func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 	t.Helper()
 	k := &KubeCluster{T: t, Dir: t.TempDir(), Programs: os.Getenv("IAPMESH_KUBERNETES")}
@@ -140,19 +146,22 @@ func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 			k.Dir, k.Programs, os.Getenv("PATH"))}
 	k.writeFiles()
 
-	// The namespace for cgroups begins where the process is, so it waits until it was moved.
+	// A cgroup namespace is rooted at the process's current cgroup, so the process waits until it has been
+	// moved.
 	first, log := exec.Command("sh", "-c", "read -r _ && exec unshare --cgroup sh machine.sh"), &Output{}
 	first.Dir, first.Env, first.Stderr = k.Dir, k.Env, log
 	first.SysProcAttr = &syscall.SysProcAttr{
 		Cloneflags:   unix.CLONE_NEWNET | unix.CLONE_NEWPID | unix.CLONE_NEWUTS | unix.CLONE_NEWIPC,
 		Unshareflags: unix.CLONE_NEWNS, // Go then makes all mounts private
 	}
+
 	input, err1 := first.StdinPipe()
 	replies, err2 := first.StdoutPipe()
 	if err := errors.Join(err1, err2, first.Start()); err != nil {
 		Lacks(t, "the right to make namespaces: "+err.Error())
 	}
 	k.PID, k.input, k.replies = first.Process.Pid, input, bufio.NewReader(replies)
+
 	t.Cleanup(func() {
 		if t.Failed() {
 			state, _ := k.Try(`exec 2>&1; set +e; tail -n 5 log/*.log; k='kubectl --request-timeout=20s'; $k get pods,pvc
@@ -162,6 +171,7 @@ func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 		_ = first.Process.Kill()
 		_ = first.Wait()
 	})
+
 	pods := "pods"
 	for hierarchy, dir := range cgroups {
 		pods += " " + hierarchy
@@ -169,6 +179,7 @@ func StartKubeMachine(t *testing.T, cgroups map[string]string) *KubeCluster {
 			t.Fatal(err)
 		}
 	}
+
 	k.tell("begin\napi_server")
 	k.Await("the API server is ready", "kubectl get --raw /readyz")
 	if cgroups != nil {
@@ -184,6 +195,7 @@ func (k *KubeCluster) writeFiles() {
 		k.T.Fatal(err)
 	}
 	k.Write("ca.crt", string(authority.CertPEM()))
+
 	_, _, err1 := authority.WriteLeaf(k.Dir, "node", KubeAddress, "10.96.0.1", "kubernetes.default.svc")
 	deploy, err2 := filepath.Abs("../deploy")
 	files, err3 := fs.Glob(os.DirFS("testdata/kubernetes"), "*")
@@ -192,6 +204,7 @@ func (k *KubeCluster) writeFiles() {
 		os.Symlink(Binary(k.T), k.Dir+"/bin/iapmesh")); err != nil {
 		k.T.Fatal(err)
 	}
+
 	variables := strings.NewReplacer("$DIR", k.Dir, "$PROGRAMS", k.Programs, "$TOKEN", rand.Text())
 	for _, name := range files {
 		text, err := os.ReadFile(filepath.Join("testdata/kubernetes", name))
@@ -202,9 +215,9 @@ func (k *KubeCluster) writeFiles() {
 	}
 }
 
-// NewNamespace returns the cluster for a subtest, with a directory and a namespace of its own. The namespace
-// admits only pods of the Pod Security Standard "restricted", and has the service accounts default and
-// iapmesh.
+// NewNamespace returns a handle to the cluster for a subtest, with its own directory and namespace. The
+// namespace admits only pods that meet the "restricted" Pod Security Standard, and has the service accounts
+// default and iapmesh.
 func (k *KubeCluster) NewNamespace(t *testing.T) *KubeCluster {
 	t.Helper()
 	sub, name := *k, "test-"+strings.ToLower(rand.Text())
@@ -221,7 +234,7 @@ func (k *KubeCluster) NewNamespace(t *testing.T) *KubeCluster {
 	return &sub
 }
 
-// tell has the first process call a function of machine.sh.
+// callMachine makes the machine's init process call a function from machine.sh, and waits for its reply.
 func (k *KubeCluster) tell(line string) {
 	k.T.Helper()
 	_, err := fmt.Fprintln(k.input, line)
@@ -266,7 +279,7 @@ func (k *KubeCluster) Does(script string) string {
 	return out
 }
 
-// Refuses runs a script that must fail and say why.
+// Refuses runs a script that must fail with output that contains why.
 func (k *KubeCluster) Refuses(script, why string) {
 	k.T.Helper()
 	if out, err := k.Try("exec 2>&1; " + script); err == nil || !strings.Contains(out, why) {
@@ -274,7 +287,8 @@ func (k *KubeCluster) Refuses(script, why string) {
 	}
 }
 
-// Await repeats a script until it succeeds; only once a second, because kubectl takes much processor time.
+// Await reruns a script until it succeeds. It polls only once a second, because kubectl uses a lot of CPU
+// time.
 func (k *KubeCluster) Await(what, script string) {
 	k.T.Helper()
 	ticker := time.NewTicker(time.Second)
@@ -289,7 +303,7 @@ func (k *KubeCluster) Await(what, script string) {
 	})
 }
 
-// InNetwork calls f in the machine's network. The sockets that f opens stay there.
+// InNetwork calls f in the machine's network namespace. Sockets that f opens stay in that namespace.
 func (k *KubeCluster) InNetwork(f func() error) error {
 	done := make(chan error)
 	go func() {
@@ -301,6 +315,7 @@ func (k *KubeCluster) InNetwork(f func() error) error {
 			return
 		}
 		defer own.Close()
+
 		network, err := os.Open(fmt.Sprintf("/proc/%d/ns/net", k.PID))
 		if err == nil {
 			err = errors.Join(unix.Setns(int(network.Fd()), unix.CLONE_NEWNET), network.Close())
@@ -308,7 +323,9 @@ func (k *KubeCluster) InNetwork(f func() error) error {
 		if err == nil {
 			err = f()
 		}
-		// The thread must go on: its end would kill the processes that it has started for other tests (Pdeathsig).
+
+		// Keep the thread alive: if it exited, Pdeathsig would kill the processes that it started for other
+		// tests.
 		if unix.Setns(int(own.Fd()), unix.CLONE_NEWNET) == nil {
 			runtime.UnlockOSThread()
 		}
@@ -330,7 +347,8 @@ func (k *KubeCluster) DialService(name, port string) func(context.Context, strin
 	}
 }
 
-// MakesToken does what the controller manager would do.
+// MakesToken stands in for the controller manager. It creates the default service account and fills in the
+// gateway's token secret.
 func (k *KubeCluster) MakesToken() {
 	k.Does(`kubectl create serviceaccount default
 		kubectl -n kube-system patch secret iapmesh-gateway \

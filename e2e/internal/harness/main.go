@@ -11,10 +11,10 @@ import (
 	"testing"
 )
 
-// Variables of the environment. Main alone sets them, before any test runs.
+// Environment variables. Only Main sets them, before any test runs.
 const (
-	BinaryVariable    = "IAPMESH_BIN"     // the binary for the tests
-	SharedDirVariable = "IAPMESH_E2E_DIR" // a directory for what is built once for all tests
+	BinaryVariable    = "IAPMESH_BIN"     // path of the binary under test
+	SharedDirVariable = "IAPMESH_E2E_DIR" // directory for artifacts that are built once for all tests
 )
 
 // Main prepares the environment of a suite, runs its tests, and returns the exit status for TestMain.
@@ -38,9 +38,11 @@ func Main(m *testing.M) int {
 		return 1
 	}
 	defer os.RemoveAll(dir)
+
 	if os.Getenv(BinaryVariable) != "" {
 		return m.Run()
 	}
+
 	binary := filepath.Join(dir, "iapmesh")
 	build := exec.Command("go", "build", "-buildvcs=false", "-o", binary, "../cmd/iapmesh")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
@@ -48,6 +50,7 @@ func Main(m *testing.M) int {
 		fmt.Fprintf(os.Stderr, "e2e: build iapmesh: %v\n%s", err, out)
 		return 1
 	}
+
 	if err := os.Setenv(BinaryVariable, binary); err != nil {
 		fmt.Fprintln(os.Stderr, "e2e:", err)
 		return 1
@@ -83,31 +86,32 @@ func Binary(t testing.TB) string {
 	return path
 }
 
-// Released is the binary of the newest release. `make e2e` builds it.
+// Released returns the path of the latest release's binary, which `make e2e` builds.
 func Released(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASED")
 }
 
-// Release02 is the binary of 0.2, the oldest release whose programs and Terraform states must keep working.
+// Release02 returns the binary of 0.2, the oldest release whose programs and Terraform states must keep
+// working.
 func Release02(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_02")
 }
 
-// Release03 is the binary of 0.3, for tests that need a node without the features of 0.4.
+// Release03 returns the binary of 0.3, for tests that need a node without the features of 0.4.
 func Release03(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_03")
 }
 
-// Release04 is the binary of 0.4, the last release without resource owners and administrator sessions.
+// Release04 returns the binary of 0.4, the last release without resource owners and administrator sessions.
 func Release04(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_04")
 }
 
-// Release05 is the binary of 0.5, the last release without zone editors and the Ingress controller.
+// Release05 returns the binary of 0.5, the last release without zone editors and the Ingress controller.
 func Release05(t *testing.T) string {
 	t.Helper()
 	return releaseIn(t, "IAPMESH_RELEASE_05")
@@ -125,7 +129,8 @@ func releaseIn(t *testing.T, variable string) string {
 	return path
 }
 
-// Lacks skips for want of something on this machine, except in CI, which has it.
+// Lacks skips the test because a prerequisite is missing. In CI, which must have all prerequisites, it fails
+// the test instead.
 func Lacks(t testing.TB, what string) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {

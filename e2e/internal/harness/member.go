@@ -16,10 +16,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/app"
 )
 
-// UserName returns the name of a user of the identity provider of a MixedMesh.
+// UserName returns the name of the i-th user at a MixedMesh's identity provider.
 func UserName(i int) string { return fmt.Sprintf("user-%03d", i) }
 
-// dialer connects a user to some node.
+// dialer opens a user's connection to a node.
 type dialer func(context.Context) (net.Conn, error)
 
 // Dial connects to this node, whether it is ready or not.
@@ -27,8 +27,8 @@ func (n *MixedNode) Dial(ctx context.Context) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", n.Proxy)
 }
 
-// Balanced connects as a TCP load balancer does: to the first node whose /readyz says that it is ready,
-// beginning with the given one. A connection stays with its node, whatever /readyz says later.
+// Balanced returns a dialer that acts like a TCP load balancer. Starting at first, it connects to the first
+// node that passes /readyz. A connection stays with its node even if the node later becomes unready.
 func (m *MixedMesh) Balanced(first *MixedNode) dialer {
 	at := slices.Index(m.Nodes, first)
 	return func(ctx context.Context) (net.Conn, error) {
@@ -37,6 +37,7 @@ func (m *MixedMesh) Balanced(first *MixedNode) dialer {
 			if n.Drained.Load() {
 				continue
 			}
+
 			var c net.Conn
 			err := n.Readyz()
 			if err == nil {
@@ -51,7 +52,8 @@ func (m *MixedMesh) Balanced(first *MixedNode) dialer {
 	}
 }
 
-// ClientConfig reaches the hosts of the mesh by dial, and the identity provider directly.
+// ClientConfig returns a client configuration that reaches the mesh's hosts through dial, and the identity
+// provider directly.
 func (m *MixedMesh) ClientConfig(dial dialer) dev.Config {
 	return dev.Config{CA: m.CA.Pool(), Timeout: RequestWithin, NoRedirects: true,
 		Dial: func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -62,14 +64,14 @@ func (m *MixedMesh) ClientConfig(dial dialer) dev.Config {
 		}}
 }
 
-// Member is a user of a MixedMesh. They always send the cookie of their sign-in, and never a renewed one.
+// Member is a user of a MixedMesh. A Member always sends the original session cookie, never a renewed one.
 type Member struct {
-	Subject string // as commands name the user
+	Subject string // identifies the user in CLI commands
 	Email   string
 	Cookie  *http.Cookie
 }
 
-// SignsIn signs a new user in at a node. It must work at the first attempt.
+// SignsIn signs in a new user at the node. It fails the test unless the first attempt succeeds.
 func (n *MixedNode) SignsIn() Member {
 	m := n.Mesh
 	m.T.Helper()
@@ -97,28 +99,31 @@ func (n *MixedNode) SignsInAgain(u Member) Member {
 	return u
 }
 
-// order is the body of a POST.
+// order is the request body for POST requests.
 const order = "an order"
 
-// Asks sends a request, which must get the status want. If that is 200, echo must have got the whole request
-// and a valid assertion for the user.
+// Asks sends a request and returns an error unless the status is want. If want is 200, it also checks that
+// the echo application received the whole request and a valid assertion for the user.
 func (u Member) Asks(c *http.Client, method, path string, want int) (app.Echo, error) {
 	var e app.Echo
 	body := ""
 	if method == http.MethodPost {
 		body = order
 	}
+
 	r, err := http.NewRequest(method, "https://"+MixedAppHost+path, strings.NewReader(body))
 	if err != nil {
 		return e, err
 	}
 	r.Header.Set("Accept", "application/json")
 	r.AddCookie(u.Cookie)
+
 	response, err := c.Do(r)
 	if err != nil {
 		return e, err
 	}
 	defer response.Body.Close()
+
 	a, err := ReadAnswer(response)
 	switch {
 	case err != nil || a.Status != want:
@@ -133,7 +138,7 @@ func (u Member) Asks(c *http.Client, method, path string, want int) (app.Echo, e
 	return e, nil
 }
 
-// Answers has a user ask this node, which must answer with the status want.
+// Answers sends a GET request to this node as u, and fails the test unless the status is want.
 func (n *MixedNode) Answers(u Member, path string, want int) app.Echo {
 	n.Mesh.T.Helper()
 	c := dev.Client(n.Mesh.ClientConfig(n.Dial))
@@ -145,5 +150,5 @@ func (n *MixedNode) Answers(u Member, path string, want int) app.Echo {
 	return e
 }
 
-// UserSecret is the password of the users that userName names.
+// UserSecret is the password of every user named by UserName.
 const UserSecret = "the password of every user"

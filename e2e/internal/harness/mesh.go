@@ -26,12 +26,12 @@ import (
 // DevMesh is a running `iapmesh dev`.
 type DevMesh struct {
 	*mesh.Description
-	CommandLine // in --data-dir
+	CommandLine // runs in the mesh's --data-dir
 	program     string
 	Cmd         *exec.Cmd
 	Out         *Output
 	Exited      chan struct{}
-	err         error // of the process; after exited
+	err         error // the process's exit error; valid after Exited is closed
 	Roots       *x509.CertPool
 }
 
@@ -41,7 +41,7 @@ func StartMesh(t testing.TB) *DevMesh {
 	return StartMeshOf(t, Binary(t))
 }
 
-// StartMeshOf starts a mesh of another binary.
+// StartMeshOf is like StartMesh, but runs the given binary with extra flags.
 func StartMeshOf(t testing.TB, program string, flags ...string) *DevMesh {
 	t.Helper()
 	base, config := reserveBasePort(t), t.TempDir()
@@ -50,28 +50,31 @@ func StartMeshOf(t testing.TB, program string, flags ...string) *DevMesh {
 	return m
 }
 
-// JoinableBy returns the flag of init and dev that lets nodes of a release join the new mesh.
+// JoinableBy returns the flag for `iapmesh init` or `iapmesh dev` that lets nodes of the given release join
+// the new mesh.
 func JoinableBy(release string) string {
 	newer := feature.Missing(feature.All().Explicit(), feature.All().Of(release))
 	return "--without-feature=" + strings.Join(newer, ",")
 }
 
-// Start runs dev and waits for dev.json.
+// Start runs `iapmesh dev` and waits until it has written dev.json.
 func (m *DevMesh) Start(args ...string) {
 	m.T.Helper()
 	m.Out, m.Exited = &Output{}, make(chan struct{})
 	m.Cmd = exec.Command(m.program, append([]string{"dev", "--data-dir", m.Dir}, args...)...)
 	m.Cmd.Env, m.Cmd.Dir = m.Env, m.Dir
 	m.Cmd.Stdout, m.Cmd.Stderr = m.Out, m.Out
-	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // nothing outlives a test that is killed
+	m.Cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // exit if the test process is killed
 	if err := m.Cmd.Start(); err != nil {
 		m.T.Fatal(err)
 	}
+
 	exited, cmd, out := m.Exited, m.Cmd, m.Out
 	go func() {
 		m.err = cmd.Wait()
 		close(exited)
 	}()
+
 	m.T.Cleanup(func() {
 		m.Stop()
 		Healthy(m.T, out.String())
@@ -79,6 +82,7 @@ func (m *DevMesh) Start(args ...string) {
 			m.T.Logf("the last of what dev printed:\n%s", Tail(out.String(), 40))
 		}
 	})
+
 	file := filepath.Join(m.Dir, "dev.json")
 	Eventually(m.T, ReadyWithin, "the mesh is ready", func() error {
 		select {
@@ -90,6 +94,7 @@ func (m *DevMesh) Start(args ...string) {
 		m.Description, err = mesh.Read(file)
 		return err
 	})
+
 	m.Profile = m.AdminProfile
 	ca, err := os.ReadFile(m.CAFile)
 	if err != nil {
@@ -101,7 +106,7 @@ func (m *DevMesh) Start(args ...string) {
 	}
 }
 
-// Stop ends dev as Ctrl-C does; its nodes end with it.
+// Stop interrupts `iapmesh dev`, as Ctrl-C would, and waits for it and its nodes to exit.
 func (m *DevMesh) Stop() {
 	m.T.Helper()
 	select {
@@ -109,6 +114,7 @@ func (m *DevMesh) Stop() {
 		return
 	default:
 	}
+
 	if err := m.Cmd.Process.Signal(os.Interrupt); err != nil {
 		m.T.Error(err)
 	}
@@ -119,6 +125,7 @@ func (m *DevMesh) Stop() {
 		_ = m.Cmd.Process.Kill()
 		<-m.Exited
 	}
+
 	if m.err != nil {
 		m.T.Errorf("dev ended with %v", m.err)
 	}
@@ -128,7 +135,7 @@ func (m *DevMesh) Stop() {
 	m.NodesEnd()
 }
 
-// NodesEnd waits until no process of a node is left.
+// NodesEnd waits until all node processes have exited.
 func (m *DevMesh) NodesEnd() {
 	m.T.Helper()
 	for _, r := range m.Regions {
@@ -136,7 +143,7 @@ func (m *DevMesh) NodesEnd() {
 	}
 }
 
-// ends waits until the node's process is gone.
+// awaitExit waits until the node's process has exited.
 func (r Region) ends() {
 	r.Mesh.T.Helper()
 	Eventually(r.Mesh.T, EndWithin, "the node of "+r.Name+" ends", func() error {
@@ -147,7 +154,8 @@ func (r Region) ends() {
 	})
 }
 
-// Kill ends the node as a crash does. Until its process is gone, it may accept connections.
+// Kill simulates a crash of the node. It waits for the process to exit, because the node may accept
+// connections until then.
 func (r Region) Kill() {
 	r.Mesh.T.Helper()
 	if err := syscall.Kill(r.PID, syscall.SIGKILL); err != nil {
@@ -156,14 +164,14 @@ func (r Region) Kill() {
 	r.ends()
 }
 
-// zombie reports whether a process has ended and nobody asked how: in a container, those whose parent was
-// killed may stay so.
+// zombie reports whether a process has exited but has not been reaped. In a container, orphaned processes may
+// never be reaped.
 func zombie(pid int) bool {
 	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	return err == nil && bytes.Contains(stat, []byte(") Z "))
 }
 
-// In names one region.
+// In returns the region with the given name.
 func (m *DevMesh) In(name string) Region {
 	m.T.Helper()
 	for i, r := range m.Regions {
@@ -175,7 +183,7 @@ func (m *DevMesh) In(name string) Region {
 	panic("unreachable")
 }
 
-// User finds one of the provider's users by the name before the @.
+// User returns the identity provider's user whose email address has name as its local part.
 func (m *DevMesh) User(name string) dev.User {
 	m.T.Helper()
 	for _, u := range m.Provider.Users {
@@ -187,8 +195,8 @@ func (m *DevMesh) User(name string) dev.User {
 	panic("unreachable")
 }
 
-// Healthy finds in what processes printed that one of them went wrong, however well the mesh went on without
-// it. Data races are found in a binary that was built with -race.
+// Healthy fails the test if the process output in text shows a panic, a fatal error or a data race, even if
+// the mesh recovered. Data races are reported only by binaries built with -race.
 func Healthy(t testing.TB, text string) {
 	t.Helper()
 	for _, sign := range []string{"DATA RACE", "panic: ", "fatal error: "} {
@@ -199,7 +207,7 @@ func Healthy(t testing.TB, text string) {
 	}
 }
 
-// Leader is the region whose node leads.
+// Leader returns the region of the current leader.
 func (m *DevMesh) Leader(t *testing.T) Region {
 	t.Helper()
 	s, err := m.Status()
@@ -215,7 +223,7 @@ func (m *DevMesh) Leader(t *testing.T) Region {
 	panic("unreachable")
 }
 
-// Administrator speaks the API as dev's administrator.
+// Administrator returns an API client that uses the dev mesh's administrator profile.
 func (m *DevMesh) Administrator(t *testing.T) *profile.Client {
 	t.Helper()
 	p, err := profile.Load(m.AdminProfile)
@@ -234,7 +242,7 @@ func (m *DevMesh) Administrator(t *testing.T) *profile.Client {
 	return client
 }
 
-// BootstrapKey is the id of the key that dev hands out.
+// BootstrapKey returns the ID of the dev mesh's bootstrap key.
 func (m *DevMesh) BootstrapKey(t *testing.T) string {
 	t.Helper()
 	secret, err := os.ReadFile(m.BootstrapKeyFile)
@@ -244,7 +252,7 @@ func (m *DevMesh) BootstrapKey(t *testing.T) string {
 	return strings.Split(string(secret), "_")[1]
 }
 
-// JoinFourthNode runs the line that dev prints, as it stands.
+// JoinFourthNode adds a node by running the exact command that `iapmesh dev` prints, followed by flags.
 func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 	t.Helper()
 	var line string
@@ -256,8 +264,10 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 	if line == "" {
 		t.Fatal("dev prints no line that adds a node")
 	}
+
 	started := time.Now()
 	StartProcess(t, m, "sh", "-c", "exec "+line+" "+strings.Join(flags, " "))
+
 	flag := func(name string) string {
 		_, rest, found := strings.Cut(line, " --"+name+" ")
 		if !found {
@@ -268,6 +278,7 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 	}
 	r := Region{Mesh: m, Region: mesh.Region{Name: flag("region"), Proxy: flag("listen-proxy"),
 		Ops: flag("listen-ops"), API: flag("listen-mesh")}}
+
 	Eventually(t, DoneWithin, "the fourth node is ready", func() error {
 		answer, err := http.Get("http://" + r.Ops + "/readyz")
 		if err != nil {
@@ -281,6 +292,7 @@ func JoinFourthNode(t *testing.T, m *DevMesh, flags ...string) Region {
 		}
 		return nil
 	})
+
 	t.Logf("a fourth node from start to ready: %.2f s", time.Since(started).Seconds())
 	return r
 }

@@ -33,48 +33,48 @@ const (
 	MixedDatabaseHost = "db.localhost"
 )
 
-// FarRegion is the only region that reaches the application at /far.
+// FarRegion is the only region that can reach the upstream of the /far route.
 const FarRegion = "us"
 
-// MixedMesh is a mesh on this machine in which each node can run another program: the control nodes ctl-eu,
-// ctl-us and ctl-ap, which are proxies too, and the proxy px-us. Its commands run the program under test;
-// by(program) runs another.
+// MixedMesh is a local mesh in which each node can run a different binary. It has the control nodes ctl-eu,
+// ctl-us and ctl-ap, which are also proxies, and the proxy px-us. Its commands run the binary under test; use
+// By to run another binary.
 type MixedMesh struct {
 	CommandLine
 	Nodes     []*MixedNode
 	CA        *ca.Authority
-	cert, key string        // files, for all hosts
-	Provider  string        // its issuer
-	Accounts  *idp.Provider // the provider itself
-	App       string        // its URL
-	Users     int           // that have signed in so far
+	cert, key string        // paths of the TLS certificate and key for all hosts
+	Provider  string        // the identity provider's issuer URL
+	Accounts  *idp.Provider // the identity provider
+	App       string        // the echo application's URL
+	Users     int           // number of users signed in so far
 }
 
-// MixedNode is one node: its files, its addresses, and the process that runs it now.
+// MixedNode is a node of a MixedMesh, with its files, addresses and current process.
 type MixedNode struct {
 	Name, Region, Roles     string
 	API, Gossip, Proxy, Ops string
 	Config, Data            string // its node.yaml and its data directory
 
 	Mesh    *MixedMesh
-	Disk    *Disk // mounted at Data; nil unless StartMeshOnDisks has made the node
+	Disk    *Disk // mounted at Data; nil unless created by StartMeshOnDisks
 	Program string
 	Cmd     *exec.Cmd
-	Out     *Output       // of all its processes
-	ended   chan struct{} // closed when the process has ended
-	Drained atomic.Bool   // an operator has taken it out of the load balancer
+	Out     *Output       // combined output of all the node's processes
+	ended   chan struct{} // closed when the process has exited
+	Drained atomic.Bool   // if true, Balanced skips this node
 
 	Launch func(*exec.Cmd) error // if not nil, starts the process in another network namespace
 }
 
-// StartMixedMesh has a program create the mesh, and run all nodes.
+// StartMixedMesh creates a mesh with the given binary and runs all nodes with it.
 func StartMixedMesh(t *testing.T, program string, initFlags ...string) *MixedMesh {
 	t.Helper()
 	return startMixedMesh(t, program, func(*MixedNode) {}, initFlags)
 }
 
-// StartPreparedMesh is StartMixedMesh for the binary under test. It calls prepare for each node, which can edit
-// the node's configuration file before the mesh is created.
+// StartPreparedMesh is like StartMixedMesh, but uses the binary under test. Before creating the mesh, it
+// calls prepare for each node, so that the test can edit the node's configuration file.
 func StartPreparedMesh(t *testing.T, prepare func(*MixedNode)) *MixedMesh {
 	t.Helper()
 	return startMixedMesh(t, Binary(t), prepare, nil)
@@ -85,6 +85,7 @@ func startMixedMesh(t *testing.T, program string, prepare func(*MixedNode), init
 	t.Helper()
 	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}
 	m.Profile = filepath.Join(m.Dir, "profile.json")
+
 	var err error
 	if m.CA, err = ca.Open(filepath.Join(m.Dir, "ca")); err != nil {
 		t.Fatal(err)
@@ -94,14 +95,16 @@ func startMixedMesh(t *testing.T, program string, prepare func(*MixedNode), init
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m.Nodes = []*MixedNode{
 		{Name: "ctl-eu", Region: "eu", Roles: "control, proxy, aggregator"},
 		{Name: "ctl-us", Region: FarRegion, Roles: "control, proxy"},
 		{Name: "ctl-ap", Region: "ap", Roles: "control, proxy"},
 		{Name: "px-us", Region: FarRegion, Roles: "proxy"},
 	}
-	address := nodetest.Addresses(t) // they stay free while a node is down
+	address := nodetest.Addresses(t) // these addresses stay reserved while a node is down
 	first, bootstrapKey := m.Nodes[0], filepath.Join(m.Dir, "bootstrap.key")
+
 	for _, n := range m.Nodes {
 		m.Configure(n, address, bootstrapKey)
 		prepare(n)
@@ -120,7 +123,7 @@ func startMixedMesh(t *testing.T, program string, prepare func(*MixedNode), init
 	admin.Run("secret", "set", "provider", "--file", m.Write("secret", "of the provider"))
 	m.IsHealthy()
 	admin.Run("apply", "-f", m.Write("mesh.yaml", m.Configuration()), "--wait")
-	admin.Run("admin", "renew") // from now on the profile names all control nodes
+	admin.Run("admin", "renew") // adds all control nodes to the profile
 	return m
 }
 
@@ -145,7 +148,7 @@ stop_delay: 300ms
 	n.Config = m.Write(n.Name+".yaml", text)
 }
 
-// Write writes a file of the administrator, and returns its path.
+// Write writes a file in the administrator's working directory and returns its path.
 func (m *MixedMesh) Write(name, text string) string {
 	m.T.Helper()
 	path := filepath.Join(m.Dir, name)
@@ -155,7 +158,7 @@ func (m *MixedMesh) Write(name, text string) string {
 	return path
 }
 
-// ServeApplications runs the identity provider, and the application echo, which verifies assertions.
+// ServeApplications starts the identity provider and the echo application, which verifies assertions.
 func (m *MixedMesh) ServeApplications(cert, key string) {
 	m.T.Helper()
 	listen := func() (net.Listener, *http.Server) {
@@ -167,9 +170,11 @@ func (m *MixedMesh) ServeApplications(cert, key string) {
 		m.T.Cleanup(func() { _ = s.Close() })
 		return l, s
 	}
+
 	forProvider, provider := listen()
 	forEcho, echo := listen()
 	m.Provider, m.App = "https://"+forProvider.Addr().String(), "http://"+forEcho.Addr().String()
+
 	var people []idp.User
 	for i := range 200 {
 		people = append(people, idp.User{Username: UserName(i) + "@example.com", Subject: UserName(i),
@@ -181,6 +186,7 @@ func (m *MixedMesh) ServeApplications(cert, key string) {
 	if err != nil {
 		m.T.Fatal(err)
 	}
+
 	m.Accounts, provider.Handler = p, p.Handler()
 	echo.Handler = app.NewEcho(app.Config{Issuer: "https://" + MixedSignInHost, Audience: MixedAppHost,
 		JWKS:   []string{"https://" + MixedAppHost + "/.well-known/iapmesh/jwks.json"},
@@ -212,7 +218,8 @@ oidc:
 ` + m.Route("app", "/", "") + "---\n" + m.Route("far", "/far", FarRegion)
 }
 
-// Route is a route to echo for all users. More fields can be appended to it.
+// Route returns the YAML for a route to the echo application that allows all users. Callers can append more
+// fields.
 func (m *MixedMesh) Route(name, path, region string) string {
 	return fmt.Sprintf(`kind: Route
 name: %s
@@ -224,17 +231,18 @@ upstreams: [{url: '%s', region: '%s'}]
 `, name, MixedAppHost, path, m.App, region)
 }
 
-// Named finds a node.
+// Named returns the node with the given name.
 func (m *MixedMesh) Named(name string) *MixedNode {
 	return m.Nodes[slices.IndexFunc(m.Nodes, func(n *MixedNode) bool { return n.Name == name })]
 }
 
-// IsHealthy waits until every node is ready and up to date, and all control nodes vote.
+// IsHealthy waits until every node is ready and up to date, and all control nodes are voters.
 func (m *MixedMesh) IsHealthy() {
 	m.T.Helper()
 	for _, n := range m.Nodes {
 		n.IsReady()
 	}
+
 	Eventually(m.T, DoneWithin, "the mesh is healthy", func() error {
 		status, err := m.Status()
 		if err != nil {
@@ -243,6 +251,7 @@ func (m *MixedMesh) IsHealthy() {
 		if len(status.Nodes) != len(m.Nodes) {
 			return fmt.Errorf("%d nodes, want %d", len(status.Nodes), len(m.Nodes))
 		}
+
 		for _, n := range status.Nodes {
 			mustVote := m.Named(n.Node.Name).IsControl() && status.GetEngine().GetName() != "etcd"
 			if !n.Live || n.Behind > 0 || mustVote && !n.Voter {
@@ -253,8 +262,8 @@ func (m *MixedMesh) IsHealthy() {
 	})
 }
 
-// LedBy makes a node the leader and calls f. On a busy machine another one may be elected meanwhile; then it
-// starts again.
+// LedBy transfers leadership to n and calls f. If an election happens in the meantime, as it can on a busy
+// machine, LedBy starts over.
 func (m *MixedMesh) LedBy(n *MixedNode, f func()) {
 	m.T.Helper()
 	term := func() (uint64, error) {
@@ -269,6 +278,7 @@ func (m *MixedMesh) LedBy(n *MixedNode, f func()) {
 		}
 		return 0, errors.New("another node leads")
 	}
+
 	Eventually(m.T, ReadyWithin, n.Name+" leads", func() error {
 		if _, err := m.Try("control", "transfer", n.Name); err != nil {
 			return err
@@ -277,6 +287,7 @@ func (m *MixedMesh) LedBy(n *MixedNode, f func()) {
 		if err != nil {
 			return err
 		}
+
 		f()
 		after, err := term()
 		if err == nil && after != before {
@@ -286,13 +297,13 @@ func (m *MixedMesh) LedBy(n *MixedNode, f func()) {
 	})
 }
 
-// End kills the nodes, and looks at what they have printed.
+// End kills the nodes and checks their output for panics and data races.
 func (m *MixedMesh) End() {
 	for _, n := range m.Nodes {
 		if n.Cmd == nil {
 			continue
 		}
-		_ = n.Cmd.Process.Kill() // it may have ended
+		_ = n.Cmd.Process.Kill() // the process may have already exited
 		<-n.ended
 		Healthy(m.T, n.Out.String())
 		if m.T.Failed() {
@@ -304,7 +315,8 @@ func (m *MixedMesh) End() {
 // IsControl reports whether the node is a control node.
 func (n *MixedNode) IsControl() bool { return strings.Contains(n.Roles, "control") }
 
-// AddConsole makes the node serve the console from its next start on, and returns the console's address.
+// AddConsole configures the node to serve the console after its next start, and returns the console's
+// address.
 func (n *MixedNode) AddConsole(t *testing.T) string {
 	t.Helper()
 	address := nodetest.Addresses(t)()
@@ -312,13 +324,13 @@ func (n *MixedNode) AddConsole(t *testing.T) string {
 	return address
 }
 
-// Start runs the node with a program, and does not wait until it is ready.
+// Start starts the node with the given binary. It does not wait for the node to be ready.
 func (n *MixedNode) Start(program string) {
 	n.Mesh.T.Helper()
 	fmt.Fprintf(n.Out, "--- %s run\n", program)
 	cmd, ended := exec.Command(program, "run", "--config", n.Config), make(chan struct{})
 	cmd.Env, cmd.Dir, cmd.Stdout, cmd.Stderr = n.Mesh.Env, n.Mesh.Dir, n.Out, n.Out
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // no node outlives a test that is killed
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL} // exit if the test process is killed
 	start := (*exec.Cmd).Start
 	if n.Launch != nil {
 		start = n.Launch
@@ -328,12 +340,12 @@ func (n *MixedNode) Start(program string) {
 	}
 	n.Program, n.Cmd, n.ended = program, cmd, ended
 	go func() {
-		_ = cmd.Wait() // ExitCode has it
+		_ = cmd.Wait() // ExitCode reports the result
 		close(ended)
 	}()
 }
 
-// Stop ends the node as an init system does.
+// Stop stops the node with SIGTERM, as an init system would, and fails the test unless it exits cleanly.
 func (n *MixedNode) Stop() {
 	n.Mesh.T.Helper()
 	if err := n.Cmd.Process.Signal(syscall.SIGTERM); err != nil {
@@ -344,7 +356,7 @@ func (n *MixedNode) Stop() {
 	}
 }
 
-// ExitCode waits until the node's process ends.
+// ExitCode waits for the node's process to exit and returns its exit code.
 func (n *MixedNode) ExitCode() int {
 	n.Mesh.T.Helper()
 	select {
@@ -355,7 +367,7 @@ func (n *MixedNode) ExitCode() int {
 	return n.Cmd.ProcessState.ExitCode()
 }
 
-// Restart stops the node, starts it with a program, and waits until it is ready.
+// Restart stops the node, starts it with the given binary, and waits until it is ready.
 func (n *MixedNode) Restart(program string) {
 	n.Mesh.T.Helper()
 	n.Stop()
@@ -363,7 +375,7 @@ func (n *MixedNode) Restart(program string) {
 	n.IsReady()
 }
 
-// Readyz is nil if the node says that it is ready.
+// Readyz returns nil if the node's /readyz endpoint reports that it is ready.
 func (n *MixedNode) Readyz() error {
 	c := dev.Client(dev.Config{Timeout: RequestWithin})
 	defer c.CloseIdleConnections()
@@ -379,7 +391,7 @@ func (n *MixedNode) Readyz() error {
 	return nil
 }
 
-// IsReady waits until the node is ready, and fails the test if it has ended.
+// IsReady waits until the node is ready, and fails the test if its process exits.
 func (n *MixedNode) IsReady() {
 	n.Mesh.T.Helper()
 	Eventually(n.Mesh.T, ReadyWithin, n.Name+" is ready", func() error {
@@ -398,7 +410,7 @@ func (n *MixedNode) Host() string {
 	return host
 }
 
-// StartControlNode creates a mesh of one node with a program, and runs it.
+// StartControlNode creates and starts a single-node mesh with the given binary.
 func StartControlNode(t *testing.T, program string, initFlags ...string) (*MixedMesh, *MixedNode) {
 	t.Helper()
 	m := &MixedMesh{CommandLine: NewCommandLine(t, t.TempDir(), t.TempDir())}

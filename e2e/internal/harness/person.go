@@ -27,13 +27,13 @@ import (
 // RequestWithin is the timeout of a request.
 const RequestWithin = time.Minute
 
-// Region is one region's node as users reach it.
+// Region is a region of a DevMesh, with the addresses of its node.
 type Region struct {
 	mesh.Region
 	Mesh *DevMesh
 }
 
-// URL is a page of a host, on this region's port.
+// URL returns the HTTPS URL for host and path on this region's proxy port.
 func (r Region) URL(host, path string) string {
 	_, port, err := net.SplitHostPort(r.Proxy)
 	if err != nil {
@@ -42,20 +42,20 @@ func (r Region) URL(host, path string) string {
 	return "https://" + host + ":" + port + path
 }
 
-// Person is somebody with a browser.
+// Person is a simulated user with a browser.
 type Person struct {
 	dev.User
 	T       testing.TB
 	Mesh    *DevMesh
 	Browser *dev.Browser
-	API     *http.Client // the browser's cookies, no redirects
-	Streams *http.Client // the same over HTTP/1.1, as WebSockets want
+	API     *http.Client // shares the browser's cookies but follows no redirects
+	Streams *http.Client // like API, but uses HTTP/1.1, which WebSockets require
 
 	mu      sync.Mutex
-	Answers []string // ids of all requests that were answered by a decision
+	Answers []string // IDs of all requests that a proxy allowed or denied
 }
 
-// Person gives a user a new browser, without cookies.
+// Person returns the named user with a new browser that has no cookies.
 func (m *DevMesh) Person(name string) *Person {
 	m.T.Helper()
 	return m.PersonOf(m.User(name))
@@ -76,11 +76,11 @@ func (m *DevMesh) PersonOf(user dev.User) *Person {
 	return p
 }
 
-// Answer is what came back, read whole.
+// Answer is a fully read HTTP response.
 type Answer struct {
 	Status int
-	URL    string // where it was found
-	ID     string // of the request
+	URL    string // final URL, after any redirects
+	ID     string // the X-Request-Id header
 	Body   []byte
 }
 
@@ -91,7 +91,8 @@ func ReadAnswer(r *http.Response) (Answer, error) {
 		Body: body}, err
 }
 
-// SignsIn opens a page of a host in a region as a browser does, filling in the form if one is shown.
+// SignsIn opens the root page of a host through a region's proxy, and submits the sign-in form if one is
+// shown.
 func (p *Person) SignsIn(in Region, host string) Answer {
 	p.T.Helper()
 	return p.SignsInAt(in.URL(host, "/"))
@@ -111,7 +112,7 @@ func (p *Person) SignsInAt(address string) Answer {
 	return a
 }
 
-// ConsoleFinds waits until a search of the audit log in the console shows all these texts.
+// ConsoleFinds waits until an audit log search in the console shows all the given strings.
 func (m *DevMesh) ConsoleFinds(query string, texts ...string) {
 	m.T.Helper()
 	owner := m.Person("ana")
@@ -126,7 +127,7 @@ func (m *DevMesh) ConsoleFinds(query string, texts ...string) {
 	})
 }
 
-// Tries asks for a path as a program with the browser's cookies does.
+// Tries requests a path as an API client that has the browser's cookies.
 func (p *Person) Tries(in Region, host, path string) (Answer, error) {
 	r, err := http.NewRequestWithContext(p.T.Context(), http.MethodGet, in.URL(host, path), nil)
 	if err != nil {
@@ -147,14 +148,14 @@ func (p *Person) Tries(in Region, host, path string) (Answer, error) {
 	return a, err
 }
 
-// Answered returns how many requests a proxy has decided for the person.
+// Answered returns how many of the person's requests a proxy has allowed or denied.
 func (p *Person) Answered() int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return len(p.Answers)
 }
 
-// Asks is tries, and must get an answer of that status.
+// Asks is like Tries, but fails the test unless the response has the status want.
 func (p *Person) Asks(in Region, host, path string, want int) Answer {
 	p.T.Helper()
 	a, err := p.Tries(in, host, path)
@@ -168,7 +169,8 @@ func (p *Person) Asks(in Region, host, path string, want int) Answer {
 	return a
 }
 
-// IsServed asks echo, which must see this person by a verified assertion, from this region.
+// IsServed calls the echo application, and fails the test unless the request passed through the given region
+// and carried a valid assertion for this person.
 func (p *Person) IsServed(in Region) app.Echo {
 	p.T.Helper()
 	a := p.Asks(in, p.Mesh.Hosts.Echo, "/hello", http.StatusOK)
@@ -176,6 +178,7 @@ func (p *Person) IsServed(in Region) app.Echo {
 	if err := json.Unmarshal(a.Body, &e); err != nil {
 		p.T.Fatalf("echo answers %s: %v", a.Body, err)
 	}
+
 	switch {
 	case !e.Verified:
 		p.T.Fatalf("echo could not verify %s in %s: %s", p.Username, in.Name, e.Reason)
@@ -184,6 +187,7 @@ func (p *Person) IsServed(in Region) app.Echo {
 	case in.Name != "" && e.ServedBy != in.Name:
 		p.T.Fatalf("echo was served by %q, want %q", e.ServedBy, in.Name)
 	}
+
 	for name, values := range e.Headers {
 		if strings.Contains(strings.Join(values, " "), "__Host-iapmesh") {
 			p.T.Fatalf("echo got our cookie in %s", name)
@@ -192,7 +196,7 @@ func (p *Person) IsServed(in Region) app.Echo {
 	return e
 }
 
-// SessionKID is the id of the key that signed the browser's session at echo.
+// SessionKID returns the ID of the key that signed the browser's session cookie for the echo host.
 func (p *Person) SessionKID(in Region) string {
 	p.T.Helper()
 	c, ok := p.Browser.Cookie(in.URL(p.Mesh.Hosts.Echo, "/"), "__Host-iapmesh_session")
@@ -202,13 +206,13 @@ func (p *Person) SessionKID(in Region) string {
 	return KIDOf(p.T, c.Value)
 }
 
-// AssertionKID is the id of the key that signed what echo was told.
+// AssertionKID returns the ID of the key that signed the assertion that the echo application received.
 func AssertionKID(t *testing.T, e app.Echo) string {
 	t.Helper()
 	return KIDOf(t, e.Headers.Get(app.AssertionHeader))
 }
 
-// KIDOf returns the key id in a token's header.
+// KIDOf returns the key ID in a token's header.
 func KIDOf(t testing.TB, token string) string {
 	t.Helper()
 	head, _, _ := strings.Cut(token, ".")
@@ -225,12 +229,12 @@ func KIDOf(t testing.TB, token string) string {
 	return header.KID
 }
 
-// Stream is something that stays open.
+// Stream is a long-lived connection, such as a WebSocket, an event stream or an upload.
 type Stream struct {
 	Name  string
-	Ended chan struct{} // closed when it ends
-	At    time.Time     // when; after ended
-	err   error         // how
+	Ended chan struct{} // closed when the stream ends
+	At    time.Time     // when the stream ended; valid after Ended is closed
+	err   error         // why the stream ended
 }
 
 func (s *Stream) end(err error) {
@@ -248,11 +252,13 @@ func (s *Stream) IsOpen(t *testing.T) {
 	}
 }
 
-// OpensWebSocket opens one at echo, proves that it echoes, and watches it.
+// OpensWebSocket opens a WebSocket to the echo application and checks that it echoes a message. The returned
+// Stream ends when the connection closes.
 func (p *Person) OpensWebSocket(in Region) *Stream {
 	p.T.Helper()
 	ctx, cancel := context.WithTimeout(p.T.Context(), RequestWithin)
 	defer cancel()
+
 	target := in.URL(p.Mesh.Hosts.Echo, "/ws")
 	conn, _, err := websocket.Dial(ctx, target, &websocket.DialOptions{
 		HTTPClient: p.Streams, HTTPHeader: http.Header{"Origin": {in.URL(p.Mesh.Hosts.Echo, "")}},
@@ -261,12 +267,14 @@ func (p *Person) OpensWebSocket(in Region) *Stream {
 		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
 	}
 	p.T.Cleanup(func() { _ = conn.CloseNow() })
+
 	if err := conn.Write(ctx, websocket.MessageText, []byte("hello")); err != nil {
 		p.T.Fatalf("WebSocket in %s: %v", in.Name, err)
 	}
 	if _, got, err := conn.Read(ctx); err != nil || string(got) != "hello" {
 		p.T.Fatalf("WebSocket in %s: %q, %v", in.Name, got, err)
 	}
+
 	s := &Stream{Name: "the WebSocket in " + in.Name, Ended: make(chan struct{})}
 	go func() {
 		_, _, err := conn.Read(context.WithoutCancel(p.T.Context()))
@@ -275,17 +283,20 @@ func (p *Person) OpensWebSocket(in Region) *Stream {
 	return s
 }
 
-// OpensEvents opens echo's server-sent events, waits for the first, and watches the rest.
+// OpensEvents subscribes to the echo application's server-sent events and waits for the first event. The
+// returned Stream ends when the connection closes.
 func (p *Person) OpensEvents(in Region) *Stream {
 	p.T.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(p.T.Context()))
 	p.T.Cleanup(cancel)
+
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, in.URL(p.Mesh.Hosts.Echo, "/sse?interval=100ms"),
 		nil)
 	if err != nil {
 		p.T.Fatal(err)
 	}
 	r.Header.Set("Accept", "text/event-stream")
+
 	response, err := p.Streams.Do(r)
 	if err != nil {
 		p.T.Fatal(err)
@@ -294,10 +305,12 @@ func (p *Person) OpensEvents(in Region) *Stream {
 		response.Body.Close()
 		p.T.Fatalf("events in %s: status %d", in.Name, response.StatusCode)
 	}
+
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
 		p.T.Fatalf("events in %s: %v", in.Name, lines.Err())
 	}
+
 	s := &Stream{Name: "the events in " + in.Name, Ended: make(chan struct{})}
 	go func() {
 		defer response.Body.Close()
@@ -308,27 +321,31 @@ func (p *Person) OpensEvents(in Region) *Stream {
 	return s
 }
 
-// Uploads sends a body without end to echo, waits until echo says that it reads, and watches.
+// Uploads starts an endless upload to the echo application and waits until the application reports progress.
+// The returned Stream ends when the upload is cut off.
 func (p *Person) Uploads(in Region) *Stream {
 	p.T.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(p.T.Context()))
 	p.T.Cleanup(cancel)
 	body, send := io.Pipe()
 	p.T.Cleanup(func() { _ = send.Close() })
+
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost,
 		in.URL(p.Mesh.Hosts.Echo, "/upload?progress=1000&rate=200000"), body)
 	if err != nil {
 		p.T.Fatal(err)
 	}
+
 	go func() {
 		for piece := make([]byte, 4000); ; {
-			if _, err := send.Write(piece); err != nil { // the client has stopped reading it
+			if _, err := send.Write(piece); err != nil { // the HTTP client has stopped reading the body
 				return
 			}
 		}
 	}()
+
 	r.Header.Set("Accept", "application/json")
-	response, err := p.API.Do(r) // HTTP/2: the answer begins while the body goes on
+	response, err := p.API.Do(r) // with HTTP/2, the response starts while the body is still being sent
 	if err != nil {
 		p.T.Fatalf("upload in %s: %v", in.Name, err)
 	}
@@ -336,10 +353,12 @@ func (p *Person) Uploads(in Region) *Stream {
 		response.Body.Close()
 		p.T.Fatalf("upload in %s: status %d", in.Name, response.StatusCode)
 	}
+
 	lines := bufio.NewScanner(response.Body)
 	if !lines.Scan() {
 		p.T.Fatalf("upload in %s: %v", in.Name, lines.Err())
 	}
+
 	s := &Stream{Name: "the upload in " + in.Name, Ended: make(chan struct{})}
 	go func() {
 		defer response.Body.Close()
@@ -357,7 +376,7 @@ func errOr(err, otherwise error) error {
 	return err
 }
 
-// Gets sends a request with these headers, and follows no redirect. They may name another Host.
+// Gets sends a GET request with the given headers, which may override Host. It does not follow redirects.
 func (p *Person) Gets(address string, headers http.Header) (Answer, http.Header) {
 	p.T.Helper()
 	r, err := http.NewRequestWithContext(p.T.Context(), http.MethodGet, address, nil)
@@ -387,7 +406,7 @@ func (p *Person) Opens(address string) *http.Response {
 	return page
 }
 
-// Sends the form of a page, as its script or the user would.
+// Sends submits the only form on a page, as the page's script or the user would.
 func (p *Person) Sends(page *http.Response) *http.Response {
 	p.T.Helper()
 	forms, err := dev.Forms(page)

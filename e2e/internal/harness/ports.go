@@ -14,22 +14,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// FreeAddress is an address for another program to listen on. It is the test's own until the test ends. A
-// port that the system has chosen for ":0" is not: once it is closed, any connection or test can take it.
+// FreeAddress returns an address for another process to listen on, reserved until the test ends. A port
+// obtained by listening on ":0" is not safe, because any connection or test can take it once it is closed.
 func FreeAddress(t testing.TB) string {
 	t.Helper()
 	return nodetest.Addresses(t)()
 }
 
-// FreePort is the port of a FreeAddress.
+// FreePort is like FreeAddress, but returns only the port.
 func FreePort(t testing.TB) string {
 	t.Helper()
 	_, port, _ := net.SplitHostPort(FreeAddress(t))
 	return port
 }
 
-// AwaitListener waits until something listens on an address. A program that has started, or that has printed
-// its address, may not listen yet.
+// AwaitListener waits until an address accepts connections. A process that has started, or even printed its
+// address, may not be listening yet.
 func AwaitListener(ctx context.Context, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, ReadyWithin)
 	defer cancel()
@@ -46,7 +46,7 @@ func AwaitListener(ctx context.Context, address string) error {
 	}
 }
 
-// ListensOn fails the test unless something begins to listen on each address.
+// ListensOn waits until each address accepts connections, and fails the test on timeout.
 func ListensOn(t testing.TB, addresses ...string) {
 	t.Helper()
 	for _, address := range addresses {
@@ -56,9 +56,9 @@ func ListensOn(t testing.TB, addresses ...string) {
 	}
 }
 
-// reserveBasePort returns a base port for `iapmesh dev` that belongs to the test until it ends, also against the
-// tests of other suites. It is not enough that nobody listens on a port: a mesh may not have started yet, or
-// may be restarting.
+// reserveBasePort returns a base port for `iapmesh dev` that is reserved until the test ends, even against
+// tests in other suites. Checking that a port is unused is not enough, because another mesh may not have
+// started yet, or may be restarting.
 func reserveBasePort(t testing.TB) int {
 	t.Helper()
 
@@ -83,11 +83,12 @@ func reserveBasePort(t testing.TB) int {
 	}
 }
 
-// claimName is an abstract socket. Like a port, it belongs to a network namespace, and ends with its process.
+// claimName returns the name of the abstract Unix socket that reserves a base port. Like a port, the socket
+// is scoped to a network namespace and is released when its process exits.
 func claimName(base int) string { return "@iapmesh-e2e-base-port-" + strconv.Itoa(base) }
 
-// overlapsClaim reports whether another mesh shares ports with this one, by the offsets of
-// internal/dev/mesh/ports.go.
+// overlapsClaim reports whether another test has reserved a base port whose ports overlap with those for
+// base. The offsets come from internal/dev/mesh/ports.go.
 func overlapsClaim(base int) bool {
 	for _, distance := range []int{-3000, -2000, -1000, -500, 500, 1000, 2000, 3000} {
 		if c, err := net.Dial("unix", claimName(base+distance)); err == nil {

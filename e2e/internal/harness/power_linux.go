@@ -16,8 +16,8 @@ import (
 
 const mkfs = "/sbin/mkfs.ext4"
 
-// WithOwnDisks is InOwnNetwork for tests that call NewDisk. The process also gets a mount namespace, so its
-// mounts and loop devices are released even if it is killed.
+// WithOwnDisks is like InOwnNetwork, for tests that call NewDisk. The process also gets a mount namespace, so
+// its mounts and loop devices are released even if it is killed.
 func WithOwnDisks(t *testing.T) bool {
 	t.Helper()
 	if _, err := exec.LookPath(mkfs); err != nil || os.Getuid() != 0 {
@@ -67,8 +67,8 @@ func NewDisk(t testing.TB, dir string) *Disk {
 	return d
 }
 
-// mount turns off periodic journal commits, which would hide a missing sync, and barriers, which would only
-// wait for the host's disk.
+// mount mounts the image. It turns off periodic journal commits, which would hide a missing sync, and
+// barriers, which would only wait for the host's disk.
 func (d *Disk) mount() {
 	d.t.Helper()
 	d.must(Exec("mount", "-t", "ext4", "-o", "loop,commit=3600,barrier=0,noauto_da_alloc", d.image, d.Dir))
@@ -139,7 +139,7 @@ func StartMeshOnDisks(t *testing.T, controlConfig string) *MixedMesh {
 // CutPower kills nodes at the same time, and discards everything that they have not synced.
 func CutPower(nodes ...*MixedNode) {
 	for _, n := range nodes {
-		_ = n.Cmd.Process.Kill() // it may have ended
+		_ = n.Cmd.Process.Kill() // the process may have already exited
 	}
 	for _, n := range nodes {
 		n.ExitCode()

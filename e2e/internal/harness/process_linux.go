@@ -35,7 +35,7 @@ func (o *Output) String() string {
 	return o.text.String()
 }
 
-// Exec runs a command of this machine.
+// Exec runs a command on the local machine. If the command fails, the error includes its output.
 func Exec(name string, args ...string) error {
 	out, err := exec.Command(name, args...).CombinedOutput()
 	if err != nil {
@@ -44,7 +44,7 @@ func Exec(name string, args ...string) error {
 	return nil
 }
 
-// StartProcess runs something beside dev until the test ends.
+// StartProcess runs a command in the dev mesh's directory and environment until the test ends.
 func StartProcess(t testing.TB, m *DevMesh, name string, args ...string) *exec.Cmd {
 	t.Helper()
 	out := &Output{}
@@ -54,13 +54,15 @@ func StartProcess(t testing.TB, m *DevMesh, name string, args ...string) *exec.C
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	exited := make(chan error, 1)
 	go func() { exited <- cmd.Wait() }()
 	t.Cleanup(func() {
-		_ = cmd.Process.Signal(syscall.SIGTERM) // it may have ended
+		_ = cmd.Process.Signal(syscall.SIGTERM) // the process may have already exited
 		select {
 		case err := <-exited:
-			if err != nil && err.Error() != "signal: terminated" && err.Error() != "exit status 143" { // HAProxy and Vite end so
+			// HAProxy and Vite exit with these statuses on SIGTERM.
+			if err != nil && err.Error() != "signal: terminated" && err.Error() != "exit status 143" {
 				t.Errorf("%s %s: %v", name, strings.Join(args, " "), err)
 			}
 		case <-time.After(EndWithin):
@@ -68,6 +70,7 @@ func StartProcess(t testing.TB, m *DevMesh, name string, args ...string) *exec.C
 			_ = cmd.Process.Kill()
 			<-exited
 		}
+
 		Healthy(t, out.String())
 		if t.Failed() {
 			t.Logf("the last of what %s printed:\n%s", name, Tail(out.String(), 40))
@@ -76,7 +79,7 @@ func StartProcess(t testing.TB, m *DevMesh, name string, args ...string) *exec.C
 	return cmd
 }
 
-// ProcessStatus reads a field in kB of /proc/PID/status.
+// ProcessStatus returns the value, in kB, of a field in /proc/PID/status.
 func ProcessStatus(b testing.TB, pid int, field string) float64 {
 	b.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
@@ -96,14 +99,14 @@ func ProcessStatus(b testing.TB, pid int, field string) float64 {
 	return 0
 }
 
-// ProcessCPU is what a process has used, of user and system time, in steps of 10 ms.
+// ProcessCPU returns the user and system CPU time that a process has used, with a resolution of 10 ms.
 func ProcessCPU(b testing.TB, pid int) time.Duration {
 	b.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 	if err != nil {
 		b.Fatal(err)
 	}
-	_, rest, _ := strings.Cut(string(text), ") ") // the name may hold spaces
+	_, rest, _ := strings.Cut(string(text), ") ") // the process name may contain spaces
 	fields := strings.Fields(rest)
 	var ticks int
 	for _, f := range fields[11:13] { // utime, stime
@@ -116,7 +119,8 @@ func ProcessCPU(b testing.TB, pid int) time.Duration {
 	return time.Duration(ticks) * 10 * time.Millisecond
 }
 
-// CPU is the CPU time that all threads of the node have used, in nanoseconds: see clock_getcpuclockid(3).
+// CPU returns the CPU time used by all threads of the node, with nanosecond resolution. See
+// clock_getcpuclockid(3).
 func (n *MixedNode) CPU() time.Duration {
 	n.Mesh.T.Helper()
 	const scheduler = 2 // CPUCLOCK_SCHED
@@ -130,19 +134,21 @@ func (n *MixedNode) CPU() time.Duration {
 // Median returns the median of measurements.
 func Median(of []float64) float64 { return slices.Sorted(slices.Values(of))[len(of)/2] }
 
-// InOwnNetwork runs the test again in a process with an empty network namespace. It returns true there.
+// InOwnNetwork reruns the test in a child process with an empty network namespace. It returns true in the
+// child and false in the parent.
 func InOwnNetwork(t *testing.T) bool {
 	t.Helper()
 	return InOwnNetworkFor(t, 20*time.Minute, nil)
 }
 
-// InOwnNetworkFor has a time limit of the caller's. If live is not nil, it gets the output at once.
+// InOwnNetworkFor is like InOwnNetwork with a custom time limit. If live is not nil, the child's output is
+// streamed to it.
 func InOwnNetworkFor(t *testing.T, limit time.Duration, live io.Writer) bool {
 	t.Helper()
 	return inNamespaces(t, limit, live, 0)
 }
 
-// inNamespaces is InOwnNetworkFor with the CLONE flags of additional namespaces.
+// inNamespaces is like InOwnNetworkFor, but also unshares the namespaces given by the CLONE flags in unshare.
 func inNamespaces(t *testing.T, limit time.Duration, live io.Writer, unshare uintptr) bool {
 	t.Helper()
 	const variable = "IAPMESH_OWN_NETWORK"
@@ -152,12 +158,14 @@ func inNamespaces(t *testing.T, limit time.Duration, live io.Writer, unshare uin
 		}
 		return true
 	}
+
 	if _, err := exec.LookPath("nft"); err != nil || os.Getuid() != 0 {
 		Lacks(t, "root and nftables")
 	}
-	if end, ok := t.Deadline(); ok { // it ends first, so that its goroutines are shown
+	if end, ok := t.Deadline(); ok { // the child must time out first, so that its goroutines are dumped
 		limit = min(limit, time.Until(end)*9/10)
 	}
+
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.timeout="+limit.String(), "-test.run=^"+t.Name()+"$")
 	cmd.Env = append(os.Environ(), variable+"="+t.Name())
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET, Unshareflags: unshare, Pdeathsig: syscall.SIGKILL}
@@ -167,6 +175,7 @@ func inNamespaces(t *testing.T, limit time.Duration, live io.Writer, unshare uin
 		cmd.Stdout = io.MultiWriter(out, live)
 	}
 	cmd.Stderr = cmd.Stdout
+
 	err := cmd.Run()
 	if live == nil {
 		t.Logf("%s", out)

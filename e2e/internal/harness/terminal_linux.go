@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Exchange is the beginning of a prompt, and what the user types there.
+// Exchange is a prompt, identified by its prefix, and the answer that the user types.
 type Exchange struct{ Prompt, Answer string }
 
 // Terminal is a pseudo-terminal in which a command runs.
@@ -23,7 +23,7 @@ type Terminal struct {
 	Cmd    *exec.Cmd
 	Keys   *os.File
 	screen Output
-	seen   int // bytes of the screen that were answered
+	seen   int // length of the output that Awaits has consumed
 	closed chan struct{}
 }
 
@@ -33,34 +33,39 @@ func OpenTerminal(t *testing.T, cmd *exec.Cmd) *Terminal {
 	return OpenTerminalBy(t, cmd, (*exec.Cmd).Start)
 }
 
-// OpenTerminalBy is OpenTerminal with a function that starts the command, for example on another host.
+// OpenTerminalBy is like OpenTerminal, but calls start to start the command, for example on another host.
 func OpenTerminalBy(t *testing.T, cmd *exec.Cmd, start func(*exec.Cmd) error) *Terminal {
 	t.Helper()
 	keys, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
 		Lacks(t, "pseudo-terminals: "+err.Error())
 	}
+
 	fd := int(keys.Fd())
 	number, err := unix.IoctlGetInt(fd, unix.TIOCGPTN)
 	if err := errors.Join(err, unix.IoctlSetPointerInt(fd, unix.TIOCSPTLCK, 0),
 		unix.IoctlSetWinsize(fd, unix.TIOCSWINSZ, &unix.Winsize{Row: 50, Col: 200})); err != nil {
 		t.Fatal(err)
 	}
+
 	tty, err := os.OpenFile(fmt.Sprint("/dev/pts/", number), os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer tty.Close()
+
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = tty, tty, tty
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
 	if err := start(cmd); err != nil {
 		t.Fatal(err)
 	}
+
 	term := &Terminal{t: t, Cmd: cmd, Keys: keys, closed: make(chan struct{})}
 	go func() {
 		defer close(term.closed)
-		_, _ = io.Copy(&term.screen, keys) // it fails when the command has ended
+		_, _ = io.Copy(&term.screen, keys) // returns an error when the command exits
 	}()
+
 	t.Cleanup(func() {
 		if cmd.ProcessState == nil {
 			_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
@@ -74,7 +79,7 @@ func OpenTerminalBy(t *testing.T, cmd *exec.Cmd, start func(*exec.Cmd) error) *T
 	return term
 }
 
-// Awaits waits until the last line is a prompt with this beginning.
+// Awaits waits until the last line of output is a prompt with the given prefix.
 func (term *Terminal) Awaits(prompt string) {
 	term.t.Helper()
 	waits := regexp.MustCompile(`(^|\n)` + regexp.QuoteMeta(prompt) + `[^\n]*: $`)
@@ -105,7 +110,7 @@ func (term *Terminal) Answers(exchanges ...Exchange) {
 	}
 }
 
-// Ends waits for the command, and returns all that it has shown.
+// Ends waits for the command to exit with the given status, and returns all of its output.
 func (term *Terminal) Ends(status int) string {
 	term.t.Helper()
 	select {

@@ -10,9 +10,10 @@ import (
 	"time"
 )
 
-// How long things may take on a machine that is busy with others; what was measured is logged.
+// Timeouts, generous enough for a busy machine. Tests log the durations that they measure.
 const (
-	ReadyWithin = 2 * time.Minute // longer than dev waits itself: it says what is missing
+	// ReadyWithin exceeds the timeout of `iapmesh dev`, whose own error explains what is not ready.
+	ReadyWithin = 2 * time.Minute
 	EndWithin   = time.Minute
 	DoneWithin  = 90 * time.Second
 	PollEvery   = 50 * time.Millisecond
@@ -21,8 +22,9 @@ const (
 // LoadWithin is how long a mesh under load may take for one step.
 const LoadWithin = 90 * time.Second
 
-// Eventually tries until it works; the last try says what was missing. It pauses for a tenth of the time that
-// it has waited: a try often starts a process, and takes processor time from what it waits for.
+// Eventually calls try until it succeeds. On timeout, it fails the test with the last error. Between
+// attempts, it pauses for a tenth of the elapsed time, because an attempt often starts a process that
+// competes for CPU with the code under test.
 func Eventually(t testing.TB, within time.Duration, what string, try func() error) {
 	t.Helper()
 	began, deadline := time.Now(), time.After(within)
@@ -39,7 +41,7 @@ func Eventually(t testing.TB, within time.Duration, what string, try func() erro
 	}
 }
 
-// Every calls f, and again so long after it returned, until ctx ends.
+// Every calls f at intervals of pause until ctx is canceled.
 func Every(ctx context.Context, pause time.Duration, f func()) {
 	ticker := time.NewTicker(pause)
 	defer ticker.Stop()

@@ -16,7 +16,7 @@ func WriteFile(t testing.TB, name, content string) {
 	}
 }
 
-// WriteJoined writes one file with the content of others.
+// WriteJoined writes the concatenation of the files in parts to path.
 func WriteJoined(t testing.TB, path string, parts ...string) {
 	t.Helper()
 	var all []byte

@@ -13,13 +13,14 @@ import (
 	"sync"
 )
 
-// startupGOGC also scales the minimum heap size, which is 4 MiB at a GOGC of 100.
+// startupGOGC is the GOGC value during startup. GOGC also scales the minimum heap size, which is 4 MiB at
+// 100.
 const startupGOGC = 400
 
-var restore = postpone() // never written
+var restore = postpone() // read-only
 
-// End restores the default immediately. Call it before changing GOGC, or the first collection would undo the
-// change.
+// End restores the default GOGC immediately. Call it before changing GOGC, or the first collection would undo
+// the change.
 func End() { restore() }
 
 func postpone() (end func()) {
@@ -30,7 +31,8 @@ func postpone() (end func()) {
 	previous := debug.SetGCPercent(startupGOGC)
 	end = sync.OnceFunc(func() { debug.SetGCPercent(previous) })
 
-	// The first collection frees this object. A tiny one could share its allocation with live objects.
+	// The first collection frees this object and runs the cleanup. A tiny object could share its allocation
+	// with live objects and never be freed.
 	runtime.AddCleanup(new([64]byte), func(f func()) { f() }, end)
 	return end
 }

@@ -29,7 +29,7 @@ func NewAdminSessionCommands(c *cli.Context) *cobra.Command {
 		newAdminLoginCommand(c), newAdminLogoutCommand(c))
 }
 
-// adminLogin has the arguments of "iapmesh admin login".
+// adminLogin holds the arguments of "iapmesh admin login".
 type adminLogin struct {
 	console, profileOut string
 	service, tokenFile  string
@@ -152,7 +152,7 @@ func (l adminLogin) run(ctx context.Context, c *cli.Context) error {
 	})
 }
 
-// request generates the profile's key, and prepares the chosen way to sign in.
+// request generates the profile's key and builds the login request for the selected sign-in method.
 func (l adminLogin) request(ctx context.Context, c *cli.Context, p *profile.Profile) (userclient.AdminLogin, error) {
 	csr, err := profile.NewKey(p)
 	if err != nil {
@@ -200,8 +200,8 @@ func (l adminLogin) command(ref string) string {
 	return text
 }
 
-// checkReplaceable refuses to replace anything but a short-lived profile. A stored profile may be the only
-// emergency access to its mesh.
+// checkReplaceable returns an error if ref names an existing profile that is not short-lived. A stored
+// profile may be the only emergency access to its mesh.
 func checkReplaceable(ref string) error {
 	const hint = "Choose another name, for example: --profile-out work"
 

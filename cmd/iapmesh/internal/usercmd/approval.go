@@ -53,7 +53,8 @@ func waitingTable(t *cli.Table, list login.WaitingRequests) {
 	}
 }
 
-// durationToGrant is the time that was asked for, unless the first of two approvers has granted less.
+// durationToGrant formats the requested duration, or the shorter duration that the first of two approvers
+// granted.
 func durationToGrant(r login.AccessRequest) string {
 	if r.State != login.RequestOpen || r.FirstSeconds == 0 || r.FirstSeconds >= r.Seconds {
 		return secondsText(r.Seconds)
@@ -87,6 +88,7 @@ func requestTable(t *cli.Table, r login.RequestDetails) {
 	} else {
 		t.Fields("Approved by", r.Approvers()+lessTime(r.AccessRequest))
 	}
+
 	switch {
 	case r.State == login.RequestOpen && r.Approvals > 1:
 		t.Fields("Needs", "two approvers")
@@ -96,6 +98,7 @@ func requestTable(t *cli.Table, r login.RequestDetails) {
 		t.Fields("Refused by", r.AnsweredBy, "Refused because", r.RefusalReason)
 	}
 	t.Fields("Page", r.URL)
+
 	if len(r.Opens) == 0 {
 		return
 	}
@@ -139,10 +142,12 @@ func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Durat
 	if asked.NeedsFactor {
 		return needsFactor(asked)
 	}
+
 	r, err := client.Approve(ctx, asked.ID, d)
 	if err != nil {
 		return err
 	}
+
 	if asked.State == login.RequestApproved {
 		c.Note("You already approved this request, so nothing changed. For more time, the user must submit a " +
 			"new request.")
@@ -157,7 +162,7 @@ func approveRequest(ctx context.Context, c *cli.Context, id string, d time.Durat
 	})
 }
 
-// needsFactor leads to the step-up.
+// needsFactor returns an error that tells the approver to perform step-up authentication.
 func needsFactor(r login.RequestDetails) error {
 	page, err := url.Parse(r.URL)
 	if err != nil {
@@ -178,16 +183,19 @@ func newRefuseCommand(c *cli.Context) *cobra.Command {
 			if err != nil {
 				return signInFirst(err)
 			}
+
 			r, err := client.Refuse(cmd.Context(), asked.ID, reason)
 			if err != nil {
 				return signInFirst(err)
 			}
+
 			if reason != "" && r.RefusalReason == "" {
 				c.Note("Your reason was not saved. Send it to the requester directly.")
 			}
 			return c.Print(r, func(t *cli.Table) { t.Line("refused: %s does not get %s", asked.Requester, r.Group) })
 		},
 	}
+
 	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` to show the requester and record in the audit log")
 	return cmd
 }

@@ -65,6 +65,7 @@ Use --token-file to connect as a service. The connection closes when the token i
 				return cli.Usagef("%.100q: expected the host and port of an application, such as "+
 					"db.example.com:5432", args[0])
 			}
+
 			to := application{c, userclient.Application{Host: host, Port: port, TokenFile: tokenFile}, passwordFile}
 			if listen == "" && len(args) == 1 {
 				if passwordFile != "" {
@@ -75,6 +76,7 @@ Use --token-file to connect as a service. The connection closes when the token i
 			return to.listen(cmd.Context(), cmp.Or(listen, "127.0.0.1:0"), args[1:])
 		},
 	}
+
 	cmd.Flags().StringVar(&listen, "listen", "", "loopback `ADDRESS:PORT` to listen on, such as 127.0.0.1:5432")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "`FILE` with a service token, reread for "+
 		"each connection")
@@ -83,11 +85,11 @@ Use --token-file to connect as a service. The connection closes when the token i
 	return cmd
 }
 
-// application is a TCP application to which a command line connects.
+// application is the TCP application that "iapmesh connect" connects to.
 type application struct {
 	*cli.Context
 	userclient.Application
-	passwordFile string // empty: a port gets a new password
+	passwordFile string // if empty, a new password is generated for each run
 }
 
 func (a application) connect(ctx context.Context, conn tunnel.Conn) error {
@@ -98,8 +100,8 @@ func (a application) connect(ctx context.Context, conn tunnel.Conn) error {
 	return signInFirst(err)
 }
 
-// streams are standard input and output. When the application has sent everything, both are over: nobody else
-// would end the input of a terminal.
+// streams adapts standard input and output to a tunnel.Conn. When the application finishes sending, the input
+// is closed too, because input from a terminal would otherwise never end.
 type streams struct {
 	*io.PipeReader
 	io.Writer
@@ -109,38 +111,41 @@ type streams struct {
 
 var _ tunnel.NoteTaker = streams{}
 
-// TakeNote implements tunnel.NoteTaker. ssh may have made the terminal raw, so the line needs its \r.
+// TakeNote implements tunnel.NoteTaker. The line ends in \r\n because ssh may have put the terminal in raw
+// mode.
 func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, cli.Printable(line), "\r\n") }
 
 func (s streams) CloseWrite() error { return s.input.Close() }
 
 func (a application) connectStreams(ctx context.Context) error {
-	a.Gateways = strings.Join(scheme.Gateways(), ", ") // nobody else can use these streams
+	a.Gateways = strings.Join(scheme.Gateways(), ", ") // safe because no other user can access these streams
 	reader, writer := io.Pipe()
-	go func() { // until the process ends: a read of standard input cannot be interrupted
+	go func() { // runs until the process exits: reading standard input cannot be interrupted
 		_, err := io.Copy(writer, a.Stdin)
 		_ = writer.CloseWithError(err)
 	}()
 	return a.connect(ctx, streams{reader, cli.Underlying(a.Stdout), writer, cli.Underlying(a.Stderr)})
 }
 
-// localPort is where programs on this computer connect to an application.
+// localPort is a loopback listener that forwards local connections to an application.
 type localPort struct {
 	application
 	listener net.Listener
-	guard    tunnel.Guard // nil: the route has tcp://, and whoever connects is let in
+	guard    tunnel.Guard // nil for a tcp:// route, which accepts any local client
 }
 
-// listen serves a port until Ctrl-C or, if there is a program, until that has ended.
+// listen forwards a local port until Ctrl-C or, if a program is given, until the program exits.
 func (a application) listen(ctx context.Context, address string, program []string) error {
 	at, err := netip.ParseAddrPort(strings.Replace(address, "localhost:", "127.0.0.1:", 1))
 	if err != nil || !at.Addr().IsLoopback() {
 		return cli.Usagef("--listen %.100q: expected a loopback address, such as 127.0.0.1:%s, so that others "+
 			"cannot connect as you", address, a.Port)
 	}
+
 	if err := a.HasCredential(); err != nil {
 		return signInFirst(err)
 	}
+
 	p := &localPort{application: a}
 	switch scheme, err := (userclient.Client{Timeout: a.Timeout}).Gateway(ctx, a.Application); {
 	case err != nil && (len(program) > 0 || a.passwordFile != ""):
@@ -148,7 +153,7 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
 		return cli.Usagef("--password-file applies only to postgres:// and mysql:// routes, and "+
 			"%s is neither", a.Application)
-	case err != nil: // the mesh may be reachable later. A node then refuses all but tcp://
+	case err != nil: // the mesh may be reachable later; a node then accepts only tcp:// routes
 	case scheme == resource.SchemeSSH:
 		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server and cannot be forwarded to a local port: any "+
 			"user of this computer could log in as you", a.Application), "Configure ssh to run this command instead: iapmesh "+
@@ -161,13 +166,16 @@ func (a application) listen(ctx context.Context, address string, program []strin
 			return err
 		}
 	}
+
 	if p.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", at.String()); err != nil {
 		return err
 	}
 	defer p.listener.Close()
+
 	if len(program) > 0 {
 		return p.runProgram(ctx, program)
 	}
+
 	if p.guard != nil {
 		stop, err := p.serveOtherLocalhost(ctx)
 		if err != nil {
@@ -175,8 +183,9 @@ func (a application) listen(ctx context.Context, address string, program []strin
 		}
 		defer stop()
 	}
+
 	a.Note("%s is at %s until Ctrl-C.", a.Application, p.listener.Addr())
-	if a.passwordFile != "" { // it outlasts the command, so it must not reach a log
+	if a.passwordFile != "" { // this password outlives the command, so keep it out of logs
 		a.Note("The password is in %s.", a.passwordFile)
 	} else if p.guard != nil {
 		a.Note("%s", p.guard.Credentials())
@@ -184,24 +193,28 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	return p.serve(ctx)
 }
 
-// serveOtherLocalhost serves the same port on ::1 if this one is on 127.0.0.1, and the reverse. A program
-// that is given "localhost" may try that first, and would send the password to whoever listens there.
+// serveOtherLocalhost also serves the port on ::1 if the listener is on 127.0.0.1, and vice versa. A client
+// that connects to "localhost" may try the other address first, and would send the password to any process
+// listening there.
 func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ error) {
 	host, port, _ := net.SplitHostPort(p.listener.Addr().String())
 	host = map[string]string{"127.0.0.1": "::1", "::1": "127.0.0.1"}[host]
 	if host == "" {
 		return func() {}, nil
 	}
+
 	free, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
 		return func() {}, nil //nolint:nilerr // this computer lacks the address
 	}
 	free.Close()
+
 	other := *p
 	if other.listener, err = new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort(host, port)); err != nil {
 		return nil, cli.Hint(err, "A client connecting to localhost could send the password to that listener. "+
 			"Choose another port.")
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	var serving sync.WaitGroup
 	serving.Go(func() {
@@ -215,11 +228,13 @@ func (p *localPort) serveOtherLocalhost(ctx context.Context) (stop func(), _ err
 	}, nil
 }
 
-// serve returns when the listener is closed and all connections are over. The end of ctx closes all.
+// serve accepts connections until the listener is closed, then waits for them to finish. Canceling ctx closes
+// the listener and all connections.
 func (p *localPort) serve(ctx context.Context) error {
 	defer context.AfterFunc(ctx, func() { p.listener.Close() })()
 	var open sync.WaitGroup
 	defer open.Wait()
+
 	for {
 		conn, err := p.listener.Accept()
 		if errors.Is(err, net.ErrClosed) {
@@ -228,6 +243,7 @@ func (p *localPort) serve(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
 		open.Go(func() {
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
 			if err := p.take(ctx, conn); err != nil && ctx.Err() == nil {
@@ -237,7 +253,7 @@ func (p *localPort) serve(ctx context.Context) error {
 	}
 }
 
-// take serves one connection. Its error has the hint in its text.
+// serveConn serves one connection. Any hint is included in the message of the returned error.
 func (p *localPort) take(ctx context.Context, conn net.Conn) error {
 	if p.guard == nil {
 		return withHint(p.connect(ctx, conn.(*net.TCPConn)))

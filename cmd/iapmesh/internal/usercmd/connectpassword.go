@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// guardOf returns that of a database. One file of --password-file serves both kinds.
+// databaseGuard returns the password guard for a postgres:// or mysql:// route. The same --password-file
+// works for both schemes.
 func (a application) guardOf(scheme string) (tunnel.Guard, error) {
 	port, err := a.postgresPort()
 	switch {
@@ -29,21 +30,25 @@ func (a application) guardOf(scheme string) (tunnel.Guard, error) {
 	return port, nil
 }
 
-// postgresPort has a new password, or the one of --password-file. If that file is missing, it gets a new one.
+// postgresPort returns a port that uses the password in --password-file, creating the file if it is missing.
+// Without that flag, it generates a new password.
 func (a application) postgresPort() (*pgport.Port, error) {
 	if a.passwordFile == "" {
 		return pgport.New(), nil
 	}
+
 	if _, err := os.Stat(a.passwordFile); errors.Is(err, fs.ErrNotExist) {
 		err := atomicfile.WriteNew(a.passwordFile, []byte(rand.Text()+"\n"), 0o600)
-		if err != nil && !errors.Is(err, fs.ErrExist) { // another run may have been faster
+		if err != nil && !errors.Is(err, fs.ErrExist) { // a concurrent run may have created the file
 			return nil, fmt.Errorf("--password-file: %w", err)
 		}
 	}
+
 	password, err := credential.Credential{File: a.passwordFile}.Read()
 	if err != nil {
 		return nil, fmt.Errorf("--password-file: %w", err)
 	}
+
 	port, err := pgport.Keep(password)
 	if err != nil {
 		return nil, cli.Hint(fault.New(fault.Invalid, "--password-file %s: %w", a.passwordFile, err),

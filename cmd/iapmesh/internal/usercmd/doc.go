@@ -1,4 +1,4 @@
-// Package usercmd has the commands for the users of a mesh: login, token, connect, kubeconfig, ssh-config,
-// request and approval. They talk to proxies with the user's sign-in, and need no administrator's profile.
-// The program for Windows has only these commands.
+// Package usercmd implements the commands for end users: login, token, connect, kubeconfig, ssh-config,
+// request and approval. They call proxies with the user's session and need no administrator profile. The
+// Windows binary contains only these commands.
 package usercmd

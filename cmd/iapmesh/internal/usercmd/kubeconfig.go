@@ -18,11 +18,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// execCredentialVersion is the API of credential plugins:
+// execCredentialVersion is the API version of Kubernetes credential plugins:
 // https://kubernetes.io/docs/reference/access-authn-authz/authentication/#client-go-credential-plugins.
 const execCredentialVersion = "client.authentication.k8s.io/v1"
 
-// kubeconfigText has JSON, which is YAML too, for the host, the server, the program and its arguments.
+// kubeconfigText is the format string for a kubeconfig. Its arguments are the host, the server URL, the
+// plugin command and the plugin's arguments, each encoded as JSON, which is valid YAML.
 const kubeconfigText = `apiVersion: v1
 kind: Config
 current-context: %[1]s
@@ -70,6 +71,7 @@ Use --key-file to authenticate as a service (see "iapmesh issue key --service").
 			case !all && len(args) == 0:
 				return cli.Usagef("HOST is missing: specify a cluster, or use --all")
 			}
+
 			hosts, err := clusterHosts(cmd.Context(), c, args)
 			if err != nil {
 				return err
@@ -78,12 +80,14 @@ Use --key-file to authenticate as a service (see "iapmesh issue key --service").
 			if err != nil {
 				return err
 			}
+
 			if merge {
 				return mergeKubeconfigs(c, hosts, files)
 			}
 			return printKubeconfigs(c, files)
 		},
 	}
+
 	cmd.Flags().StringVar(&keyFile, "key-file", "", "`FILE` with a service key, read each time kubectl "+
 		"needs a token")
 	cmd.Flags().BoolVar(&all, "all", false, "include every cluster that you can currently access, "+
@@ -92,7 +96,8 @@ Use --key-file to authenticate as a service (see "iapmesh issue key --service").
 	return cmd
 }
 
-// clusterHosts returns the host in args, or else all that the user may open. It returns at least one.
+// clusterHosts returns the host in args or, if args is empty, all clusters that the user can access. On
+// success, it returns at least one host.
 func clusterHosts(ctx context.Context, c *cli.Context, args []string) ([]string, error) {
 	if len(args) > 0 {
 		host, err := userclient.ParseHost(args[0])
@@ -112,7 +117,7 @@ func clusterHosts(ctx context.Context, c *cli.Context, args []string) ([]string,
 	return hosts, err
 }
 
-// kubeconfigs returns one for each host.
+// kubeconfigs returns a kubeconfig for each host.
 func kubeconfigs(c *cli.Context, hosts []string, keyFile string) ([][]byte, error) {
 	program, flags := "iapmesh", []string{kubeconfig.PluginFlag}
 	_, err := exec.LookPath(program)
@@ -121,6 +126,7 @@ func kubeconfigs(c *cli.Context, hosts []string, keyFile string) ([][]byte, erro
 			return nil, fmt.Errorf("locate the iapmesh executable, which is not in PATH: %w", err)
 		}
 	}
+
 	switch {
 	case keyFile == "-":
 		return nil, cli.Usagef("--key-file: expected a file, because kubectl needs the key each time")
@@ -135,6 +141,7 @@ func kubeconfigs(c *cli.Context, hosts []string, keyFile string) ([][]byte, erro
 	case fault.Is(userclient.Application{}.HasCredential(), fault.Unauthenticated):
 		c.Note("Before you use the file, sign in: iapmesh login %s", hosts[0])
 	}
+
 	var files [][]byte
 	for _, host := range hosts {
 		files = append(files, fmt.Appendf(nil, kubeconfigText, asJSON(host), asJSON("https://"+host), asJSON(program),
@@ -169,7 +176,7 @@ func mergeKubeconfigs(c *cli.Context, hosts []string, files [][]byte) error {
 }
 
 func asJSON[T string | []string](v T) []byte {
-	text, _ := json.Marshal(v) // strings always encode
+	text, _ := json.Marshal(v) // encoding strings cannot fail
 	return text
 }
 
@@ -184,7 +191,8 @@ func userExecCredential(ctx context.Context, c *cli.Context, host string) error 
 	return printExecCredential(c, t.Token, t.Expires)
 }
 
-// printExecCredential gives kubectl a token. It asks again when that one expires.
+// printExecCredential prints a token in kubectl's ExecCredential format. kubectl runs the plugin again when
+// the token expires.
 func printExecCredential(c *cli.Context, token string, expires time.Time) error {
 	_, err := fmt.Fprintf(c.Stdout, `{"apiVersion": %q, "kind": "ExecCredential", "status": {"token": %s, `+
 		`"expirationTimestamp": %q}}`+"\n", execCredentialVersion, asJSON(token), expires.UTC().Format(time.RFC3339))

@@ -51,9 +51,11 @@ use "iapmesh admin login" instead.`,
 			case len(args) == 0:
 				return cli.Usagef("HOST is missing")
 			}
+
 			if !cmd.Flags().Changed("no-browser") {
 				noBrowser = !hasBrowser()
 			}
+
 			way, err := identity.ParseStepUp(stepUp)
 			switch {
 			case err != nil:
@@ -65,6 +67,7 @@ use "iapmesh admin login" instead.`,
 			return signInUser(cmd.Context(), c, args[0], noBrowser, way)
 		},
 	}
+
 	cmd.Flags().BoolVar(&signOut, "sign-out", false, "sign out of the CLI and your browser, in every region")
 	cmd.Flags().BoolVar(&noBrowser, "no-browser", false, "print a URL to open on another computer (default: "+
 		"true if there is no display)")
@@ -73,7 +76,7 @@ use "iapmesh admin login" instead.`,
 	return cmd
 }
 
-// hasBrowser reports whether a browser could open on the screen in front of the user.
+// hasBrowser reports whether a browser is likely to open on the user's own screen.
 func hasBrowser() bool {
 	if runtime.GOOS == "darwin" || runtime.GOOS == "windows" {
 		return os.Getenv("SSH_CONNECTION") == ""
@@ -86,6 +89,7 @@ func signInUser(ctx context.Context, c *cli.Context, application string, elsewhe
 	if err != nil {
 		return cli.Usage(err)
 	}
+
 	client, in := userclient.Client{Timeout: c.Timeout, StepUp: way.String()}, userclient.SignedIn{}
 	if elsewhere {
 		in, err = client.SignInElsewhere(ctx, host, askForCode(ctx, c))
@@ -95,6 +99,7 @@ func signInUser(ctx context.Context, c *cli.Context, application string, elsewhe
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintf(c.Stdout, "signed in at %s; the credential is in %s\n", in.Host, in.StoredIn)
 	if !in.Expires.IsZero() {
 		fmt.Fprintf(c.Stdout, "the login expires in %s, at %s\n", phrase.About(max(0, time.Until(in.Expires))),
@@ -118,10 +123,10 @@ func showInBrowser(ctx context.Context, c *cli.Context) func(address string) {
 	}
 }
 
-// readLine reads what the user enters; nothing if they cannot.
+// readLine reads a line from standard input. It returns "" if no input is available.
 func readLine(ctx context.Context, c *cli.Context) (string, error) {
 	entered := make(chan string, 1)
-	go func() { // nothing can interrupt it; it ends with the process
+	go func() { // the read cannot be interrupted, so this may run until the process exits
 		line, _ := bufio.NewReader(io.LimitReader(c.Stdin, 4<<10)).ReadString('\n')
 		entered <- line
 	}()
@@ -133,7 +138,8 @@ func readLine(ctx context.Context, c *cli.Context) (string, error) {
 	}
 }
 
-// openBrowser tries to open an address. If it fails, the user can open the address, which is printed.
+// openBrowser tries to open a URL in the browser. Errors are ignored, because the user can still open the
+// printed URL.
 func openBrowser(ctx context.Context, address string) {
 	name, args := "xdg-open", []string{address}
 	switch runtime.GOOS {
@@ -175,6 +181,7 @@ signed locally, without contacting the mesh. For a client that can only store a 
 			if err != nil {
 				return cli.Usage(err)
 			}
+
 			switch {
 			case keyFile != "":
 				return signToken(c, host, keyFile, time.Duration(ttl), forKubectl)
@@ -183,6 +190,7 @@ signed locally, without contacting the mesh. For a client that can only store a 
 			case forKubectl:
 				return userExecCredential(cmd.Context(), c, host)
 			}
+
 			token, err := userclient.Client{Timeout: c.Timeout, Progress: c.Stderr}.Token(cmd.Context(), host)
 			if err != nil {
 				return signInFirst(err)
@@ -191,6 +199,7 @@ signed locally, without contacting the mesh. For a client that can only store a 
 			return nil
 		},
 	}
+
 	cmd.Flags().StringVar(&keyFile, "key-file", "", "read the service key from `FILE`; - for standard input")
 	cmd.Flags().Var(&ttl, "ttl", "with --key-file, the token lifetime, such as 8h or 30d (default 1h)")
 	cmd.Flags().BoolVar(&forKubectl, "exec-credential", false,

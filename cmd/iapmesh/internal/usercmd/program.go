@@ -22,19 +22,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// runProgram serves the port as long as a program runs. Signals are for the program: Ctrl-C in psql cancels a
-// statement, and needs the port for that.
+// runProgram runs a program and serves the port until it exits. Signals go to the program and do not close
+// the port: Ctrl-C in psql cancels a statement, which needs a new connection.
 func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	signals := make(chan os.Signal, 4)
 	for _, s := range []os.Signal{os.Interrupt, syscall.SIGQUIT, syscall.SIGTERM, syscall.SIGHUP} {
-		if !signal.Ignored(s) { // as by nohup
+		if !signal.Ignored(s) { // leave ignored signals ignored, as under nohup
 			signal.Notify(signals, s)
 		}
 	}
 	defer signal.Stop(signals)
+
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
 	program := exec.CommandContext(ctx, args[0], args[1:]...)
@@ -43,6 +45,7 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	if err := program.Start(); err != nil {
 		return fmt.Errorf("start the program: %w", err)
 	}
+
 	served, exited := make(chan struct{}), make(chan error, 1)
 	go func() {
 		defer close(served)
@@ -51,15 +54,16 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 		}
 	}()
 	go func() { exited <- program.Wait() }()
+
 	for {
 		select {
 		case s := <-signals:
 			if !fromKeyboard(s) {
-				_ = program.Process.Signal(s) // it has ended, or the system has no such signal
+				_ = program.Process.Signal(s) // fails if the program has exited or the OS lacks the signal
 			}
 		case err := <-exited:
 			p.listener.Close()
-			select { // what the program has sent last may still be on its way
+			select { // the program's last data may still be in flight
 			case <-served:
 			case <-signals:
 			case <-time.After(p.Timeout):
@@ -71,14 +75,15 @@ func (p *localPort) runProgram(ctx context.Context, args []string) error {
 	}
 }
 
-// fromKeyboard reports whether a terminal has probably sent the signal, and so to the program, too.
+// fromKeyboard reports whether the signal probably came from a terminal, in which case the program has
+// received it too.
 func fromKeyboard(s os.Signal) bool {
 	return (s == os.Interrupt || s == syscall.SIGQUIT) &&
 		slices.ContainsFunc([]*os.File{os.Stdin, os.Stdout, os.Stderr},
 			func(f *os.File) bool { return term.IsTerminal(int(f.Fd())) })
 }
 
-// statusOf counts as shells do.
+// exitStatus converts a program's exit error to an exit status. As in a shell, death by signal N gives 128+N.
 func statusOf(err error) error {
 	exit, ok := errors.AsType[*exec.ExitError](err)
 	if !ok {
@@ -90,7 +95,7 @@ func statusOf(err error) error {
 	return cli.ExitStatus(exit.ExitCode())
 }
 
-// environment adds the connection to an environment.
+// environment returns env with the variables added that a client needs to connect to the port.
 func (p *localPort) environment(env []string) []string {
 	at := netip.MustParseAddrPort(p.listener.Addr().String())
 	host, port := at.Addr().String(), strconv.Itoa(int(at.Port()))
@@ -104,7 +109,8 @@ func (p *localPort) environment(env []string) []string {
 		login := p.guard.Environment()
 		set, unset = append(set, login.Set...), append(unset, login.Unset...)
 	}
-	return append(slices.DeleteFunc(env, func(v string) bool { // of two values, exec takes the later one
+	// If a variable is set twice, exec uses the last value.
+	return append(slices.DeleteFunc(env, func(v string) bool {
 		name, _, _ := strings.Cut(v, "=")
 		return slices.Contains(unset, name)
 	}), set...)

@@ -51,6 +51,7 @@ Approvers can also use "iapmesh approve request" or "iapmesh refuse request".`,
 			default:
 				r, err = client.RequestAccess(ctx, group, reason, time.Duration(duration))
 			}
+
 			if err == nil && !noWait && r.State == login.RequestOpen {
 				r, err = awaitAnswer(ctx, c, client, r)
 			}
@@ -60,6 +61,7 @@ Approvers can also use "iapmesh approve request" or "iapmesh refuse request".`,
 			return printRequest(c, r, withdraw)
 		},
 	}
+
 	cmd.Flags().StringVar(&reason, "reason", "", "`TEXT` explaining why you need access; shown to approvers "+
 		"and recorded in the audit log")
 	cmd.Flags().Var(&duration, "for", "how long you need access, starting at approval or when your current "+
@@ -69,7 +71,8 @@ Approvers can also use "iapmesh approve request" or "iapmesh refuse request".`,
 	return cmd
 }
 
-// awaitAnswer shows for how long it has waited: each second on a terminal, and otherwise each minute.
+// awaitAnswer waits for an approver's decision. It prints the elapsed time every second on a terminal, and
+// every minute otherwise.
 func awaitAnswer(
 	ctx context.Context, c *cli.Context, client userclient.Client, r login.AccessRequest,
 ) (login.AccessRequest, error) {
@@ -78,12 +81,14 @@ func awaitAnswer(
 	if r.Approvals > 1 {
 		c.Note("Two people must approve it.")
 	}
+
 	waiting, stop := context.WithCancel(ctx)
 	stopped := make(chan struct{})
 	defer func() {
 		stop()
 		<-stopped
 	}()
+
 	go func() {
 		defer close(stopped)
 		began, each := time.Now(), time.Minute
@@ -98,12 +103,14 @@ func awaitAnswer(
 			c.Note("Waiting for an approver (%s). Ctrl-C leaves the request open.", time.Since(began).Round(each))
 		}
 	}()
+
 	return client.AwaitAnswer(ctx, r)
 }
 
 func secondsText(n int64) string { return phrase.Duration(time.Duration(n) * time.Second) }
 
-// lessTime is empty unless a request was approved for less time than it asked for.
+// shortenedText returns a phrase such as " for 30m instead of 1h" if less time was granted than requested,
+// and "" otherwise.
 func lessTime(r login.AccessRequest) string {
 	if r.GrantedSeconds == 0 || r.GrantedSeconds >= r.Seconds {
 		return ""
@@ -111,11 +118,13 @@ func lessTime(r login.AccessRequest) string {
 	return " for " + secondsText(r.GrantedSeconds) + " instead of " + secondsText(r.Seconds)
 }
 
-// printRequest fails unless the request is as the user wanted it. Scripts get the request in any case.
+// printRequest prints an access request, and returns Denied unless it is open, approved or was just
+// withdrawn. Machine-readable output is printed in either case.
 func printRequest(c *cli.Context, r login.AccessRequest, withdrawn bool) error {
 	if r.Inactive != "" {
 		c.Note("warning: the membership grants no access because %s", r.Inactive)
 	}
+
 	var failed error
 	text := ""
 	switch {
@@ -138,6 +147,7 @@ func printRequest(c *cli.Context, r login.AccessRequest, withdrawn bool) error {
 	default:
 		failed = fault.New(fault.Denied, "you do not have %s: the request is %s", r.Group, r.State)
 	}
+
 	if err := c.Print(r, func(t *cli.Table) {
 		if failed == nil {
 			t.Line("%s", text)

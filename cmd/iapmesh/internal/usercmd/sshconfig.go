@@ -18,8 +18,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/userclient"
 )
 
-// sshConfig has the host, the port, the command, the key and its file. The key is in a file of its own,
-// because only OpenSSH 8.5 and later can take it from a command, and none from the configuration.
+// sshConfig is the format string for an ssh_config entry. Its arguments are the host, the port, the proxy
+// command, the host key and the known hosts file. The key needs a separate file, because OpenSSH cannot read
+// it from the configuration, and only 8.5 and later can get it from a command.
 const sshConfig = `
 Host %s
   Port %s
@@ -53,7 +54,8 @@ Use --token-file to connect as a service.`,
 			if err != nil {
 				return err
 			}
-			var all strings.Builder // a part would end up in the user's file
+
+			var all strings.Builder // buffered, so that no partial output ends up in the user's file
 			for _, arg := range args {
 				lines, err := sshConfigOf(cmd.Context(), c, arg, command)
 				if err != nil {
@@ -65,6 +67,7 @@ Use --token-file to connect as a service.`,
 			return err
 		},
 	}
+
 	cmd.Flags().StringVar(&tokenFile, "token-file", "",
 		"`FILE` with a service token, reread for each connection")
 	return cmd
@@ -77,6 +80,7 @@ func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (stri
 	if parts == nil || !strings.Contains(parts[1], ".") {
 		return "", cli.Usagef("%.100q: expected a server's host name, such as build.ssh.example.com", arg)
 	}
+
 	to, client := userclient.Application{Host: parts[1], Port: parts[2]}, userclient.Client{Timeout: c.Timeout}
 	to.Port = cmp.Or(to.Port, "22")
 	if !strings.Contains(to.Host, "*") {
@@ -87,6 +91,7 @@ func sshConfigOf(ctx context.Context, c *cli.Context, arg, command string) (stri
 				"For SSH over tcp://, this line is enough: ProxyCommand %s", command)
 		}
 	}
+
 	key, file, err := client.KnownHosts(ctx, to.Host)
 	if err == nil {
 		file, err = quoteForSSH(file)
@@ -111,7 +116,7 @@ func proxyCommand(tokenFile string) (string, error) {
 	return command, err
 }
 
-// quoteForSSH writes a path so that ssh, a shell and Windows all read the same.
+// quoteForSSH quotes a path so that ssh, a shell and Windows all interpret it the same way.
 func quoteForSSH(path string) (string, error) {
 	path, err := filepath.Abs(path)
 	if path = filepath.ToSlash(path); err == nil && (strings.ContainsAny(path, "\"$`\\%\n") || path != cli.Printable(path)) {

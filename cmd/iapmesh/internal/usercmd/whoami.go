@@ -29,7 +29,7 @@ type profileIdentity struct {
 	Name        string    `json:"name,omitempty"`
 	TrustDomain string    `json:"trust_domain,omitempty"`
 	Role        string    `json:"role,omitempty"`
-	Zones       []string  `json:"zones,omitempty"`   // whose routes the session may edit
+	Zones       []string  `json:"zones,omitempty"`   // zones whose routes the session may edit
 	Session     string    `json:"session,omitempty"` // only for a short-lived profile
 	ExpiresAt   time.Time `json:"expires_at,omitzero"`
 	Error       string    `json:"error,omitempty"` // why the mesh did not confirm the profile
@@ -73,7 +73,8 @@ token, which does not include temporary groups.`,
 	}
 }
 
-// currentProfile returns nil if no profile is selected and there is no default profile.
+// currentProfile describes the selected administrator profile. It returns nil if no profile is selected and
+// there is no default profile.
 func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 	file, _ := profile.Path(c.ProfileRef) // LoadProfile returns the same error
 	p, err := c.LoadProfile()
@@ -88,7 +89,7 @@ func currentProfile(ctx context.Context, c *cli.Context) *profileIdentity {
 	if p.Session != nil {
 		who.Session = p.Session.ID
 	}
-	if certificate, err := p.Credential(); err == nil { // otherwise the call below fails
+	if certificate, err := p.Credential(); err == nil { // on error, ownAdmin fails below
 		who.ExpiresAt = certificate.Leaf.NotAfter
 	}
 
@@ -128,7 +129,7 @@ func ownAdmin(ctx context.Context, c *cli.Context, p *profile.Profile) (*iapmesh
 	return nil, nil, errors.New("the mesh has no active administrator with this profile's key")
 }
 
-// currentLogin returns nil if no login is stored.
+// currentLogin describes the user's stored login, or returns nil if there is none.
 func currentLogin(ctx context.Context, c *cli.Context) *loginIdentity {
 	host, user, err := userclient.Client{Timeout: c.Timeout, Progress: c.Stderr}.Identity(ctx)
 	switch {

@@ -21,8 +21,9 @@ var (
 	emailAddress = lazy.MustCompile(`^[^@\s*"<>;]+@[\pL\pN_-]+(\.[\pL\pN_-]+)*$`)
 )
 
-// access is the rule of oauth2-proxy: a user needs an e-mail address that the provider does not call
-// unverified, which is in a domain or in the file, and also one of the groups, if there are any.
+// access converts oauth2-proxy's access rule. A user needs an email address that the provider does not mark
+// as unverified, and that is in an allowed domain or in authenticated_emails_file. If groups is not empty,
+// the user must also be in one of the groups.
 func (c *converter) access(groups []string) *setup.Access {
 	var domains, parents []string
 	anyAddress := false
@@ -39,6 +40,7 @@ func (c *converter) access(groups []string) *setup.Access {
 			c.note("email_domains", strconv.Quote(domain)+" is not a domain, so it allows nobody")
 		}
 	}
+
 	emails := c.emails()
 	switch {
 	case !anyAddress && len(domains)+len(parents)+len(emails) == 0:
@@ -49,7 +51,9 @@ func (c *converter) access(groups []string) *setup.Access {
 	case anyAddress && len(groups) == 0 && c.plan.OpenToAll():
 		c.note("email_domains", "\"*\" is carried over, but anyone can create an account with this provider")
 	}
-	// An item of allow cannot say "and", and "authenticated" would also allow users without an address.
+
+	// Use a Cedar condition: an allow item cannot combine conditions with AND, and "authenticated" would also
+	// allow users without an email address.
 	all := []string{"principal has email"}
 	if !anyAddress {
 		var anyOf []string
@@ -64,32 +68,36 @@ func (c *converter) access(groups []string) *setup.Access {
 		}
 		all = []string{"principal has email && principal has domain", "(" + strings.Join(anyOf, " || ") + ")"}
 	}
+
 	if len(groups) > 0 {
 		all = append(all, "principal in "+set("Group::", c.plan.ProviderName()+"/", groups))
 	}
 	return &setup.Access{When: strings.Join(all, " &&\n       ")}
 }
 
-// ingress looks for signs that an ingress asks oauth2-proxy, and forwards requests itself. The ingress may
-// then hold the real rule, as in /oauth2/auth?allowed_groups=staff.
+// ingress looks for signs that an ingress uses oauth2-proxy for forward authentication and proxies the
+// requests itself. The real access rule may then be in the ingress, as in /oauth2/auth?allowed_groups=staff.
 func (c *converter) ingress() {
 	const why = ": an ingress may be using oauth2-proxy for forward auth, with rules that are not in this " +
 		"file. See docs/ingress.md"
+
 	forwards, placeholder := false, false
 	for _, text := range c.list("upstreams") {
 		u, err := url.Parse(text)
 		if err != nil {
-			continue // upstreams refuses it
+			continue // the upstreams method reports this error
 		}
 		forwards = forwards || slices.Contains([]string{"http", "https", "unix"}, u.Scheme)
 		placeholder = placeholder || u.Scheme == "static" || u.Scheme == "file" && u.Path == "/dev/null"
 	}
+
 	switch {
 	case placeholder:
 		c.restricts("upstreams", "static:// and file:///dev/null do not point to an application"+why)
 	case !forwards:
 		c.restricts("upstreams", "none of them is an application"+why)
 	}
+
 	for _, option := range []string{"set_xauthrequest", "set_authorization_header", "set_basic_auth"} {
 		if c.flag(option, false) {
 			c.restricts(option, "it sets headers for forward auth"+why)
@@ -105,19 +113,21 @@ func set(entity, prefix string, values []string) string {
 	return "[" + strings.Join(quoted, ", ") + "]"
 }
 
-// emails reads the first column of authenticated_emails_file. A line that is not CSV makes oauth2-proxy
-// ignore the whole file.
+// emails returns the addresses in the first column of authenticated_emails_file. Like oauth2-proxy, it
+// ignores the whole file if any line is not valid CSV.
 func (c *converter) emails() (emails []string) {
 	const option = "authenticated_emails_file"
 	file := c.text(option)
 	if file == "" {
 		return nil
 	}
+
 	data, err := usertext.ReadFile(file)
 	if err != nil {
 		c.note(option, "its users were skipped: "+err.Error())
 		return nil
 	}
+
 	r := csv.NewReader(bytes.NewReader(data))
 	r.Comment, r.TrimLeadingSpace = '#', true
 	records, err := r.ReadAll()
@@ -125,6 +135,7 @@ func (c *converter) emails() (emails []string) {
 		c.note(option, "its users were skipped, as in oauth2-proxy: "+err.Error())
 		return nil
 	}
+
 	for _, record := range records {
 		if email := strings.ToLower(strings.TrimSpace(record[0])); emailAddress.MatchString(email) {
 			emails = append(emails, email)
@@ -132,6 +143,7 @@ func (c *converter) emails() (emails []string) {
 			c.note(option, strconv.Quote(email)+" is not an email address and was skipped")
 		}
 	}
+
 	c.note(option, "its addresses are copied to mesh.yaml: later changes to the file have no effect")
 	slices.Sort(emails)
 	return slices.Compact(emails)
@@ -139,7 +151,7 @@ func (c *converter) emails() (emails []string) {
 
 var methodAndPath = lazy.MustCompile(`^([A-Za-z]*)=([^=]*)$`)
 
-// public carries over the requests that need no sign-in.
+// public converts the options that exempt requests from sign-in.
 func (c *converter) public() {
 	for _, option := range []string{"skip_auth_regex", "skip_auth_routes"} {
 		for _, entry := range c.list(option) {
@@ -162,13 +174,15 @@ func (c *converter) public() {
 
 var plainPath = lazy.MustCompile(`^/[A-Za-z0-9/._~-]*$`)
 
-// pathCondition is Cedar for paths that a regular expression matches, if that is a path or a prefix. A dot
-// counts as a dot alone, which is what people mean.
+// pathCondition converts a regular expression to a Cedar condition on the path. It returns false unless the
+// pattern is an exact path or a prefix. An unescaped dot is treated as a literal dot, which is what users
+// intend.
 func pathCondition(pattern string) (string, bool) {
 	re, err := syntax.Parse(pattern, syntax.Perl)
 	if err != nil || re.Op != syntax.OpConcat || re.Sub[0].Op != syntax.OpBeginText {
 		return "", false
 	}
+
 	parts, exact := re.Sub[1:], false
 	if last := len(parts) - 1; parts[last].Op == syntax.OpEndText {
 		parts, exact = parts[:last], true
@@ -177,6 +191,7 @@ func pathCondition(pattern string) (string, bool) {
 		parts[last].Sub[0].Op == syntax.OpAnyCharNotNL {
 		parts, exact = parts[:last], false
 	}
+
 	path := ""
 	for _, part := range parts {
 		switch {
@@ -188,6 +203,7 @@ func pathCondition(pattern string) (string, bool) {
 			return "", false
 		}
 	}
+
 	if exact {
 		return `context.http.path == "` + path + `"`, plainPath.MatchString(path)
 	}

@@ -1,10 +1,11 @@
-// Package oauth2proxy carries the configuration file of oauth2-proxy over to a plan of package setup.
+// Package oauth2proxy converts an oauth2-proxy configuration file to a setup.Plan.
 //
-// The plan allows no more than the file did. An option that opens something and has no counterpart is left
-// out. If one that may keep users out has none, or an option is unknown, or an ingress may hold the real
-// rule, the plan has no rule at all, and the user must say who is allowed. Names, defaults and meanings are
-// those of oauth2-proxy 7.15
-// (https://oauth2-proxy.github.io/oauth2-proxy/configuration/overview, and pkg/apis/options of its source).
+// The plan never allows more than the file did. An option that widens access and has no equivalent is
+// omitted. The plan gets no access rule at all, so that the user must specify one, if an option that may
+// restrict access has no equivalent, an option is unknown, or an ingress may hold the real rule.
+//
+// Option names, defaults and semantics follow oauth2-proxy 7.15
+// (https://oauth2-proxy.github.io/oauth2-proxy/configuration/overview, and pkg/apis/options in its source).
 package oauth2proxy
 
 import (
@@ -20,28 +21,30 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Note is about an option that was not carried over, or not all of it.
+// Note describes an option that could not be fully converted.
 type Note struct {
 	Option string `json:"option"`
 	Why    string `json:"why"`
-	// Restricts says that the option may keep users out whom the mesh would let in.
+	// Restricts indicates that the option may deny users whom the mesh would allow.
 	Restricts bool `json:"restricts,omitempty"`
 }
 
 type converter struct {
 	*options
 	plan  *setup.Plan
-	kind  string // the option provider
+	kind  string // value of the "provider" option
 	notes []Note
 }
 
-// Convert fills the empty fields of a plan from the text of a configuration file, and from the files that it
-// names. environ is that of the process: oauth2-proxy's variables override its file. Errors: Invalid.
+// Convert fills in the empty fields of p from an oauth2-proxy configuration file and the files that it
+// references. environ is the process environment, which is checked because oauth2-proxy's environment
+// variables override its file. All errors are of kind Invalid.
 func Convert(data []byte, environ []string, p *setup.Plan) ([]Note, error) {
 	o, err := parse(data)
 	if err != nil {
 		return nil, err
 	}
+
 	c := &converter{options: o, plan: p, kind: cmp.Or(o.text("provider"), "google")}
 	groups := c.provider()
 	c.client()
@@ -53,6 +56,7 @@ func Convert(data []byte, environ []string, p *setup.Plan) ([]Note, error) {
 	c.listener()
 	c.session()
 	c.rest(environ)
+
 	if !slices.ContainsFunc(c.notes, func(n Note) bool { return n.Restricts }) {
 		p.Details.Access = access
 	}
@@ -68,17 +72,18 @@ func (c *converter) restricts(option, why string) {
 	c.notes = append(c.notes, Note{Option: option, Why: why, Restricts: true})
 }
 
-// fill sets a field of the plan, unless a flag has.
+// fill sets a field of the plan, unless a command-line flag has already set it.
 func fill(field *string, value string) { *field = cmp.Or(*field, value) }
 
-// provider returns the groups of which a user needs one; none if they need none.
+// provider converts the identity provider options. It returns the allowed groups, or an empty list if no
+// group membership is required.
 func (c *converter) provider() (groups []string) {
 	p, d := c.plan, &c.plan.Details
 	preset, issuer := setup.OtherProvider, ""
 	switch c.kind {
 	case "google":
 		preset = resource.Google
-		if c.has("login_url") || c.has("redeem_url") { // it is not Google, which must not get the secret
+		if c.has("login_url") || c.has("redeem_url") { // not really Google, so never send Google the secret
 			preset = setup.OtherProvider
 		}
 	case "github":
@@ -89,7 +94,7 @@ func (c *converter) provider() (groups []string) {
 		issuer, groups = c.openID(), c.list("gitlab_groups")
 	case "keycloak-oidc":
 		preset, issuer = resource.Keycloak, c.openID()
-		d.GroupsClaim = cmp.Or(d.GroupsClaim, "groups") // the preset's are roles
+		d.GroupsClaim = cmp.Or(d.GroupsClaim, "groups") // the Keycloak preset uses roles as groups
 		groups = c.keycloakGroups()
 	case "entra-id":
 		preset, issuer, groups = "entra", c.openID(), c.list("allowed_groups")
@@ -98,11 +103,13 @@ func (c *converter) provider() (groups []string) {
 		issuer = c.text("oidc_issuer_url")
 		c.restricts("provider", "only google, github, gitlab, oidc, keycloak-oidc and entra-id are supported")
 	}
+
 	if p.Provider != "" && p.Provider != preset || p.Issuer != "" && issuer != "" && p.Issuer != issuer {
 		c.restricts("provider", "the flags specify a different provider, which may have different users")
 	}
 	fill(&p.Provider, preset)
 	fill(&p.Issuer, issuer)
+
 	if d.Scopes = strings.Fields(c.text("scope")); c.kind == "google" && len(d.Scopes) > 0 &&
 		!slices.Contains(d.Scopes, "openid") {
 		d.Scopes = append(d.Scopes, "openid")
@@ -116,7 +123,7 @@ func (c *converter) provider() (groups []string) {
 	return groups
 }
 
-// openID reads what all providers with OpenID Connect have, and returns the issuer.
+// openID converts the options common to all OpenID Connect providers and returns the issuer.
 func (c *converter) openID() string {
 	c.claims()
 	if c.flag("skip_claims_from_profile_url", false) {
@@ -134,8 +141,8 @@ func (c *converter) openID() string {
 	return c.text("oidc_issuer_url")
 }
 
-// claims carries over where the address and the groups are. For GitLab, oauth2-proxy takes both from the
-// usual claims of the userinfo endpoint, whatever the options say.
+// claims converts the options that name the email and groups claims. For GitLab, oauth2-proxy ignores these
+// options and reads the standard claims from the userinfo endpoint.
 func (c *converter) claims() {
 	d := &c.plan.Details
 	emailOption := ""
@@ -157,6 +164,7 @@ func (c *converter) claims() {
 			}
 		}
 	}
+
 	const unverified = "insecure_oidc_allow_unverified_email"
 	switch allowed := c.flag(unverified, false); {
 	case emailOption != "":
@@ -164,11 +172,12 @@ func (c *converter) claims() {
 	case allowed:
 		c.note(unverified, "email addresses that the provider marks as unverified do not grant access")
 	default:
-		d.AskUserInfo = true // oauth2-proxy looks there if the ID token has no email_verified
+		d.AskUserInfo = true // oauth2-proxy queries userinfo if the ID token lacks email_verified
 	}
 }
 
-// tenants accepts the issuer of one tenant. With that of many, groups have other ids in the mesh.
+// tenants checks that an Entra ID issuer is for a single tenant. With a multi-tenant issuer, groups have
+// different IDs in the mesh.
 func (c *converter) tenants(issuer string) {
 	allowed := c.list("entra_id_allowed_tenants")
 	if (&setup.Plan{Issuer: issuer}).OpenToAll() {
@@ -180,7 +189,8 @@ func (c *converter) tenants(issuer string) {
 	}
 }
 
-// keycloakGroups returns the groups, or else the roles: a provider of the mesh has one claim for both.
+// keycloakGroups returns the allowed groups, or the allowed roles if there are no groups. It cannot return
+// both, because the mesh reads groups and roles from a single claim.
 func (c *converter) keycloakGroups() []string {
 	groups, roles := c.list("allowed_groups"), c.list("allowed_roles")
 	if len(roles) == 0 {
@@ -190,6 +200,7 @@ func (c *converter) keycloakGroups() []string {
 		c.note("allowed_roles", "a provider has groups or roles, not both: users need one of allowed_groups")
 		return groups
 	}
+
 	realm := slices.DeleteFunc(slices.Clone(roles), func(r string) bool { return strings.Contains(r, ":") })
 	switch {
 	case len(realm) == 0:
@@ -204,7 +215,7 @@ func (c *converter) keycloakGroups() []string {
 	return realm
 }
 
-// gitHubServer returns the address of a GitHub Enterprise Server; empty for github.com.
+// gitHubServer returns the URL of the GitHub Enterprise Server, or "" for github.com.
 func (c *converter) gitHubServer() string {
 	hosts := map[string]bool{}
 	for _, name := range []string{"login_url", "redeem_url", "validate_url"} {
@@ -225,16 +236,19 @@ func (c *converter) gitHubServer() string {
 
 func (c *converter) gitHubGroups() (groups []string) {
 	org, teams := c.text("github_org"), c.text("github_team")
-	if org != "" && len(c.list("github_users")) > 0 { // without an organization, the option stays unread
+	// Without an organization, github_users stays unread and is reported as a restriction.
+	if org != "" && len(c.list("github_users")) > 0 {
 		c.note("github_users", "these users must now be in github_org, unless you add their email "+
 			"addresses to allow")
 	}
+
 	if strings.Contains(org, "/") || strings.Contains(teams, "/") {
 		c.restricts("github_org", "this option or github_team contains a slash, so it matches no one")
 	}
 	if teams == "" && org != "" {
 		return []string{org}
 	}
+
 	for team := range strings.SplitSeq(teams, ",") {
 		switch team = strings.TrimSpace(team); {
 		case teams == "":
@@ -253,12 +267,14 @@ func (c *converter) client() {
 	p := c.plan
 	fill(&p.ClientID, c.text("client_id"))
 	fill(&p.ClientSecret, c.text("client_secret"))
+
 	if file := c.text("client_secret_file"); file != "" && p.ClientSecret == "" {
 		secret, err := usertext.ReadFile(file)
 		if p.ClientSecret = strings.TrimSpace(string(secret)); err != nil {
 			c.note("client_secret_file", err.Error())
 		}
 	}
+
 	var ca string
 	for _, file := range c.list("provider_ca_files") {
 		more, err := setup.ReadCA(file)
@@ -270,6 +286,7 @@ func (c *converter) client() {
 	if c.flag("use_system_trust_store", false) && ca != "" {
 		c.note("use_system_trust_store", "the mesh trusts only provider_ca_files for the provider")
 	}
+
 	if u, err := url.Parse(c.text("redirect_url")); err != nil {
 		c.wrong("redirect_url", "a URL")
 	} else if u.String() != "" {
@@ -278,7 +295,8 @@ func (c *converter) client() {
 	}
 }
 
-// upstreams makes a route for each path. One that cannot be carried over must not fall to another upstream.
+// upstreams creates a route for each upstream path. A path whose upstream cannot be converted still gets a
+// route, so that its requests do not fall through to another upstream.
 func (c *converter) upstreams() {
 	p, d := c.plan, &c.plan.Details
 	for _, text := range c.list("upstreams") {
@@ -305,6 +323,7 @@ func (c *converter) upstreams() {
 			c.note("upstreams", "the mesh supports http, https and unix upstreams, but not files: "+path+
 				" has no upstream")
 		}
+
 		prefix := strings.TrimSuffix(path, "/")
 		if prefix == "" {
 			fill(&p.Upstream, upstream)
@@ -314,6 +333,7 @@ func (c *converter) upstreams() {
 			d.Paths = append(d.Paths, setup.Path{Prefix: prefix, Upstream: upstream})
 		}
 	}
+
 	d.HostOfUpstream = !c.flag("pass_host_header", true)
 	d.UpstreamTimeout = c.duration("upstream_timeout")
 	if !c.flag("proxy_websockets", true) {
@@ -344,7 +364,7 @@ func (c *converter) listener() {
 	if p.CertFile == "" {
 		p.CertFile, p.KeyFile = cert, cmp.Or(p.KeyFile, key)
 	}
-	if cert != "" { // otherwise oauth2-proxy does not listen there
+	if cert != "" { // without a certificate, oauth2-proxy ignores https_address
 		fill(&p.ListenProxy, c.text("https_address"))
 	} else if !c.has("http_address") && p.ListenProxy == "" {
 		c.note("http_address", "by default, oauth2-proxy was reachable only from this machine. The node listens "+

@@ -13,13 +13,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxFile is the size of the largest configuration file.
+// MaxFile is the maximum size of a configuration file, in bytes.
 const MaxFile = 256 << 10
 
-// options are those of a file. Its methods read a value as oauth2-proxy does, by viper's weak types, and
-// remember that it was read. No error has a value in it: it may be a secret.
+// options holds the options from a configuration file. Its methods convert values as oauth2-proxy does, with
+// viper's weak typing, and record which options were read. Errors never include a value, because it may be a
+// secret.
 type options struct {
-	values map[string]any // as TOML has them
+	values map[string]any // as decoded from TOML
 	read   map[string]bool
 	errs   []error
 }
@@ -28,6 +29,7 @@ func parse(data []byte) (*options, error) {
 	if len(data) > MaxFile {
 		return nil, fault.New(fault.Invalid, "the file is %d bytes; the limit is %d", len(data), MaxFile)
 	}
+
 	var values map[string]any
 	if err := toml.Unmarshal(data, &values); err != nil {
 		where := "the file is not TOML"
@@ -41,6 +43,7 @@ func parse(data []byte) (*options, error) {
 	if len(values) == 0 {
 		return nil, fault.New(fault.Invalid, "the file contains no options")
 	}
+
 	o := &options{values: map[string]any{}, read: map[string]bool{}}
 	for _, key := range slices.Sorted(maps.Keys(values)) {
 		name := strings.ToLower(key)
@@ -77,7 +80,8 @@ func (o *options) text(name string) string {
 	return text
 }
 
-// list also takes one text with commas. The spaces around them are part of the values.
+// list reads a list option, which may also be a comma-separated string. Spaces around the commas are not
+// trimmed.
 func (o *options) list(name string) (out []string) {
 	values, isList := o.values[name].([]any)
 	if !isList {
@@ -125,7 +129,7 @@ func (o *options) duration(name string) time.Duration {
 	return d
 }
 
-// has reports whether an option has a value that is not empty. It does not count as reading it.
+// has reports whether an option has a non-empty value. It does not mark the option as read.
 func (o *options) has(name string) bool {
 	switch v := o.values[name].(type) {
 	case nil:
@@ -138,7 +142,7 @@ func (o *options) has(name string) bool {
 	return true
 }
 
-// unread are the options that have a value and were not read, in order.
+// unread returns the sorted names of the options that are set but were never read.
 func (o *options) unread() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(o.values)),
 		func(name string) bool { return o.read[name] || !o.has(name) })

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// leftOut are the options that have no counterpart, and let nobody new in if they are left out. An option
-// that is in no row and was not read may keep users out. It is never written.
+// leftOut lists the options that have no equivalent and can be omitted without widening access. Any other
+// unread option is assumed to restrict access. The table is read-only.
 var leftOut = []struct{ options, why string }{
 	{"cookie_secret cookie_secret_file", "not needed: the mesh generates and rotates its own keys"},
 	{"cookie_name cookie_domains cookie_path cookie_secure cookie_httponly cookie_samesite " +
@@ -60,7 +60,8 @@ var leftOut = []struct{ options, why string }{
 		"the mesh does not query Google's directory"},
 }
 
-// restrictions explain the best known of the other options. It is never written.
+// restrictions holds explanations for common unsupported options that restrict access. The table is
+// read-only.
 var restrictions = []struct{ options, why string }{
 	{"google_group google_groups", "Google does not send groups, and the mesh does not query its directory"},
 	{"github_repo github_token github_users gitlab_projects bitbucket_team bitbucket_repository",
@@ -70,11 +71,12 @@ var restrictions = []struct{ options, why string }{
 	{"acr_values", "add acr: [VALUE] to the rule to have the mesh request and verify it"},
 }
 
-// rest names the options that nothing has read.
+// reportUnread adds a note for each unread option and each oauth2-proxy environment variable.
 func (c *converter) rest(environ []string) {
 	for _, name := range c.unread() {
 		c.name(name, name, "this option is unknown or has no equivalent, and it may restrict access")
 	}
+
 	for _, variable := range environ {
 		variable, value, _ := strings.Cut(variable, "=")
 		name, ours := strings.CutPrefix(variable, "OAUTH2_PROXY_")
