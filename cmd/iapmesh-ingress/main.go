@@ -69,7 +69,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	return 0
 }
 
-// serve runs the controller until ctx ends.
+// serve runs the controller until ctx is canceled.
 func serve(ctx context.Context, o *options, log *slog.Logger) error {
 	rest, err := o.restConfig()
 	if err != nil {
@@ -112,7 +112,7 @@ func serve(ctx context.Context, o *options, log *slog.Logger) error {
 	return serveOps(ctx, listener, registry, c.Ready)
 }
 
-// serveOps serves metrics and probes until ctx ends.
+// serveOps serves metrics and health probes until ctx is canceled.
 func serveOps(
 	ctx context.Context, listener net.Listener, metrics prometheus.Gatherer, ready func() error,
 ) error {

@@ -106,8 +106,8 @@ func objectName(text string) types.NamespacedName {
 	return types.NamespacedName{Namespace: namespace, Name: name}
 }
 
-// restConfig never falls back to the user's current context: a controller that looked at the wrong cluster
-// would delete the region's routes.
+// restConfig returns the Kubernetes client configuration. It never falls back to the user's current context,
+// because a controller connected to the wrong cluster would delete the region's routes.
 func (o *options) restConfig() (*rest.Config, error) {
 	if o.kubeconfig != "" {
 		return clientcmd.BuildConfigFromFlags("", o.kubeconfig)

@@ -1,6 +1,7 @@
-// Command iapmesh is the one binary of the mesh: a node, the development mesh, and the CLI for administrators
-// and users. root.go lists the commands, and each group of commands has a package below internal/. The CLI
-// stores nothing but profiles and logins. With -o json it prints the messages of proto/iapmesh/v1 unchanged.
+// Command iapmesh is the mesh's single binary. It runs a node or a development mesh, and is the CLI for
+// administrators and users. root.go lists the commands, and each group of commands has a package under
+// internal/. The CLI stores only profiles and logins. With -o json it prints the messages of proto/iapmesh/v1
+// unchanged.
 package main
 
 import (
@@ -18,12 +19,12 @@ import (
 func main() {
 	proclimit.SetRuntimeLimit()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	context.AfterFunc(ctx, stop) // a second signal ends the process at once
+	context.AfterFunc(ctx, stop) // a second signal kills the process immediately
 	os.Exit(run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 
-// run runs one command line and returns its exit status: 0 ok, 1 failed, 2 usage, 3 a node that need not be
-// started again.
+// run executes one command line and returns the exit status: 0 for success, 1 for failure, 2 for a usage
+// error, and 3 for a node that should not be restarted.
 func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	stdout, stderr = cli.SafeOutput(stdout, stderr)
 	c := cli.New(stdin, stdout, stderr)
@@ -31,6 +32,7 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 	root.SetIn(stdin)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
+
 	cmd, err := cli.RefuseSecrets(root, args)
 	if err == nil {
 		cmd = root
@@ -42,6 +44,7 @@ func run(ctx context.Context, args []string, stdin io.Reader, stdout, stderr io.
 		cmd, err = root.ExecuteContextC(ctx)
 		c.NoteUnverified(ctx, cmd, err)
 	}
+
 	c.Close()
 	return c.Report(ctx, cmd, err)
 }

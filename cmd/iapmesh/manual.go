@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// newManualCommand prints the help of every command: as a man page for `make release`, or as Markdown for
-// `make docs`.
+// newManualCommand returns the command that prints the help of every command, as a man page for `make
+// release` or as Markdown for `make docs`.
 func newManualCommand(c *cli.Context) *cobra.Command {
 	var markdown bool
 	cmd := &cobra.Command{
@@ -47,7 +47,7 @@ func manPage(root *cobra.Command) string {
 
 // markdownReference returns the generated part of docs/cli.md.
 func markdownReference(root *cobra.Command) string {
-	const flagColumns = 80 // what a code block on the site shows without scrolling
+	const flagColumns = 80 // the widest code block that the site shows without scrolling
 
 	var b strings.Builder
 	block := func(title, text string) {
@@ -56,7 +56,7 @@ func markdownReference(root *cobra.Command) string {
 		}
 	}
 
-	// Help is plain text, in which these characters stand for themselves.
+	// Help is plain text, so escape the characters that are special in Markdown.
 	escape := strings.NewReplacer(`\`, `\\`, "<", "&lt;", "*", `\*`, "[", `\[`, "#", `\#`)
 
 	block("## Global flags", root.PersistentFlags().FlagUsagesWrapped(flagColumns))
@@ -82,8 +82,8 @@ func description(cmd *cobra.Command) string { return cmp.Or(cmd.Long, cmd.Short+
 
 func preformatted(text string) string { return ".nf\n" + roff(strings.TrimSpace(text)) + "\n.fi\n" }
 
-// roff escapes text for man: a backslash, a minus that stays one when it is copied, and lines that would be
-// requests.
+// roff escapes text for a man page. It escapes backslashes, hyphens (so that they can be copied as ASCII),
+// and lines that roff would interpret as requests.
 func roff(text string) string {
 	text = strings.NewReplacer(`\`, `\e`, "-", `\-`, "\n.", "\n\\&.", "\n'", "\n\\&'").Replace("\n" + text)
 	return text[1:]

@@ -13,7 +13,7 @@ import (
 // match these words in the output. "get groups" keeps listing recipient groups for compatibility, and adds a
 // hint for users who expect identity provider groups.
 
-// addNounFirstSpellings makes released spellings such as "key revoke" work, below hidden groups. A cobra
+// addNounFirstSpellings registers released spellings such as "key revoke" under hidden groups. A cobra
 // command has only one parent, so the commands are taken from spare, a second instance of the tree.
 func addNounFirstSpellings(root, spare *cobra.Command) {
 	current := map[*cobra.Command][]string{}

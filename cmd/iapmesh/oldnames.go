@@ -14,8 +14,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-// acceptOldNames prepares root for a command line that may have names of release 0.1, and returns the line to
-// run. Old commands never become part of root, so no help, completion or manual shows them.
+// acceptOldNames prepares root for a command line that may use command and flag names from release 0.1, and
+// returns the arguments to run. Old commands are never added to root, so they do not appear in help,
+// completion or the manual.
 func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]string, error) {
 	old, args := compat.FindCommand(args)
 	if old.Instead != "" {
@@ -24,10 +25,12 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 	if old.New != "" {
 		c.Note("hint: iapmesh %s: %s", old.Old, compat.Renamed(`"iapmesh `+old.New+`"`, ""))
 	}
-	cmd, _, _ := root.Find(args) // running it reports what is wrong
+
+	cmd, _, _ := root.Find(args) // any error is reported when the command runs
 	if cli.IsGroup(cmd) {
 		return args, nil
 	}
+
 	typed := cmp.Or(old.Old, strings.TrimPrefix(cmd.CommandPath(), "iapmesh "))
 	var flags []*oldFlag
 	for _, row := range compat.Flags() {
@@ -38,6 +41,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 	if old.New == "" && len(flags) == 0 {
 		return args, nil
 	}
+
 	check, run := cmd.Args, cmd.RunE
 	var translated []string
 	cmd.Args = func(cmd *cobra.Command, args []string) (err error) { // the flags are parsed by now
@@ -49,6 +53,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 		}
 		return check(cmd, translated)
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		switch old.Old {
 		case compat.SealShow:
@@ -63,7 +68,7 @@ func acceptOldNames(c *cli.Context, root *cobra.Command, args []string) ([]strin
 	return args, nil
 }
 
-// oldFlag is a flag of 0.1 with the values that it was given.
+// oldFlag is a flag from release 0.1, with the values given on the command line.
 type oldFlag struct {
 	compat.Flag
 	values []string
@@ -73,26 +78,29 @@ func addOldFlag(flags *pflag.FlagSet, row compat.Flag) *oldFlag {
 	old := &oldFlag{Flag: row}
 	successor := flags.Lookup(strings.TrimLeft(row.New, "-"))
 	name, value, onlyValue := strings.Cut(strings.TrimLeft(row.Old, "-"), "=")
+
 	if onlyValue {
 		if successor != nil {
 			successor.Value = oldSwitch{successor.Value, value, old}
 		}
 		return old
 	}
+
 	shorthand := ""
 	if len(name) == 1 {
 		shorthand = name
 	}
+
 	flags.StringArrayVarP(&old.values, name, shorthand, nil, "")
 	f := flags.Lookup(name)
-	f.Hidden, f.NoOptDefVal = true, "true" // a flag that was removed fails with or without a value
+	f.Hidden, f.NoOptDefVal = true, "true" // a removed flag is rejected with or without a value
 	if successor != nil {
 		f.NoOptDefVal = successor.NoOptDefVal
 	}
 	return old
 }
 
-// oldSwitch is a boolean flag that takes one more word for true.
+// oldSwitch is a boolean flag that also accepts a legacy word as true.
 type oldSwitch struct {
 	pflag.Value
 	word string
@@ -108,7 +116,8 @@ func (s oldSwitch) Set(text string) error {
 	return s.Value.Set(text)
 }
 
-// applyOldFlags gives the values of old flags to their successors, and then sets the defaults of 0.1.
+// applyOldFlags copies the values of old flags to their replacements, and then applies the defaults of
+// release 0.1.
 func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, commandDefault string) error {
 	defaults := []string{commandDefault}
 	for _, old := range all {
@@ -121,6 +130,7 @@ func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, command
 		case flags.Changed(successor) && !strings.Contains(old.Old, "="):
 			return cli.Usagef("%s is the old name of %s: use only %s", old.Old, old.New, old.New)
 		}
+
 		c.Note("hint: %s: %s", old.Old, compat.Renamed(old.New, old.Note))
 		for _, value := range old.values {
 			if err := flags.Set(successor, value); err != nil {
@@ -129,6 +139,7 @@ func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, command
 		}
 		defaults = append(defaults, old.Default)
 	}
+
 	for _, d := range defaults {
 		if name, value, ok := strings.Cut(d, "="); ok && !flags.Changed(name) {
 			if err := flags.Set(name, value); err != nil {
@@ -139,7 +150,7 @@ func applyOldFlags(c *cli.Context, flags *pflag.FlagSet, all []*oldFlag, command
 	return nil
 }
 
-// oldArguments turns the arguments of an old command into those of its successor.
+// oldArguments converts the arguments of an old command to arguments for its replacement.
 func oldArguments(cmd *cobra.Command, old compat.Command, args []string) ([]string, error) {
 	switch old.Old {
 	case compat.SnapshotInspect:
@@ -147,8 +158,9 @@ func oldArguments(cmd *cobra.Command, old compat.Command, args []string) ([]stri
 			return nil, cli.Usagef("pass the snapshot as --snapshot FILE to \"iapmesh check\"")
 		}
 		return args[1:], cmd.Flags().Set("snapshot", args[0])
-	case compat.RevocationsLift: // args[0] is the type that the successor has added
-		// The successor tells the kind by the value. It must not lift another kind than the one that was named.
+	case compat.RevocationsLift: // args[0] is the type argument added for the new command
+		// The new command infers the kind of revocation from the value, so check that the value matches the kind
+		// that the user named.
 		if len(args) != 3 || !(args[1] == "session" && !strings.ContainsAny(args[2], "/@") ||
 			(args[1] == "user" || args[1] == "subject") && strings.Contains(args[2], "/")) {
 			return nil, cli.Usagef("expected \"session ID\" or \"user PROVIDER/SUBJECT\"")

@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/usercmd"
 )
 
-// newRootCommandFor returns a tree that can run args. kubectl and ssh run "token" and "connect" on every
-// call, so these two skip building the administrative commands.
+// newRootCommandFor returns a command tree that can run args. kubectl and ssh run "token" and "connect" on
+// every call, so for these two it skips building the administrative commands.
 func newRootCommandFor(c *cli.Context, args []string) *cobra.Command {
 	if len(args) == 0 || args[0] != "token" && args[0] != "connect" {
 		return newRootCommand(c)

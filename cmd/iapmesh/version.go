@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/version"
 )
 
-// programVersion is what "iapmesh version -o json" prints.
+// programVersion is the output of "iapmesh version -o json".
 type programVersion struct {
 	Version  string `json:"version"`
 	Commit   string `json:"commit"`
@@ -26,8 +26,8 @@ func thisProgram() programVersion {
 		Go: runtime.Version(), OS: runtime.GOOS, Arch: runtime.GOARCH}
 }
 
-// versionOfFlag is what --version prints after "iapmesh version ". Here and in the command, the commit comes
-// last: scripts count the words before it.
+// versionOfFlag returns the text that --version prints after "iapmesh version ". As in the version command,
+// the commit comes last because scripts parse the preceding words by position.
 func versionOfFlag() string {
 	v := thisProgram()
 	return v.Version + " commit " + v.Commit

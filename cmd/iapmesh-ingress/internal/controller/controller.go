@@ -1,4 +1,4 @@
-// Package controller keeps a mesh's routes in line with a cluster's Ingresses, and reports the result on each
+// Package controller keeps a mesh's routes in sync with a cluster's Ingresses, and reports the result on each
 // Ingress.
 //
 // Every sync compares the whole cluster with the stored routes, and writes only the differences. The
@@ -27,14 +27,15 @@ const (
 	debounce = time.Second      // lets Helm create a Service and its Ingress before either is examined
 	resync   = 30 * time.Second // finds changes in the mesh, such as a manual edit or a restore
 
-	// slowRollout is longer than the leader waits for a node that has gone silent.
+	// slowRollout is how long a rollout may take before the sync fails. It exceeds the time that the leader
+	// waits for an unresponsive node.
 	slowRollout = 30 * time.Second
 )
 
-// errInProgress means that a sync has more to do, but lets newer changes go first.
+// errInProgress indicates that a sync is unfinished and has yielded so that newer changes are handled first.
 var errInProgress = errors.New("the sync is in progress")
 
-// Cluster is what the controller needs from Kubernetes. Package kube documents the methods.
+// Cluster is the controller's interface to Kubernetes. Package kube documents the methods.
 type Cluster interface {
 	Changed() <-chan struct{}
 	Snapshot(context.Context) (translate.Cluster, error)
@@ -44,22 +45,22 @@ type Cluster interface {
 	CreateEvent(context.Context, *corev1.Event) error
 }
 
-// Mesh is what the controller needs from the mesh. Package mesh documents the methods.
+// Mesh is the controller's interface to the mesh. Package mesh documents the methods.
 type Mesh interface {
 	Read(context.Context) (mesh.State, error)
 	Apply(context.Context, *iapmeshv1.ApplyRequest) ([]*iapmeshv1.Finding, error)
 	Rollout(context.Context) (*iapmeshv1.Rollout, error)
 }
 
-// Config has a controller's dependencies and settings. All fields are required.
+// Config holds a controller's dependencies and settings. All fields are required.
 type Config struct {
 	Cluster Cluster
 	Mesh    Mesh
 	Log     *slog.Logger
 	Metrics prometheus.Registerer
 
-	Region         string // of the proxies in this cluster
-	ClusterDomain  string // without a final dot
+	Region         string // the region of this cluster's proxies
+	ClusterDomain  string // without a trailing dot
 	PublishService string // namespace/name of the proxies' Service
 }
 
@@ -70,9 +71,9 @@ type Controller struct {
 	reconciler *reconciler
 	reporter   *reporter
 
-	waitingSince time.Time             // for a rollout; zero if the last one is complete
-	lastSync     atomic.Pointer[error] // nil before the first sync has ended
-	conflict     atomic.Pointer[error] // with another editor, in the last plan; nil if there is none
+	waitingSince time.Time             // start of the wait for a rollout; zero if none is pending
+	lastSync     atomic.Pointer[error] // nil until the first sync finishes
+	conflict     atomic.Pointer[error] // the last plan's conflict with another editor, or nil
 }
 
 // New returns a controller and registers its metrics.
@@ -94,7 +95,7 @@ func (c *Controller) Ready() error {
 	return *last
 }
 
-// Run syncs after each change and at regular intervals, until ctx ends.
+// Run syncs after each change and at regular intervals, until ctx is canceled.
 func (c *Controller) Run(ctx context.Context) {
 	var backoff time.Duration
 	for {
@@ -130,7 +131,7 @@ func (c *Controller) wait(ctx context.Context, timeout time.Duration) {
 
 	for quiet := time.After(debounce); ; {
 		select {
-		case <-c.config.Cluster.Changed(): // the coming sync includes it
+		case <-c.config.Cluster.Changed(): // the next sync picks up this change
 		case <-quiet:
 			return
 		case <-ctx.Done():
@@ -149,7 +150,8 @@ func (c *Controller) sync(ctx context.Context) error {
 
 	err = c.publish(ctx, cluster)
 
-	// The first failure is retried at once, and is usually just an election or an ended session.
+	// Do not report the first failure. It is retried immediately, and is usually just a leader election or an
+	// expired session.
 	last := c.lastSync.Load()
 	failedBefore := last != nil && *last != nil
 	if err != nil && failedBefore && !errors.Is(err, errInProgress) && !errors.Is(err, errStatus) {
@@ -175,8 +177,8 @@ func (c *Controller) publish(ctx context.Context, cluster translate.Cluster) err
 	return cmp.Or(c.checkRollout(rollout), err)
 }
 
-// noteConflict makes the controller unready while it spares another editor's routes. The cluster may have no
-// Ingress on which an Event could report that.
+// noteConflict marks the controller as not ready while it is skipping routes that belong to another editor.
+// An Event cannot always report the conflict, because the cluster may have no Ingress to attach it to.
 func (c *Controller) noteConflict(results []translate.Result) {
 	for _, result := range results {
 		if conflict, ok := errors.AsType[*translate.WriterConflictError](result.Problem); ok {

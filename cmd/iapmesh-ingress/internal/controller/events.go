@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The reasons of Events. Users select by them, so they must not change.
+// Event reasons. Users filter Events by these values, so they must not change.
 const (
 	reasonPublished    = "Published"
 	reasonTLSIgnored   = "TLSIgnored"
@@ -34,24 +34,26 @@ const (
 )
 
 const (
-	// repeatInterval keeps a lasting Warning visible. By default, Kubernetes deletes Events after an hour.
+	// repeatInterval is how often an ongoing Warning is emitted again to keep it visible. By default,
+	// Kubernetes deletes Events after an hour.
 	repeatInterval = 30 * time.Minute
 
-	maxDetail   = 700 // bytes of an error in a message
-	maxFindings = 5   // Events for one commit
-	maxIgnored  = 10  // annotations in a message
+	maxDetail   = 700 // maximum bytes of an error in a message
+	maxFindings = 5   // maximum Events for the findings of one commit
+	maxIgnored  = 10  // maximum annotations listed in a message
 )
 
 type event struct {
 	kind, reason, message string
-	period                int64 // counts repeat intervals
+	period                int64 // the number of repeat intervals since the Unix epoch
 }
 
 func newEvent(kind, reason, message string) event {
 	return event{kind, reason, message, time.Now().UnixNano() / int64(repeatInterval)}
 }
 
-// repeats reports whether an event adds nothing to the last one. Connection errors differ in each attempt.
+// repeats reports whether e duplicates the last event. NotSynced messages are not compared, because
+// connection errors differ in each attempt.
 func (e event) repeats(last event) bool {
 	return e.period == last.period && e.reason == last.reason &&
 		(e.message == last.message || e.reason == reasonNotSynced)
@@ -88,7 +90,7 @@ func (r *reporter) publishedEvents(
 	return events
 }
 
-// ignoredEvents warns about the parts of a published Ingress that have no effect.
+// ignoredEvents returns Warnings about the parts of a published Ingress that have no effect.
 func ignoredEvents(result *translate.Result) (events []event) {
 	if len(result.Ignored) > 0 {
 		events = append(events, newEvent(corev1.EventTypeWarning, reasonAnnotationIgnored, "The routes are in "+
@@ -103,7 +105,8 @@ func ignoredEvents(result *translate.Result) (events []event) {
 	return events
 }
 
-// problemEvent says why an Ingress is not published, and what its users get instead.
+// problemEvent returns a Warning that explains why an Ingress is not published and how that affects its
+// users.
 func problemEvent(result *translate.Result) event {
 	if errors.As(result.Problem, new(*translate.WriterConflictError)) {
 		return newEvent(corev1.EventTypeWarning, reasonControllerConflict,
@@ -146,8 +149,8 @@ func describeRollout(r *iapmeshv1.Rollout) string {
 	return "in force on " + phrase.Count(r.InForce, "node")
 }
 
-// emit creates an Event for a version of an Ingress, and reports whether it is stored. The Event's name is
-// derived from its content, so a restarted controller creates no duplicate.
+// emit creates an Event for a version of an Ingress, and reports whether the Event was stored. The Event's
+// name is derived from its content, so a restarted controller does not create duplicates.
 func (r *reporter) emit(ctx context.Context, ing *networkingv1.Ingress, version string, e event) bool {
 	id := sha256.Sum256(fmt.Appendln(nil, ing.UID, version, e))
 	now := metav1.Now()

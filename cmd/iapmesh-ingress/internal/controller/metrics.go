@@ -30,6 +30,7 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 			Help: "Changes that the controller has committed to the mesh.",
 		}),
 	}
+
 	registry.MustRegister(m.lastSync, m.ingresses, m.invalid, m.applies)
 	return m
 }

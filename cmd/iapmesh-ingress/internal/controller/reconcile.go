@@ -20,11 +20,11 @@ import (
 )
 
 const (
-	// maxRounds limits how often one sync plans again before it looks for newer changes.
+	// maxRounds limits how many times one sync replans before it checks for newer changes.
 	maxRounds = 10
 
-	// refusalLifetime is how long a refused change is not retried while the configuration stays the same. A
-	// refusal can have other causes, such as a node that needs an upgrade.
+	// refusalLifetime is how long to wait before retrying a refused change if the configuration stays the same.
+	// Retrying is necessary because a refusal can have other causes, such as a node that needs an upgrade.
 	refusalLifetime = 5 * time.Minute
 )
 
@@ -71,8 +71,9 @@ func (r *reconciler) reconcile(ctx context.Context, cluster translate.Cluster) (
 	return nil, errInProgress
 }
 
-// expireRefusals forgets the refusals if their causes may be gone. Other writers count only at the start of a
-// sync, so that a busy mesh cannot keep a refused Ingress from failing closed.
+// expireRefusals clears the recorded refusals if their causes may be gone. Changes by other writers are
+// considered only at the start of a sync, so that a busy mesh cannot prevent a refused Ingress from failing
+// closed.
 func (r *reconciler) expireRefusals(config *resource.Configuration, newSync bool) {
 	expired := len(config.Routes) < r.routes // a quota may have room again
 	r.routes = len(config.Routes)
@@ -112,7 +113,7 @@ func (r *reconciler) bisect(changes []*translate.Change, try func([]*translate.C
 }
 
 // withinZones returns the changes that the zones' quotas and other routes permit. The leader checks this too,
-// but a full zone would cost it two calls for each excess Ingress.
+// but with a full zone, relying on the leader would take two calls for each excess Ingress.
 func (r *reconciler) withinZones(
 	state mesh.State, changes []*translate.Change,
 ) (accepted []*translate.Change) {
@@ -133,7 +134,7 @@ func (r *reconciler) withinZones(
 		return nil
 	}
 
-	_ = r.bisect(changes, check) // every error of check is a refusal
+	_ = r.bisect(changes, check) // check returns only refusals, which bisect records
 	return accepted
 }
 
@@ -175,7 +176,8 @@ func (r *reconciler) commit(ctx context.Context, state mesh.State, changes []*tr
 	return nil
 }
 
-// findingsAbout selects the warnings for an Ingress's team. Reverting a manual edit is intended.
+// findingsAbout returns the findings that concern the routes of one change. It omits warnings about reverting
+// a manual edit, because the controller does that intentionally.
 func findingsAbout(change *translate.Change, all []*iapmeshv1.Finding) (own []*iapmeshv1.Finding) {
 	for _, doc := range change.Set {
 		object := diag.Route.Ref(doc.Ref().Name)

@@ -21,7 +21,7 @@ import (
 // delay a change that removes access.
 const reportBudget = 2 * time.Second
 
-// errStatus marks a failure that concerns only the reporting, and not the routes.
+// errStatus marks a failure to update an Ingress's status. The routes are unaffected.
 var errStatus = errors.New("update the status")
 
 type address = networkingv1.IngressLoadBalancerIngress
@@ -35,10 +35,10 @@ type reporter struct {
 	leftovers map[string]bool    // the deleted Ingresses whose remaining routes were logged
 }
 
-// report is what the reporter remembers about one Ingress.
+// report is the reporter's state for one Ingress.
 type report struct {
 	ingress  *networkingv1.Ingress // the latest version
-	visited  time.Time             // when it last had its turn, or was first seen
+	visited  time.Time             // when the Ingress was last visited or first seen
 	outdated bool                  // the Ingress or its routes have changed since the last report
 	compared bool                  // the last report was based on the stored routes
 	findings []*iapmeshv1.Finding  // from the last commit
@@ -48,7 +48,7 @@ type report struct {
 
 func newReporter(config Config) *reporter { return &reporter{Config: config} }
 
-// track notes which Ingresses were created, edited or deleted since the last sync.
+// track records which Ingresses were created, edited or deleted since the last sync.
 func (r *reporter) track(ingresses []*networkingv1.Ingress) {
 	current := make(map[string]*report, len(ingresses))
 	for _, ing := range ingresses {
@@ -73,7 +73,8 @@ func (r *reporter) noteCommit(change *translate.Change, findings []*iapmeshv1.Fi
 	}
 }
 
-// reportResults reports a plan that is stored. proxies is nil if their Service does not exist.
+// reportResults updates the status and Events of the Ingresses after a plan has been committed. proxies is
+// the proxies' Service, or nil if it does not exist.
 func (r *reporter) reportResults(
 	ctx context.Context, results []translate.Result, rollout *iapmeshv1.Rollout, proxies *corev1.Service,
 ) error {
@@ -99,7 +100,8 @@ func (r *reporter) reportResults(
 			return fmt.Errorf("the Service %s from --publish-service does not exist", r.PublishService)
 		}
 
-		// An edit that only adds an omitted header causes no commit, and may predate this process.
+		// Report the warning on the first comparison. An edit that only adds an omitted header causes no commit,
+		// and may have been made before this process started.
 		if !rep.compared && result.Warning != "" {
 			rep.outdated = true
 		}
@@ -122,8 +124,8 @@ func (r *reporter) reportResults(
 	})
 }
 
-// keptAddresses returns the addresses of an Ingress that has a problem. A closed route counts as a route,
-// because its host must be reachable as soon as the Ingress is corrected.
+// keptAddresses returns the addresses that an Ingress with a problem keeps. An Ingress whose routes have
+// failed closed keeps its addresses, because its host must be reachable as soon as the Ingress is corrected.
 func keptAddresses(result *translate.Result, proxies *corev1.Service) []address {
 	if len(result.Stored) == 0 || len(result.Ingress.Status.LoadBalancer.Ingress) == 0 {
 		return nil
@@ -151,8 +153,8 @@ func (r *reporter) reportIgnored(ctx context.Context, rep *report, version strin
 	rep.ignored = stored
 }
 
-// reportFailure warns on every Ingress that is not known to be in force. Their routes may well be serving,
-// so the addresses stay.
+// reportFailure emits a Warning on every Ingress that is not known to be in force. It leaves their addresses
+// unchanged, because their routes may still be serving traffic.
 func (r *reporter) reportFailure(ctx context.Context, err error) {
 	_ = r.forEach(ctx, func(_ string, rep *report) error { // the failed sync is retried anyway
 		// An Ingress that was never compared may have been edited while the controller was down.
@@ -165,8 +167,9 @@ func (r *reporter) reportFailure(ctx context.Context, err error) {
 	})
 }
 
-// forEach visits the Ingresses until the budget is used up, and returns one of the failures. It starts with
-// those that have waited longest, so a slow API server or a stream of changes cannot starve an Ingress.
+// forEach visits the Ingresses until reportBudget is used up, and returns the last failure. It starts with
+// the Ingresses that have waited longest, so a slow API server or a stream of changes cannot starve an
+// Ingress.
 func (r *reporter) forEach(ctx context.Context, visit func(key string, rep *report) error) (failure error) {
 	deadline := time.Now().Add(reportBudget)
 	byWait := func(a, b *report) int { return a.visited.Compare(b.visited) }
@@ -188,7 +191,7 @@ func (r *reporter) forEach(ctx context.Context, visit func(key string, rep *repo
 // superseded reports whether a write failed because the Ingress has changed, which causes another sync.
 func superseded(err error) bool { return apierrors.IsConflict(err) || apierrors.IsNotFound(err) }
 
-// warn sets an Ingress's addresses, and emits a Warning unless it would be a repetition.
+// warn sets an Ingress's addresses, and emits a Warning unless it duplicates the previous Warning.
 func (r *reporter) warn(ctx context.Context, rep *report, warning event, addresses []address) error {
 	version, err := r.setAddresses(ctx, rep.ingress, addresses)
 	if superseded(err) || !rep.outdated && warning.repeats(rep.warning) {
@@ -214,8 +217,8 @@ func (r *reporter) setAddresses(
 	return r.Cluster.SetAddresses(ctx, ing, want)
 }
 
-// logLeftovers logs each deleted Ingress that still has routes, once. Another cluster's Ingresses are not
-// leftovers.
+// logLeftovers logs a warning once for each deleted Ingress that still has routes. It skips Ingresses that
+// belong to another cluster.
 func (r *reporter) logLeftovers(results []translate.Result) {
 	current := map[string]bool{}
 	for _, result := range results {
@@ -233,7 +236,7 @@ func (r *reporter) logLeftovers(results []translate.Result) {
 	r.leftovers = current
 }
 
-// addressesOf returns the addresses at which users reach a Service, which may be nil.
+// addressesOf returns the addresses at which users reach a Service. It accepts a nil service.
 func addressesOf(service *corev1.Service) (addresses []address) {
 	if service == nil {
 		return nil

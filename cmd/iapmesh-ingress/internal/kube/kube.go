@@ -30,7 +30,7 @@ const (
 type Config struct {
 	REST           *rest.Config
 	IngressClass   string
-	ServiceAccount types.NamespacedName // the controller's own
+	ServiceAccount types.NamespacedName // the controller's own service account
 }
 
 // Client caches a cluster's Ingresses and Services while [Client.Run] runs.
@@ -79,7 +79,7 @@ func restClient(base *rest.Config, path string, version schema.GroupVersion) (re
 	return client, nil
 }
 
-// Token returns a new token of the controller's service account.
+// Token requests a new token for the controller's service account.
 func (c *Client) Token(ctx context.Context, audience string) (string, error) {
 	account := c.config.ServiceAccount
 	request := &authenticationv1.TokenRequest{Spec: authenticationv1.TokenRequestSpec{

@@ -20,7 +20,7 @@ import (
 // classAnnotation is the predecessor of spec.ingressClassName, which many charts still set.
 const classAnnotation = "kubernetes.io/ingress.class"
 
-// watch is the cache of one kind of object in all namespaces.
+// watch caches all objects of one kind, across all namespaces.
 type watch struct {
 	api      rest.Interface
 	resource string
@@ -56,7 +56,7 @@ func (c *Client) newWatch(api rest.Interface, resource string, kind runtime.Obje
 	return w
 }
 
-// trim drops what the controller never reads, which is most of a typical object.
+// trim drops the fields that the controller never reads, which make up most of a typical object.
 func (c *Client) trim(object any) (any, error) {
 	unread := func(key, _ string) bool { return !translate.ReadsAnnotation(key) }
 
@@ -76,13 +76,13 @@ func (c *Client) trim(object any) (any, error) {
 	return object, nil
 }
 
-// manages reports whether a trimmed Ingress should have routes. An Ingress that only waits for a finalizer
-// counts as deleted.
+// manages reports whether a trimmed Ingress should have routes. An Ingress that is only waiting for a
+// finalizer is treated as deleted.
 func (c *Client) manages(ing *networkingv1.Ingress) bool {
 	return ptr.Deref(ing.Spec.IngressClassName, "") == c.config.IngressClass && ing.DeletionTimestamp == nil
 }
 
-// Run keeps the caches current until ctx ends.
+// Run keeps the caches up to date until ctx is canceled.
 func (c *Client) Run(ctx context.Context) {
 	var wg sync.WaitGroup
 	wg.Go(func() { c.ingresses.informer.RunWithContext(ctx) })
@@ -90,7 +90,8 @@ func (c *Client) Run(ctx context.Context) {
 	wg.Wait()
 }
 
-// Changed receives a value after a Service or one of the controller's Ingresses has changed.
+// Changed returns a channel that receives a value when a Service or one of the controller's Ingresses
+// changes.
 func (c *Client) Changed() <-chan struct{} { return c.changed }
 
 // Snapshot returns the cached objects, which must not be modified. It fails if a cache is incomplete.
@@ -114,8 +115,8 @@ func (c *Client) Snapshot(ctx context.Context) (translate.Cluster, error) {
 	return cluster, nil
 }
 
-// check waits for the first complete list. It also asks the API server for one object, because an informer
-// keeps serving its cache when it has lost the server or its permissions.
+// check waits for the cache's initial sync. It also requests one object from the API server, because an
+// informer keeps serving its cache after losing its connection or its permissions.
 func (w *watch) check(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()

@@ -26,16 +26,16 @@ import (
 const (
 	readTimeout  = 15 * time.Second
 	applyTimeout = time.Minute
-	rolloutWait  = 2 * time.Second // so that a slow node does not delay the next change for long
+	rolloutWait  = 2 * time.Second // short, so that a slow node does not hold up the next change
 
 	editorAdvice = "A Zone must list one of the Service's groups in editors.groups, as service/GROUP. " +
 		"Zone editors require release 0.6 or later on all nodes"
 )
 
-// Config says how to sign in. All fields are required.
+// Config specifies how to sign in to the mesh. All fields are required.
 type Config struct {
 	Console     string            // host and port
-	Transport   http.RoundTripper // for the console
+	Transport   http.RoundTripper // used for requests to the console
 	TrustDomain string
 	Service     string
 	// Token returns a new token for each call, because the mesh accepts a token only once.
@@ -49,9 +49,9 @@ type Client struct {
 	config     Config
 	session    *session
 	lastSignIn time.Time
-	signInErr  error                   // of the last attempt
-	compiled   *resource.Configuration // a cache for the next Read
-	rollout    *iapmeshv1.Rollout      // of the latest change or sign-in; nil if unknown
+	signInErr  error                   // the result of the last sign-in attempt
+	compiled   *resource.Configuration // cached for the next Read
+	rollout    *iapmeshv1.Rollout      // rollout tracks the latest change or sign-in. It is nil if unknown.
 	writers    writers
 }
 
@@ -64,8 +64,8 @@ type State struct {
 	Hashes map[string][]byte // by kind/name, for ApplyRequest.base
 	Zones  []string          // the zones that the Service may edit
 
-	// OtherWriters names, by route, the Service that last applied an Ingress's route, if that is another
-	// Service and still an editor of the route's zone.
+	// OtherWriters maps the name of an Ingress's route to the Service that last applied it. It includes only
+	// other Services that are still editors of the route's zone.
 	OtherWriters map[string]string
 }
 
@@ -110,7 +110,8 @@ func (c *Client) readConfiguration(ctx context.Context) (State, error) {
 	return State{Config: c.compiled, Hashes: stored.Hashes, Zones: zones}, nil
 }
 
-// zones asks for the session's current rights, which can change at any time.
+// zones returns the zones that the session may edit. It queries the mesh on each call, because permissions
+// can change at any time.
 func (c *Client) zones(ctx context.Context) ([]string, error) {
 	admins, err := profile.Unary(ctx, c.session.nodes, iapmeshv1.AdminServiceClient.ListAdmins, nil)
 	if err != nil {
@@ -130,7 +131,8 @@ func (c *Client) zones(ctx context.Context) ([]string, error) {
 	return admins.Sessions[i].Zones, nil
 }
 
-// compile decodes the resources that have changed. It tolerates the new fields of a newer mesh.
+// compile updates c.compiled, decoding only the resources that have changed. It tolerates unknown fields from
+// a newer mesh.
 func (c *Client) compile(stored []*iapmeshv1.Resource) error {
 	var all skew.Resources
 	for _, r := range stored {
@@ -146,7 +148,7 @@ func (c *Client) compile(stored []*iapmeshv1.Resource) error {
 	if err != nil {
 		return fmt.Errorf("compile the configuration: %w", err)
 	}
-	if all.Gaps.Hide() { // the result is empty
+	if all.Gaps.Hide() { // the compiled configuration is empty in this case
 		return fault.New(fault.Invalid, "%s. %s", all.Gaps, skew.Advice)
 	}
 
@@ -154,7 +156,7 @@ func (c *Client) compile(stored []*iapmeshv1.Resource) error {
 	return nil
 }
 
-// RefusedError means that the mesh objects to the content of a change, so repeating it would not help.
+// RefusedError indicates that the mesh rejected the content of a change, so retrying would not help.
 type RefusedError struct{ Reason error }
 
 func (e *RefusedError) Error() string { return e.Reason.Error() }
@@ -203,7 +205,7 @@ func (c *Client) isRefusal(ctx context.Context, req *iapmeshv1.ApplyRequest, err
 
 // Rollout waits briefly for the nodes to apply the client's changes. The result may still be incomplete.
 func (c *Client) Rollout(ctx context.Context) (*iapmeshv1.Rollout, error) {
-	if c.rollout == nil { // for an editor, only a sign-in reveals the current revision
+	if c.rollout == nil { // an editor learns the current revision only by signing in
 		if err := c.signIn(ctx); err != nil {
 			return nil, err
 		}

@@ -20,10 +20,10 @@ import (
 
 const (
 	signInTimeout = 10 * time.Second
-	retryInterval = 5 * time.Second // after a failed sign-in, however busy the cluster is
+	retryInterval = 5 * time.Second // minimum wait after a failed sign-in, even in a busy cluster
 
-	// renewalInterval spaces the attempts to replace a session that is still valid. A Service can sign in only
-	// 250 times in an hour.
+	// renewalInterval is the minimum time between attempts to renew a session that is still valid. A Service
+	// can sign in only 250 times per hour.
 	renewalInterval = 30 * time.Second
 )
 
@@ -85,14 +85,15 @@ func (c *Client) signIn(ctx context.Context) error {
 	c.Close()
 	c.session = &session{id: grant.Session, nodes: nodes, expires: grant.ExpiresAt,
 		renewAt: time.Now().Add(time.Until(grant.ExpiresAt) * 2 / 3)}
-	// This revision includes whatever an earlier process or session has applied.
+	// This revision includes all changes that an earlier process or session applied.
 	c.rollout = &iapmeshv1.Rollout{
 		Revision: &iapmeshv1.Revision{Epoch: at.Epoch, Term: at.Term, Index: at.Index}}
 	c.config.Log.Info("signed in", "session", grant.Session, "role", grant.Role, "expires", grant.ExpiresAt)
 	return nil
 }
 
-// signInAdvice says what to check. The console tells a refused caller very little.
+// signInAdvice returns troubleshooting advice for a failed sign-in, because the console gives a rejected
+// caller few details.
 func signInAdvice(err error, token string) string {
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
@@ -115,8 +116,8 @@ func signInAdvice(err error, token string) string {
 		strings.Join(claims.Audience, ", "), editorAdvice)
 }
 
-// noteFailure prepares a new sign-in after a failed call. A sign-in also returns the current addresses and
-// CAs of the control nodes.
+// noteFailure schedules a new sign-in after a failed call. Signing in also refreshes the addresses and CAs of
+// the control nodes.
 func (c *Client) noteFailure(err error) {
 	if fault.Is(err, fault.Unauthenticated) {
 		c.session.expires = time.Time{}

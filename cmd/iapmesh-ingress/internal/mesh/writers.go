@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Most reads need only the newest change, and the leader verifies each change that it returns.
+// The first page of the history is small, because most reads need only the newest change and the leader
+// verifies each change that it returns.
 const (
 	firstPageSize = 2
 	laterPageSize = 200
@@ -30,9 +31,9 @@ type history interface {
 	getChange(context.Context, *iapmeshv1.Revision) (*iapmeshv1.ConfigChange, error)
 }
 
-// writers remembers which Service last applied each route of an Ingress, so that the history is read once.
+// writers caches which Service last applied each route of an Ingress, so that the history is read only once.
 //
-// GetResources cannot supply this: with_writers covers only changes from files.
+// GetResources cannot supply this information, because with_writers covers only changes applied from files.
 type writers struct {
 	services map[string]string // by route; "" if the history names no Service
 	upTo     revision.Revision // the newest change that services reflects
@@ -81,8 +82,8 @@ func otherEditors(config *resource.Configuration, zone, self string) (names []st
 	return names
 }
 
-// update makes services cover exactly these routes. It reads the history backward until each route has a
-// writer. Once it has passed the changes that are new since the last update, the earlier answers hold.
+// update rebuilds w.services for exactly the given routes. It reads the history backward until each route has
+// a writer. Once it reaches the changes seen by the last update, it reuses the cached results.
 func (w *writers) update(ctx context.Context, h history, routes []string) error {
 	earlier, next := w.services, writers{services: map[string]string{}}
 	pending := map[string]bool{}

@@ -23,7 +23,7 @@ const (
 // ReadsAnnotation reports whether an annotation can affect the routes or Events of an Ingress.
 func ReadsAnnotation(key string) bool { return isChecked(key) || mayRestrict(key) }
 
-// isChecked reports whether an annotation makes an Ingress invalid unless it is known.
+// isChecked reports whether key has a prefix under which unknown annotations make an Ingress invalid.
 func isChecked(key string) bool {
 	key = strings.ToLower(key) // Kubernetes accepts any case, and a misspelled rule must not be ignored
 	return strings.HasPrefix(key, ownPrefix) || strings.HasPrefix(key, nginxPrefix)
@@ -43,7 +43,7 @@ func routeTemplate(annotations map[string]string) (template resource.Route, err 
 		err = docs[0].Decode(&template)
 	}
 	if err != nil {
-		return template, errors.New(err.Error()) // as text, so that Describe keeps the line numbers
+		return template, errors.New(err.Error()) // flatten the error, so that Describe keeps the line numbers
 	}
 	return template, checkDerivedFields(&template)
 }
@@ -63,7 +63,7 @@ func checkAnnotationKeys(annotations map[string]string) error {
 	return errors.Join(errs...)
 }
 
-// checkDerivedFields refuses the fields that would contradict the spec of the Ingress.
+// checkDerivedFields rejects route fields that are derived from the spec of the Ingress.
 func checkDerivedFields(r *resource.Route) error {
 	set := map[string]bool{
 		"kind": r.Kind != "", "name": r.Name != "", "zone": r.Zone != "", "hosts": r.Hosts != nil,

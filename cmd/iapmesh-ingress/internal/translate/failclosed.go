@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// closed returns an invalid Ingress's routes with a rule that denies everyone. They keep the Ingress's claim
-// to its hosts. Routes are left out if the zone no longer admits them, or if the Ingress has given up the
-// host.
+// closed returns an invalid Ingress's routes with a rule that denies everyone. Keeping the routes preserves
+// the Ingress's claim to its hosts. A route is omitted if the zone no longer admits it, or if the Ingress no
+// longer lists its host.
 func (in *Input) closed(ing *networkingv1.Ingress, stored []resource.Document) (routes []resource.Document) {
 	for _, doc := range stored {
 		route := *routeIn(doc)
@@ -24,7 +24,7 @@ func (in *Input) closed(ing *networkingv1.Ingress, stored []resource.Document) (
 			continue
 		}
 
-		// The Service may now lead anywhere, so the proxies must not even send health checks to it.
+		// The Service may point anywhere by now, so the proxies must not even send it health checks.
 		route.Health = resource.HealthPassive
 		if denied, ok := in.denyAll(route, doc.Source); ok {
 			routes = append(routes, denied)
@@ -33,8 +33,9 @@ func (in *Input) closed(ing *networkingv1.Ingress, stored []resource.Document) (
 	return routes
 }
 
-// emptied is the last resort for routes that cannot be deleted, for example because a Policy refers to them.
-// Each keeps only its address and denies everyone. A route that the controller cannot edit stays as it is.
+// emptied returns versions of the stored routes that keep only their address and deny everyone. It is the
+// last resort for routes that cannot be deleted, for example because a Policy refers to them. A route that
+// the controller cannot edit is returned unchanged.
 func (in *Input) emptied(stored []resource.Document) (routes []resource.Document) {
 	for _, doc := range stored {
 		old := routeIn(doc)
@@ -50,7 +51,7 @@ func (in *Input) emptied(stored []resource.Document) (routes []resource.Document
 	return routes
 }
 
-// denyAll returns a version of a route that denies everyone, unless the zone does not admit that version.
+// denyAll returns a version of route that denies everyone, and reports whether the zone admits that version.
 func (in *Input) denyAll(route resource.Route, source string) (resource.Document, bool) {
 	route.Deny = denyAnyone()
 	doc, err := resource.NewDocument(&route, source)

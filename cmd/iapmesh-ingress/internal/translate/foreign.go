@@ -12,8 +12,8 @@ import (
 )
 
 // Other Ingress controllers have hundreds of annotations, and add more in each release. These patterns
-// therefore match the terms that their restrictions have in common, and not complete keys. They apply to
-// keys in lower case, with dashes in place of underscores.
+// therefore match terms that are common in access restrictions, rather than complete keys. They apply to keys
+// in lower case, with dashes in place of underscores.
 var (
 	// controllerDomain matches the prefixes of known controllers, including their subdomains.
 	controllerDomain = lazy.MustCompile(`(^|\.)(` + strings.Join([]string{
@@ -25,19 +25,21 @@ var (
 		`ingress\.cilium\.io`, `getambassador\.io`, `ngrok\.com`, `bluemix\.net`, `oraclecloud\.com`,
 	}, "|") + `)$`)
 
-	// plainRestriction matches names that restrict access whoever defines them.
+	// plainRestriction matches annotation names that restrict access, regardless of their prefix.
 	plainRestriction = lazy.MustCompile(`(allow|white|deny|black|block)-?list|source-range|` +
 		`(basic|forward|external)-?auth|(^|[.-])auth-(url|type|secret|tls)`)
 
-	// controllerRestriction matches names that can restrict access if a controller defines them.
+	// controllerRestriction matches annotation names that can restrict access if they have the prefix of a
+	// known controller.
 	controllerRestriction = lazy.MustCompile(strings.Join([]string{
 		`auth|oidc|jwt|satisfy|signin`,
 		`allow|deny|block|polic(y|ies)|(^|-)acl|cidr|security-group|prefix-list|access-control`,
-		`scheme$|private|internal|entrypoints|frontend$`,                        // which network reaches it
-		`client-(ca|cert|crl)|verify-client|mtls|tls\.options|ssl-profile`,      // client certificates
-		`waf|modsec|app-?protect|rate-?limit|(^|-)limit-|limit$`,                // firewalls and rate limits
-		`^(methods|snis|headers\.|conditions\.|actions\.)|predicate|match-`,     // which requests are routed
-		`middleware|plugin|snippet|filter|override$|config(-|$)|^cr-|extension`, // can contain any of these
+		`scheme$|private|internal|entrypoints|frontend$`,                    // network exposure
+		`client-(ca|cert|crl)|verify-client|mtls|tls\.options|ssl-profile`,  // client certificates
+		`waf|modsec|app-?protect|rate-?limit|(^|-)limit-|limit$`,            // firewalls and rate limits
+		`^(methods|snis|headers\.|conditions\.|actions\.)|predicate|match-`, // request matching
+		// Extension points, which can do any of the above.
+		`middleware|plugin|snippet|filter|override$|config(-|$)|^cr-|extension`,
 	}, "|"))
 
 	// harmlessName matches the names that controllerRestriction would otherwise mistake for a restriction.
@@ -46,12 +48,13 @@ var (
 		`(upstream-|servers)scheme|auth-realm|frame-deny|manage-backend-security|security-group-policy`)
 )
 
-// ignoredRestrictions returns the annotations of an Ingress and its Services with which another controller
-// would have restricted access.
+// ignoredRestrictions returns the annotations on an Ingress and its Services that would restrict access under
+// another controller.
 func (in *Input) ignoredRestrictions(ing *networkingv1.Ingress) []string {
 	ignored := restrictionsIn(ing.Annotations)
 
-	// Several controllers also read annotations from the backends. GKE has no other place for IAP.
+	// Several controllers also read annotations from the backend Services. On GKE, that is the only place to
+	// configure IAP.
 	seen := map[string]bool{}
 	for _, rule := range ing.Spec.Rules {
 		for _, path := range rule.HTTP.Paths {

@@ -9,9 +9,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A route is named ZONE.k8s.INGRESS.ID. INGRESS is only for people, and may be shortened. The ID joins three
-// hashes: the region, the Ingress, and the host and path. The name alone therefore says who manages a route,
-// even after a restore or a manual edit. These names are stored, so the scheme must never change.
+// A route is named ZONE.k8s.INGRESS.ID. INGRESS is only for readability, and may be truncated. The ID
+// concatenates hashes of the region, the Ingress, and the host and path. The name therefore identifies who
+// manages a route, even after a restore or a manual edit. These names are stored, so the scheme must never
+// change.
 const (
 	infix = ".k8s."
 
@@ -23,16 +24,17 @@ const (
 	maxZoneName = names.Max - len(infix) - len("x.") - idDigits
 )
 
-// owner identifies an Ingress within the names of its routes.
+// owner is the part of a route name that identifies the route's Ingress.
 type owner string
 
 func ownerOfIngress(region, namespace, name string) owner {
 	return owner(hash(regionDigits, region) + hash(ingressDigits, namespace, name))
 }
 
-// ownerOfRoute returns "" unless the region's controller manages the route.
+// ownerOfRoute returns the owner encoded in a route's name, or "" if the region's controller does not manage
+// the route.
 func ownerOfRoute(region string, r *resource.Route) owner {
-	_, rest, ok := strings.Cut(r.Name, infix) // an owner may have renamed the zone
+	_, rest, ok := strings.Cut(r.Name, infix) // a mesh owner may have renamed the zone
 	id := rest[strings.LastIndexByte(rest, '.')+1:]
 	if !ok || len(id) != idDigits || id[:regionDigits] != hash(regionDigits, region) {
 		return ""

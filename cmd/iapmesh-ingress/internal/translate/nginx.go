@@ -8,8 +8,8 @@ import (
 
 const nginxPrefix = "nginx.ingress.kubernetes.io/"
 
-// checkNginxAnnotation refuses an ingress-nginx annotation, unless ignoring it is known to lift no
-// restriction. The list is short on purpose. Errors omit the value, which may contain a credential.
+// checkNginxAnnotation rejects an ingress-nginx annotation unless it is known that ignoring it removes no
+// restriction. The allowlist is deliberately short. Errors omit the value, which may contain a credential.
 func checkNginxAnnotation(key, value string) error {
 	switch strings.TrimPrefix(key, nginxPrefix) {
 	case "ssl-redirect", "force-ssl-redirect": // proxies serve applications only over HTTPS

@@ -19,10 +19,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Cluster is a complete view of a Kubernetes cluster. The routes of any Ingress that it lacks are deleted.
+// Cluster is a complete view of a Kubernetes cluster. If an Ingress is missing from it, that Ingress's routes
+// are deleted.
 type Cluster struct {
-	Ingresses []*networkingv1.Ingress    // only the controller's class
-	Services  map[string]*corev1.Service // by Key
+	Ingresses []*networkingv1.Ingress    // only Ingresses of the controller's class
+	Services  map[string]*corev1.Service // keyed by namespace/name
 }
 
 // Key returns "namespace/name".
@@ -35,25 +36,25 @@ type Input struct {
 
 	Config  *resource.Configuration // the stored resources
 	Zones   []string                // the zones that the controller may edit
-	Refused map[ChangeID]error      // the changes that the mesh does not accept
+	Refused map[ChangeID]error      // the changes that the mesh has refused, with the reasons
 
-	// OtherWriters names, by route, another editor Service that last applied the route. Such a route is
-	// neither changed nor deleted.
+	// OtherWriters maps a route's name to the other editor Service that last applied it. The plan neither
+	// changes nor deletes these routes.
 	OtherWriters map[string]string
 }
 
 // Result is the plan for one Ingress.
 type Result struct {
 	Key     string
-	Ingress *networkingv1.Ingress // nil if only its routes are left
-	Stored  []resource.Document   // its current routes
+	Ingress *networkingv1.Ingress // nil if the Ingress is gone but its routes remain
+	Stored  []resource.Document   // the Ingress's current routes
 	Change  *Change               // nil if nothing needs to be done, or nothing can be done
 
-	// Problem says why the Ingress cannot be published, or why a deleted Ingress still has routes.
+	// Problem is the reason why the Ingress cannot be published, or why a deleted Ingress still has routes.
 	Problem error
-	// Warning says what the routes of a published Ingress omit. It is usually empty.
+	// Warning describes what was omitted from the routes of a published Ingress. It is usually empty.
 	Warning string
-	// Ignored lists the annotations of a published Ingress with which other controllers restrict access.
+	// Ignored lists the annotations of a published Ingress that would restrict access under another controller.
 	Ignored []string
 	// HasSolverPaths is set if the Ingress has ACME challenge paths, which get no routes.
 	HasSolverPaths bool
@@ -65,7 +66,7 @@ type Change struct {
 	Key    string
 	Set    []resource.Document
 	Delete []resource.Ref
-	Closes bool // the Ingress cannot have the routes that it asks for
+	Closes bool // the change fails closed instead of publishing the requested routes
 }
 
 // ChangeID identifies the routes that an Ingress would have after a change.
@@ -74,11 +75,11 @@ type ChangeID struct {
 	routes [32]byte
 }
 
-// HostConflictError means that a host belongs to another Ingress or route. Hosts are never shared, because
-// when a strict route for /admin disappeared, the other Ingress's route for / would serve that path.
+// HostConflictError indicates that a host belongs to another Ingress or route. Hosts are never shared: if one
+// Ingress's strict route for /admin disappeared, the other Ingress's route for / would serve that path.
 type HostConflictError struct {
 	Host, Holder string
-	owner        owner // of the holder
+	owner        owner // the owner of the route that holds the host
 }
 
 func (e *HostConflictError) Error() string {
@@ -86,8 +87,9 @@ func (e *HostConflictError) Error() string {
 		e.Host, e.Holder)
 }
 
-// Plan returns a result for each Ingress, and for each set of routes that an Ingress has left behind.
-// Deletions come first, and then the oldest Ingress, so that they take precedence when a zone is full.
+// Plan returns a result for each Ingress, and for each set of routes left behind by a deleted Ingress.
+// Deletions come first, followed by Ingresses from oldest to newest. This order sets the precedence when a
+// zone is full.
 func Plan(in Input) (results []Result) {
 	p := newPlanner(&in)
 
@@ -127,16 +129,17 @@ func OthersDigest(config *resource.Configuration, region string) [32]byte {
 
 type planner struct {
 	*Input
-	keys    map[owner]string // of the existing Ingresses
+	keys    map[owner]string // namespace/name of each existing Ingress
 	stored  map[owner][]resource.Document
 	holders map[string][]holder // by host
 
-	// outside has the routes that are named like the controller's, but are in zones that it cannot edit. It
-	// may have lost the zone, or another team may have copied the name, so they must not block a change.
+	// outside holds the routes that are named like the controller's, but are in zones that it cannot edit. The
+	// controller may have lost access to the zone, or another team may have copied the name, so these routes
+	// must not block a change.
 	outside map[owner][]resource.Document
 }
 
-// holder is a route that serves a host, or will.
+// holder is a route that serves a host, or is planned to serve it.
 type holder struct {
 	owner owner // empty for a route that the controller does not manage
 	route string
@@ -239,12 +242,13 @@ func (p *planner) checkHost(o owner, host string) error {
 	return conflict
 }
 
-// awaitHandovers postpones the closing of an Ingress whose new host may be free in the next plan. Otherwise,
-// moving a host between two Ingresses would interrupt the receiver's other hosts.
+// awaitHandovers postpones failing an Ingress closed if its new host may become free in the next plan.
+// Otherwise, moving a host between two Ingresses would interrupt the receiving Ingress's other hosts.
 func awaitHandovers(results []Result) {
 	changing := map[owner]bool{}
 	for _, r := range results {
-		if r.Change != nil && !errors.As(r.Problem, new(*HostConflictError)) { // two must not wait for each other
+		// Two conflicting Ingresses must not wait for each other.
+		if r.Change != nil && !errors.As(r.Problem, new(*HostConflictError)) {
 			changing[r.Change.ID.owner] = true
 		}
 	}
@@ -296,7 +300,8 @@ func (p *planner) changeTo(o owner, routes []resource.Document) (*Change, error)
 	return change, nil
 }
 
-// keyOf names an Ingress. The name of a deleted Ingress survives as the source of its routes.
+// keyOf returns the namespace/name of an Ingress. For a deleted Ingress, it uses the Source of the stored
+// routes.
 func (p *planner) keyOf(o owner) string {
 	if key := p.keys[o]; key != "" {
 		return key

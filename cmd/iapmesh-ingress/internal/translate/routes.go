@@ -58,7 +58,7 @@ func (in *Input) routesOf(
 	return routes, nil
 }
 
-// templateOf returns the annotation's fields with their defaults.
+// templateOf returns the route template from an Ingress's annotation, with defaults applied.
 func (in *Input) templateOf(ing *networkingv1.Ingress) (resource.Route, error) {
 	template, err := routeTemplate(ing.Annotations)
 	if err = cmp.Or(err, checkRules(&ing.Spec)); err != nil {
@@ -102,7 +102,7 @@ func checkRules(spec *networkingv1.IngressSpec) error {
 	return nil
 }
 
-// zoneOf returns the zone that has the hosts of all rules.
+// zoneOf returns the zone that contains the hosts of all rules.
 func (in *Input) zoneOf(rules []networkingv1.IngressRule) (zone string, err error) {
 	for _, rule := range rules {
 		found, err := in.zoneOfHost(rule.Host)
@@ -137,7 +137,7 @@ func (in *Input) zoneOfHost(host string) (string, error) {
 		phrase.Some(permitted, 10))
 }
 
-// routeOf completes a template, which has its host, for one path.
+// routeOf builds the route for one path from a template whose host is already set.
 func (in *Input) routeOf(
 	ing *networkingv1.Ingress, route resource.Route, path networkingv1.HTTPIngressPath,
 ) (doc resource.Document, err error) {
@@ -171,7 +171,8 @@ func (in *Input) routeOf(
 	return doc, doc.Check()
 }
 
-// upstreamOf returns the address of a backend. It uses the Service's name, so that pod churn changes nothing.
+// upstreamOf returns the upstream for a backend. It uses the Service's DNS name, so that pod churn does not
+// change the route.
 func (in *Input) upstreamOf(
 	ing *networkingv1.Ingress, backend *networkingv1.IngressServiceBackend,
 ) (u resource.Upstream, err error) {
@@ -179,7 +180,7 @@ func (in *Input) upstreamOf(
 		return u, errors.New("resource backends are not supported: use a Service")
 	}
 
-	// A Service without a selector can lead to any address, which would bypass the zone's bounds.
+	// A Service without a selector can point to any address, which would bypass the zone's restrictions.
 	service := in.Services[ing.Namespace+"/"+backend.Name]
 	switch {
 	case service == nil:
@@ -195,7 +196,7 @@ func (in *Input) upstreamOf(
 		return u, err
 	}
 
-	// The final dot keeps resolvers from trying their search domains.
+	// The trailing dot keeps resolvers from trying their search domains.
 	u.URL = fmt.Sprintf("%s://%s.%s.svc.%s.:%d", scheme, service.Name, service.Namespace, in.ClusterDomain, port)
 	u.Region = in.Region
 	if scheme == "https" {

@@ -16,14 +16,14 @@ const (
 	solverServicePrefix = "cm-acme-http-solver"
 )
 
-// SolverAdvice says what to do about an HTTP-01 solver.
+// SolverAdvice is the advice shown for an Ingress that uses an HTTP-01 solver.
 const SolverAdvice = "cert-manager's HTTP-01 solver does not work with this class: use a DNS-01 solver, or " +
 	"the mesh's own ACME client"
 
 var errOnlySolverPaths = errors.New(SolverAdvice)
 
-// withoutSolverPaths returns an Ingress without its challenge paths and the rules that have no other path.
-// It also reports whether there were any.
+// withoutSolverPaths returns a copy of an Ingress without its ACME challenge paths, and without rules that
+// have no other path. It also reports whether it found any challenge paths.
 func withoutSolverPaths(ing *networkingv1.Ingress) (_ *networkingv1.Ingress, found bool) {
 	var rules []networkingv1.IngressRule
 	for _, rule := range ing.Spec.Rules {
@@ -43,7 +43,8 @@ func withoutSolverPaths(ing *networkingv1.Ingress) (_ *networkingv1.Ingress, fou
 	return &trimmed, found
 }
 
-// isSolverPath does not match a prefix that leads to the team's own Service, which is an ordinary route.
+// isSolverPath reports whether path was added by an HTTP-01 solver. A prefix that points to the team's own
+// Service is an ordinary route and does not match.
 func isSolverPath(path networkingv1.HTTPIngressPath) bool {
 	service := path.Backend.Service
 	return strings.HasPrefix(path.Path, challengePrefix) &&

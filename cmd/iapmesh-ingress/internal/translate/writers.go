@@ -8,12 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// WriterConflictError means that the controller has left routes alone because another editor last applied
-// them. That editor is usually the controller of a second cluster in the region, whose routes have the same
-// kind of names.
+// WriterConflictError indicates that the controller left routes unchanged because another editor last applied
+// them. That editor is usually the controller of a second cluster in the region, whose routes follow the same
+// naming scheme.
 type WriterConflictError struct {
 	Service, Zone string
-	Route         string // one of them
+	Route         string // one of the affected routes
 }
 
 func (e *WriterConflictError) Error() string {
@@ -22,7 +22,7 @@ func (e *WriterConflictError) Error() string {
 		"ask an owner to remove that Service from the zone's editors", e.Route, e.Service, e.Zone)
 }
 
-// spareOthersRoutes takes the routes of other editors out of a result's change, and reports the conflict.
+// spareOthersRoutes removes the routes of other editors from r.Change, and records the conflict in r.Problem.
 func (in *Input) spareOthersRoutes(r *Result) {
 	if r.Change == nil {
 		return

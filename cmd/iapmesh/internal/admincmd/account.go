@@ -17,11 +17,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// othersWithin is how long the other control nodes may take after the first one has answered.
+// otherNodesTimeout is how long to wait for the other control nodes after the first one responds.
 const othersWithin = 500 * time.Millisecond
 
-// askForUser asks all control nodes at once for the users of 30 days that have an address or an account. It
-// needs no leader. Each node has an answer or an error.
+// lookUpUser queries all control nodes concurrently for users who signed in within the last 30 days with the
+// given email address or account. It does not need a leader. It returns a response or an error for each node.
 func askForUser(
 	ctx context.Context, c *cli.Context, user string,
 ) (answers []*iapmeshv1.ListAccessResponse, errs []error, _ error) {
@@ -29,8 +29,10 @@ func askForUser(
 	if err != nil {
 		return nil, nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, denyWithin))
 	defer cancel()
+
 	answers = make([]*iapmeshv1.ListAccessResponse, len(c.Profile.ControlNodes))
 	errs = make([]error, len(answers))
 	var group sync.WaitGroup
@@ -42,18 +44,19 @@ func askForUser(
 						&iapmeshv1.ListAccessRequest{User: user, OnlyUsers: true}, o...)
 					return err
 				})
-			// An account needs no lookup, so its revocation must not wait for a node that is away.
+			// An account needs no lookup, so its revocation must not wait for an unreachable node.
 			if errs[i] == nil || strings.Contains(user, "/") && !fault.Is(errs[i], fault.Unavailable) {
 				time.AfterFunc(othersWithin, cancel)
 			}
 		})
 	}
+
 	group.Wait()
 	return answers, errs, nil
 }
 
-// knownAccounts says which accounts have signed in with an e-mail address within 30 days, and when they did
-// so last. A node that does not answer knows nobody.
+// knownAccounts returns the accounts that signed in with an email address within the last 30 days, and the
+// time of each account's last sign-in. Control nodes that do not respond are ignored.
 func knownAccounts(ctx context.Context, c *cli.Context, email string) (map[string]time.Time, error) {
 	answers, _, err := askForUser(ctx, c, email)
 	if err != nil {
@@ -70,9 +73,9 @@ func knownAccounts(ctx context.Context, c *cli.Context, email string) (map[strin
 	return accounts, nil
 }
 
-// checkAccount refuses an account that is misspelt, because its revocation would keep nobody out. It warns of
-// one that is only unknown: a block may come before the first sign-in. With ask, it takes any name that the
-// control nodes know, however odd.
+// checkAccount rejects a misspelled account, because revoking it would have no effect. If the account is
+// merely unknown, it only warns, because a block may precede the first sign-in. If ask is true, it queries
+// the control nodes and accepts any account that they know, however unusual.
 func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool) error {
 	var errs []error
 	if ask && !strings.HasPrefix(account, identity.ServiceProvider+"/") {
@@ -84,6 +87,7 @@ func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool)
 			return nil
 		}
 	}
+
 	first := func(kind fault.Kind) error {
 		if i := slices.IndexFunc(errs, func(err error) bool { return fault.Is(err, kind) }); i >= 0 {
 			return errs[i]
@@ -99,7 +103,8 @@ func checkAccount(ctx context.Context, c *cli.Context, account string, ask bool)
 	return nil
 }
 
-// warnOfUnknownService is for a block, which the mesh also takes before the service exists.
+// warnOfUnknownService warns if a blocked service does not exist. The mesh accepts such a block, because the
+// service may be created later.
 func warnOfUnknownService(ctx context.Context, c *cli.Context, name string) {
 	_, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Service", Name: name})

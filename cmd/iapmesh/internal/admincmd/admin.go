@@ -38,6 +38,7 @@ func renewAdmin(ctx context.Context, c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+
 	key, err := p.PrivateKey()
 	if err != nil {
 		return err
@@ -46,11 +47,13 @@ func renewAdmin(ctx context.Context, c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+
 	resp, err := cli.Unary(ctx, c, iapmeshv1.AdminServiceClient.RenewAdmin,
 		&iapmeshv1.RenewAdminRequest{Csr: csr})
 	if err != nil {
 		return err
 	}
+
 	renewed := *p
 	path, until, err := saveProfile(ctx, c, &renewed, c.ProfileRef, resp.Certificate, resp.Bundle)
 	if err != nil {
@@ -61,7 +64,8 @@ func renewAdmin(ctx context.Context, c *cli.Context) error {
 	})
 }
 
-// saveProfile saves a profile with a new certificate, and all that the mesh says of itself now.
+// saveProfile saves a profile with a new certificate and the mesh's current CA roots and control node
+// addresses. It returns the file's path and the certificate's expiry.
 func saveProfile(
 	ctx context.Context, c *cli.Context, p *profile.Profile, ref string, certificate []byte, roots [][]byte,
 ) (path, until string, err error) {
@@ -74,6 +78,7 @@ func saveProfile(
 		return "", "", fault.New(fault.Internal, "the returned certificate does not match this "+
 			"profile's key: %w", err)
 	}
+
 	status, _ := c.StatusSummary(ctx)
 	var addresses []string
 	for _, n := range status.GetNodes() {
@@ -82,9 +87,10 @@ func saveProfile(
 			addresses = append(addresses, n.Node.Addresses.Mesh)
 		}
 	}
-	if len(addresses) > 0 { // else the old ones have served until now
+	if len(addresses) > 0 { // otherwise keep the old addresses, which have worked so far
 		profile.LearnControlNodes(p, addresses)
 	}
+
 	path, err = p.Save(ref)
 	return path, credential.Leaf.NotAfter.UTC().Format(time.RFC3339), err
 }
@@ -139,7 +145,7 @@ func issueAdmin(ctx context.Context, c *cli.Context, name, role, out string) err
 
 	made := profile.Profile{Mesh: own.Mesh, TrustDomain: own.TrustDomain, Name: name,
 		ControlNodes: own.ControlNodes, Key: key.PEM}
-	made.Learned = own.ControlNodes // so that the mesh's addresses replace the issuer's own, such as a tunnel
+	made.Learned = own.ControlNodes // let the mesh's addresses replace the issuer's, which may be a tunnel
 	_, until, err := saveProfile(ctx, c, &made, path, resp.Certificate, resp.Bundle)
 	if err != nil {
 		return key.Failed(err, true)

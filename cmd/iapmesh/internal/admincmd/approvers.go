@@ -19,9 +19,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// followApprovals comes after the revocation of a user. It names the memberships that they approved, which
-// outlast it. With end, it names those that the leader has ended, and ends the others: a leader of 0.6 or
-// older ends none. It then sets resp.Rollout to the rollout of the last change.
+// followApprovals runs after a user is revoked, and returns output lines that list the memberships that the
+// user approved, which outlast the revocation. If end is true, it lists the memberships that the leader has
+// ended, and ends the rest itself, because a leader of 0.6 or older ends none. It then sets resp.Rollout to
+// the rollout of the last change.
 func followApprovals(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, end bool,
 ) (lines []string, _ error) {
@@ -30,18 +31,20 @@ func followApprovals(
 	switch {
 	case err != nil && end:
 		return nil, notEnded(account, err)
-	case grpcstatus.Code(err) == codes.Unimplemented: // such a leader has no temporary groups
+	case grpcstatus.Code(err) == codes.Unimplemented: // the leader predates temporary groups
 		return nil, nil
 	case err != nil:
 		return []string{fmt.Sprintf("warning: cannot check whether the user approved any "+
 			"memberships: %v", err)}, nil
 	}
+
 	addresses := addressesOf(account, resp.Addresses)
 	approved := state.ApprovedBy(list.Requests, state.Time(list.At), func(p *iapmeshv1.AccessPerson) bool {
 		who := &identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail()}
 		return who.Subject == account ||
 			slices.ContainsFunc(addresses, func(a keyring.BlockedAddress) bool { return a.Matches(account, who) })
 	})
+
 	for _, r := range list.Requests {
 		if slices.Contains(resp.EndedMemberships, r.Id) {
 			lines = append(lines, "ended "+membershipText(r)+", which they approved or extended")
@@ -59,7 +62,7 @@ func followApprovals(
 		}
 		ended, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 			&iapmeshv1.DeleteMembershipRequest{Id: r.Id, Reason: "one of its approvers, " + account + ", was revoked"})
-		if fault.Is(err, fault.Conflict) { // its time has just run out
+		if fault.Is(err, fault.Conflict) { // the membership has just expired
 			continue
 		}
 		if err != nil {
@@ -68,6 +71,7 @@ func followApprovals(
 		}
 		resp.Rollout, lines = ended.Rollout, append(lines, "ended "+what+", which they approved or extended")
 	}
+
 	switch {
 	case end && len(approved)+len(lines) == 0:
 		lines = []string{"no membership that they approved is in force"}

@@ -12,12 +12,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// previewNode says what the revocation or the quarantine of a node would end.
+// previewNode prints the impact of revoking or quarantining a node, without changing anything.
 func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNodeRevocationRequest) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.LineageServiceClient.PreviewNodeRevocation, req)
 	if err != nil {
 		return err
 	}
+
 	verb, changes := "revoke", resp.Blast.GetNodes()
 	if req.Quarantine {
 		verb = "quarantine"
@@ -26,6 +27,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 				"Nothing was changed. A revocation ends the same sessions: iapmesh revoke node %s --dry-run", req.Node)
 		}
 	}
+
 	err = c.Print(resp, func(t *cli.Table) {
 		blastTree("dry run, nothing changed: would "+verb+" node "+req.Node, resp.Blast).draw(t)
 		if len(changes) > 0 && resp.Blast.Refusal == "" && health.SignInsThatEnd(changes...) != "" &&
@@ -39,7 +41,7 @@ func previewNode(ctx context.Context, c *cli.Context, req *iapmeshv1.PreviewNode
 
 const onlyRetire = "To decommission a proxy without signing anyone out: iapmesh delete node %s"
 
-// signInLines say who must sign in again, now that a node is revoked or quarantined. n may be nil.
+// signInLines prints which users must sign in again after node n is revoked or quarantined. n may be nil.
 func signInLines(t *cli.Table, n *iapmeshv1.Node) {
 	if text := health.SignInsThatEnd(&iapmeshv1.NodeChange{Node: n}); text != "" {
 		t.Styled(cli.Yellow, "%s", text)
@@ -47,7 +49,8 @@ func signInLines(t *cli.Table, n *iapmeshv1.Node) {
 	}
 }
 
-// refusedFirst fails a dry run whose output has said that the mesh would refuse.
+// failIfRefused returns cli.ErrReported if a dry run showed that the mesh would refuse the change. A non-nil
+// err takes precedence.
 func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 	if err == nil && blast.GetRefusal() != "" {
 		return cli.ErrReported
@@ -55,12 +58,14 @@ func refusedFirst(err error, blast *iapmeshv1.BlastRadius) error {
 	return err
 }
 
-// blastTree lists what a revocation ends, or would end, below what is revoked.
+// blastTree returns the actual or expected blast radius of a revocation as a tree, with the revoked object at
+// the root.
 func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	root := &branch{text: revoked, style: cli.Bold, whole: true}
 	if b.GetRefusal() != "" {
 		root.add(cli.Red, "REFUSED: the mesh would not commit this: %s", b.Refusal)
 	}
+
 	names := map[string]string{}
 	for _, n := range b.GetNodes() {
 		names[n.Node.Id] = n.Node.Name
@@ -75,18 +80,21 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	for _, r := range b.GetRoutes() {
 		root.add(cli.Red, "route %s has no proxy left in %s", r.Route, r.Region)
 	}
+
 	if b.GetSessions().GetAtMost() > 0 {
 		root.add(cli.Red, "%s end", liveText(b.Sessions))
 	}
 	if text := health.SignInsThatEnd(b.GetNodes()...); text != "" {
 		root.add(cli.Red, "%s", text)
 	}
+
 	for _, line := range append(serversToUpdate(b.GetSshRoutes()), secretsToReplace(b.GetRegionSecrets())...) {
 		root.add(cli.Yellow, "%s", line)
 	}
 	for _, f := range b.GetFindings() {
 		root.add(cli.Yellow, "%s", f.Text)
 	}
+
 	if len(root.children) == 0 {
 		root.add(cli.Dim, "nothing else changes")
 	} else if n := b.GetSessions().GetSilent(); n > 0 {
@@ -95,10 +103,10 @@ func blastTree(revoked string, b *iapmeshv1.BlastRadius) *branch {
 	return root
 }
 
-// silentProxies says what a number of live sessions lacks.
+// silentProxies is the warning shown when a count of live sessions omits proxies that are not reporting.
 const silentProxies = "proxies not reporting: %d; sessions seen only by those proxies are not counted"
 
-// liveText is a number of live sessions, as far as it is known.
+// liveText formats a count of live sessions, as a range if the exact number is unknown.
 func liveText(c *iapmeshv1.SessionCount) string {
 	if low, high := c.GetAtLeast(), c.GetAtMost(); low != high {
 		return fmt.Sprintf("%d to %d live sessions", low, high)

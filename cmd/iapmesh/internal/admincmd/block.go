@@ -21,7 +21,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// blockFlags are those of "revoke user" that say whom a block refuses.
+// blockFlags holds the "revoke user" flags that control the scope of a block.
 type blockFlags struct {
 	block, allProviders, accountOnly bool
 	email                            string
@@ -38,7 +38,7 @@ func (f *blockFlags) add(cmd *cobra.Command) {
 		"does not know it")
 }
 
-// fill puts the flags into a request, which has its value.
+// fill validates the flags and copies them into req. req.Value must already be set.
 func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 	byAddress := f.allProviders || f.email != ""
 	switch {
@@ -54,6 +54,7 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 			return cli.Usagef("--email: %v", err)
 		}
 	}
+
 	req.Block, req.AccountOnly = f.block, f.accountOnly
 	if byAddress {
 		f.addEmail(req, f.email)
@@ -61,7 +62,8 @@ func (f *blockFlags) fill(req *iapmeshv1.RevokeRequest) error {
 	return nil
 }
 
-// addEmail adds an address to a block. An empty one stands for that of the user's last sign-in.
+// addEmail adds an email address to the block in req. An empty address means the address of the user's last
+// sign-in.
 func (f *blockFlags) addEmail(req *iapmeshv1.RevokeRequest, email string) {
 	if f.block && !f.accountOnly {
 		req.Addresses = append(req.Addresses, &iapmeshv1.BlockedAddress{Email: email, AllProviders: f.allProviders})
@@ -74,7 +76,7 @@ func addressesOf(account string, ps []*iapmeshv1.BlockedAddress) []keyring.Block
 	return state.BlockedAddressesOf(account, ps).List()
 }
 
-// addressText says whom an address in the block of an account refuses.
+// addressText describes the scope of a blocked email address in the block on account.
 func addressText(account string, a keyring.BlockedAddress) string {
 	where := identity.Identity{Subject: account}.Provider()
 	if a.AllProviders {
@@ -87,8 +89,8 @@ func addressText(account string, a keyring.BlockedAddress) string {
 	return text
 }
 
-// blockedUser is changed for the block of a user. It adds what became of the address, and fails if the flags
-// asked for more than the block has.
+// printUserBlock prints the result of blocking a user, including whether the email address is blocked. It
+// returns an error if the block covers less than the flags requested.
 func blockedUser(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse, about func(*cli.Table),
 ) error {
@@ -112,6 +114,7 @@ func blockedUser(
 				"block only the account: "+strings.Join(old, ", ")+". Upgrade them, then rerun the command")
 		}
 	}
+
 	var lines []string
 	for _, a := range addresses.List() {
 		lines = append(lines, addressText(req.Value, a))
@@ -119,6 +122,7 @@ func blockedUser(
 	for _, text := range resp.Warnings {
 		lines = append(lines, "warning: "+text)
 	}
+
 	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		about(t)
 		for _, line := range lines {
@@ -126,9 +130,10 @@ func blockedUser(
 		}
 		lines = nil
 	})
-	for _, line := range lines { // with -o json, or after --wait has failed
+	for _, line := range lines { // not printed yet with -o json, or if --wait failed
 		c.Note("%s", line)
 	}
+
 	if err == nil && lacksAddress(req, addresses) {
 		return fault.New(fault.Conflict, "%s is blocked, but its email address is not: see the "+
 			"warning above", req.Value)
@@ -136,13 +141,15 @@ func blockedUser(
 	return err
 }
 
-// lacksAddress reports whether a block lacks what --all-providers asked for.
+// lacksAddress reports whether --all-providers was requested but the block has no address that applies at all
+// providers.
 func lacksAddress(req *iapmeshv1.RevokeRequest, has keyring.BlockedAddresses) bool {
 	return slices.ContainsFunc(req.Addresses, (*iapmeshv1.BlockedAddress).GetAllProviders) &&
 		!slices.ContainsFunc(has.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
 }
 
-// addKnownAddresses does for a block what the leader would do, by what the control nodes know that answer.
+// addKnownAddresses adds the user's email addresses to a block, as the leader would. It uses the data of
+// whichever control nodes respond.
 func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest) {
 	if req.Target != iapmeshv1.RevokeTarget_REVOKE_TARGET_USER || !req.Block || req.AccountOnly ||
 		isService(req.Value) {
@@ -150,7 +157,7 @@ func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.Revok
 	}
 
 	req.Addresses = blockaddr.For(req.Value, req.Addresses, func(user string) (known []identity.Identity) {
-		// Without an answer, the account is still blocked, and the leader later adds what it knows.
+		// If no node responds, the account is still blocked, and the leader adds the addresses later.
 		answers, _, _ := askForUser(ctx, c, user)
 		for _, answer := range answers {
 			for _, u := range answer.GetUsers() {
@@ -161,7 +168,7 @@ func addKnownAddresses(ctx context.Context, c *cli.Context, req *iapmeshv1.Revok
 	})
 }
 
-// signedAddressLines says what a signed block does with the user's address.
+// signedAddressLines prints whether a signed block also covers the user's email address.
 func signedAddressLines(t *cli.Table, d *keyring.SignedDenial) {
 	for _, a := range d.Addresses.List() {
 		t.Line("%s", addressText(d.Value, a))

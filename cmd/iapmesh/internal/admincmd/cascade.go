@@ -12,9 +12,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// awaitCascade revokes a key with its nodes. A large cascade outlasts --timeout, so awaitCascade reports the
-// progress and calls again for as long as nodes are being stopped. The leader joins a repeated call to the
-// unfinished cascade.
+// awaitCascade revokes a key and its nodes. A large cascade takes longer than --timeout, so awaitCascade
+// reports progress and repeats the call as long as nodes are still being stopped. The leader attaches a
+// repeated call to the cascade in progress.
 func awaitCascade(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequest,
 ) (*iapmeshv1.RevokeKeyResponse, error) {

@@ -20,10 +20,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxUnansweredLines is how many proxies without an answer a table names. -o wide and -o json name all.
+// maxUnansweredLines is the maximum number of unresponsive proxies listed in a table. -o wide and -o json
+// list them all.
 const maxUnansweredLines = 20
 
-// askConnections makes a call of ConnectionService.
+// askConnections calls a ConnectionService method. It returns Conflict if the control node is too old to
+// implement the method.
 func askConnections[Req, Resp any](
 	ctx context.Context, c *cli.Context,
 	method func(iapmeshv1.ConnectionServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req,
@@ -38,8 +40,8 @@ func askConnections[Req, Resp any](
 	}, req)
 }
 
-// listConnections sends the filter to the proxies, because their answers are limited. The name in the filter is
-// the id of a connection, or a user.
+// listConnections lists open connections. The proxies apply the filter, because their responses are limited
+// in size. The filter's name is a connection ID or a user.
 func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
 	req := &iapmeshv1.ListConnectionsRequest{User: f.user, Route: f.route}
 	if strings.ContainsAny(f.name(), "@/") {
@@ -47,26 +49,30 @@ func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listin
 	} else {
 		req.Id = f.name()
 	}
+
 	resp, err := askConnections(ctx, c, iapmeshv1.ConnectionServiceClient.ListConnections, req)
 	if err != nil {
 		return nil, err
 	}
+
 	l := &listing{answer: resp, now: time.Now(), columns: []string{"CONNECTION", "USER", "PROTOCOL", "ACCOUNT",
 		"SERVER", "ROUTE", "STARTED", "NODE", "+REGION", "+FROM", "+SUBJECT", "+SESSION"}}
 	for _, o := range resp.Connections {
 		names := []string{o.Id, o.Email, o.Subject}
-		if req.Id != "" { // the control node has found it by this
+		if req.Id != "" { // the control node matched the connection by this ID
 			names = append(names, req.Id)
 		}
 		l.add(o, names, o.Id, userOfConnection(o), o.Protocol, cmp.Or(o.Account, "-"),
 			cmp.Or(o.Server, "-"), o.Route, l.time(o.StartedAt), o.Node, o.Region, o.SourceAddress, o.Subject, o.SessionId)
 	}
+
 	if len(resp.Connections) == 0 && c.Output == "table" {
 		l.below = c.FilterHints(ctx, req.User, req.Route)
 	}
 	if resp.Complete {
 		return l, nil
 	}
+
 	l.above = []cli.Cell{{Text: "This list is incomplete.", Style: cli.Yellow}}
 	var names []string
 	for i, n := range resp.Unanswered {
@@ -79,6 +85,7 @@ func listConnections(ctx context.Context, c *cli.Context, f listFilter) (*listin
 		l.below = append(l.below, fmt.Sprintf("no response from %s more: use -o wide to "+
 			"list them all", phrase.Count(more, "node")))
 	}
+
 	if resp.Truncated {
 		l.below = append(l.below, "not shown: older connections. Use --user or --route")
 		l.incomplete = cli.Hint(fault.New(fault.Conflict, "too many connections to list"),

@@ -18,10 +18,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// listWithin is how long a look at the consents may delay a revocation.
+// consentsTimeout limits how long listing the consents may delay a revocation.
 const listWithin = 2 * time.Second
 
-// listConsents has the form of a method expression, for unary.
+// listConsents calls ListSessions to list consents. Its signature matches a method expression, so that it can
+// be passed to cli.Unary.
 func listConsents(
 	s iapmeshv1.SessionServiceClient, ctx context.Context, req *iapmeshv1.ListSessionsRequest, o ...grpc.CallOption,
 ) (*iapmeshv1.ListSessionsResponse, error) {
@@ -61,8 +62,9 @@ func isConsent(req *iapmeshv1.RevokeRequest) bool {
 		strings.HasPrefix(req.Value, keyring.ConsentPrefix)
 }
 
-// consentIsUnlisted reports whether the leader lists all consents, and this is none of them. It is revoked
-// all the same: one that can get no more tokens may still have a valid one.
+// consentIsUnlisted reports whether the leader returned a complete list of consents that does not contain id.
+// The caller revokes the consent anyway, because a consent that can no longer obtain tokens may still have a
+// valid token.
 func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
 	ctx, cancel := context.WithTimeout(ctx, listWithin)
 	defer cancel()
@@ -71,7 +73,8 @@ func consentIsUnlisted(ctx context.Context, c *cli.Context, id string) bool {
 		!slices.ContainsFunc(resp.Consents, func(listed *iapmeshv1.Consent) bool { return listed.Id == id })
 }
 
-// revokedConsent is changed for a consent. It fails if a node may still let the client in.
+// printRevokedConsent prints the result of revoking a consent. It returns an error if some node may still
+// accept the client.
 func revokedConsent(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	if err := c.PrintChange(ctx, resp, about); err != nil {
 		return err

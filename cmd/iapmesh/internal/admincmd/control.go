@@ -35,6 +35,7 @@ func transferLeadership(ctx context.Context, c *cli.Context, to string) error {
 	if err != nil {
 		return err
 	}
+
 	req := &iapmeshv1.TransferLeadershipRequest{To: to, From: before.Leader}
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ControlServiceClient.TransferLeadership, req)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Conflict) {
@@ -43,6 +44,7 @@ func transferLeadership(ctx context.Context, c *cli.Context, to string) error {
 	if err != nil {
 		return err
 	}
+
 	return c.Print(resp, func(t *cli.Table) {
 		name := func(id string) string {
 			if n := cli.FindNode(before, id); n != nil {

@@ -65,10 +65,12 @@ were deleted.`,
 				}
 				return deleteNodes(cmd.Context(), c, node, args[1:])
 			}
+
 			if kind == "node" {
 				node.Node = args[1]
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.RemoveNode, node, node.Node, "is removed")
 			}
+
 			if node.AcceptLoss {
 				return cli.Usagef("--accept-loss can only be used with a node")
 			}
@@ -78,12 +80,14 @@ were deleted.`,
 			if kind == "connection" {
 				return endConnection(c, cmd, args[1], node.Reason)
 			}
+
 			if node.Reason != "" {
 				return cli.Usagef("--reason can only be used with a node, a membership or a connection")
 			}
 			if kind == "revocation" {
 				return deleteRevocation(c, cmd, args[1])
 			}
+
 			kind, err := resource.CanonicalKind(args[0])
 			if err != nil {
 				return cli.Hint(cli.Usage(err), "Users, devices, sessions, keys and administrators are revoked "+
@@ -92,6 +96,7 @@ were deleted.`,
 			return cli.HintNotFound(args[0], deleteResource(cmd.Context(), c, resource.Ref{Kind: kind, Name: args[1]}))
 		},
 	}, &node.Reason)
+
 	cmd.Flags().BoolVar(&node.AcceptLoss, "accept-loss", false,
 		"delete an aggregator even if it may hold the only copy of audit records")
 	return cmd
@@ -118,7 +123,8 @@ func deleteResource(ctx context.Context, c *cli.Context, ref resource.Ref) error
 	return c.PrintChange(ctx, resp, func(t *cli.Table) { t.Line("deleted %s", ref) })
 }
 
-// deleteRevocation lifts the revocation of a user or a device. An account has a slash, and an address an @.
+// deleteRevocation lifts the revocation of a user or a device. A value with a slash is an account or a
+// device. Otherwise, a value with an @ is an email address.
 func deleteRevocation(c *cli.Context, cmd *cobra.Command, value string) error {
 	if strings.Contains(value, "@") && !strings.Contains(value, "/") {
 		account, err := accountOf(cmd.Context(), c, value)
@@ -130,14 +136,14 @@ func deleteRevocation(c *cli.Context, cmd *cobra.Command, value string) error {
 	if strings.Contains(value, "/") {
 		return cli.HintNotFound("revocations", liftAccountOrDevice(cmd.Context(), c, value))
 	}
-	// No leader is asked: one of 0.2 would make the session valid again.
+	// Reject this locally, because a 0.2 leader would make the session valid again.
 	return cli.Hint(keyring.ErrSessionStaysEnded, "To unblock a user, pass their email address or "+
 		"PROVIDER/SUBJECT.")
 }
 
-// liftAccount lifts the revocation of a user or a service. A leader of 0.2 makes their old sessions valid
-// again by that, so the command ends them with a second commit. result is the line to print, with a %s for
-// the account.
+// liftAccount lifts the revocation of a user or a service. On a 0.2 leader, that makes the account's old
+// sessions valid again, so liftAccount revokes them with a second commit. result is the line to print, with a
+// %s for the account.
 func liftAccount(ctx context.Context, c *cli.Context, account, result string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: account, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT})
@@ -145,7 +151,8 @@ func liftAccount(ctx context.Context, c *cli.Context, account, result string) er
 		return err
 	}
 
-	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else it is revoked again
+	// If this fails, the sessions are revoked again below.
+	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	advice, _ := lockoutAdvice(ctx, c, account, list)
 	defer noteLines(c, advice)
 	if err != nil { // nothing to lift, for example after an unblock

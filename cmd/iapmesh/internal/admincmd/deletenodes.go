@@ -16,17 +16,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// removal is what became of one of several nodes.
+// removal is the result of deleting one node in a bulk delete.
 type removal struct {
-	Name  string           `json:"name"` // as it was given
+	Name  string           `json:"name"` // as given on the command line
 	Node  *cli.JSONMessage `json:"node,omitempty"`
 	Error string           `json:"error,omitempty"`
 
 	line cli.Cell
 }
 
-// deleteNodes removes one node after the other. It goes on after the refusal of one, and stops if the mesh does
-// not answer or refuses the profile.
+// deleteNodes removes nodes one at a time. It continues if a removal is refused, and stops if the mesh is
+// unavailable or rejects the profile.
 func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNodeRequest, names []string) error {
 	var out struct {
 		Nodes   []removal        `json:"nodes"`
@@ -35,6 +35,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 	var last *iapmeshv1.Rollout
 	var failed []string
 	var stopped error
+
 	for i, name := range names {
 		if slices.Contains(names[:i], name) {
 			continue
@@ -44,6 +45,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			out.Nodes = append(out.Nodes, notRemoved(name, "was not tried", stopped))
 			continue
 		}
+
 		req := proto.CloneOf(like)
 		req.Node = name
 		resp, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.RemoveNode, req)
@@ -64,11 +66,13 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 		}
 		failed = append(failed, name)
 	}
+
 	var late error
-	if last != nil && stopped == nil { // it includes the changes before it
+	if last != nil && stopped == nil { // the last rollout includes all earlier changes
 		late = c.AwaitRollout(ctx, last)
 		out.Rollout = &cli.JSONMessage{Message: last}
 	}
+
 	err := c.Print(out, func(t *cli.Table) {
 		for _, r := range out.Nodes {
 			t.Styled(r.line.Style, "%s", r.line.Text)
@@ -77,6 +81,7 @@ func deleteNodes(ctx context.Context, c *cli.Context, like *iapmeshv1.RemoveNode
 			cli.RolloutLines(t, last)
 		}
 	})
+
 	if len(failed) > 0 {
 		err = errors.Join(cli.Hint(fmt.Errorf("could not remove %d of %d nodes: %s", len(failed), len(out.Nodes),
 			health.Some(failed)), "It is safe to rerun the command: nodes that were already removed are "+
@@ -90,7 +95,8 @@ func notRemoved(name, what string, why error) removal {
 		line: cli.Cell{Text: fmt.Sprintf("node %s %s: %v", name, what, why), Style: cli.Red}}
 }
 
-// RequireControlNode keeps "control remove" from deleting any other node, as its successor would.
+// RequireControlNode returns an error if args[1] is not a control node. It guards the old "control remove"
+// command, whose replacement can delete any node.
 func RequireControlNode(c *cli.Context, cmd *cobra.Command, args []string) error {
 	resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: args[1]})
@@ -101,6 +107,6 @@ func RequireControlNode(c *cli.Context, cmd *cobra.Command, args []string) error
 		return cli.Hint(fault.New(fault.Invalid, "%s is not a control node", args[1]),
 			"To delete it anyway: iapmesh delete node %s", args[1])
 	}
-	args[1] = resp.Node.Node.Id // the same node, also if another one takes its name meanwhile
+	args[1] = resp.Node.Node.Id // use the ID in case another node takes the name in the meantime
 	return nil
 }

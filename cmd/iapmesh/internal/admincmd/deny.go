@@ -18,17 +18,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// denied is what became of a signed denial, as -o json shows it.
+// denialResult is the outcome of sending a signed denial, as printed by -o json.
 type denied struct {
 	Kind      keyring.DenialKind `json:"kind"`
 	Value     string             `json:"value"`
-	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that refuse it now
-	PassedOn  []string           `json:"passed_on,omitempty"`  // nodes that their gossip reaches
-	GivenTo   []string           `json:"given_to,omitempty"`   // addresses where any node may have answered
+	RefusedAt []string           `json:"refused_at,omitempty"` // control nodes that enforce the denial
+	PassedOn  []string           `json:"passed_on,omitempty"`  // nodes reached by their gossip
+	GivenTo   []string           `json:"given_to,omitempty"`   // addresses of unverified nodes that responded
 
 	denialReach
 
-	Addresses []keyring.BlockedAddress `json:"addresses,omitempty"` // of a blocked user
+	Addresses []keyring.BlockedAddress `json:"addresses,omitempty"` // a blocked user's addresses
 	Keys      []string                 `json:"keys,omitempty"`      // all provisioning keys, starting with Value
 }
 
@@ -44,14 +44,15 @@ func denialOf(req *iapmeshv1.RevokeRequest) keyring.SignedDenial {
 		Block: req.Block, Reason: req.Reason, Addresses: state.BlockedAddressesOf(req.Value, req.Addresses)}}
 }
 
-// denyAlone signs a denial and gives it to the control nodes that can be reached, or to whichever nodes
-// answer at the addresses. It is for where no leader can be reached; cause says so, if that was tried. It
-// ends with cli.ErrNotCommitted at best: a script must not take that for done.
+// denyLeaderless signs a denial and sends it to the reachable control nodes, or to whichever nodes listen at
+// addresses. It is used when no leader is reachable; cause is the error from trying the leader, or nil. Even
+// on success it returns cli.ErrNotCommitted, so that scripts do not treat the revocation as complete.
 func denyAlone(ctx context.Context, c *cli.Context, d keyring.Denial, addresses []string, cause error) error {
 	return denySigned(ctx, c, keyring.SignedDenial{Denial: d}, addresses, cause)
 }
 
-// denySigned is denyAlone for a denial that has more to say to the leader.
+// denySigned is like denyLeaderless, but takes a SignedDenial, which can carry additional fields for the
+// leader.
 func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, addresses []string, cause error) error {
 	client, err := c.Connect()
 	if err != nil {
@@ -72,7 +73,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 	for i, id := range ids {
 		d.Value = id
 		denials[i], err = signDenial(p, d, client.Epoch())
-		if err != nil && d.Addresses != "" { // the account must be refused all the same
+		if err != nil && d.Addresses != "" { // the account must still be blocked
 			c.Note("warning: the email address does not fit in a signed revocation and was omitted")
 			d.Addresses = ""
 			denials[i], err = signDenial(p, d, client.Epoch())
@@ -101,7 +102,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 		switch {
 		case errs[i] != nil:
 			failed = append(failed, fmt.Errorf("%s: %w", addresses[i], errs[i]))
-		case anywhere: // its name cannot be verified
+		case anywhere: // the node's name cannot be verified
 			out.GivenTo = append(out.GivenTo, addresses[i])
 		default:
 			out.RefusedAt = append(out.RefusedAt, answer.NodeName+" ("+answer.Region+")")
@@ -110,6 +111,7 @@ func denySigned(ctx context.Context, c *cli.Context, d keyring.SignedDenial, add
 			out.PassedOn = append(out.PassedOn, name+" ("+answer.Region+")")
 		}
 	}
+
 	if len(out.RefusedAt) == 0 && len(out.Keys) > 1 {
 		return cli.Hint(errors.Join(append([]error{cause}, failed...)...),
 			"Some or all of these keys were not revoked: %s. Rerun the command.", strings.Join(out.Keys, ", "))
@@ -157,10 +159,11 @@ func deniedLines(t *cli.Table, d *denied, cause error) {
 	if cause != nil {
 		t.Styled(cli.Yellow, "The mesh cannot commit this now: %s", cause)
 	}
+
 	if len(d.GivenTo) > 0 {
 		t.Line("%s: the signed revocation was sent to %s", what, strings.Join(d.GivenTo, ", "))
 		t.Line("The CLI cannot verify the node's identity or whether it accepted the revocation.")
-		if len(d.PassedOn) > 0 { // the node is too old to ask for confirmations
+		if len(d.PassedOn) > 0 { // the node is too old to request confirmations
 			t.Styled(cli.Yellow, "sent by gossip, but not confirmed: %s", phrase.Some(d.PassedOn, regionsInLine))
 		}
 	} else {
@@ -200,7 +203,8 @@ func signDenial(p *profile.Profile, d keyring.SignedDenial, epoch uint64) ([]byt
 	return state.SignDenial(d, key)
 }
 
-// idsOf is idToDeny for every kind of denial: the name of a key can cover several keys.
+// idsOf returns the IDs that a denial targets. Unlike idToDeny, it handles provisioning keys, where one name
+// can cover several keys.
 func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) ([]string, error) {
 	if d.Kind == keyring.DenyKey {
 		return keysToDeny(ctx, c, d.Value)
@@ -210,8 +214,8 @@ func idsOf(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool)
 	return []string{id}, err
 }
 
-// idToDeny is the id of what a person names, as any control node knows it: a signature is for one thing, and
-// names change hands.
+// idToDeny resolves the name of a node or an administrator to its ID, using any control node. A denial must
+// be signed for an ID, because names can be reused.
 func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bool) (string, error) {
 	prefix, isID := map[keyring.DenialKind]string{keyring.DenyNode: "n-", keyring.DenyAdmin: "u-"}[d.Kind]
 	switch {
@@ -222,6 +226,7 @@ func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bo
 			"%q: with --address, specify the %s's ID (%s…), not its name",
 			d.Value, d.Kind, prefix)
 	}
+
 	t, err := findType(map[keyring.DenialKind]string{keyring.DenyNode: "members", keyring.DenyAdmin: "admins"}[d.Kind])
 	if err != nil {
 		return "", err
@@ -230,5 +235,5 @@ func idToDeny(ctx context.Context, c *cli.Context, d keyring.Denial, anywhere bo
 	if err != nil {
 		return "", cli.Hint(err, "Specify its ID (%s…).", prefix)
 	}
-	return l.items[0].names[1], nil // administrators that are revoked come last
+	return l.items[0].names[1], nil // revoked administrators are listed last
 }

@@ -21,9 +21,10 @@ import (
 )
 
 const (
-	// denyWithin bounds the call to one node, which may spend half of the time on forwarding the denial.
+	// denyTimeout limits the call to one node. The node may spend half of this time forwarding the denial.
 	denyWithin = 16 * time.Second
-	// nodesPerRegion is how many of a region's unreached nodes the CLI contacts itself, and how many it prints.
+	// nodesPerRegion limits how many unreached nodes per region the CLI contacts directly, and how many it
+	// prints.
 	nodesPerRegion = 5
 	regionsInLine  = 20
 )
@@ -31,11 +32,12 @@ const (
 // plainAddress matches a HOST:PORT that is safe to paste into a shell. Nodes choose their own addresses.
 var plainAddress = lazy.MustCompile(`^[\w.:%\[\]-]+$`)
 
-// denialReach says how far a signed denial has spread. It is empty if no node has forwarded the denial.
+// denialReach describes how far a signed denial has propagated. It is empty if no node has forwarded the
+// denial.
 type denialReach struct {
 	ReachedRegions   []string        `json:"reached_regions,omitempty"`   // at least one node has the denial
-	UnreachedRegions []string        `json:"unreached_regions,omitempty"` // no node is known to have it
-	UnreachedNodes   []unreachedNode `json:"unreached_nodes,omitempty"`   // in both kinds of regions
+	UnreachedRegions []string        `json:"unreached_regions,omitempty"` // no node is known to have the denial
+	UnreachedNodes   []unreachedNode `json:"unreached_nodes,omitempty"`   // in reached and unreached regions
 	Remedy           string          `json:"remedy,omitempty"`
 }
 
@@ -43,7 +45,7 @@ type unreachedNode struct {
 	ID      string `json:"id"`
 	Name    string `json:"name"`
 	Region  string `json:"region"`
-	Address string `json:"address,omitempty"` // for --address; a proxy behind NAT has none
+	Address string `json:"address,omitempty"` // for --address; empty for a proxy behind NAT
 	Reason  string `json:"reason"`
 }
 
@@ -51,13 +53,13 @@ type unreachedNode struct {
 type denialSender struct {
 	client   *profile.Client
 	denials  [][]byte
-	anywhere bool // the addresses are from --address, so any node may answer
+	anywhere bool // the addresses come from --address, so any node may respond
 }
 
 // denialTarget is a node to call. Its ID and region are empty if only the address is known.
 type denialTarget struct{ id, region, address string }
 
-// send calls all targets at once. It returns either a response or an error for each.
+// send calls all targets concurrently. It returns either a response or an error for each target.
 func (s denialSender) send(ctx context.Context, targets []denialTarget) ([]*iapmeshv1.DenyResponse, []error) {
 	ctx, cancel := context.WithTimeout(ctx, denyWithin)
 	defer cancel()
@@ -71,7 +73,8 @@ func (s denialSender) send(ctx context.Context, targets []denialTarget) ([]*iapm
 	return answers, errs
 }
 
-// sendTo gives all denials to one node. In the response, a node that has missed any of them is unreached.
+// sendTo sends all denials to one node and merges the responses. A node that missed any of the denials is
+// reported as unreached.
 func (s denialSender) sendTo(ctx context.Context, target denialTarget) (*iapmeshv1.DenyResponse, error) {
 	answers := make([]*iapmeshv1.DenyResponse, len(s.denials))
 	var group errgroup.Group
@@ -102,8 +105,8 @@ func (s denialSender) sendTo(ctx context.Context, target denialTarget) (*iapmesh
 	return all, nil
 }
 
-// reachRemaining combines the responses from the addresses that were tried, and then calls the nodes that
-// they have missed. That reaches nodes of 0.5, and the far side of a partition that does not affect the CLI.
+// reachRemaining combines the responses from the addresses already tried, and then directly calls the nodes
+// that were missed. This reaches 0.5 nodes, and nodes across a partition that does not affect the CLI.
 func (s denialSender) reachRemaining(
 	ctx context.Context, answers []*iapmeshv1.DenyResponse, tried []string,
 ) denialReach {
@@ -124,9 +127,9 @@ func (s denialSender) reachRemaining(
 		}
 	}
 
-	answers, _ = s.send(ctx, targets) // a node that fails again keeps its first reason
+	answers, _ = s.send(ctx, targets) // a node that fails again keeps its original reason
 	for i, answer := range answers {
-		if answer != nil { // unlike a control node, it speaks only for its own region
+		if answer != nil { // unlike a control node, this node is trusted only for its own region
 			c.add(answer, []string{targets[i].region})
 		}
 	}
@@ -135,13 +138,13 @@ func (s denialSender) reachRemaining(
 
 func hasForwarded(answer *iapmeshv1.DenyResponse) bool { return len(answer.GetReachedRegions()) > 0 }
 
-// denialCoverage tracks which nodes no response has accounted for.
+// denialCoverage tracks the nodes that no response has confirmed as reached.
 type denialCoverage struct {
 	reached map[string]bool // by region
 	missing []unreachedNode
 }
 
-// newDenialCoverage combines responses, of which some may be nil.
+// newDenialCoverage combines responses, skipping any that are nil.
 func newDenialCoverage(answers []*iapmeshv1.DenyResponse) *denialCoverage {
 	c, listed := &denialCoverage{reached: map[string]bool{}}, map[string]bool{}
 	for _, answer := range answers {
@@ -162,7 +165,7 @@ func newDenialCoverage(answers []*iapmeshv1.DenyResponse) *denialCoverage {
 	return c
 }
 
-// add applies what a response says about the given regions.
+// add updates the coverage of the given regions from a response.
 func (c *denialCoverage) add(answer *iapmeshv1.DenyResponse, regions []string) {
 	covered, missed := map[string]bool{}, map[string]bool{}
 	for _, region := range regions {
@@ -204,7 +207,7 @@ func hasAddressFlag(kind keyring.DenialKind) bool {
 	return kind != keyring.DenyKey && kind != keyring.DenyAdmin
 }
 
-// remedyFor says what to do about the nodes that may lack a denial. It is empty if there are none.
+// remedyFor returns advice about the nodes that may not have received a denial, or "" if there are none.
 func remedyFor(d *denied) string {
 	rerun := "rerun the command from a machine that can reach them and a control node."
 	if hasAddressFlag(d.Kind) {
@@ -230,7 +233,8 @@ func remedyFor(d *denied) string {
 	return strings.Join(remedies, " ")
 }
 
-// reachLines prints where a denial has arrived, and every region in which a node may lack it.
+// reachLines prints the regions that a denial has reached, and every region in which some node may not have
+// received it.
 func reachLines(t *cli.Table, d *denied) {
 	if len(d.ReachedRegions) > 0 {
 		label := "regions reached"

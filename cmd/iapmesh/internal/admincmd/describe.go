@@ -29,7 +29,8 @@ func gone(n *iapmeshv1.Node) bool {
 	return n.State == iapmeshv1.NodeState_NODE_STATE_LEFT || n.State == iapmeshv1.NodeState_NODE_STATE_REVOKED
 }
 
-// nodeStateCell is a node's state, or "silent" for an active one that does not report.
+// nodeStateCell returns a table cell with a node's state, or "silent" for an active node that is not
+// reporting.
 func nodeStateCell(s iapmeshv1.NodeState, live bool) cli.Cell {
 	if s == iapmeshv1.NodeState_NODE_STATE_ACTIVE && !live {
 		return cli.Cell{Text: "silent", Style: cli.Red}
@@ -50,6 +51,7 @@ func nodeTable(t *cli.Table, resp *iapmeshv1.GetNodeResponse) {
 		"mesh address", n.Addresses.GetMesh(), "gossip address", n.Addresses.GetGossip(),
 		"proxy address", n.Addresses.GetProxy(), "dials out", dialOutText(resp.Node),
 		"entrance", resp.Node.Report.GetDialOut().GetEntrance())
+
 	if links := resp.Node.Report.GetDialOut().GetLinks(); len(links) > 0 && resp.Node.Live {
 		t.Line("")
 		t.Head("CONNECTION TO", "SINCE", "STATE")
@@ -65,7 +67,7 @@ func nodeTable(t *cli.Table, resp *iapmeshv1.GetNodeResponse) {
 	}
 }
 
-// dialOutText is empty for a node that does not dial out.
+// dialOutText describes the outbound connections of a node. It returns "" for a node that does not dial out.
 func dialOutText(n *iapmeshv1.NodeStatus) string {
 	switch {
 	case !n.Node.Addresses.GetDialOut():
@@ -115,6 +117,7 @@ func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 		revoked = cli.StampText(k.RevokedAt, now) + " by " + cmp.Or(k.RevokedBy, "the mesh") + ", cascade " +
 			cli.EnumText(k.Cascade)
 	}
+
 	active := ""
 	if k.MaxActive > 0 {
 		active = "at most " + phrase.Count(k.MaxActive, "node")
@@ -130,6 +133,7 @@ func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 			leave = "after " + phrase.Duration(k.LeaveAfter.AsDuration()) + " of silence"
 		}
 	}
+
 	t.Fields("id", k.Id, "name", k.Name, "state", cli.StateCell(keyState(k)), "reason", k.Reason, "grants", cli.GrantsText(k),
 		"service", k.Service, "regions", strings.Join(k.Regions, ", "), "routes", k.RouteSelector, "networks", strings.Join(k.SourceCidrs, ", "),
 		"token issuer", cli.IssuerText(k.TokenRule), "token claims", cli.ClaimsText(k.TokenRule), "token audience", k.TokenRule.GetAudience(),
@@ -138,6 +142,7 @@ func keyTable(t *cli.Table, resp *iapmeshv1.GetKeyResponse) {
 		"approval", approval, "expires", cli.StampText(k.ExpiresAt, now), "rotation", scheduleText(k),
 		"made by", k.ProposedBy, "predecessor", k.Predecessor, "successor", k.Successor, "grace period", grace,
 		"revoked", revoked)
+
 	if len(resp.Nodes) > 0 {
 		t.Line("")
 		nodeRows(t, resp.Nodes)

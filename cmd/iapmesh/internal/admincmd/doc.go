@@ -1,3 +1,3 @@
-// Package admincmd has the commands that inspect and change a running mesh through its API, such as status,
-// get, key, node, revoke and rotate. They need an administrator's profile.
+// Package admincmd implements the commands that inspect and change a running mesh through its API, such as
+// status, get, revoke and rotate. They require an administrator's profile.
 package admincmd

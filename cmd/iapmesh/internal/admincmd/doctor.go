@@ -26,7 +26,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// doctorLimit is how long doctor waits for the mesh. The rest of its 15 seconds is for starting and printing.
+// doctorLimit is how long doctor waits for the mesh. It leaves one second of the command's 15-second budget
+// for startup and output.
 const doctorLimit = 14 * time.Second
 
 // NewDoctorCommand returns the command "iapmesh doctor".
@@ -63,12 +64,14 @@ Requires the operator role and takes at most 15 seconds. The exit status is 1 if
 	}
 }
 
-// diagnose asks for the status and for the checks at once: the second needs no leader.
+// diagnose fetches the status and runs the checks concurrently, and merges the results. The checks do not
+// need a leader.
 func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapmeshv1.Check, error) {
 	client, err := c.Connect()
 	if err != nil {
 		return nil, err
 	}
+
 	limit := doctorLimit
 	if ownTimeout {
 		limit = c.Timeout
@@ -77,6 +80,7 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 	defer cancel()
 	waiting := c.Await("the checks")
 	defer waiting.Stop()
+
 	var resp *iapmeshv1.GetStatusResponse
 	var noStatus error
 	var both sync.WaitGroup
@@ -86,16 +90,19 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 	})
 	checks, noChecks := askForChecks(ctx, client)
 	both.Wait()
+
 	switch {
 	case parent.Err() != nil:
 		return nil, parent.Err()
 	case noChecks == nil:
-	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks): // that says nothing about the mesh
+	// The error does not indicate a problem in the mesh.
+	case !fault.Is(noChecks, fault.Unavailable) || cli.RefusesProfile(noChecks):
 		return nil, noChecks
 	default:
 		checks = notAsked("no control node ran the checks: "+noChecks.Error(),
 			"check that the control nodes are running and reachable, then try again")
 	}
+
 	if noStatus != nil {
 		checks = append(checks, withoutStatus(noStatus)...)
 	} else {
@@ -104,6 +111,7 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 			withoutRepeats(checks, resp.Status.Warnings))
 		adviseOnCutOffNodes(checks, resp.Status)
 	}
+
 	checks = withOwnProfile(c, checks)
 	slices.SortStableFunc(checks, func(a, b *iapmeshv1.Check) int {
 		return cmp.Compare(slices.Index(health.Areas(), health.Area(a.Area)),
@@ -112,8 +120,8 @@ func diagnose(parent context.Context, c *cli.Context, ownTimeout bool) ([]*iapme
 	return checks, nil
 }
 
-// adviseOnCutOffNodes corrects the advice to start nodes that are in fact running. The control node that runs
-// the checks only sees that they do not respond.
+// adviseOnCutOffNodes replaces the advice to start a node if the node is running but cut off. The control
+// node that runs the checks only sees that such a node does not respond.
 func adviseOnCutOffNodes(checks []*iapmeshv1.Check, s *iapmeshv1.Status) {
 	silent := map[string]*iapmeshv1.NodeStatus{}
 	for _, n := range s.Nodes {
@@ -150,7 +158,8 @@ func adviseOnCutOffNodes(checks []*iapmeshv1.Check, s *iapmeshv1.Status) {
 	}
 }
 
-// withOwnProfile adds the profile of this command. A copy may expire before the one that the mesh knows.
+// withOwnProfile adds a check of the profile that this command uses. A local copy can expire earlier than the
+// certificate on record in the mesh.
 func withOwnProfile(c *cli.Context, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 	own, err := c.Profile.Credential()
 	if err != nil || own.Leaf == nil || c.Profile.Session != nil { // a session always expires soon
@@ -181,7 +190,7 @@ func askForChecks(ctx context.Context, client *profile.Client) (checks []*iapmes
 	return checks, err
 }
 
-// notAsked is all that the nodes would have checked.
+// skippedChecks returns a "not checked" result for each area that the nodes would have checked.
 func notAsked(cause, remedy string) (out []*iapmeshv1.Check) {
 	for _, area := range health.Areas() {
 		if area != health.AreaWarnings && area != health.AreaQuorum && area != health.AreaVersions {
@@ -212,8 +221,8 @@ func withoutRepeats(checks []*iapmeshv1.Check, warnings []*iapmeshv1.Warning) []
 	})
 }
 
-// withoutDiagnosed drops the warnings whose fault a check of the upstream has also found, because the check has
-// the exact remedy. A warning about an outage stays, because it says how many nodes are affected.
+// withoutDiagnosed drops the warnings about problems that an upstream check has also found, because the check
+// has the exact remedy. It keeps outage warnings, because they report how many nodes are affected.
 func withoutDiagnosed(ofStatus, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 	return slices.DeleteFunc(ofStatus, func(derived *iapmeshv1.Check) bool {
 		w := &iapmeshv1.Warning{Code: derived.Code, Objects: derived.Objects, Text: derived.Cause}
@@ -225,7 +234,7 @@ func withoutDiagnosed(ofStatus, checks []*iapmeshv1.Check) []*iapmeshv1.Check {
 }
 
 // warningsFor maps the code of a check to the codes of warnings about the same problem, where they differ.
-var warningsFor = map[string][]string{ // never written
+var warningsFor = map[string][]string{ // read-only
 	diag.CheckHostCertificate:    {"certificate_missing", "certificate_expires"},
 	diag.CheckUpstreamSetup:      {diag.WarnUpstreamMisconfigured},
 	diag.FindingCertificate:      {"certificate_file", "certificate_expires"},
@@ -254,7 +263,7 @@ func sameProblem(c *iapmeshv1.Check, w *iapmeshv1.Warning) bool {
 
 func aboutMesh(code string) health.Topic { return health.About(code, "the mesh") }
 
-// checkStatus has the warnings as findings, the quorum and the versions.
+// checkStatus derives checks from the status: a finding for each warning, a quorum check and a version check.
 func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	objects, versions := map[string]string{}, map[string][]string{}
 	var silent, silentRefs, reporting []string
@@ -267,6 +276,7 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 			silent, silentRefs = append(silent, n.Node.Name), append(silentRefs, diag.Node.Ref(n.Node.Id))
 		}
 	}
+
 	out = unknownVersions(silent, silentRefs)
 	for _, w := range s.Warnings {
 		remedy := strings.TrimSuffix(health.AdviceAbout(w).Do, ".")
@@ -281,7 +291,9 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	if len(s.Warnings) == 0 {
 		out = append(out, health.AreaWarnings.OK(aboutMesh(diag.CheckWarnings), "the leader has no warnings"))
 	}
+
 	out = append(out, checkQuorum(s))
+
 	var parts []string
 	for _, version := range slices.Sorted(maps.Keys(versions)) {
 		parts = append(parts, version+" on "+health.Some(versions[version]))
@@ -295,8 +307,8 @@ func checkStatus(s *iapmeshv1.Status) (out []*iapmeshv1.Check) {
 	return out
 }
 
-// checkQuorum finds voters that are down, and a Raft control plane that has several nodes but no failover.
-// A single control node is a deliberate choice, and with etcd any control node can take over.
+// checkQuorum reports a finding if voters are down, or if a Raft control plane has several nodes but cannot
+// fail over. A single control node is a deliberate choice, and with etcd any control node can take over.
 func checkQuorum(s *iapmeshv1.Status) *iapmeshv1.Check {
 	var nodes []string
 	working := 0
@@ -323,7 +335,7 @@ func checkQuorum(s *iapmeshv1.Status) *iapmeshv1.Check {
 	return health.AreaQuorum.OK(object, "%s", line.Text)
 }
 
-// unknownVersions is about the nodes that do not report.
+// unknownVersions returns "not checked" version results for the nodes that are not reporting.
 func unknownVersions(names, refs []string) (out []*iapmeshv1.Check) {
 	if len(names) > health.MaxOfKind {
 		return append(out, health.AreaVersions.NotChecked(health.About(diag.CheckVersions, health.SubjectManyNodes, refs...),
@@ -337,7 +349,8 @@ func unknownVersions(names, refs []string) (out []*iapmeshv1.Check) {
 	return out
 }
 
-// withResult returns the checks with a result. One that this program does not know counts as not checked.
+// withResult returns the checks that have the given result. A result unknown to this binary is treated as
+// "not checked".
 func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []*iapmeshv1.Check) {
 	for _, c := range checks {
 		r := c.Result
@@ -351,13 +364,14 @@ func withResult(checks []*iapmeshv1.Check, result iapmeshv1.CheckResult) (out []
 	return out
 }
 
-// drawChecks shows a line for each area, then the details, and the sum at the end.
+// drawChecks prints a line for each area, then the details, and finally the totals.
 func drawChecks(t *cli.Table, checks []*iapmeshv1.Check) {
 	for _, area := range health.Areas() {
 		t.Row(string(area), sumUpChecks(slices.DeleteFunc(slices.Clone(checks), func(c *iapmeshv1.Check) bool {
 			return c.Area != string(area)
 		})))
 	}
+
 	if t.Wide {
 		drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_OK), cli.Cell{Text: "OK", Style: cli.Green})
 	}
@@ -365,6 +379,7 @@ func drawChecks(t *cli.Table, checks []*iapmeshv1.Check) {
 		cli.Cell{Text: "not checked", Style: cli.Yellow})
 	drawDetails(t, withResult(checks, iapmeshv1.CheckResult_CHECK_RESULT_FINDING),
 		cli.Cell{Text: "FINDING", Style: cli.Red})
+
 	sum := sumUpChecks(checks)
 	if sum.Style != cli.Red {
 		sum.Text = "no findings, " + sum.Text
@@ -395,7 +410,7 @@ func sumUpChecks(checks []*iapmeshv1.Check) cli.Cell {
 // maxDetails is how many checks of one area and result are shown without -o wide.
 const maxDetails = 20
 
-// drawDetails shows checks that differ only in their areas as one.
+// drawDetails prints the details of checks, merging checks that differ only in their area.
 func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
 	type same struct{ object, cause, nodes string }
 	var first []*iapmeshv1.Check
@@ -407,11 +422,13 @@ func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
 		}
 		areas[keyOf(c)] = append(areas[keyOf(c)], c.Area)
 	}
+
 	for i, c := range first {
 		if shown[c.Area]++; shown[c.Area] > maxDetails && !t.Wide {
 			hidden++
 			continue
 		}
+
 		head := fmt.Sprintf("%s (%s)", c.Object, strings.Join(areas[keyOf(c)], ", "))
 		if len(c.Nodes) > 0 {
 			head += ", from " + health.Some(c.Nodes)
@@ -427,6 +444,7 @@ func drawDetails(t *cli.Table, checks []*iapmeshv1.Check, result cli.Cell) {
 		t.Line("  cause:  %s", cli.Printable(c.Cause))
 		t.Line("  remedy: %s", cli.Printable(c.Remedy))
 	}
+
 	if hidden > 0 {
 		t.Line("")
 		t.Styled(result.Style, "%s: %d more. Use -o wide to show all.", result.Text, hidden)

@@ -40,6 +40,7 @@ Features, with the release that introduced them:
 			if err := feature.All().CheckExplicit(req.Name); err != nil {
 				return cli.Usage(err)
 			}
+
 			if !yes {
 				status, err := c.StatusSummary(cmd.Context())
 				if err != nil {
@@ -49,6 +50,7 @@ Features, with the release that introduced them:
 					return err
 				}
 			}
+
 			err := cli.Change(cmd.Context(), c, iapmeshv1.FeatureServiceClient.EnableFeature, req,
 				func(t *cli.Table, resp *iapmeshv1.EnableFeatureResponse) {
 					if resp.Changed {
@@ -63,12 +65,13 @@ Features, with the release that introduced them:
 			return err
 		},
 	}, &req.Reason)
+
 	cmd.Flags().BoolVar(&yes, "yes", false, "skip the confirmation prompt")
 	return cmd
 }
 
-// confirmFeature asks the user whether to enable a feature, unless the mesh already uses it. Without a
-// terminal, ask is nil.
+// confirmFeature asks the user whether to enable a feature, unless the mesh already uses it. ask is nil if
+// there is no terminal.
 func confirmFeature(
 	c *cli.Context, status *iapmeshv1.Status, name string, ask func(string, bool) (string, error),
 ) error {
@@ -92,7 +95,8 @@ func confirmFeature(
 	return nil
 }
 
-// enableAdvice is what status suggests for a feature that an owner can enable. It is no warning.
+// enableAdvice returns the tip that status prints for a feature that an owner can enable. The tip is not a
+// warning.
 func enableAdvice(name string) string {
 	benefit := "a new feature is available"
 	if name == feature.AuditStore {

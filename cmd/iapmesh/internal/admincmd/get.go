@@ -17,14 +17,14 @@ import (
 
 // ObjectType is a type of object that get and describe show.
 type ObjectType struct {
-	Names []string // as people may write it; get lists the first one
+	Names []string // accepted spellings; get lists the first one
 	about string
 	list  lister
-	// describe shows more of one object than its columns. Nil: the columns are all.
+	// Describe returns a detailed view of one object. If nil, describe shows only the object's columns.
 	Describe func(ctx context.Context, c *cli.Context, name string) (answer any, table func(*cli.Table), err error)
 }
 
-// ObjectTypes are all types, in the order in which get lists them.
+// ObjectTypes returns all object types, in the order in which get lists them.
 func ObjectTypes() []ObjectType {
 	types := []ObjectType{
 		{[]string{"nodes", "node"}, "the nodes of the mesh",
@@ -67,6 +67,7 @@ func ObjectTypes() []ObjectType {
 				lostChangesListing), nil},
 		{[]string{"all"}, "the whole configuration", listResources(""), nil},
 	}
+
 	for _, kind := range resource.Kinds() {
 		one := strings.ToLower(kind)
 		many := strings.TrimSuffix(one, "s") + "s"
@@ -101,7 +102,7 @@ func findType(name string) (*ObjectType, error) {
 	return nil, cli.Usagef("unknown type %.40q: run \"iapmesh get\" to list the types", name)
 }
 
-// typesTable is what get shows without a type.
+// typesTable prints the list of object types, which get shows when run without arguments.
 func typesTable(t *cli.Table, get *cobra.Command) {
 	t.Head("TYPE", "WHAT IT SHOWS")
 	for _, o := range ObjectTypes() {
@@ -142,6 +143,7 @@ prints what it received, reports what is missing, and exits with status 1.`,
 			if len(args) == 0 {
 				return c.Print(nil, func(t *cli.Table) { typesTable(t, cmd) })
 			}
+
 			t, err := findType(args[0])
 			if err != nil {
 				return err
@@ -173,6 +175,7 @@ prints what it received, reports what is missing, and exits with status 1.`,
 			return show(cmd.Context())
 		},
 	}
+
 	cmd.Flags().BoolVar(&filter.all, "all", false,
 		"include nodes that left or were revoked (always in -o json), and sessions or consents beyond 10,000")
 	cmd.Flags().StringVar(&filter.user, "user", "", "filter connections by `USER`: an email address or PROVIDER/ID")
@@ -215,7 +218,8 @@ get" to list the types.`,
 	}
 }
 
-// noteOmissions says on standard error what a list never contains, so that nobody takes it for complete.
+// noteOmissions prints to standard error what a list of type t never includes, so that users do not mistake
+// the list for complete.
 func noteOmissions(c *cli.Context, t *ObjectType) {
 	if t.Names[0] == "members" {
 		c.Note("note: this is one control node's gossip view. It omits other regions' proxies and aggregators " +
@@ -224,7 +228,7 @@ func noteOmissions(c *cli.Context, t *ObjectType) {
 	}
 }
 
-// listObjects asks for the objects of a type, or those with a name.
+// listObjects fetches the objects of a type. If f has a name, it returns only the objects with that name.
 func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilter) (*listing, error) {
 	l, err := t.list(ctx, c, f)
 	if err != nil {
@@ -247,6 +251,7 @@ func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilte
 			return nil, cli.Hint(fault.About(err, diag.Resource(strings.ReplaceAll(kind, "-", "")).Ref(f.name())),
 				"To list them, run \"iapmesh get %s\".", t.Names[0])
 		}
+
 		if l.incomplete == nil {
 			l.above, l.below, l.table = nil, nil, nil
 		}
@@ -260,6 +265,7 @@ func listObjects(ctx context.Context, c *cli.Context, t *ObjectType, f listFilte
 	} else if !f.all {
 		l.hide(0)
 	}
+
 	if l.unsearched != nil {
 		c.Note("warning: %v", l.unsearched)
 	}

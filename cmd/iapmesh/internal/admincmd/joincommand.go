@@ -11,7 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// joinAddresses are the control nodes as the leader has named them, or else as the profile has them.
+// joinAddresses returns the control node addresses reported by the leader, falling back to the addresses in
+// the profile.
 func joinAddresses(c *cli.Context) []string {
 	addresses := c.Profile.Learned
 	if named := c.ControlNodes.Load(); named != nil {
@@ -23,7 +24,7 @@ func joinAddresses(c *cli.Context) []string {
 	return addresses
 }
 
-// joinSettings are the Settings that affect the join command.
+// joinSettings holds the Settings fields that affect the join command.
 type joinSettings struct {
 	Entrance string `json:"entrance"`
 	Console  struct {
@@ -31,7 +32,8 @@ type joinSettings struct {
 	} `json:"console"`
 }
 
-// readJoinSettings ignores errors, which must not fail a command that has already issued its key.
+// readJoinSettings fetches the join settings. It ignores errors, because they must not fail a command that
+// has already issued its key.
 func readJoinSettings(ctx context.Context, c *cli.Context) (settings joinSettings) {
 	resp, _ := cli.UnaryOnce(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Settings"})
@@ -41,7 +43,8 @@ func readJoinSettings(ctx context.Context, c *cli.Context) (settings joinSetting
 	return settings
 }
 
-// noteJoinCommand says how a machine joins with a new key. The mesh tells setup all else that the key allows.
+// noteJoinCommand prints the command that joins a machine with a new key. The command is short because setup
+// learns the rest of the key's scope from the mesh.
 func noteJoinCommand(ctx context.Context, c *cli.Context, key *iapmeshv1.ProvisioningKey, source keySource) {
 	keyFile := ""
 	switch {

@@ -70,6 +70,7 @@ Use --public-key to register a key that was created on the target machine by "ia
 			if err := checkPrivate(req); err != nil {
 				return err
 			}
+
 			if cmd.Flags().Changed("max-uses") {
 				req.MaxUses = &uses
 			}
@@ -82,11 +83,13 @@ Use --public-key to register a key that was created on the target machine by "ia
 			if leaveAfter != 0 {
 				req.LeaveAfter = durationpb.New(time.Duration(leaveAfter))
 			}
+
 			rule, err := token.Rule(c)
 			if err != nil {
 				return err
 			}
 			req.TokenRule, source.demandsToken = state.TokenRuleProto(rule), rule != nil
+
 			var resp *iapmeshv1.IssueKeyResponse
 			err = registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.PublicKey = publicKey
@@ -112,6 +115,7 @@ Use --public-key to register a key that was created on the target machine by "ia
 			return err
 		},
 	}, nil)
+
 	f := cmd.Flags()
 	f.StringVar(&req.Name, "name", "", "key `NAME` (default with --service: the service name)")
 	f.StringSliceVar(&grants, "grant", nil,
@@ -143,7 +147,8 @@ Use --public-key to register a key that was created on the target machine by "ia
 	return cmd
 }
 
-// checkPrivate checks the flags of a private key, and removes its grants, as IssueKeyRequest demands.
+// checkPrivate validates the flags of a key for private proxies, and clears its grants, as IssueKeyRequest
+// requires.
 func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 	switch {
 	case !req.Private:
@@ -158,15 +163,16 @@ func checkPrivate(req *iapmeshv1.IssueKeyRequest) error {
 	return nil
 }
 
-// issueKey registers a key. If it was made here, it is new: a conflict then means that a leader of 0.6
-// or earlier has not recognized a retry.
+// issueKey registers a key. If the key was generated locally (elsewhere is false), it cannot exist yet, so a
+// conflict means that a leader of 0.6 or earlier did not recognize a retry.
 func issueKey(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.IssueKeyRequest, elsewhere bool,
 ) (*iapmeshv1.IssueKeyResponse, error) {
 	id := keyring.KeyID(req.PublicKey)
-	if req.TokenRule != nil { // as IssueKeyRequest demands
+	if req.TokenRule != nil { // IssueKeyRequest requires the key in TokenPublicKey
 		req.PublicKey, req.TokenPublicKey = nil, req.PublicKey
 	}
+
 	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
 	fields := diag.Field.Names(fault.InfoOf(err).Objects) // an older leader requires fields that we left empty
 	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && slices.Contains(fields, "public_key") {
@@ -177,6 +183,7 @@ func issueKey(
 		return nil, fault.New(fault.Denied, "the leader's version does not support --private: upgrade "+
 			"all nodes first")
 	}
+
 	if !fault.Is(err, fault.Conflict) {
 		return resp, err
 	}
@@ -187,14 +194,15 @@ func issueKey(
 	case elsewhere:
 		return nil, cli.Hint(err, "To see the existing key: iapmesh describe key %s", have.Key.Id)
 	}
+
 	c.NoteChange(profile.Change{Method: iapmeshv1.KeyService_IssueKey_FullMethodName, Request: req})
 	return &iapmeshv1.IssueKeyResponse{Key: have.Key}, nil
 }
 
-// keySource says where a new key comes from: this command makes it, or it was made elsewhere.
+// keySource specifies whether this command generates a new key or registers a key generated elsewhere.
 type keySource struct {
 	out, public  string
-	demandsToken bool // it is certain that its record will have a rule for tokens
+	demandsToken bool // the key's record is certain to have a token rule
 }
 
 func (k *keySource) register(cmd *cobra.Command) {
@@ -204,11 +212,12 @@ func (k *keySource) register(cmd *cobra.Command) {
 		"public key from \"iapmesh generate key\", as `HEX|@FILE`; @- reads standard input")
 }
 
-// registerKey makes a key and hands it over, or reads the public half of one that was made elsewhere.
+// registerKey generates a key, registers it, and prints or saves it. With --public-key, it instead registers
+// the public half of a key that was generated elsewhere.
 func registerKey(
 	c *cli.Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (cli.ChangeResponse, error), about func(*cli.Table),
 ) error {
-	if cmd.Flags().Changed("public-key") { // also if it is empty by mistake: else a key would be made here
+	if cmd.Flags().Changed("public-key") { // even if empty by mistake, so that no key is generated locally
 		if source.out != "" {
 			return cli.Usagef("--key-out cannot be combined with --public-key: the private key stays where it " +
 				"was generated")
@@ -217,12 +226,14 @@ func registerKey(
 		if err != nil {
 			return err
 		}
+
 		resp, err := register(publicKey)
 		if err != nil {
 			return err
 		}
 		return c.PrintChange(cmd.Context(), resp, about)
 	}
+
 	if source.out == "" && c.Output != "table" {
 		return cli.Usagef("-o %s requires --key-out FILE", c.Output)
 	}
@@ -234,6 +245,7 @@ func registerKey(
 	if err != nil {
 		return err
 	}
+
 	resp, err := register(secret.PublicKey())
 	if file == nil && profile.OutcomeUnknown(err) {
 		fmt.Fprintln(c.Stdout, secret.String())
@@ -243,19 +255,20 @@ func registerKey(
 	if err != nil {
 		return keyRefused(cmd.Context(), c, file, secret, err)
 	}
+
 	if err := c.PrintNewKey(secret, file, resp, about); err != nil {
 		return err
 	}
 	return c.PrintRollout(cmd.Context(), resp.GetRollout())
 }
 
-// nameTaken says what to do about a name that a key has already.
+// nameTaken adds a hint to the error for a key name that is already in use.
 func nameTaken(err error, name string) error {
 	return cli.Hint(err, "To replace the existing key: iapmesh rotate key %s. To see it: iapmesh describe "+
 		"key %s\nTo issue an additional key, choose a different name: --name NAME", name, name)
 }
 
-// newKey makes a key for the mesh with a pin, and what takes it.
+// newKey generates a key for the mesh with the given CA pin, and writes it to the file out, if set.
 func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
 	return (&keySource{out: out}).newKey(pin)
 }
@@ -272,7 +285,8 @@ func (k *keySource) newKey(pin [32]byte) (keyring.ProvisioningSecret, *cli.Secre
 	if err != nil {
 		return secret, nil, err
 	}
-	// Before the mesh learns of it: afterwards there would be no second copy.
+	// Write the key before registering it, so that a failed write cannot lose the only copy of a registered
+	// key.
 	if err := file.Write(secret); err != nil {
 		file.Discard()
 		return secret, nil, err
@@ -284,7 +298,8 @@ type keyGetter interface {
 	GetKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error)
 }
 
-// keyRefused deletes the key's file, unless the mesh may have registered the key.
+// keyRefused handles a failed registration. It deletes the key's file, unless the mesh may have registered
+// the key.
 func keyRefused(
 	ctx context.Context, mesh keyGetter, file *cli.SecretFile, secret keyring.ProvisioningSecret, err error,
 ) error {
@@ -305,7 +320,7 @@ func keyRefused(
 		secret.ID())
 }
 
-// meshPin asks the mesh which CA a new key must pin.
+// meshPin queries the mesh for the CA that a new key must pin, and returns that CA's pin.
 func meshPin(ctx context.Context, c *cli.Context) (pin [32]byte, err error) {
 	p, err := c.LoadProfile()
 	if err != nil {
@@ -327,7 +342,7 @@ func meshPin(ctx context.Context, c *cli.Context) (pin [32]byte, err error) {
 	return keyring.Pin(root), nil
 }
 
-// profilePin is the pin of the root that issued the administrator's own certificate.
+// profilePin returns the pin of the root CA that issued the administrator's own certificate.
 func profilePin(c *cli.Context) (pin [32]byte, err error) {
 	p, err := c.LoadProfile()
 	if err != nil {
@@ -340,8 +355,8 @@ func profilePin(c *cli.Context) (pin [32]byte, err error) {
 	return keyring.Pin(root), nil
 }
 
-// keyState is a key's state. An active key that has expired is shown as expired, also before the leader has
-// written that state.
+// keyState returns a key's state for display. An active key past its expiry is shown as expired, even before
+// the leader has recorded that state.
 func keyState(k *iapmeshv1.ProvisioningKey) string {
 	switch {
 	case k.State == iapmeshv1.KeyState_KEY_STATE_ACTIVE && k.ExpiresAt != nil &&

@@ -43,16 +43,18 @@ If the new key requires approval, the old key is unchanged until another adminis
 				}
 				return rotateByRotator(cmd.Context(), c, args[0])
 			}
+
 			req := &iapmeshv1.RotateKeyRequest{Key: args[0], Grace: durationpb.New(grace)}
 			if ttl != 0 {
 				req.Ttl = durationpb.New(time.Duration(ttl))
 			}
-			// By its id, so that it is this key's rule that the successor inherits.
+			// Rotate by ID, to ensure that the successor inherits this particular key's token rule.
 			if k, err := c.GetKey(cmd.Context(), req.Key); err == nil && k.Key.TokenRule != nil {
 				req.Key, source.demandsToken = k.Key.Id, true
 			} else if fault.Is(err, fault.Unavailable) {
 				return err
 			}
+
 			var resp *iapmeshv1.RotateKeyResponse
 			return cli.HintNotFound("keys", registerKey(c, cmd, source, func(publicKey []byte) (_ cli.ChangeResponse, err error) {
 				req.SuccessorPublicKey = publicKey
@@ -61,6 +63,7 @@ If the new key requires approval, the old key is unchanged until another adminis
 			}, func(t *cli.Table) { rotatedLines(t, resp) }))
 		},
 	}, nil)
+
 	cli.DurationVar(cmd.Flags(), &grace, "grace", time.Hour, "how long the old key remains valid")
 	cmd.Flags().Var(&ttl, "ttl", "lifetime of the new key, such as 8h or 30d (default: same as the old key)")
 	source.register(cmd)
@@ -69,8 +72,8 @@ If the new key requires approval, the old key is unchanged until another adminis
 	return cmd
 }
 
-// rotateKey rotates a key. A leader of 0.6 or earlier refuses the retry of a rotation that has succeeded, so
-// rotateKey then looks for the successor.
+// rotateKey rotates a key. A leader of 0.6 or earlier rejects the retry of a rotation that has succeeded, so
+// in that case rotateKey looks up the successor.
 func rotateKey(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RotateKeyRequest,
 ) (*iapmeshv1.RotateKeyResponse, error) {
@@ -127,7 +130,7 @@ is 1 if the revocation would be rejected, for example because too few control no
 		Example: `  iapmesh revoke key us-east-proxies --cascade kill --dry-run
   iapmesh revoke key us-east-proxies --cascade quarantine --reason "key found in a public repository" --wait`,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if !cmd.Flags().Changed("cascade") { // no node joins with the key of a service
+			if !cmd.Flags().Changed("cascade") { // no node can join with a service key
 				keys, err := coveredKeys(cmd.Context(), c, args[0])
 				if err != nil {
 					return err
@@ -136,6 +139,7 @@ is 1 if the revocation would be rejected, for example because too few control no
 					cascade = "keep"
 				}
 			}
+
 			var err error
 			if req.Cascade, err = cli.ParseCascade(cascade); err != nil {
 				return err
@@ -144,6 +148,7 @@ is 1 if the revocation would be rejected, for example because too few control no
 			return revokeKey(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
+
 	cmd.Flags().StringVar(&cascade, "cascade", "",
 		"`WHAT` to do with nodes that joined with the key: keep, quarantine or kill")
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "preview the impact without making changes")
@@ -163,6 +168,7 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 	if err != nil {
 		return cli.HintNotFound("keys", err)
 	}
+
 	err = changedKeys(ctx, c, resp, func(t *cli.Table) {
 		verb := "revoked"
 		if req.DryRun {
@@ -174,7 +180,9 @@ func revokeKey(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeKeyRequ
 			t.Line("%s key %s (%s), cascade %s", verb, k.Id, k.Name, cli.EnumText(k.Cascade))
 		}
 	})
-	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE { // also without nodes: a thief's may have left
+
+	// Warn even if no nodes changed: an attacker's node may have left.
+	if req.Cascade == iapmeshv1.Cascade_CASCADE_QUARANTINE {
 		warnOfKeptSSHCAs(ctx, c, "--cascade kill")
 	}
 	if req.Cascade != iapmeshv1.Cascade_CASCADE_KEEP && req.Key != resp.Key.GetId() {

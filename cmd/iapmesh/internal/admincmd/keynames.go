@@ -18,13 +18,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// coversText is part of the help of the commands that stop keys.
+// coversText is help text shared by the commands that revoke or suspend keys.
 const coversText = `
 
 An ID selects a single key. A name selects the key's entire rotation chain, including pending
 successors, and any other usable key with that name. The output lists the affected keys.`
 
-// allKeys returns the provisioning keys by id. It needs no leader.
+// allKeys returns the provisioning keys by ID. It does not need a leader.
 func allKeys(ctx context.Context, c *cli.Context) (map[string]*keyring.Key, error) {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListKeys, nil)
 	if err != nil {
@@ -40,7 +40,7 @@ func allKeys(ctx context.Context, c *cli.Context) (map[string]*keyring.Key, erro
 	return all, nil
 }
 
-// coveredKeys returns the keys that an id or a name covers, the current one first.
+// coveredKeys returns the keys that an ID or a name selects, starting with the current key.
 func coveredKeys(ctx context.Context, c *cli.Context, idOrName string) ([]*keyring.Key, error) {
 	all, err := allKeys(ctx, c)
 	if err != nil {
@@ -51,8 +51,8 @@ func coveredKeys(ctx context.Context, c *cli.Context, idOrName string) ([]*keyri
 	return keys, cli.HintNotFound("keys", err)
 }
 
-// keysToDeny returns the ids of the keys to revoke without a leader. Nodes hold only a limited number of
-// signed denials, so it leaves out the keys that have ended.
+// keysToDeny returns the IDs of the keys to revoke without a leader. It skips keys that are no longer usable,
+// because nodes store only a limited number of signed denials.
 func keysToDeny(ctx context.Context, c *cli.Context, idOrName string) (ids []string, _ error) {
 	keys, err := coveredKeys(ctx, c, idOrName)
 	if err != nil {
@@ -70,19 +70,19 @@ func keysToDeny(ctx context.Context, c *cli.Context, idOrName string) (ids []str
 	return ids, nil
 }
 
-// keysAnswer is the leader's answer to a revocation or a suspension.
+// keysResponse is the leader's response to revoking or suspending keys.
 type keysAnswer interface {
 	GetKey() *iapmeshv1.ProvisioningKey
 	GetKeys() []*iapmeshv1.ProvisioningKey
 }
 
-// furtherKeys returns the keys of an answer after the first.
+// furtherKeys returns all keys in a response except the first.
 func furtherKeys(resp keysAnswer) []*iapmeshv1.ProvisioningKey {
 	return resp.GetKeys()[min(1, len(resp.GetKeys())):]
 }
 
-// changedKeys is like changed, but also prints the answer if the wait fails: the change is committed, and
-// only the answer says which keys the name covered.
+// printKeyChange is like PrintChange, but prints the response even if waiting for the rollout fails. The
+// change is committed at that point, and only the response lists which keys the name covered.
 func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, about func(*cli.Table)) error {
 	waitErr := c.AwaitRollout(ctx, resp.GetRollout())
 	return cmp.Or(waitErr, c.Print(resp, func(t *cli.Table) {
@@ -93,8 +93,8 @@ func changedKeys(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 	}))
 }
 
-// noteLeaderlessRevoke says how to stop a key if err may mean that there is no leader. A timeout of a request
-// that the leader has received does not.
+// noteLeaderlessRevoke prints how to revoke a key without a leader, if err suggests that there is no leader.
+// It prints nothing for a request that timed out after the leader received it.
 func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 	if fault.CodeOf(err) == diag.ErrorNoLeader ||
 		fault.Is(err, fault.Unavailable) && !profile.OutcomeUnknown(err) {
@@ -103,8 +103,8 @@ func noteLeaderlessRevoke(c *cli.Context, idOrName string, err error) {
 	}
 }
 
-// requireWholeName fails if the leader runs 0.4 or older, where a name means one key, and so has left other
-// keys usable. wanted is the state that they should have.
+// requireWholeName returns an error if other keys with the name ref are still usable. This happens if the
+// leader runs 0.4 or older, where a name selects only one key. wanted is the state that the keys should have.
 func requireWholeName(
 	ctx context.Context, c *cli.Context, ref string, resp keysAnswer, wanted keyring.KeyState,
 ) error {
@@ -119,9 +119,10 @@ func requireWholeName(
 	return keyname.Missed(keys, resp.GetKey().GetId(), wanted, time.Now())
 }
 
-// noteKeysOutsideCascade names the keys that have the same name and have admitted nodes, but are not covered.
+// noteKeysOutsideCascade lists the keys that share the name and have admitted nodes, but that the cascade
+// does not cover.
 func noteKeysOutsideCascade(ctx context.Context, c *cli.Context, name string, resp keysAnswer) {
-	all, _ := allKeys(ctx, c) // the revocation stands without this note
+	all, _ := allKeys(ctx, c) // best effort: the revocation has already succeeded
 	for _, k := range append(furtherKeys(resp), resp.GetKey()) {
 		delete(all, k.GetId())
 	}

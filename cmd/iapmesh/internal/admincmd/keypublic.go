@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-const maxPublicInput = 64 << 10 // of files that hold a certificate or a public key
+const maxPublicInput = 64 << 10 // size limit for a certificate or public key file
 
 func newKeyGenerateCommand(c *cli.Context) *cobra.Command {
 	var pin, root, out string
@@ -31,11 +31,12 @@ in transit: the new node trusts whichever mesh matches the pin.`,
   ssh px-1 iapmesh generate key --pin 3f5c… --key-out join.key | iapmesh issue key --name px-1 --grant proxy --public-key @-`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			for name, value := range map[string]string{"pin": pin, "root": root} {
-				// Else the profile's mesh would be taken for the one that was meant.
+				// Reject an empty flag, which would silently fall back to the profile's mesh.
 				if value == "" && cmd.Flags().Changed(name) {
 					return cli.Usagef("--%s must not be empty", name)
 				}
 			}
+
 			p, err := choosePin(c, pin, root)
 			if err != nil {
 				return err
@@ -44,6 +45,7 @@ in transit: the new node trusts whichever mesh matches the pin.`,
 			if err != nil {
 				return err
 			}
+
 			if c.Output != "table" {
 				info := cli.InfoOfKey(secret)
 				info.File = out
@@ -57,6 +59,7 @@ in transit: the new node trusts whichever mesh matches the pin.`,
 			return nil
 		},
 	}
+
 	cmd.Flags().StringVar(&pin, "pin", "", "the mesh's CA pin, in `HEX`")
 	cmd.Flags().StringVar(&root, "root", "",
 		"PEM `FILE` with the mesh's root certificate, as an alternative to --pin")
@@ -64,7 +67,7 @@ in transit: the new node trusts whichever mesh matches the pin.`,
 	return cmd
 }
 
-// choosePin is the pin that is given, that of a certificate, or that of the profile's mesh.
+// choosePin returns the CA pin from --pin, from the certificate in --root, or else from the profile.
 func choosePin(c *cli.Context, pin, root string) ([32]byte, error) {
 	switch {
 	case pin != "" && root != "":
@@ -99,7 +102,7 @@ func pinOfFile(c *cli.Context, name string) ([32]byte, error) {
 	return keyring.Pin(cert), nil
 }
 
-// readPublicKey reads the public half of a key: itself, or from a file after @.
+// readPublicKey parses value as a public key. If value starts with @, it reads the key from the named file.
 func readPublicKey(c *cli.Context, value string) ([]byte, error) {
 	name, isFile := strings.CutPrefix(value, "@")
 	if isFile {

@@ -35,6 +35,7 @@ remove the schedule.`,
 			case given:
 				req.RotateEvery, req.RotateGrace, req.Rotator = durationpb.New(every), durationpb.New(grace), rotator
 			}
+
 			return cli.HintNotFound("keys", cli.Change(cmd.Context(), c, iapmeshv1.RotationServiceClient.ScheduleKey, req,
 				func(t *cli.Table, resp *iapmeshv1.ScheduleKeyResponse) {
 					if off {
@@ -48,6 +49,7 @@ remove the schedule.`,
 				}))
 		},
 	}, nil)
+
 	f := cmd.Flags()
 	cli.DurationVar(f, &every, "rotate-every", 0, "interval between rotations")
 	cli.DurationVar(f, &grace, "grace", 24*time.Hour, "how long the old key remains valid after each rotation")
@@ -56,7 +58,7 @@ remove the schedule.`,
 	return cmd
 }
 
-// scheduleText says how a key is rotated; empty if it has no schedule.
+// scheduleText describes a key's rotation schedule. It returns "" if the key has no schedule.
 func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	if k.RotateEvery == nil {
 		return ""
@@ -69,7 +71,7 @@ func scheduleText(k *iapmeshv1.ProvisioningKey) string {
 	return text
 }
 
-// rotateByRotator asks the node that a key's schedule names for a successor.
+// rotateByRotator asks the key's rotator node to generate a successor, and follows the rotation.
 func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RotationServiceClient.RequestKeyRotation,
 		&iapmeshv1.RequestKeyRotationRequest{Key: key})
@@ -79,6 +81,7 @@ func rotateByRotator(ctx context.Context, c *cli.Context, key string) error {
 	if err != nil {
 		return cli.HintNotFound("keys", err)
 	}
+
 	old := resp.Key.Id
 	return c.FollowRotation(ctx, resp, "iapmesh get keys, and the log of node "+resp.Key.Rotator,
 		func(ctx context.Context) (cli.RotationProgress, error) {

@@ -41,6 +41,7 @@ may still reject a change, for example because of your role or a pending restore
 			return suspendKey(cmd.Context(), c, req)
 		},
 	}, &req.Reason)
+
 	cmd.Flags().BoolVar(&undo, "undo", false, "re-enable a suspended key")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "list the affected keys without making changes")
 	return cmd
@@ -62,7 +63,7 @@ func suspendKey(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRe
 	return cmp.Or(err, requireWholeName(ctx, c, req.Key, resp, keyring.KeySuspended))
 }
 
-// previewSuspend lists the keys that "key suspend" would change. It needs no leader.
+// previewSuspend lists the keys that "suspend key" would change. It does not need a leader.
 func previewSuspend(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendKeyRequest, undo bool) error {
 	all, err := allKeys(ctx, c)
 	if err != nil {
@@ -95,7 +96,7 @@ func previewSuspend(ctx context.Context, c *cli.Context, req *iapmeshv1.SuspendK
 		return conflict
 	}
 
-	// ResumeKeyResponse has the same fields.
+	// This response type also serves for --undo, because ResumeKeyResponse has the same fields.
 	return c.Print(&iapmeshv1.SuspendKeyResponse{Key: keys[0], Keys: keys}, func(t *cli.Table) {
 		for _, k := range keys {
 			t.Line("dry run, nothing changed: would %s key %s (%s): %s → %s", verb, k.Id, k.Name,
@@ -151,7 +152,7 @@ after the requested grace period.`,
 	}, nil)
 }
 
-// retiringLine says of a key that has a successor for how long it still works.
+// retiringLine returns an output line that states how long a rotated key remains valid.
 func retiringLine(k *iapmeshv1.ProvisioningKey) string {
 	if k.State == iapmeshv1.KeyState_KEY_STATE_RETIRED {
 		return "the old key " + k.Id + " is retired and no longer works"
@@ -159,7 +160,8 @@ func retiringLine(k *iapmeshv1.ProvisioningKey) string {
 	return "the old key " + k.Id + " is retiring and " + retiringUntil(k, time.Now(), phrase.Time)
 }
 
-// retiringUntil says for how long a key in its grace period works. The grace does not prolong it.
+// retiringUntil describes how long a key in its grace period remains valid. The grace period does not extend
+// the key's expiry.
 func retiringUntil(k *iapmeshv1.ProvisioningKey, now time.Time, format func(time.Time) string) string {
 	end := k.GraceUntil.AsTime()
 	if k.ExpiresAt != nil && k.ExpiresAt.AsTime().Before(end) {

@@ -13,20 +13,21 @@ import (
 )
 
 const (
-	// maxLagging is how many lagging nodes the advice names, and how many of their addresses it includes.
+	// maxLagging limits how many lagging nodes the advice lists, and how many of their addresses it includes.
 	maxLagging = 20
 	// maxRepeatedReason is the longest reason, in bytes, that is sure to fit in a signed revocation.
 	maxRepeatedReason = 200
 )
 
-// laggingAdvice names the nodes that lack a committed revocation and may be serving, and prints the command
-// that sends it to them. command is the revocation, without --address and --profile.
+// laggingAdvice returns output lines that list the nodes that lack a committed revocation and may still be
+// serving, along with a command that sends them the revocation. command is the revoke command line, without
+// --address and --profile.
 //
-// The command goes to the control nodes, which forward it to every node that they can reach, so that gossip
-// takes it to a cut-off node in any region. It also goes to the lagging nodes, which the CLI may reach when
-// no other node can.
+// The suggested command targets the control nodes, which forward the revocation to every node that they can
+// reach, so that gossip carries it to a cut-off node in any region. It also targets the lagging nodes, which
+// the CLI may be able to reach when no other node can.
 func laggingAdvice(ctx context.Context, c *cli.Context, command []string, r *iapmeshv1.Rollout) []string {
-	// Without a status, the names and the control nodes are still enough.
+	// The status is optional: the node names and the control nodes' addresses are enough for the advice.
 	names, own := laggingNodes(r, laggingStatus(ctx, c, r))
 	if len(names) == 0 {
 		return nil
@@ -59,9 +60,10 @@ func laggingAdvice(ctx context.Context, c *cli.Context, command []string, r *iap
 	}
 }
 
-// laggingStatus returns a status that has a few lagging nodes of each region, or nil. The complete status of a
-// large mesh has megabytes, and the leader is busy with the revocation. The summary leaves out the proxies that
-// have only just fallen behind, so laggingStatus looks those up one by one.
+// laggingStatus returns a status that includes a few lagging nodes of each region, or nil on error. It
+// requests only a summary, because the full status of a large mesh is several megabytes and the leader is
+// busy with the revocation. The summary omits proxies that have only just fallen behind, so laggingStatus
+// looks them up individually.
 func laggingStatus(ctx context.Context, c *cli.Context, r *iapmeshv1.Rollout) *iapmeshv1.Status {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
@@ -81,7 +83,8 @@ func laggingStatus(ctx context.Context, c *cli.Context, r *iapmeshv1.Rollout) *i
 	return status
 }
 
-// omittedLagging returns the IDs of the lagging nodes that a status lacks, as many as the advice has room for.
+// omittedLagging returns the IDs of the lagging nodes that are missing from status, up to nodesPerRegion per
+// region and maxLagging in total.
 func omittedLagging(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (ids []string) {
 	listed := map[string]bool{}
 	for _, s := range status.GetNodes() {
@@ -105,7 +108,7 @@ func laggingNodes(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (names, addres
 	var lagging []*iapmeshv1.NodeBehind
 	for _, s := range status.GetNodes() {
 		byID[s.Node.Id] = s
-		// The rollout may be a summary, in which stopped nodes have displaced this one.
+		// Add cut-off nodes from the status, because a summarized rollout may list stopped nodes instead.
 		if s.CutOff {
 			lagging = append(lagging, &iapmeshv1.NodeBehind{NodeId: s.Node.Id, Region: s.Node.Region,
 				Name: s.Node.Name + " (running, but cut off)"})
@@ -131,7 +134,7 @@ func laggingNodes(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (names, addres
 }
 
 // revokeCommandLine returns the words of a command that repeats a committed revocation. It uses IDs, because
-// --address resolves no names.
+// names are not resolved with --address.
 func revokeCommandLine(req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse) []string {
 	noun := strings.Replace(cli.EnumText(req.Target), "signing-key", "session-key", 1)
 	if isConsent(req) {

@@ -46,10 +46,12 @@ Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).`,
 			if err != nil {
 				return cli.HintNotFound("keys", err)
 			}
+
 			u := &keyUse{lineage: resp.Lineage}
 			if u.From, u.To, err = timeSpan(since, until, resp.Lineage.At.AsTime()); err != nil {
 				return err
 			}
+
 			unanswered := u.ask(cmd.Context(), c)
 			if cmd.Context().Err() != nil {
 				return cmd.Context().Err()
@@ -59,12 +61,14 @@ Times can be absolute (2026-11-24T09:00:00Z) or relative to now (15m, 36h).`,
 			return errors.Join(err, unanswered)
 		},
 	}
+
 	cmd.Flags().StringVar(&since, "since", "24h", "count decisions at or after this `TIME`")
 	cmd.Flags().StringVar(&until, "until", "", "count decisions before this `TIME` (default: now)")
 	return cmd
 }
 
-// timeSpan is the time from since until until; now is the leader's clock, which counts for the mesh.
+// timeSpan parses --since and --until into a time range that ends no later than now. now is the leader's
+// time, which is authoritative for the mesh.
 func timeSpan(since, until string, now time.Time) (from, to time.Time, err error) {
 	start, err := cli.ParseTime("since", since, now)
 	if err != nil {
@@ -84,11 +88,12 @@ func timeSpan(since, until string, now time.Time) (from, to time.Time, err error
 	return from, to, nil
 }
 
-// keyUse is what was done under the keys of a lineage in a span of time, and how much of that is known.
+// keyUse is the activity under the keys of a lineage during a time range, and how complete the underlying
+// audit logs are.
 type keyUse struct {
 	lineage  *iapmeshv1.Lineage
-	activity map[string]*iapmeshv1.KeyActivity // by key id
-	newest   map[string]time.Time              // by node id: until when its log is stored and signed
+	activity map[string]*iapmeshv1.KeyActivity // by key ID
+	newest   map[string]time.Time              // by node ID: the time of the latest verified checkpoint
 
 	From, To time.Time
 	Logs     logsVerified
@@ -96,7 +101,7 @@ type keyUse struct {
 	oldAggregators []string // names of the aggregators that do not count refused attempts
 }
 
-// MarshalJSON is what scripts get.
+// MarshalJSON implements json.Marshaler. It defines the output of -o json.
 func (u *keyUse) MarshalJSON() ([]byte, error) {
 	counts := &iapmeshv1.SummarizeResponse{}
 	for _, k := range u.lineage.Keys {
@@ -113,15 +118,18 @@ func (u *keyUse) MarshalJSON() ([]byte, error) {
 	}{u.From, u.To, cli.JSONMessage{Message: u.lineage}, cli.JSONMessage{Message: counts}, u.Logs})
 }
 
-// ask has every aggregator count. The error names those that did not answer.
+// fetchActivity requests activity counts from every aggregator and verifies the checkpoints that come with
+// them. The error names the aggregators that failed.
 func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
 	waiting := c.Await("the aggregators")
 	defer waiting.Stop()
+
 	var keys []string
 	for _, k := range u.lineage.Keys {
 		keys = append(keys, k.Key.Id)
 	}
 	u.newest = map[string]time.Time{}
+
 	aggregators := slices.DeleteFunc(slices.Clone(u.lineage.Nodes), func(n *iapmeshv1.Node) bool { return !cli.IsActiveAggregator(n) })
 	answers, errs := auditread.AskAll(aggregators, func(n *iapmeshv1.Node) (parts []auditread.Summary, _ error) {
 		for part := range slices.Chunk(keys, auditread.MaxKeys) {
@@ -135,6 +143,7 @@ func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
 		}
 		return parts, nil
 	})
+
 	for i, n := range aggregators {
 		for _, a := range answers[i] {
 			errs[i] = cmp.Or(errs[i], u.addCheckpoints(n, a.WithCopies), u.addCheckpoints(n, a.FirstHand))
@@ -146,12 +155,13 @@ func (u *keyUse) ask(ctx context.Context, c *cli.Context) error {
 			errs[i] = fmt.Errorf("aggregator %s: %w", n.Name, errs[i])
 		}
 	}
+
 	u.activity = auditread.TotalActivity(slices.Concat(answers...))
 	u.Logs = verifyLogs(u.lineage.Nodes, u.newest, u.From, u.To)
 	return errors.Join(errs...)
 }
 
-// warnOfOmissions says what the trace of a key's ID or name does not cover.
+// warnOfOmissions prints warnings about what the trace does not cover. ref is the key's ID or name.
 func (u *keyUse) warnOfOmissions(ctx context.Context, c *cli.Context, ref string) {
 	for _, name := range u.oldAggregators {
 		c.Note("warning: aggregator %s runs an older release, which does not count refused joins or calls with "+
@@ -181,15 +191,16 @@ func (u *keyUse) warnOfOmissions(ctx context.Context, c *cli.Context, ref string
 	}
 }
 
-// addCheckpoints takes those of an aggregator's answer, which may be nil. They count once their signatures
-// have been verified.
+// addCheckpoints verifies the signatures of the checkpoints in an aggregator's response, and records each
+// node's latest valid checkpoint. The response may be nil.
 func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.SummarizeResponse) error {
 	var errs []error
 	for node, signed := range s.GetCheckpoints() {
 		key, err := nodeKey(u.lineage.Nodes, node)
 		if err != nil {
-			continue // the mesh has forgotten it
+			continue // the mesh no longer has a record of this node
 		}
+
 		checkpoint, err := audit.OpenCheckpoint(signed, node, key)
 		if err == nil {
 			err = u.countersigned(signed, aggregator)
@@ -202,11 +213,13 @@ func (u *keyUse) addCheckpoints(aggregator *iapmeshv1.Node, s *iapmeshv1.Summari
 		}
 		errs = append(errs, err)
 	}
+
 	return cli.Hint(errors.Join(errs...),
 		"The aggregator returned data that the nodes did not sign. For details: iapmesh verify audit")
 }
 
-// countersigned checks that the aggregator has countersigned a checkpoint, or, of a copy, another one.
+// countersigned verifies that aggregator has countersigned a checkpoint. It also accepts another aggregator's
+// countersignature, because the log may be a replica.
 func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error {
 	_, err := audit.VerifyCountersignature(signed, aggregator.Id, aggregator.PublicKey)
 	if err != nil && slices.ContainsFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool {
@@ -221,25 +234,26 @@ func (u *keyUse) countersigned(signed []byte, aggregator *iapmeshv1.Node) error 
 	return err
 }
 
-// logsVerified says how many nodes could decide something in a span of time, and whose audit logs are stored.
+// logsVerified counts the nodes that could make access decisions during a time range, and how many of them
+// have complete audit logs stored.
 type logsVerified struct {
 	Nodes    int         `json:"nodes"`
 	Verified int         `json:"verified"`
-	Until    time.Time   `json:"until"` // until when all verified logs are there
+	Until    time.Time   `json:"until"` // all verified logs are complete up to this time
 	Behind   []logBehind `json:"behind,omitempty"`
 }
 
 type logBehind struct {
 	Node  string    `json:"node"`
-	Until time.Time `json:"until,omitzero"` // zero: nothing of its log is stored
+	Until time.Time `json:"until,omitzero"` // zero if none of the node's log is stored
 }
 
-// logDelay is how far behind the end of the span the newest checkpoint of a complete log may be. While a node
-// is idle, an aggregator keeps one checkpoint a minute.
+// logDelay is how far a log's newest checkpoint may lag behind the end of the time range for the log to be
+// considered complete. While a node is idle, an aggregator keeps one checkpoint per minute.
 const logDelay = 90 * time.Second
 
-// verifyLogs compares until when the logs of the proxies are stored with the time that they could decide in.
-// For a node that has left or was evicted, that is when this happened.
+// verifyLogs checks whether each proxy's stored log covers the period in which the proxy could make
+// decisions. For a node that left or was evicted, that period ends when the node lost its trust.
 func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to time.Time) logsVerified {
 	out := logsVerified{Until: to}
 	for _, n := range nodes {
@@ -250,6 +264,7 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 		if !cli.HasRole(n, iapmeshv1.Role_ROLE_PROXY) || !n.EnrolledAt.AsTime().Before(end) || !from.Before(end) {
 			continue
 		}
+
 		out.Nodes++
 		stored := newest[n.Id]
 		if stored.Add(logDelay).Before(end) {
@@ -264,7 +279,7 @@ func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to t
 	return out
 }
 
-// table prints what a key touched: first in numbers, then how much of that is known, then key by key.
+// table prints the trace: the totals, then the completeness of the audit logs, and then each key's details.
 func (u *keyUse) table(t *cli.Table) {
 	asked, service, nodes := u.lineage.Key, "", 0
 	users := &iapmeshv1.KeyActivity{}
@@ -275,11 +290,12 @@ func (u *keyUse) table(t *cli.Table) {
 		}
 		nodes += len(k.Nodes)
 		auditread.AddActivity(users, u.activity[k.Key.Id])
-		// A key that is rotated each day has hundreds of predecessors.
+		// Skip unused keys, because a key that is rotated daily has hundreds of predecessors.
 		if len(k.Nodes) > 0 || u.activity[k.Key.Id] != nil || k.Key.Id == u.lineage.Key {
 			keys = append(keys, u.key(k))
 		}
 	}
+
 	touched := fmt.Sprintf("%s, %s, %s", phrase.Count(nodes, "node"), liveText(u.lineage.Sessions), usersText(users))
 	if service != "" {
 		calls := uint64(0)
@@ -288,11 +304,13 @@ func (u *keyUse) table(t *cli.Table) {
 		}
 		touched = phrase.Count(calls, "call") + " by service " + service
 	}
+
 	t.Styled(cli.Bold, "key %s: %s from %s to %s", asked, touched, cli.ClockText(u.From), cli.ClockText(u.To))
 	u.logs(t)
 	if n := u.lineage.Sessions.GetSilent(); n > 0 && service == "" {
 		t.Styled(cli.Yellow, silentProxies, n)
 	}
+
 	for _, k := range keys {
 		k.draw(t)
 	}
@@ -302,7 +320,7 @@ func (u *keyUse) table(t *cli.Table) {
 	}
 }
 
-// logs says whose audit logs the aggregators have.
+// logs prints how many nodes' audit logs were verified, and which logs are incomplete.
 func (u *keyUse) logs(t *cli.Table) {
 	style := cli.Green
 	if u.Logs.Verified < u.Logs.Nodes {
@@ -310,6 +328,7 @@ func (u *keyUse) logs(t *cli.Table) {
 	}
 	t.Styled(style, "logs of %d of %s verified until %s", u.Logs.Verified, phrase.Count(u.Logs.Nodes, "node"),
 		cli.ClockText(u.Logs.Until))
+
 	for _, b := range u.Logs.Behind[:min(len(u.Logs.Behind), cli.MaxListed)] {
 		name := b.Node
 		if i := slices.IndexFunc(u.lineage.Nodes, func(n *iapmeshv1.Node) bool { return n.Id == b.Node }); i >= 0 {
@@ -341,6 +360,7 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 	if k.Key.Reason != "" {
 		text += ": " + k.Key.Reason
 	}
+
 	out := &branch{text: text, style: state.Style}
 	for _, n := range k.Nodes {
 		state := nodeStateCell(n.Node.State, n.Live)
@@ -354,6 +374,7 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 		}
 		out.add(state.Style, "%s", text)
 	}
+
 	if a := u.activity[k.Key.Id]; a != nil {
 		attemptBranches(out, a)
 		if len(a.Decisions) > 0 || a.SignIns > 0 || a.SignInsRefused > 0 {
@@ -363,7 +384,7 @@ func (u *keyUse) key(k *iapmeshv1.KeyLineage) *branch {
 	return out
 }
 
-// attemptBranches lists the attempts in which the mesh refused the key itself.
+// attemptBranches adds lines under key for the joins and calls in which the mesh rejected the key itself.
 func attemptBranches(key *branch, a *iapmeshv1.KeyActivity) {
 	list := "iapmesh query audit --key " + a.ProvisioningKey + " --decision deny"
 	if a.JoinsRefused > 0 {
@@ -375,8 +396,8 @@ func attemptBranches(key *branch, a *iapmeshv1.KeyActivity) {
 	}
 }
 
-// activityBranches puts below a key what the audit log says of it: a line a route, and the users; a service has
-// none.
+// activityBranches adds a key's audit activity under its branch: one line per route, followed by the sign-ins
+// and users. For a service key, it adds only the routes.
 func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 	type counts struct{ allowed, denied, elsewhere uint64 }
 	var order []string
@@ -397,6 +418,7 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 			r.elsewhere += d.Records
 		}
 	}
+
 	for _, name := range order {
 		r := routes[name]
 		text := fmt.Sprintf("route %s: %d allowed, %d denied", name, r.allowed, r.denied)
@@ -408,6 +430,7 @@ func activityBranches(key *branch, a *iapmeshv1.KeyActivity, service bool) {
 		}
 		key.add(cli.Plain, "%s", text)
 	}
+
 	if service {
 		return
 	}

@@ -17,36 +17,39 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// listing is a list of objects: as the mesh answered, for scripts, and as a table, for people.
+// listing is a list of objects, held both as the mesh's response (for scripts) and as a table (for people).
 type listing struct {
-	answer  any        // a message, or what encodes as JSON
-	above   []cli.Cell // lines
+	answer  any        // a protobuf message or any value that encodes as JSON
+	above   []cli.Cell // lines printed above the table
 	below   []string
-	columns []string // as table.head takes them
+	columns []string // headers in the format of cli.Table.Head
 	items   []*item
-	table   func(*cli.Table) // instead of columns
-	yaml    bool             // with -o yaml, the items are printed as apply reads them
-	// incomplete says that objects may be missing. The command fails with it, after it has shown the others.
+	table   func(*cli.Table) // if set, draws the output instead of columns and items
+	yaml    bool             // with -o yaml, print the items in the format that apply reads
+	// incomplete is set if objects may be missing. The command prints the objects that it has, and then fails
+	// with this error.
 	incomplete error
-	// unsearched says that an older leader has cut the list. It is a warning, unless nothing was found.
+	// unsearched is set if an older leader truncated the list. It is printed as a warning, or returned as an
+	// error if nothing was found.
 	unsearched error
 
 	now       time.Time
 	nodeNames func() func(id string) string
-	profile   *profile.Profile // who asks
+	profile   *profile.Profile // the caller's profile
 }
 
 type item struct {
-	names  []string // by which get finds it; -o name prints the first
+	names  []string // names that get matches against; -o name prints the first
 	answer any
 	cells  []any
 	yaml   string
 	gone   bool // listed with --all only
 }
 
-// listFilter is what "get" or "describe" was asked for. The server applies it for the types that it pages.
+// listFilter holds the selection given to "get" or "describe". For paginated types, the server applies the
+// filter.
 type listFilter struct {
-	names       []string // none, or the one object to show
+	names       []string // empty, or the name of the one object to show
 	all         bool
 	user, route string // only for connections
 	noExportID  bool   // only for configuration resources
@@ -59,10 +62,10 @@ func (f listFilter) name() string {
 	return f.names[0]
 }
 
-// lister asks the mesh for the objects of one type.
+// lister fetches the objects of one type from the mesh.
 type lister func(context.Context, *cli.Context, listFilter) (*listing, error)
 
-// listBy makes a listing of what a method of the API answers.
+// listBy returns a lister that calls an API method and builds the listing from the response with fill.
 func listBy[S, Req, Resp any](
 	method func(S, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
 	fill func(*listing, *Resp),
@@ -83,7 +86,7 @@ func newListing(ctx context.Context, c *cli.Context, answer any) *listing {
 		nodeNames: func() func(string) string { return nodeNames(ctx, c) }}
 }
 
-// add adds an object by its names and its cells, one for each column.
+// add appends an object with the given names and one cell per column.
 func (l *listing) add(answer any, names []string, cells ...any) *item {
 	if m, ok := answer.(proto.Message); ok {
 		answer = cli.JSONMessage{Message: m}
@@ -95,7 +98,8 @@ func (l *listing) add(answer any, names []string, cells ...any) *item {
 
 func (l *listing) time(at *timestamppb.Timestamp) string { return cli.StampText(at, l.now) }
 
-// hide leaves out what is gone, and says so. omitted is how many the leader has left out already.
+// hide removes the nodes that have left or were revoked, and adds a note with their number. omitted is how
+// many the leader has already left out.
 func (l *listing) hide(omitted int) {
 	before := len(l.items)
 	l.items = slices.DeleteFunc(l.items, func(i *item) bool { return i.gone })
@@ -110,9 +114,11 @@ func (l *listing) draw(t *cli.Table) {
 		l.table(t)
 		return
 	}
+
 	for _, line := range l.above {
 		t.Styled(line.Style, "%s", line.Text)
 	}
+
 	if len(l.items) > 0 {
 		t.Head(l.columns...)
 	} else if len(l.above) == 0 {
@@ -121,17 +127,19 @@ func (l *listing) draw(t *cli.Table) {
 	for _, i := range l.items {
 		t.Row(i.cells...)
 	}
+
 	for _, line := range l.below {
 		t.Styled(cli.Dim, "%s", line)
 	}
 }
 
-// details shows each object alone, with a column on each line.
+// details prints each object separately, with one field per line.
 func (l *listing) details(t *cli.Table) {
 	if l.table != nil {
 		l.table(t)
 		return
 	}
+
 	for n, i := range l.items {
 		if n > 0 {
 			t.Line("")
@@ -148,7 +156,7 @@ func (l *listing) details(t *cli.Table) {
 	}
 }
 
-// printListing writes a list as -o says.
+// printListing prints a listing in the format selected by -o.
 func printListing(c *cli.Context, l *listing) error {
 	separator := ""
 	for _, i := range l.items {

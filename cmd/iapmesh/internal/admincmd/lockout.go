@@ -12,8 +12,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lockoutAdvice says how to admit a revoked user whose provider sends no auth_time. There are no lines if the
-// user needs no help. lockedOut is false if the provider may still send the claim.
+// lockoutAdvice returns output lines that explain how to readmit a revoked user whose provider sends no
+// auth_time claim. It returns no lines if the user is unaffected. lockedOut is false if the provider may
+// still send the claim.
 func lockoutAdvice(
 	ctx context.Context, c *cli.Context, account string, list *iapmeshv1.ListRevocationsResponse,
 ) (lines []string, lockedOut bool) {

@@ -60,12 +60,14 @@ func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMemberships
 	return cli.Cell{Text: cli.EnumText(r.State)}
 }
 
-// deleteMembership takes an id, whole or as get shows it.
+// deleteMembership ends a membership or withdraws a request. id is the full ID, or the short form that get
+// prints.
 func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) error {
 	list, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	if err != nil {
 		return err
 	}
+
 	found := slices.DeleteFunc(list.Requests, func(r *iapmeshv1.AccessRequest) bool {
 		return len(id) < audit.ShortID || !strings.HasPrefix(r.Id, strings.ToLower(id))
 	})
@@ -74,6 +76,7 @@ func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) er
 			diag.Membership.Ref(id)),
 			"To list memberships: iapmesh get memberships. Add -o name for full IDs.")
 	}
+
 	return cli.Change(ctx, c, iapmeshv1.MembershipServiceClient.DeleteMembership,
 		&iapmeshv1.DeleteMembershipRequest{Id: found[0].Id, Reason: reason},
 		func(t *cli.Table, _ *iapmeshv1.DeleteMembershipResponse) {

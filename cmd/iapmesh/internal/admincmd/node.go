@@ -20,7 +20,7 @@ func NodeCommands(c *cli.Context) []*cobra.Command {
 	}
 }
 
-// changeNode makes a change to a node, and says what the node is now.
+// changeNode calls a method that changes a node, and prints the node's new state, which is described by now.
 func changeNode[Req any, Resp interface {
 	cli.ChangeResponse
 	GetNode() *iapmeshv1.Node
@@ -45,7 +45,7 @@ func changeNode[Req any, Resp interface {
 	if fault.Is(err, fault.Conflict) {
 		return cli.Hint(err, "To see its current state: iapmesh describe node %s", node)
 	}
-	return cli.HintNotFound("nodes --all", err) // the error itself names a key that is not there
+	return cli.HintNotFound("nodes --all", err) // if a key was not found, the error itself names the key
 }
 
 // noteFindings prints the leader's findings as warnings.
@@ -81,6 +81,7 @@ its provisioning key was revoked, bind the node to another key with "iapmesh reb
 			if dryRun {
 				return previewNode(cmd.Context(), c, &iapmeshv1.PreviewNodeRevocationRequest{Node: req.Node, Quarantine: true})
 			}
+
 			if undo {
 				return changeNode(cmd, c, iapmeshv1.NodeServiceClient.ReleaseNode,
 					&iapmeshv1.ReleaseNodeRequest{Node: req.Node, Reason: req.Reason}, req.Node, "is trusted again")
@@ -93,6 +94,7 @@ its provisioning key was revoked, bind the node to another key with "iapmesh reb
 			return err
 		},
 	}, &req.Reason)
+
 	cmd.Flags().BoolVar(&undo, "undo", false, "release the node from quarantine")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "preview the impact without making changes")
 	return cmd
@@ -134,6 +136,7 @@ and a key that grants the roles you need.`,
 				return err
 			}
 			req.Node = args[0]
+
 			err = cli.Change(cmd.Context(), c, iapmeshv1.NodeRoleServiceClient.AddNodeRole, req,
 				func(t *cli.Table, resp *iapmeshv1.AddNodeRoleResponse) {
 					t.Line("node %s (%s) has the roles %s", resp.Node.GetName(), resp.Node.GetId(),

@@ -61,7 +61,8 @@ func keysListing(l *listing, resp *iapmeshv1.ListKeysResponse) {
 	}
 }
 
-// listSessionKeys asks for a summary where the output does not show all nodes that lack a key.
+// listSessionKeys lists the signing keys. For table output it requests only a summary, because the table does
+// not show every node that lacks a key.
 func listSessionKeys(ctx context.Context, c *cli.Context, _ listFilter) (*listing, error) {
 	list := func(s iapmeshv1.KeyServiceClient, ctx context.Context, req *iapmeshv1.ListSigningKeysRequest,
 		o ...grpc.CallOption,
@@ -129,7 +130,7 @@ func gossipKeyListing(l *listing, resp *iapmeshv1.GetGossipRingResponse) {
 
 func adminsListing(l *listing, resp *iapmeshv1.ListAdminsResponse) {
 	l.columns = []string{"NAME", "STATE", "ROLE", "EXPIRES", "REASON", "+CREATED", "+ID"}
-	key, _ := l.profile.PrivateKey() // it has served to ask
+	key, _ := l.profile.PrivateKey() // cannot fail: the key has just authenticated the request
 	for _, a := range resp.Admins {
 		state := cli.StateCell(cli.AdminState(a, l.now))
 		if bytes.Equal(a.PublicKey, key.Public().(ed25519.PublicKey)) {
@@ -189,7 +190,7 @@ func revocationsListing(l *listing, resp *iapmeshv1.ListRevocationsResponse) {
 	}
 }
 
-// kindText is a revocation's kind as the command line writes it.
+// kindText returns the command-line spelling of a revocation's kind.
 func kindText(k iapmeshv1.RevocationKind) string {
 	if k == iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT {
 		return "user"
@@ -206,11 +207,13 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	say := func(format string, args ...any) {
 		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf(format, args...)})
 	}
+
 	lost := resp.Lost
 	if lost == nil {
 		say("no changes were lost, or all losses are resolved")
 		return
 	}
+
 	if lost.After == nil {
 		say("commits may be lost: a node has seen revision %s, which the leader does not have; noticed %s",
 			cli.RevisionText(lost.Until), l.time(lost.NoticedAt))
@@ -222,6 +225,7 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	say("for other changes that were lost, see iapmesh query audit --kind admin")
 	say("after reviewing the list: iapmesh confirm --lost-changes")
 	say("")
+
 	for _, d := range lost.Denials {
 		now := cli.Cell{Text: "in force again", Style: cli.Green}
 		if d.Problem != "" {
@@ -235,21 +239,22 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	}
 }
 
-// fetched is a resource as get prints it.
+// listedResource is a configuration resource in the output of get.
 type fetched struct {
 	Kind   string          `json:"kind"`
 	Name   string          `json:"name"`
-	Hash   string          `json:"hash"` // hex: the base of a change
+	Hash   string          `json:"hash"` // hex-encoded; used as the base of a change
 	Source string          `json:"source,omitempty"`
 	Spec   json.RawMessage `json:"spec"`
-	// Of a route, unless all resources are listed.
+	// Upstreams and Who are set only for routes, and not when all resources are listed.
 	Upstreams []access.Upstream `json:"upstreams,omitempty"`
-	Who       string            `json:"who,omitempty"` // may open it
+	Who       string            `json:"who,omitempty"` // who can access the route
 
 	NotEvaluated []string `json:"not_evaluated,omitempty"`
 }
 
-// listResources lists the configuration's resources of a kind, or all.
+// listResources returns a lister for the configuration resources of a kind, or for all resources if kind is
+// empty.
 func listResources(kind string) lister {
 	return func(ctx context.Context, c *cli.Context, f listFilter) (*listing, error) {
 		resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
@@ -257,6 +262,7 @@ func listResources(kind string) lister {
 		if err != nil {
 			return nil, err
 		}
+
 		out := struct {
 			Resources      []fetched `json:"resources"`
 			ManifestDigest string    `json:"manifest_digest"`
@@ -266,6 +272,7 @@ func listResources(kind string) lister {
 		if f.noExportID {
 			exportLine = ""
 		}
+
 		var routes map[string]access.Route
 		if kind == "Route" {
 			l.columns = routeColumns()
@@ -273,6 +280,7 @@ func listResources(kind string) lister {
 				return nil, err
 			}
 		}
+
 		for _, r := range resp.Resources {
 			ref := r.Kind + "/" + r.Name
 			route := routes[r.Name]
@@ -282,6 +290,7 @@ func listResources(kind string) lister {
 			if err != nil {
 				return nil, err
 			}
+
 			names := []string{r.Name, ref}
 			if kind == "" {
 				names = []string{ref}
@@ -293,6 +302,7 @@ func listResources(kind string) lister {
 			out.Resources = append(out.Resources, one)
 			l.add(one, names, cells...).yaml = resource.BasePrefix + one.Hash + "\n" + exportLine + string(text)
 		}
+
 		warnOfNotEvaluated(c, out.Resources, f.name())
 		l.answer = out
 		return l, nil
@@ -309,12 +319,12 @@ func authoritySince(a *iapmeshv1.Authority) *timestamppb.Timestamp {
 	return a.CreatedAt
 }
 
-// inForceOn is on how many of all nodes a change is in force, such as 7/8.
+// inForceOn formats the number of nodes on which a change is in force, out of all nodes, such as "7/8".
 func inForceOn(r *iapmeshv1.Rollout) string {
 	return fmt.Sprintf("%d/%d", r.GetInForce(), int(r.GetInForce()+r.GetMoreBehind())+len(r.GetBehind()))
 }
 
-// holdsText is what keeps a retired authority: a few names, then how many more.
+// holdsText lists what still depends on a retired CA: the first few names, then a count of the rest.
 func holdsText(holds []*iapmeshv1.AuthorityHold, now time.Time) string {
 	const shown = 3
 	var out []string
@@ -328,7 +338,7 @@ func holdsText(holds []*iapmeshv1.AuthorityHold, now time.Time) string {
 	return strings.Join(out, ", ")
 }
 
-// nodesBehind are the names of the nodes that lack a change.
+// nodesBehind returns the names of the nodes that have not applied a change.
 func nodesBehind(r *iapmeshv1.Rollout) []string {
 	var names []string
 	for _, n := range r.GetBehind() {
@@ -340,7 +350,8 @@ func nodesBehind(r *iapmeshv1.Rollout) []string {
 	return names
 }
 
-// nodeNames is cli.NodeNames the present status; ids where that cannot be learned.
+// nodeNames fetches the current status and returns a function that maps node IDs to names. If the status is
+// unavailable, the function returns the IDs.
 func nodeNames(ctx context.Context, c *cli.Context) func(string) string {
 	status, _ := c.Status(ctx)
 	return cli.NodeNames(status)

@@ -60,7 +60,7 @@ func sessionPages(
 	return out, nil
 }
 
-// unsearched returns an error if a leader that cannot filter or page has cut a list.
+// unsearched returns an error if the list was truncated by a leader that is too old to filter or paginate.
 func unsearched(resp *iapmeshv1.ListSessionsResponse) error {
 	listed := uint64(len(resp.Sessions) + len(resp.Consents))
 	if resp.Total <= listed {
@@ -70,7 +70,7 @@ func unsearched(resp *iapmeshv1.ListSessionsResponse) error {
 		"only the newest %d of %d. Upgrade the control nodes", listed, resp.Total)
 }
 
-// truncatedUsers returns an error if a control node that cannot page has left users out.
+// truncatedUsers returns an error if a control node that is too old to paginate has omitted users.
 func truncatedUsers(resp *iapmeshv1.ListAccessResponse) error {
 	if resp.Counted <= uint64(len(resp.Users)) {
 		return nil

@@ -18,10 +18,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// nextSignIn says what the next sign-in of a revoked user needs. certain is false if a browser that is still
-// signed in at the provider may get in, or if the user may be locked out.
+// nextSignIn returns output lines that describe what a revoked user must do to sign in again. certain is
+// false if a browser that is still signed in at the provider may skip reauthentication, or if the user may be
+// locked out.
 func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []string, certain bool) {
-	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil) // else the next call fails
+	// If this fails, the next call reports the error.
+	list, _ := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if slices.ContainsFunc(list.GetRevocations(), func(s *iapmeshv1.RevocationStatus) bool {
 		return s.Revocation.Value == account && s.Revocation.Block
 	}) {
@@ -48,7 +50,8 @@ func nextSignInText(account, obstacle string) (text string, certain bool) {
 		"without credentials. To prevent that: iapmesh revoke user %s --block", obstacle, account), false
 }
 
-// reauthenticationObstacle says why the mesh cannot make a user authenticate again; empty if it can.
+// reauthenticationObstacle returns the reason why the mesh cannot force a user to reauthenticate, or "" if it
+// can.
 func reauthenticationObstacle(ctx context.Context, c *cli.Context, account string) (string, error) {
 	old, err := nodesWithout(ctx, c, feature.Reauthentication)
 	if err != nil {
@@ -57,6 +60,7 @@ func reauthenticationObstacle(ctx context.Context, c *cli.Context, account strin
 	if len(old) > 0 {
 		return "these nodes are too old to make a revoked user reauthenticate: " + strings.Join(old, ", "), nil
 	}
+
 	ref := resource.Ref{Kind: "IdentityProvider", Name: identity.Identity{Subject: account}.Provider()}
 	found, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: ref.Kind, Name: ref.Name})
@@ -70,7 +74,7 @@ func reauthenticationObstacle(ctx context.Context, c *cli.Context, account strin
 	return providerObstacle(ref, found.Resources[0].Spec)
 }
 
-// nodesWithout names the nodes that let users in, and lack a feature.
+// nodesWithout returns the names of the trusted proxies and control nodes that lack a feature.
 func nodesWithout(ctx context.Context, c *cli.Context, name string) (old []string, err error) {
 	nodes, err := cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.ListNodes, &iapmeshv1.ListNodesRequest{OmitGone: true})
 	if err != nil {
@@ -89,7 +93,8 @@ func nodesWithout(ctx context.Context, c *cli.Context, name string) (old []strin
 	return old, nil
 }
 
-// providerObstacle is reauthenticationObstacle for an identity provider as it is stored.
+// providerObstacle returns the reason why the identity provider stored in spec cannot enforce
+// reauthentication, or "" if it can.
 func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 	provider, err := decodeProvider(ref.Name, spec)
 	if err != nil {
@@ -101,7 +106,8 @@ func providerObstacle(ref resource.Ref, spec []byte) (string, error) {
 	return "", nil
 }
 
-// decodeProvider fails for a provider that is too new for this version, whose behavior would be a guess.
+// decodeProvider decodes a stored identity provider. It fails if the provider is too new for this version,
+// which could only guess at its behavior.
 func decodeProvider(name string, spec []byte) (*resource.IdentityProvider, error) {
 	doc, gap := skew.Decode(&iapmeshv1.Resource{Kind: "IdentityProvider", Name: name, Spec: spec})
 	if gap != nil {
@@ -110,8 +116,8 @@ func decodeProvider(name string, spec []byte) (*resource.IdentityProvider, error
 	return doc.Spec.(*resource.IdentityProvider), nil
 }
 
-// changedUser is changed for a command that leaves a revocation without block. It adds what that means for
-// the next sign-in, unless the account is a service.
+// printUserChange prints the result of a command that leaves a user revoked but not blocked. Unless the
+// account is a service, it also explains the effect on the next sign-in.
 func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, account string, about func(*cli.Table)) error {
 	if isService(account) {
 		return c.PrintChange(ctx, resp, about)
@@ -125,7 +131,7 @@ func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 		}
 		printed = true
 	})
-	if !certain && !printed { // with -o json, or after --wait has failed
+	if !certain && !printed { // not printed yet with -o json, or if --wait failed
 		noteLines(c, lines)
 	}
 	return err

@@ -48,8 +48,8 @@ any node. In these cases the exit status is 4, meaning that the revocation is no
 If the revocation is committed but some nodes lack it, they may be cut off from the control plane and
 still serving. The output then names these nodes, and prints a command with --address that reaches them.`
 
-// newRevokeTargetCommand completes a command that revokes its argument. If prepare is not nil, it may change
-// the request, or do something else and return done.
+// newRevokeTargetCommand sets up cmd to revoke the object named by its argument. If prepare is not nil, it
+// runs first. It may modify the request, or handle the command itself and return done = true.
 func newRevokeTargetCommand(
 	c *cli.Context, target iapmeshv1.RevokeTarget, cmd *cobra.Command,
 	prepare func(*cobra.Command, *iapmeshv1.RevokeRequest) (done bool, err error),
@@ -63,12 +63,14 @@ func newRevokeTargetCommand(
 				return err
 			}
 		}
+
 		if len(addresses) > 0 {
 			return denySigned(cmd.Context(), c, denialOf(req), addresses, nil)
 		}
-		endApproved, _ := cmd.Flags().GetBool(endApprovedFlag) // only "revoke user" has it
+		endApproved, _ := cmd.Flags().GetBool(endApprovedFlag) // only "revoke user" has this flag
 		return runRevoke(cmd.Context(), c, req, endApproved)
 	}
+
 	cmd.Flags().StringSliceVar(&addresses, "address", nil,
 		"send the signed revocation to the node at `HOST:PORT`; use without a leader, or for cut-off nodes")
 	return c.AddChangeFlags(cmd, &req.Reason)
@@ -95,6 +97,7 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	if err != nil {
 		return err
 	}
+
 	c.AdviseOnLag = func(ctx context.Context, r *iapmeshv1.Rollout) []string {
 		return laggingAdvice(ctx, c, revokeCommandLine(req, resp), r)
 	}
@@ -110,9 +113,11 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 			err = cmp.Or(failed, err)
 		}()
 	}
+
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_DEVICE {
 		return revokedDevice(ctx, c, req, resp)
 	}
+
 	if service, ok := strings.CutPrefix(req.Value, identity.ServiceProvider+"/"); ok && req.Block {
 		warnOfUnknownService(ctx, c, service)
 	}
@@ -123,10 +128,13 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE {
 		noteFindings(c, resp.Findings)
 	}
+
 	var node *iapmeshv1.GetNodeResponse
-	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" { // the revocation stands without it
+	// Best effort: the revocation has already succeeded.
+	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE && c.Output == "table" {
 		node, _ = cli.Unary(ctx, c, iapmeshv1.NodeServiceClient.GetNode, &iapmeshv1.GetNodeRequest{Node: resp.Resolved})
 	}
+
 	about := func(t *cli.Table) {
 		what := strings.Replace(cli.EnumText(req.Target), "signing-key", "session key", 1)
 		if isConsent(req) {
@@ -146,6 +154,7 @@ func runRevoke(ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest
 			t.Line("%s", line)
 		}
 	}
+
 	if req.Target == iapmeshv1.RevokeTarget_REVOKE_TARGET_USER && !req.Block {
 		return changedUser(ctx, c, resp, resp.Resolved, about)
 	}
@@ -197,6 +206,7 @@ after the revocation; --block rejects later tokens too. To revoke just one of th
 		if err := block.fill(req); err != nil {
 			return false, err
 		}
+
 		switch {
 		case cmd.Flags().Changed(endApprovedFlag) && cmd.Flags().Changed("address"):
 			err = cli.Usagef("--end-approved requires a leader and cannot be combined with --address")
@@ -210,19 +220,21 @@ after the revocation; --block rejects later tokens too. To revoke just one of th
 		case cmd.Flags().Changed("address"):
 			err = cli.Usagef("%q: with --address, expected PROVIDER/SUBJECT such as okta/00u1x2", req.Value)
 		default:
-			block.addEmail(req, req.Value) // the leader does not know it if only the audit log has it
+			block.addEmail(req, req.Value) // the leader does not know an address found only in the audit log
 			req.Value, err = accountOf(cmd.Context(), c, req.Value)
 		}
 		return false, err
 	})
+
 	block.add(cmd)
 	cmd.Flags().Bool(endApprovedFlag, false, "also end the temporary group memberships that the user approved")
 	cmd.Flags().BoolVar(&force, "force", false, "use the account exactly as typed, even if it looks misspelled")
 	return cmd
 }
 
-// accountOf finds the account that has signed in with an e-mail address. If the control nodes know nobody, it
-// looks among the present sessions, and in the audit log, which has a new sign-in only after a moment.
+// accountOf returns the account that has signed in with an email address. If the control nodes know of none,
+// it searches the active sessions and the audit log. It needs both, because a new sign-in takes a moment to
+// reach the audit log.
 func accountOf(ctx context.Context, c *cli.Context, email string) (string, error) {
 	accounts, err := knownAccounts(ctx, c, email)
 	if err != nil {
@@ -231,10 +243,12 @@ func accountOf(ctx context.Context, c *cli.Context, email string) (string, error
 	if len(accounts) > 0 {
 		return onlyAccount(email, accounts, nil)
 	}
+
 	signedIn, err := sessionPages(ctx, c, &iapmeshv1.ListSessionsRequest{Name: email}, true)
 	if err != nil {
 		return "", cli.Hint(fmt.Errorf("no reachable control node knows %s: %w", email, err), nameTheAccount)
 	}
+
 	note := func(subject string, at time.Time) {
 		if at.After(accounts[subject]) {
 			accounts[subject] = at
@@ -245,6 +259,7 @@ func accountOf(ctx context.Context, c *cli.Context, email string) (string, error
 			note(s.Subject, s.SignedInAt.AsTime())
 		}
 	}
+
 	status, err := c.StatusSummary(ctx)
 	var aggregators []*iapmeshv1.Node
 	if err == nil {
@@ -253,7 +268,8 @@ func accountOf(ctx context.Context, c *cli.Context, email string) (string, error
 	if err != nil {
 		return onlyAccount(email, accounts, err)
 	}
-	// Sign-ins at the console are of kind admin. No proxy can write or hide these.
+
+	// Console sign-ins have the kind admin. No proxy can forge or hide these records.
 	for _, kind := range []audit.Kind{audit.KindSignIn, audit.KindAdmin} {
 		err = cmp.Or(err, c.AskAggregators(ctx, aggregators,
 			&iapmeshv1.QueryRequest{User: email, Kind: string(kind)}, func(r *iapmeshv1.QueryResponse) error {
@@ -268,9 +284,9 @@ func accountOf(ctx context.Context, c *cli.Context, email string) (string, error
 	return onlyAccount(email, accounts, err)
 }
 
-// onlyAccount returns the only account of an e-mail address, out of those that have signed in with it and
-// when they did so last. Addresses change hands: if there are several, a person must choose. The same if the
-// search was not complete.
+// onlyAccount returns the single account that has signed in with an email address. accounts maps each
+// candidate to its last sign-in. If there are several accounts or the search was incomplete, it returns an
+// error so that the administrator chooses, because addresses can be reassigned.
 func onlyAccount(email string, accounts map[string]time.Time, incomplete error) (string, error) {
 	names, list := slices.Sorted(maps.Keys(accounts)), ""
 	for _, name := range names {

@@ -44,7 +44,8 @@ also run "iapmesh revoke user".` + withoutLeader,
 	return cmd
 }
 
-// joinSerialLines replaces the tabs and line breaks in a pasted serial number, which no id may contain.
+// joinSerialLines replaces the tabs and line breaks in a pasted serial number with spaces, because a device
+// ID cannot contain them.
 func joinSerialLines(device string) string {
 	if !strings.ContainsAny(device, "\t\r\n") || identity.SerialName(device) == "" {
 		return device
@@ -54,13 +55,14 @@ func joinSerialLines(device string) string {
 	return authority + "/" + strings.Join(strings.Fields(id), " ")
 }
 
-// revokedDevice is changed for the revocation of a device.
+// printRevokedDevice prints the result of revoking or blocking a device.
 func revokedDevice(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeResponse,
 ) error {
 	for _, text := range resp.Warnings {
 		c.Note("warning: %s", text)
 	}
+
 	lines := []string{"revoked device " + resp.Resolved}
 	if req.Block {
 		lines[0] = "blocked device " + resp.Resolved
@@ -70,19 +72,20 @@ func revokedDevice(
 			"sessions that did not present its certificate remain active, even on this device; if it is lost, run "+
 				"iapmesh revoke user")
 	}
+
 	err := c.PrintChange(ctx, resp, func(t *cli.Table) {
 		for _, line := range lines {
 			t.Line("%s", line)
 		}
 	})
-	if err != nil { // --wait has failed, and the revocation holds all the same
+	if err != nil { // --wait failed, but the revocation is still committed
 		c.Note("%s", strings.Join(lines, "; "))
 	}
 	return err
 }
 
-// liftAccountOrDevice lifts the revocation of PROVIDER/SUBJECT or AUTHORITY/ID, whichever the mesh has.
-// "user:" or "device:" before the name says which.
+// liftAccountOrDevice lifts the revocation of an account (PROVIDER/SUBJECT) or a device (AUTHORITY/ID),
+// whichever exists. A "user:" or "device:" prefix disambiguates the name.
 func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error {
 	const (
 		userResult   = "deleted the revocation of user %s; sessions and tokens from before stay ended"
@@ -95,10 +98,12 @@ func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error
 	if device, ok := strings.CutPrefix(name, "device:"); ok {
 		return liftDevice(ctx, c, device, deviceResult)
 	}
+
 	list, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.ListRevocations, nil)
 	if err != nil {
 		return err
 	}
+
 	serial := identity.SerialName(name)
 	isUser, isDevice, isSerial := false, false, false
 	for _, s := range list.Revocations {
@@ -109,6 +114,7 @@ func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error
 			isSerial = isSerial || serial != "" && identity.SerialName(r.Value) == serial
 		}
 	}
+
 	switch {
 	case isUser && isDevice:
 		return cli.Usagef("both a user and a device with this name are revoked: specify user:%s "+
@@ -119,7 +125,7 @@ func liftAccountOrDevice(ctx context.Context, c *cli.Context, name string) error
 	return liftAccount(ctx, c, name, userResult)
 }
 
-// liftDevice lifts the revocation of a device, and prints result, a format with a %s for the name.
+// liftDevice lifts the revocation of a device. result is the line to print, with a %s for the device's name.
 func liftDevice(ctx context.Context, c *cli.Context, device, result string) error {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.RevocationServiceClient.LiftRevocation,
 		&iapmeshv1.LiftRevocationRequest{Value: device, Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_DEVICE})

@@ -56,6 +56,7 @@ nothing depends on it, with a limit of 4 CAs at a time. Administrators pick up t
 			case err != nil:
 				return err
 			}
+
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh get authorities",
 				func(ctx context.Context) (cli.RotationProgress, error) {
 					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.ListAuthorities, nil)
@@ -64,6 +65,7 @@ nothing depends on it, with a limit of 4 CAs at a time. Administrators pick up t
 							resp.Authority = a
 						}
 					}
+
 					a, state := resp.Authority, resp.Authority.Authority.GetState()
 					line := fmt.Sprintf("CA %s is %s (pin %.8x), %s", a.Authority.GetSerial(), cli.EnumText(state), a.Pin,
 						cli.RolloutText(a.Rollout))
@@ -89,12 +91,14 @@ and then discard the old key. The key also rotates automatically when a node lea
 			if err != nil {
 				return err
 			}
+
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh describe gossip-key",
 				func(ctx context.Context) (cli.RotationProgress, error) {
 					now, err := cli.Unary(ctx, c, iapmeshv1.InternalKeyServiceClient.GetGossipRing, nil)
 					if err != nil {
 						return cli.RotationProgress{}, err
 					}
+
 					resp.Ring, resp.Rollout = now.Ring, now.Rollout
 					phase := now.Ring.GetPhase()
 					done := now.Rollout.GetComplete() && phase == iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_STEADY
@@ -153,10 +157,12 @@ If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 			default:
 				return cli.Usagef("--kind %.40q: expected session or assertion", kind)
 			}
+
 			resp, err := cli.Unary(cmd.Context(), c, iapmeshv1.KeyServiceClient.RotateSigningKeys, req)
 			if err != nil {
 				return err
 			}
+
 			names := sync.OnceValue(func() func(string) string { return nodeNames(cmd.Context(), c) })
 			return c.FollowRotation(cmd.Context(), resp, "iapmesh get session-keys",
 				func(ctx context.Context) (cli.RotationProgress, error) {
@@ -166,6 +172,7 @@ If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 				})
 		},
 	}, nil), &req.Force)
+
 	f := cmd.Flags()
 	f.StringVar(&req.Node, "node", "", "rotate only the session keys of this `NODE` (name or ID)")
 	f.StringVar(&req.Region, "region", "", "rotate only keys in this `REGION`")
@@ -173,11 +180,11 @@ If a key has leaked, also revoke it with "iapmesh revoke session-key".`,
 	return cmd
 }
 
-// maxSkipped is how many skipped nodes the warning of a rotation names. The details list all of them.
+// maxSkipped limits how many skipped nodes a rotation's warning lists. The details list all of them.
 const maxSkipped = 20
 
-// signingProgress evaluates one poll of a rotation of the old keys. Only the details and the warning call
-// names, because the names require the status of every node.
+// signingProgress computes the progress of rotating the old keys from one poll. It calls names lazily, only
+// for the details and the warning, because resolving names requires the status of every node.
 func signingProgress(
 	now *iapmeshv1.ListSigningKeysResponse, old []string, names func(string) string,
 ) cli.RotationProgress {
@@ -201,8 +208,9 @@ func signingProgress(
 	return progress
 }
 
-// successors says how far the successor of each old key is, and whether every live node knows that they sign.
-// The last line counts them. skipped has the node of each key that the rotation does not wait for.
+// successors returns a progress line for the successor of each old key, followed by a summary line. done
+// reports whether the successors are active on every live node. skipped lists the node of each key that the
+// rotation does not wait for.
 func successors(
 	keys []*iapmeshv1.SigningKeyStatus, old []string, names func(string) string,
 ) (lines, skipped []string, done bool) {
@@ -213,6 +221,7 @@ func successors(
 	for _, kid := range old {
 		rotating[kid] = true
 	}
+
 	later := func(a, b *iapmeshv1.SigningKeyStatus) bool {
 		return b == nil || a.Key.AnnouncedAt.AsTime().After(b.Key.AnnouncedAt.AsTime())
 	}
@@ -221,12 +230,14 @@ func successors(
 			newest[slot(s.Key)] = s
 		}
 	}
+
 	done = true
 	replaced := 0
 	for _, s := range keys {
 		if !rotating[s.Key.Kid] {
 			continue
 		}
+
 		next := newest[slot(s.Key)]
 		line := fmt.Sprintf("%s %s key: ", strings.TrimSuffix(s.Key.Region+"/"+names(s.Key.Node), "/"),
 			cli.EnumText(s.Key.Kind))
@@ -240,7 +251,7 @@ func successors(
 			} else {
 				done = false
 			}
-		case slices.ContainsFunc(s.Rollout.GetBehind(), // only this node can make its successor
+		case slices.ContainsFunc(s.Rollout.GetBehind(), // only the key's own node can generate the successor
 			func(n *iapmeshv1.NodeBehind) bool { return n.NodeId == s.Key.Node && !n.Awaited }):
 			line += "its node is not responding and will generate a new key when it reconnects"
 			skipped = append(skipped, names(s.Key.Node))
@@ -250,6 +261,7 @@ func successors(
 		}
 		lines = append(lines, line)
 	}
+
 	sum := fmt.Sprintf("replaced %d of %s", replaced, phrase.Count(len(lines), "key"))
 	if !done {
 		sum += " so far"

@@ -29,7 +29,8 @@ func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, 
 	return out, nil
 }
 
-// notEvaluated describes what is too new for this version in a resource, or in what its route depends on.
+// notEvaluated describes the parts of a resource that are too new for this version to evaluate. For a route,
+// it includes the resources that the route depends on.
 func notEvaluated(r *iapmeshv1.Resource, routes map[string]access.Route) []string {
 	if route, ok := routes[r.Name]; ok {
 		return route.NotEvaluated
@@ -40,7 +41,8 @@ func notEvaluated(r *iapmeshv1.Resource, routes map[string]access.Route) []strin
 	return nil
 }
 
-// warnOfNotEvaluated prints each gap of the listed resources once. An empty name selects all resources.
+// warnOfNotEvaluated prints each distinct NotEvaluated message of the named resource as a warning. An empty
+// name selects all resources.
 func warnOfNotEvaluated(c *cli.Context, all []fetched, name string) {
 	var texts []string
 	for _, r := range all {

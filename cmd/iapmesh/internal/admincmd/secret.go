@@ -44,6 +44,7 @@ and required for databases. If the proxies have a route selector, also specify -
 			if err != nil {
 				return err
 			}
+
 			value, err := c.ReadBytes(file, cli.MaxSecretBytes)
 			if err != nil {
 				return err
@@ -56,12 +57,14 @@ and required for databases. If the proxies have a route selector, also specify -
 			if len(value) == 0 {
 				return cli.Usagef("--file %s is empty", file)
 			}
+
 			done := func(t *cli.Table, warnings []string) {
 				t.Line("set secret %s%s", args[0], regionText(secret))
 				for _, w := range warnings {
 					c.Note("warning: %s", w)
 				}
 			}
+
 			if secret != nil {
 				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.SetRegionSecret,
 					&iapmeshv1.SetRegionSecretRequest{Secret: secret, Value: value},
@@ -72,13 +75,14 @@ and required for databases. If the proxies have a route selector, also specify -
 				func(t *cli.Table, resp *iapmeshv1.SetSecretResponse) { done(t, resp.Warnings) })
 		},
 	}, nil)
+
 	cmd.Flags().StringVar(&file, "file", "", "read the secret from `FILE`; - for standard input")
 	cmd.Flags().BoolVar(&binary, "binary", false, "store the file's exact bytes")
 	where = newRegionFlags(cmd)
 	return cmd
 }
 
-// regionFlags say which proxies a secret is for.
+// regionFlags holds the flags that scope a secret to a set of proxies.
 type regionFlags struct{ region, selector string }
 
 func newRegionFlags(cmd *cobra.Command) *regionFlags {
@@ -89,8 +93,8 @@ func newRegionFlags(cmd *cobra.Command) *regionFlags {
 	return f
 }
 
-// secret is nil if the secret is for all regions. An empty --region, as by a variable that is not set, never
-// means that.
+// secret returns the scoped secret that the flags describe, or nil if the secret is for all regions. An empty
+// --region, for example from an unset shell variable, never means all regions.
 func (f *regionFlags) secret(cmd *cobra.Command, name string) (*iapmeshv1.RegionSecret, error) {
 	if !cmd.Flags().Changed("region") && !cmd.Flags().Changed("routes") {
 		return nil, nil
@@ -112,7 +116,7 @@ func needsNewLeader(err error) error {
 	return err
 }
 
-// secretsToReplace are lines about the secrets of regions that revoked nodes could decrypt.
+// secretsToReplace returns output lines that list the regional secrets that revoked nodes could decrypt.
 func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 	for _, s := range known {
 		lines = append(lines, "replace secret "+s.Name+regionText(s)+": a revoked node may have read it")
@@ -124,7 +128,8 @@ func secretsToReplace(known []*iapmeshv1.RegionSecret) (lines []string) {
 	return lines
 }
 
-// secretValue is what a file means as a secret.
+// secretValue converts the contents of a file to a secret's value. Text is decoded and trimmed, and binary
+// data is returned unchanged.
 func secretValue(c *cli.Context, file string, data []byte) ([]byte, error) {
 	if text, ok := usertext.Secret(data); ok {
 		return bytes.TrimSpace(text), nil
@@ -149,6 +154,7 @@ that is shared by all regions.`,
 			if err != nil {
 				return err
 			}
+
 			if secret != nil {
 				return needsNewLeader(cli.Change(cmd.Context(), c, iapmeshv1.RegionSecretServiceClient.DeleteRegionSecret,
 					&iapmeshv1.DeleteRegionSecretRequest{Secret: secret},
@@ -161,6 +167,7 @@ that is shared by all regions.`,
 				func(t *cli.Table, _ *iapmeshv1.DeleteSecretResponse) { t.Line("deleted secret %s", args[0]) })
 		},
 	}, nil)
+
 	where = newRegionFlags(cmd)
 	return cmd
 }
@@ -180,9 +187,11 @@ func secretsListing(l *listing, resp *iapmeshv1.ListRecipientGroupsResponse) {
 			}
 		}
 	}
+
 	slices.SortStableFunc(all, func(a, b secret) int {
 		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Region, b.Region))
 	})
+
 	l.columns = []string{"NAME", "REGION", "ROUTES"}
 	for i, s := range all {
 		l.add(s, []string{s.Name}, s.Name, cmp.Or(s.Region, "(all)"), s.Selector)

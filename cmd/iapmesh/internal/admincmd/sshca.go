@@ -32,12 +32,14 @@ different --routes selector.`,
 			if err != nil {
 				return cli.HintNotFound("routes", err)
 			}
+
 			if err := c.AwaitRollout(cmd.Context(), resp.Rollout); err != nil {
 				return err
 			}
 			for _, w := range resp.Warnings {
 				c.Note("warning: %s", w)
 			}
+
 			if c.Output != "table" {
 				return c.Print(resp, nil)
 			}
@@ -75,12 +77,14 @@ compromised, revoke the node instead: that replaces every CA it holds, including
 				})
 		},
 	}, nil)
+
 	cmd.Flags().StringVar(&req.Region, "region", "", "rotate only the CAs for this `REGION`")
 	cmd.Flags().BoolVar(&req.Force, "force", false, "activate the new CAs immediately and revoke the old CAs")
 	return cmd
 }
 
-// serversToUpdate is a line about the routes whose SSH CA is replaced, if there are any.
+// serversToUpdate returns an output line that lists the routes whose SSH servers need a new CA file, or nil
+// if there are none.
 func serversToUpdate(routes []string) []string {
 	if len(routes) == 0 {
 		return nil
@@ -89,9 +93,11 @@ func serversToUpdate(routes []string) []string {
 		strings.Join(routes, ", ")}
 }
 
-// warnOfKeptSSHCAs says what a quarantine does not end, if the mesh has an SSH CA.
+// warnOfKeptSSHCAs warns that a quarantine does not replace the SSH CAs, if the mesh has any. cure is the
+// command or flag to suggest instead.
 func warnOfKeptSSHCAs(ctx context.Context, c *cli.Context, cure string) {
-	resp, _ := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys, // the quarantine stands without it
+	// Best effort: the quarantine has already succeeded.
+	resp, _ := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.ListSigningKeys,
 		&iapmeshv1.ListSigningKeysRequest{Summary: true})
 	if slices.ContainsFunc(resp.GetKeys(), func(k *iapmeshv1.SigningKeyStatus) bool {
 		return k.Key.GetKind() == iapmeshv1.SigningKeyKind_SIGNING_KEY_KIND_SSH

@@ -51,6 +51,7 @@ tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 			if watch {
 				return watchStatus(cmd.Context(), c, f)
 			}
+
 			status, err := statusFromAnyNode(cmd.Context(), c, f, c.Timeout)
 			if err != nil {
 				return failWithPartialStatus(c, status, f, err)
@@ -58,6 +59,7 @@ tracks the rollout of one change. For end-to-end checks, run "iapmesh doctor".`,
 			return showStatus(c, status, f)
 		},
 	}, nil)
+
 	cmd.Flags().BoolVarP(&watch, "watch", "w", false, "refresh the status whenever it changes")
 	cmd.Flags().StringVar(&revision, "change", "", "show which nodes have applied the change with this `REVISION`")
 	cmd.Flags().BoolVar(&f.nodes, "nodes", false, "list every node, even in a large mesh")
@@ -74,7 +76,7 @@ func watchStatus(ctx context.Context, c *cli.Context, f statusFlags) error {
 			return err
 		})
 	if ctx.Err() != nil {
-		return nil // a watch ends by being interrupted
+		return nil // an interrupt is the normal way to end a watch
 	}
 	if fault.Is(err, fault.Unavailable) { // the stream has already waited for a leader
 		status, _ := statusFromAnyNode(ctx, c, f, min(c.Timeout, 3*time.Second))
@@ -99,12 +101,14 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 		case n.Voter:
 			part = "voter"
 		}
+
 		if n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE {
 			active++
 			if n.Leader || n.Live && !n.Unreached {
 				up++
 			}
 		}
+
 		behind, sessions, load, age, expires := cli.Cell{}, "", "", "", n.Node.CertificateExpiresAt
 		if r := n.Report; r != nil {
 			behind.Text, sessions = fmt.Sprint(n.Behind), fmt.Sprint(r.Sessions)
@@ -118,18 +122,21 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 			behind, sessions, load, age, cli.RevisionText(n.Report.GetRevision()), cli.StampText(expires, now),
 			n.Report.GetVersion(), n.Node.Addresses.GetMesh(), n.Node.Id).gone = gone(n.Node)
 	}
-	if len(s.Regions) > 0 { // then not all nodes are listed
+
+	if len(s.Regions) > 0 { // a summary does not list every node
 		active, up = 0, 0
 	}
 	for _, r := range s.Regions {
 		active, up = active+int(r.Active), up+int(r.Up)
 	}
+
 	summary := cli.Cell{Text: fmt.Sprintf("%s: %d of %d nodes up, %s", s.TrustDomain, up, active,
 		phrase.Count(len(s.Warnings), "warning")), Style: cli.Green}
 	if up < active || len(s.Warnings) > 0 {
 		summary.Style = cli.Yellow
 	}
 	l.above = []cli.Cell{summary}
+
 	for _, w := range s.Warnings {
 		text := w.Text
 		if w.Command != "" {
@@ -137,6 +144,7 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 		}
 		l.above = append(l.above, cli.Cell{Text: text, Style: cli.Yellow})
 	}
+
 	l.above = append(l.above, quorumLine(s))
 	if text := oneCopyText(s); text != "" {
 		l.above = append(l.above, cli.Cell{Text: text})
@@ -146,6 +154,7 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 			l.above = append(l.above, cli.Cell{Text: n.Node.Name + " dials out: " + health.Connected(r)})
 		}
 	}
+
 	if s.Compatibility != nil {
 		if c.Wide || !s.Compatibility.CreatedAfterPreviousRelease || hasMixedVersions(s) {
 			l.above = append(l.above, cli.Cell{Text: downgradeText(s.Compatibility)})
@@ -154,6 +163,7 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 			l.above = append(l.above, cli.Cell{Text: enableAdvice(name)})
 		}
 	}
+
 	if c.Wide {
 		l.above = append(l.above, cli.Cell{Text: fmt.Sprintf("mesh %s, leader %s, revision %s, engine %s", s.MeshId, leader,
 			cli.RevisionText(s.Revision), s.Engine.GetName())})
@@ -164,8 +174,9 @@ func listStatus(c *cli.Context, s *iapmeshv1.Status) *listing {
 	return l
 }
 
-// oneCopyText says that the mesh has just one aggregator, or several that do not copy from each other; else it
-// is empty. It is no warning, because an owner may want it so.
+// oneCopyText returns a note if audit records have only one copy, because the mesh has a single aggregator or
+// its aggregators do not replicate. Otherwise it returns "". The note is not a warning, because an owner may
+// intend this setup.
 func oneCopyText(s *iapmeshv1.Status) string {
 	var names []string
 	for _, n := range s.Nodes {
@@ -174,7 +185,7 @@ func oneCopyText(s *iapmeshv1.Status) string {
 		}
 	}
 	switch {
-	case len(names) == 1 && cli.UsesAuditStore(s): // the status does not tell whether there is a bucket
+	case len(names) == 1 && cli.UsesAuditStore(s): // the status does not report whether a bucket is configured
 		return "audit records have one copy only: " + names[0] + " is the only aggregator (with audit.bucket, " +
 			"this affects only the records that it has not uploaded yet)"
 	case len(names) == 1:
@@ -185,7 +196,7 @@ func oneCopyText(s *iapmeshv1.Status) string {
 	return ""
 }
 
-// quorumLine says how many control nodes the mesh can lose.
+// quorumLine returns the status line about quorum, including how many control nodes the mesh can lose.
 func quorumLine(s *iapmeshv1.Status) cli.Cell {
 	if e := s.Engine; e != nil && e.Name != "raft" {
 		out := cli.Cell{Text: fmt.Sprintf("%d of %d members of %s answer", e.Answering, e.Members, e.Name)}
@@ -194,6 +205,7 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 		}
 		return out
 	}
+
 	all, voters, live, unreached := 0, 0, 0, 0
 	for _, n := range s.Nodes {
 		if !cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL) || gone(n.Node) {
@@ -211,6 +223,7 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 			unreached++
 		}
 	}
+
 	out := cli.Cell{Text: fmt.Sprintf("%d of %d control nodes vote", live, all)}
 	if silent := voters - live - unreached; silent > 0 {
 		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d silent", silent), Style: cli.Yellow}
@@ -218,7 +231,8 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 	if unreached > 0 {
 		out = cli.Cell{Text: out.Text + fmt.Sprintf(", %d out of reach", unreached), Style: cli.Yellow}
 	}
-	// The majority of all who have a vote must stay.
+
+	// Quorum requires a majority of all voters, including those that are down.
 	out.Text += fmt.Sprintf("; the mesh can lose %d more", max(live-voters/2-1, 0))
 	if all == 2 {
 		out.Text += ". Automatic failover requires three control nodes"
@@ -226,7 +240,8 @@ func quorumLine(s *iapmeshv1.Status) cli.Cell {
 	return out
 }
 
-// membershipCell is a node's state and, of one that is active and does not report, for how long it has not.
+// membershipCell returns a table cell with a node's state. For an active node that is not reporting, it shows
+// how long the node has been silent.
 func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cli.Cell {
 	state := cli.StateCell(cli.EnumText(n.Node.State))
 	switch health.ConditionOf(n.Node.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE, n) {
@@ -244,21 +259,24 @@ func membershipCell(n *iapmeshv1.NodeStatus, now time.Time) cli.Cell {
 	return state
 }
 
-// showChange says on which nodes the change of a revision is in force.
+// showChange prints the rollout of the change with the given revision, and lists the nodes that are behind.
 func showChange(ctx context.Context, c *cli.Context, text string) error {
 	at, err := revision.Parse(text)
 	if err != nil {
 		return cli.Usage(err)
 	}
+
 	r := &iapmeshv1.Rollout{Revision: state.RevisionProto(at)}
 	if err := c.WatchRollout(ctx, r, false); err != nil {
 		return err
 	}
+
 	return c.Print(r, func(t *cli.Table) {
 		t.Line("revision %s: %s", cli.RevisionText(r.Revision), cli.RolloutText(r))
 		if len(r.Behind)+len(r.Unconfirmed) == 0 {
 			return
 		}
+
 		now := time.Now()
 		t.Head("REGION", "NODE", "BEHIND SINCE", "LAST CONTACT")
 		for _, n := range r.Behind {
@@ -281,7 +299,7 @@ func hasMixedVersions(s *iapmeshv1.Status) bool {
 	return len(versions) > 1
 }
 
-// downgradeText says whether nodes can go back one release.
+// downgradeText describes whether nodes can be rolled back to the previous release.
 func downgradeText(c *iapmeshv1.Compatibility) string {
 	if len(c.DowngradeBlockers) > 0 {
 		return fmt.Sprintf("nodes cannot go back to %s: the mesh uses %s", c.PreviousRelease,

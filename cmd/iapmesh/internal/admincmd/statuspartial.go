@@ -11,8 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// statusFromAnyNode waits for the leader's status until the timeout, because scripts rely on that during an
-// election or a restart. After that, it may return a partial status along with the error.
+// statusFromAnyNode waits up to timeout for the leader's status, because scripts rely on this wait during an
+// election or a restart. After the timeout, it may return a partial status along with the error.
 func statusFromAnyNode(
 	ctx context.Context, c *cli.Context, f statusFlags, timeout time.Duration,
 ) (*iapmeshv1.Status, error) {
@@ -32,7 +32,7 @@ func statusFromAnyNode(
 	return status, err
 }
 
-// failWithPartialStatus prints the status if it is a partial one, and returns the error for the command.
+// failWithPartialStatus prints s if it is a partial status, and returns the command's error.
 func failWithPartialStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags, cause error) error {
 	if !s.GetWithoutLeader() {
 		return cause
@@ -44,7 +44,8 @@ func failWithPartialStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags, c
 	return cli.Hint(cause, "%s", cli.NoLeaderHint(cause))
 }
 
-// listPartialStatus lists a status that has no leader. It omits the columns that only the leader can fill.
+// listPartialStatus builds the listing for a status obtained without a leader. It omits the columns that only
+// the leader can fill.
 func listPartialStatus(s *iapmeshv1.Status) *listing {
 	age := "its age is unknown"
 	if s.ViewAge != nil {

@@ -12,16 +12,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxNodesInSummary is how many nodes the status of a large mesh shows above its regions.
+// maxNodesInSummary is how many nodes the status of a large mesh lists above the table of regions.
 const maxNodesInSummary = 20
 
-// statusFlags choose the nodes that status shows.
+// statusFlags holds the flags that select which nodes status shows.
 type statusFlags struct {
 	nodes  bool
 	region string
 }
 
-// statusRequest asks for no more than the output shows. JSON and -o wide are complete.
+// statusRequest returns a request for only the data that the output shows. JSON and -o wide use the full
+// status.
 func statusRequest(c *cli.Context, f statusFlags) *iapmeshv1.GetStatusRequest {
 	if c.Output != "table" || c.Wide {
 		return &iapmeshv1.GetStatusRequest{}
@@ -30,7 +31,7 @@ func statusRequest(c *cli.Context, f statusFlags) *iapmeshv1.GetStatusRequest {
 		Summary: f.region != "" || !f.nodes}
 }
 
-// showStatus prints a status with the nodes that the flags choose.
+// showStatus prints a status with the nodes selected by the flags.
 func showStatus(c *cli.Context, s *iapmeshv1.Status, f statusFlags) error {
 	l := listStatus(c, s)
 	switch {
@@ -52,10 +53,11 @@ func statusIn(i *item) *iapmeshv1.NodeStatus {
 	return i.answer.(cli.JSONMessage).Message.(*iapmeshv1.NodeStatus)
 }
 
-// sumUp shortens the list of nodes, and adds that of the regions. In both, what is wrong comes first.
+// summarizeRegions shortens the list of nodes and adds a table of regions. Both list unhealthy entries first.
 func sumUp(l *listing, s *iapmeshv1.Status) {
 	slices.SortStableFunc(l.items, func(a, b *item) int { return cmp.Compare(nodeRank(statusIn(a)), nodeRank(statusIn(b))) })
 	l.items = l.items[:min(len(l.items), maxNodesInSummary)]
+
 	regions := slices.SortedStableFunc(slices.Values(s.Regions), func(a, b *iapmeshv1.RegionStatus) int {
 		return cmp.Compare(health.RegionRank(a), health.RegionRank(b))
 	})
@@ -63,12 +65,14 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 	for _, r := range regions {
 		others += int(r.Nodes)
 	}
-	cutOff := map[string]bool{} // by region; a summary lists every node that does not report
+
+	cutOff := map[string]bool{} // by region; a summary includes every node that is not reporting
 	for _, n := range s.Nodes {
 		if n.CutOff && cli.HasRole(n.Node, iapmeshv1.Role_ROLE_PROXY) {
 			cutOff[n.Node.Region] = true
 		}
 	}
+
 	nodes, below := *l, l.below
 	nodes.below = []string{fmt.Sprintf("not shown: %s (iapmesh status --nodes, or --region REGION)",
 		phrase.Count(others, "other node")), ""}
@@ -85,7 +89,8 @@ func sumUp(l *listing, s *iapmeshv1.Status) {
 	}
 }
 
-// nodeRank puts the nodes that do not work first, and control nodes and aggregators before proxies.
+// nodeRank returns a sort key that puts unhealthy nodes first, and control nodes and aggregators before
+// proxies.
 func nodeRank(n *iapmeshv1.NodeStatus) (rank int) {
 	if health.Answers(n) && !n.Unreached {
 		rank = 2

@@ -15,14 +15,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// These notes say which stored profiles outlive a revocation. They follow the revocation, go to standard
-// error, and never change the exit status.
+// The notes in this file list the stored profiles that remain valid after a revocation. They are printed to
+// standard error after the revocation, and never change the exit status.
 
 const (
 	listProfilesWithin = 3 * time.Second
 	findIssuersWithin  = 10 * time.Second
 
-	// issueTimeMargin allows for the clocks of different leaders.
+	// issueTimeMargin allows for clock skew between successive leaders.
 	issueTimeMargin = time.Hour
 )
 
@@ -47,7 +47,8 @@ func profileText(p *keyring.Admin) string {
 	return p.Name + " (" + p.ID + "), " + string(p.Role) + ", " + status
 }
 
-// noteStoredProfiles lists the valid profiles after a user was blocked. The mesh does not know who has them.
+// noteStoredProfiles lists the valid profiles after a user was blocked, because the mesh does not know who
+// holds each profile.
 func noteStoredProfiles(ctx context.Context, c *cli.Context) {
 	ctx, cancel := context.WithTimeout(ctx, listProfilesWithin)
 	defer cancel()
@@ -69,12 +70,12 @@ func noteStoredProfiles(ctx context.Context, c *cli.Context) {
 		"admin NAME")
 }
 
-// noteIssuedProfiles names the profiles that a revoked profile issued, directly or through other profiles.
+// noteIssuedProfiles lists the profiles that a revoked profile issued, directly or through other profiles.
 func noteIssuedProfiles(ctx context.Context, c *cli.Context, id string) {
 	ctx, cancel := context.WithTimeout(ctx, min(c.Timeout, findIssuersWithin))
 	defer cancel()
 
-	profiles, _ := listProfiles(ctx, c) // after an error, the revoked profile is not found
+	profiles, _ := listProfiles(ctx, c) // on error, the check below prints a warning
 	tree := issuerTree{profiles: profiles, issuers: map[string]string{}}
 	for _, p := range profiles {
 		if p.ID == id {
@@ -94,14 +95,14 @@ func noteIssuedProfiles(ctx context.Context, c *cli.Context, id string) {
 	tree.note(c)
 }
 
-// issuerTree relates the stored profiles to a revoked profile.
+// issuerTree records who issued each stored profile, in order to find the descendants of a revoked profile.
 type issuerTree struct {
 	revoked  *keyring.Admin
 	profiles []*keyring.Admin
 	issuers  map[string]string // by profile ID: the actor in the audit log, such as admin/ana
 }
 
-// readIssuers fills in the issuers from the audit log. After an error, it keeps what it has found.
+// readIssuers fills in t.issuers from the audit log. On error, it keeps the entries found so far.
 func (t *issuerTree) readIssuers(ctx context.Context, c *cli.Context) error {
 	status, _, err := c.StatusForSearch(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
 	if err != nil {

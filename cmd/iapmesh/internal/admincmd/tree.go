@@ -6,25 +6,26 @@ import (
 	"github.com/iapmesh/iapmesh/cmd/iapmesh/internal/cli"
 )
 
-// treeWidth is the longest line of a tree, in characters: what is longer is cut, and ends in …
+// treeWidth is the maximum length of a line in a tree, in characters. Longer lines are truncated with an
+// ellipsis.
 const treeWidth = 110
 
-// branch is one line of a tree, and what is below it.
+// branch is one line of a tree, with its children.
 type branch struct {
 	text     string
 	style    cli.Style
 	children []*branch
-	whole    bool // on a root: no line of the tree is cut
+	whole    bool // if set on the root, no line of the tree is truncated
 }
 
-// add puts a line below b, and returns it.
+// add appends a child line to b and returns the child.
 func (b *branch) add(s cli.Style, format string, args ...any) *branch {
 	child := &branch{text: fmt.Sprintf(format, args...), style: s}
 	b.children = append(b.children, child)
 	return child
 }
 
-// draw adds the tree to the output, with its root as a line of its own.
+// draw prints the tree rooted at b, with the root on its own line.
 func (b *branch) draw(t *cli.Table) { b.drawLines(t, "", "", b.whole) }
 
 func (b *branch) drawLines(t *cli.Table, first, below string, whole bool) {

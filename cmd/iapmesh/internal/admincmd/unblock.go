@@ -46,7 +46,7 @@ PROVIDER/SUBJECT, and a device as AUTHORITY/ID.`,
 	}, nil)
 }
 
-// unblock lifts the one block that applies to a name. kind is "user", "device", or empty for either.
+// unblock lifts the single block that matches name. kind is "user", "device", or empty for either.
 func unblock(ctx context.Context, c *cli.Context, kind, name string) error {
 	blocks, err := listBlocks(ctx, c)
 	if err != nil {
@@ -122,7 +122,8 @@ func matchingBlocks(blocks []*iapmeshv1.Revocation, kind, name string) []*iapmes
 		case blocksEmail(b, name):
 			covering = append(covering, b)
 		case isDevice && serial != "" && identity.SerialName(b.Value) == serial:
-			// Only the leader knows whether this authority's IDs are serial numbers, so it gets the name as typed.
+			// Pass the name as typed, because only the leader knows whether this authority's IDs are serial
+			// numbers.
 			covering = append(covering, &iapmeshv1.Revocation{Kind: b.Kind, Value: name})
 		}
 	}

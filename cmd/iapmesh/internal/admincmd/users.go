@@ -56,7 +56,8 @@ func listUsers(ctx context.Context, c *cli.Context, f listFilter) (*listing, err
 	return l, nil
 }
 
-// addBlockedUsers appends the blocked users that the response lacks: a block outlasts the record of a sign-in.
+// addBlockedUsers appends the blocked users who are missing from the response. A block can outlast the record
+// of the user's last sign-in.
 func addBlockedUsers(resp *iapmeshv1.ListAccessResponse, blocks []*iapmeshv1.Revocation) {
 	known := map[string]bool{}
 	for _, u := range resp.Users {
@@ -126,7 +127,7 @@ func listDevices(ctx context.Context, c *cli.Context, f listFilter) (*listing, e
 			names = append(names, f.name())
 		}
 
-		// The leader does not report whether a certificate is still valid, so a device is never called active.
+		// The leader does not report whether a certificate is still valid, so a device is never shown as active.
 		state, signedIn := cli.Cell{Text: "seen"}, ""
 		if d.Blocked {
 			state = blockedCell(true)

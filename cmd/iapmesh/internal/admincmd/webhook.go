@@ -52,6 +52,7 @@ func testWebhook(ctx context.Context, c *cli.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
 	err = c.Print(resp, func(t *cli.Table) {
 		if !resp.Accepted {
 			return
@@ -64,6 +65,7 @@ func testWebhook(ctx context.Context, c *cli.Context, name string) error {
 				"history and make sure the group has \"format: teams\".")
 		}
 	})
+
 	if err != nil || resp.Accepted {
 		return err
 	}

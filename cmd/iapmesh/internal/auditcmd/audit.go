@@ -26,7 +26,7 @@ func AuditCommands(c *cli.Context) []*cobra.Command {
 	}
 }
 
-// auditFilter are the flags that select records.
+// auditFilter holds the flags that select audit records.
 type auditFilter struct {
 	req          iapmeshv1.QueryRequest
 	since, until string
@@ -85,6 +85,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 				f.req.Text = args[0]
 			}
 			f.req.Newest = f.req.Limit > 0
+
 			query := queryAudit
 			if cmd.Flags().Changed("membership") {
 				query = func(ctx context.Context, c *cli.Context, f *auditFilter) (int, error) {
@@ -92,6 +93,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 				}
 			}
 			shown, err := query(cmd.Context(), c, &f)
+
 			if err == nil && shown == 0 && c.Output == "table" && !f.req.Follow {
 				c.Note("No matching records. New records take a few seconds to arrive.")
 				if f.req.Text != "" && f.req.Kind == "" {
@@ -103,6 +105,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 					c.Note("%s", text)
 				}
 			}
+
 			if err == nil && shown == int(f.req.Limit) && f.req.Newest && !cmd.Flags().Changed("limit") {
 				text := fmt.Sprintf("Only the newest %d records are shown. Use --limit 0 to show all.", shown)
 				c.Note("%s", text)
@@ -113,6 +116,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 			return err
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&f.req.User, "user", "", "filter by the user who acted or was acted on: `SUBJECT` or email")
 	flags.StringVar(&f.req.Route, "route", "", "filter by `ROUTE`")
@@ -139,7 +143,7 @@ Every search is itself recorded, with your name and the filter. These records ar
 	return cmd
 }
 
-// queryAudit prints the records that match, and returns how many.
+// queryAudit prints the matching audit records and returns their number.
 func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int, err error) {
 	if d := f.req.Decision; d != "" && d != audit.Allow && d != audit.Deny {
 		return 0, cli.Usagef("--decision %.40q: expected allow or deny", d)
@@ -153,8 +157,9 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 	}
 	if err := spelling.OfUser(f.req.User).Check(); err != nil && strings.ContainsAny(f.req.User, "/@") {
-		c.Note("warning: --user: %v", err) // a record may still have such a name
+		c.Note("warning: --user: %v", err) // only a warning, because a record may still contain this name
 	}
+
 	now := time.Now()
 	if f.req.From, err = cli.ParseTime("since", f.since, now); err != nil {
 		return 0, err
@@ -166,6 +171,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		c.Note("warning: the range is empty because --until is not later than --since. --until is exclusive: to " +
 			"cover a whole day, set it to the next day.")
 	}
+
 	status, fromLeader, err := c.StatusForSearch(ctx, &iapmeshv1.GetStatusRequest{})
 	if err != nil {
 		return 0, err
@@ -179,6 +185,7 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 			return 0, err
 		}
 	}
+
 	plan, err := planSearch(ctx, c, status, aggregators, &f.req)
 	if err != nil {
 		return 0, cli.HintNotFound("keys", err)
@@ -199,14 +206,16 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 	if err != nil {
 		return 0, err
 	}
+
 	var request []*iapmeshv1.QueryResponse
 	explains := f.req.RequestId != "" && c.Output == "table" && !f.req.Follow
 	gaps := coverageGaps{c: c, messages: plan.Gaps}
-	if f.req.Follow { // otherwise the warnings come last, where a long answer cannot hide them
+	if f.req.Follow { // without --follow, print the warnings last so that long output does not bury them
 		if err := gaps.report(); err != nil {
 			return 0, err
 		}
 	}
+
 	err = c.AskAggregators(ctx, aggregators, plan.Request, func(r *iapmeshv1.QueryResponse) error {
 		if r.Coverage != nil {
 			gaps.add(r.Coverage)
@@ -223,18 +232,21 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 		}
 		return records.print(r)
 	})
-	if err != nil && c.Output == "csv" { // the file outlasts the message and the exit status
+
+	// Mark the CSV file itself, because it outlives the error and the exit status.
+	if err != nil && c.Output == "csv" {
 		err = errors.Join(err, auditread.WriteCSVIncomplete(c.Stdout, now, err.Error()))
 	}
 	if explains {
 		err = errors.Join(records.explain(request), err)
 	}
 	err = errors.Join(err, gaps.report())
+
 	switch {
 	case err != nil || f.req.Follow:
 	case fromLeader:
 		err = warnOfSilentProxies(c, status, f.req.Node)
-	case c.Output == "csv": // the file outlasts the warning that there is no leader
+	case c.Output == "csv": // mark the CSV file itself, because it outlives the no-leader warning
 		err = auditread.WriteCSVIncomplete(c.Stdout, now, "no leader responded: the newest records may be missing")
 	}
 	if err == nil && shown == 0 && f.req.RequestId != "" {
@@ -243,7 +255,8 @@ func queryAudit(ctx context.Context, c *cli.Context, f *auditFilter) (shown int,
 	return shown, err
 }
 
-// logOf returns the id of the node whose audit log --node means. It says if other logs have the same name.
+// resolveLogNode returns the ID of the node whose audit log --node selects. It prints a note if other nodes
+// have the same name.
 func logOf(c *cli.Context, s *iapmeshv1.Status, ref string) (id string, err error) {
 	found := cli.FindNode(s, ref)
 	if found == nil {

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// planSearch resolves the key names in a search, and finds out what the answer may lack.
+// planSearch resolves the key names in a search, and determines what the results may be missing.
 func planSearch(
 	ctx context.Context, c *cli.Context, status *iapmeshv1.Status, aggregators []*iapmeshv1.Node,
 	req *iapmeshv1.QueryRequest,
@@ -39,7 +39,7 @@ func planSearch(
 	return planner.Plan(ctx, req)
 }
 
-// coverageGaps collects the reasons why an answer may be incomplete, and reports each of them once.
+// coverageGaps collects the reasons why search results may be incomplete, and reports each reason once.
 type coverageGaps struct {
 	c        *cli.Context
 	messages []string
@@ -54,7 +54,8 @@ func (g *coverageGaps) add(coverage *iapmeshv1.SearchCoverage) {
 	}
 }
 
-// report prints the new messages as warnings. A CSV file gets them too, because it outlasts the terminal.
+// report prints the new messages as warnings. It also writes them to CSV output, because the file outlives
+// the terminal output.
 func (g *coverageGaps) report() error {
 	for _, text := range g.messages[g.reported:] {
 		g.reported++

@@ -1,3 +1,3 @@
-// Package auditcmd has the subcommands of "iapmesh audit", which search and verify the audit log and play
-// session recordings. They ask the aggregators directly, and verify with public keys alone.
+// Package auditcmd implements the commands that search and verify the audit log and export session
+// recordings. They query the aggregators directly, and verification uses only public keys.
 package auditcmd

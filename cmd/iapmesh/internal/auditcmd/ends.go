@@ -12,8 +12,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// vanishedNodes are the nodes whose logs have no known end because they are out of the mesh, accepted or not.
-// It is empty if they are few enough to be listed.
+// vanishedNodes returns the former nodes whose logs have no known end, whether or not the loss was accepted.
+// It returns nil if there are few enough of them to list individually.
 func vanishedNodes(losses []audit.Loss) map[string]bool {
 	nodes := map[string]bool{}
 	for _, l := range losses {
@@ -27,8 +27,8 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 	return nodes
 }
 
-// endLines names the logs that may go on after what was proved. Those that fail no check come last, and share
-// a line as soon as there are two.
+// endLines prints the logs that may continue past their verified end. Logs whose unknown end does not fail
+// verification come last, and share one line if there are two or more.
 func endLines(t *cli.Table, ends []verify.OpenEnd) {
 	var kinds []verify.OpenEnd
 	byKind := map[verify.OpenEnd][]verify.OpenEnd{}
@@ -39,6 +39,7 @@ func endLines(t *cli.Table, ends []verify.OpenEnd) {
 		}
 		byKind[kind] = append(byKind[kind], end)
 	}
+
 	for _, kind := range append(kinds, verify.OpenEnd{Reason: verify.EndGone, ByRule: true}) {
 		var names []string
 		for _, end := range byKind[kind] {
@@ -55,7 +56,7 @@ func endLines(t *cli.Table, ends []verify.OpenEnd) {
 	}
 }
 
-// missingEndLines names the logs that lack only their end, with the time span of each.
+// missingEndLines prints the logs that lack only their final records, with the time range of each gap.
 func missingEndLines(t *cli.Table, ends []verify.MissingEnd) {
 	for _, end := range ends[:min(len(ends), cli.MaxListed)] {
 		records, until, later := "an unknown number of records, if any", "its removal", ""
@@ -72,7 +73,7 @@ func missingEndLines(t *cli.Table, ends []verify.MissingEnd) {
 	}
 }
 
-// unexpectedLosses are the open losses without the ends that fail no check.
+// unexpectedLosses returns the unaccepted losses, excluding unknown ends that do not fail verification.
 func unexpectedLosses(p *verify.Proof) []audit.Loss {
 	byRule := map[string]bool{}
 	for _, end := range p.OpenEnds {
@@ -81,12 +82,14 @@ func unexpectedLosses(p *verify.Proof) []audit.Loss {
 	return slices.DeleteFunc(p.OpenLosses(), func(l audit.Loss) bool { return byRule[l.Node] })
 }
 
-// lossLines lists losses, which are all open or all accepted. Those of vanished nodes share a line.
+// lossLines prints losses, which must be either all open or all accepted. The losses of vanished nodes share
+// one line.
 func lossLines(t *cli.Table, status *iapmeshv1.Status, losses []audit.Loss, vanished map[string]bool) {
 	name, style := cli.NodeNames(status), cli.Dim
 	if slices.ContainsFunc(losses, audit.Loss.Open) {
 		style = cli.Red
 	}
+
 	var shared []audit.Loss
 	var names []string
 	for _, l := range losses {
@@ -99,12 +102,14 @@ func lossLines(t *cli.Table, status *iapmeshv1.Status, losses []audit.Loss, vani
 		}
 		shared = append(shared, l)
 	}
+
 	if len(shared) > 0 {
 		t.Line("  %s", t.Paint(style, health.Some(names)+", no longer in the mesh: "+lostText(shared)))
 	}
 }
 
-// listedRuns leaves out the runs of vanished nodes, unless they have a finding that no other line sums up.
+// listedRuns returns the runs to print. It omits the runs of vanished nodes, unless they have a finding that
+// no other line summarizes.
 func listedRuns(runs []audit.RunReport, vanished map[string]bool) []audit.RunReport {
 	return slices.DeleteFunc(slices.Clone(runs), func(r audit.RunReport) bool {
 		return vanished[r.Node] && !slices.ContainsFunc(r.Findings, func(f audit.Finding) bool {

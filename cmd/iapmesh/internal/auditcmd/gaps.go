@@ -7,8 +7,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// gapLines says what an intact audit log does not hold: the records that nodes could not keep, and those
-// that still wait for room.
+// gapLines prints what is missing even from an intact audit log: records that nodes could not store, and
+// records that are still waiting for storage space.
 func gapLines(t *cli.Table, status *iapmeshv1.Status, runs []audit.RunReport) {
 	name := cli.NodeNames(status)
 	for _, run := range runs {

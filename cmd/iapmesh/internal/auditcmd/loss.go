@@ -63,6 +63,7 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 			"not match ID %q", id),
 			"Review the list again: iapmesh verify audit%s", f.same())
 	}
+
 	var accepted []verify.Acceptance
 	for _, req := range proof.AcceptRequests(reason) {
 		resp, err := cli.Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context,
@@ -80,6 +81,7 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 		accepted = append(accepted,
 			verify.Acceptance{ID: l.GetId(), By: l.GetBy(), At: l.GetAt().AsTime(), Reason: l.GetReason()})
 	}
+
 	open := proof.OpenLosses()
 	return c.Print(struct {
 		Acceptances []verify.Acceptance `json:"acceptances"`
@@ -90,7 +92,7 @@ func acceptLoss(ctx context.Context, c *cli.Context, f verifyFlags, id, reason s
 	})
 }
 
-// acceptedLosses asks the leader for them.
+// acceptedLosses fetches the accepted losses from the leader.
 func acceptedLosses(ctx context.Context, c *cli.Context) ([]*iapmeshv1.AcceptedLoss, error) {
 	return cli.Unary(ctx, c, func(leader iapmeshv1.AuditLossServiceClient, ctx context.Context, _ *struct{},
 		opts ...grpc.CallOption) ([]*iapmeshv1.AcceptedLoss, error) {
@@ -98,7 +100,7 @@ func acceptedLosses(ctx context.Context, c *cli.Context) ([]*iapmeshv1.AcceptedL
 	}, nil)
 }
 
-// lostText sums losses up: "at least 76 records of 2 nodes".
+// lostText summarizes losses, for example as "at least 76 records of 2 nodes".
 func lostText(losses []audit.Loss) string {
 	var missing, unproved uint64
 	nodes, atLeast := map[string]bool{}, ""
@@ -113,6 +115,7 @@ func lostText(losses []audit.Loss) string {
 			missing += l.Count()
 		}
 	}
+
 	text := atLeast + phrase.Count(missing, "record") + " of " + phrase.Count(len(nodes), "node")
 	if missing == 0 && atLeast != "" {
 		text = "an unknown number of records, if any, of " + phrase.Count(len(nodes), "node")
@@ -123,13 +126,14 @@ func lostText(losses []audit.Loss) string {
 	return text
 }
 
-// lossTable lists what is lost: first what is new, then what owners have accepted.
+// lossTable prints the new losses, followed by the losses that owners have accepted.
 func lossTable(t *cli.Table, status *iapmeshv1.Status, p *verify.Proof) {
 	vanished := vanishedNodes(p.Losses)
 	if open := unexpectedLosses(p); len(open) > 0 {
 		t.Line("missing: %s", lostText(open))
 		lossLines(t, status, open, vanished)
 	}
+
 	for _, a := range p.Acceptances {
 		var losses []audit.Loss
 		for _, l := range p.Losses {
@@ -140,6 +144,7 @@ func lossTable(t *cli.Table, status *iapmeshv1.Status, p *verify.Proof) {
 		t.Line("accepted as lost: %s, by %s at %s: %s", lostText(losses), a.By, cli.ClockText(a.At), a.Reason)
 		lossLines(t, status, losses, vanished)
 	}
+
 	if len(p.WithoutRecords) > 0 {
 		var names []string
 		for _, id := range p.WithoutRecords[:min(len(p.WithoutRecords), 10)] {
@@ -153,7 +158,7 @@ func lossTable(t *cli.Table, status *iapmeshv1.Status, p *verify.Proof) {
 	}
 }
 
-// proofError is why a proof fails, with what to do.
+// proofError returns the error of a failed verification, with advice on what to do.
 func proofError(p *verify.Proof, f verifyFlags) error {
 	if p.LossID == "" {
 		return cli.Hint(p.Err, "%s", p.Advice)

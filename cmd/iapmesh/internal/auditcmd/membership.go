@@ -16,12 +16,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// queryMembership prints the steps of a request for a temporary group, and all that its user did as a member.
-// It returns how many records that were.
+// queryMembership prints the history of a request for a temporary group, and everything that the user did as
+// a member. It returns the number of records printed.
 func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f *auditFilter) (int, error) {
 	if other := otherFilter(cmd, f); other != "" {
 		return 0, cli.Usagef("--membership shows all activity under an access request: remove %s", other)
 	}
+
 	mesh, err := c.AccessMesh(ctx, 0)
 	if err != nil {
 		return 0, err
@@ -31,6 +32,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 		return 0, cli.Hint(err, "To list recent memberships: iapmesh get memberships. For the full history: "+
 			"iapmesh query audit --kind admin")
 	}
+
 	status, err := c.Status(ctx)
 	if err != nil {
 		return 0, err
@@ -39,6 +41,7 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 	if err != nil {
 		return 0, err
 	}
+
 	var found []access.Record
 	var incomplete error
 	for _, req := range trail.Queries() {
@@ -58,10 +61,12 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 			incomplete = errors.New(text)
 		}
 	}
+
 	found = trail.Select(found)
 	if limit := int(f.req.Limit); limit > 0 && len(found) > limit {
 		found = found[len(found)-limit:]
 	}
+
 	printer, err := newRecordPrinter(c, &f.req, status)
 	if err != nil {
 		return 0, err
@@ -71,13 +76,15 @@ func queryMembership(ctx context.Context, c *cli.Context, cmd *cobra.Command, f 
 			return 0, err
 		}
 	}
-	if incomplete != nil && c.Output == "csv" { // the file outlasts the message and the exit status
+
+	// Mark the CSV file itself, because it outlives the error and the exit status.
+	if incomplete != nil && c.Output == "csv" {
 		incomplete = errors.Join(incomplete, auditread.WriteCSVIncomplete(c.Stdout, time.Now(), incomplete.Error()))
 	}
 	return len(found), errors.Join(incomplete, warnOfSilentProxies(c, status, ""))
 }
 
-// otherFilter names something on the command line that --membership would ignore; empty if there is none.
+// otherFilter returns the name of a flag or argument that --membership would ignore, or "" if there is none.
 func otherFilter(cmd *cobra.Command, f *auditFilter) (name string) {
 	if f.req.Text != "" {
 		name = "TEXT"

@@ -18,7 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// recordPrinter prints one record per line. A table may show a short request as a decision and an outcome.
+// recordPrinter prints one audit record per line. In a table, it may split the record of a short request into
+// a decision line and an outcome line.
 type recordPrinter struct {
 	c     *cli.Context
 	asked *iapmeshv1.QueryRequest
@@ -26,7 +27,7 @@ type recordPrinter struct {
 	paint func(cli.Style, string) string
 }
 
-// newRecordPrinter prints what comes before the records.
+// newRecordPrinter returns a recordPrinter. For CSV output, it also writes the header.
 func newRecordPrinter(
 	c *cli.Context, asked *iapmeshv1.QueryRequest, status *iapmeshv1.Status,
 ) (*recordPrinter, error) {
@@ -58,8 +59,9 @@ func (p *recordPrinter) print(r *iapmeshv1.QueryResponse) error {
 	return err
 }
 
-// lines shows the outcome of a short request like a long request's, unless the search is about decisions. In
-// that case, the decision's line has the status and size.
+// lines formats a record for table output. The outcome of a short request gets its own line, as for a long
+// request, unless the search filters on decisions. In that case, the decision's line includes the status and
+// size.
 func (p *recordPrinter) lines(record audit.Record) string {
 	asked := p.asked
 	decisionFilters := asked.User + asked.Decision + asked.ProvisioningKey + asked.SessionId +
@@ -145,7 +147,7 @@ func responseText(r *audit.Record) string {
 	return text + size
 }
 
-// details returns a record's details as NAME=VALUE, except for those that its reason repeats.
+// details returns a record's details as NAME=VALUE, omitting the details that already appear in its reason.
 func details(r *audit.Record) (out []string) {
 	if r.Kind == audit.KindGroups && r.Detail["groups"] == "" {
 		out = append(out, "groups="+access.GroupsText(r.Actor.Groups))

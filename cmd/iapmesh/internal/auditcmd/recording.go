@@ -58,6 +58,7 @@ exports the rest and then fails.`,
 			return writeRecording(cmd.Context(), c, strings.ToLower(args[0]), node, form)
 		},
 	}
+
 	cmd.Flags().BoolVar(&form.text, "text", false, "export escaped text instead of asciicast")
 	cmd.Flags().BoolVar(&form.screen, "screen", false, "export what appeared on screen, with elapsed times")
 	cmd.Flags().BoolVar(&form.erased, "erased", false, "with --screen, include erased lines")
@@ -66,10 +67,11 @@ exports the rest and then fails.`,
 	return cmd
 }
 
-// recordingForm is the flags that say how a recording is written.
+// recordingForm holds the flags that select a recording's output format.
 type recordingForm struct{ text, screen, erased bool }
 
-// recordingWriter takes the pieces of a recording, and then notes about it.
+// recordingWriter writes a recording. Add is called for each piece, and then Finish with any notes about the
+// recording.
 type recordingWriter interface {
 	Add(*transcript.Piece) error
 	Finish(notes []string) error
@@ -105,7 +107,7 @@ type screenWriter struct {
 	c        *cli.Context
 	renderer *replay.Renderer
 	text     replay.Text
-	err      error // of JSON
+	err      error // the first error from writing JSON
 }
 
 func (w *screenWriter) line(l replay.Line) {
@@ -144,6 +146,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	if err := collect.CheckRequestID(id); err != nil {
 		return cli.Hint(err, "iapmesh get recordings lists the IDs.")
 	}
+
 	status, err := c.Status(ctx)
 	if err != nil {
 		return err
@@ -152,17 +155,20 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	if err != nil {
 		return err
 	}
+
 	req := &iapmeshv1.ReadRecordingRequest{RequestId: id}
 	if n := cli.FindNode(status, node); n != nil {
 		req.Node = n.Node.Id
 	} else if node != "" {
 		return cli.Hint(fault.New(fault.NotFound, "no node %q", node), "iapmesh status lists the nodes.")
 	}
+
 	var sources []transcript.Source
 	for _, n := range aggregators {
 		sources = append(sources, transcript.Source{Name: n.Name,
 			Client: iapmeshv1.NewRecordingServiceClient(c.NodeConn(n))})
 	}
+
 	buffered := bufio.NewWriter(c.Stdout)
 	out := newRecordingWriter(ctx, c, buffered, form)
 	result, err := transcript.Read(ctx, sources, req, out.Add)
@@ -177,6 +183,7 @@ func writeRecording(ctx context.Context, c *cli.Context, id, node string, form r
 	if err != nil {
 		return err
 	}
+
 	for _, text := range result.Notes {
 		c.Note("%s", text)
 	}

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxRecordings bounds --limit of "audit recordings".
+// maxRecordings is the maximum --limit of "get recordings".
 const maxRecordings = 2000
 
 func newAuditRecordingsCommand(c *cli.Context) *cobra.Command {
@@ -32,6 +32,7 @@ respond, the command lists the other aggregators' results and then fails.`,
 			if f.Limit < 1 || f.Limit > maxRecordings {
 				return cli.Usagef("--limit %d: expected 1 to %d", f.Limit, maxRecordings)
 			}
+
 			now := time.Now()
 			if f.From, err = cli.ParseTime("since", since, now); err != nil {
 				return err
@@ -45,6 +46,7 @@ respond, the command lists the other aggregators' results and then fails.`,
 			return listRecordings(cmd.Context(), c, f)
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&f.User, "user", "", "filter by user: `SUBJECT` or email address")
 	flags.StringVar(&f.Route, "route", "", "filter by `ROUTE`")
@@ -65,10 +67,12 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 	if err != nil {
 		return err
 	}
+
 	page, err := recordings.List(ctx, mesh, f)
 	if err != nil {
 		return err
 	}
+
 	if err := c.Print(page, func(t *cli.Table) {
 		if len(page.Recordings) == 0 {
 			c.Note("%s", noRecordingText(page))
@@ -85,6 +89,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 	}); err != nil {
 		return err
 	}
+
 	if !page.Older.IsZero() {
 		c.Note("Older recordings may match. To continue, add --until %s", page.Older.UTC().Format(time.RFC3339Nano))
 	}

@@ -23,10 +23,11 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 		if err != nil {
 			return err
 		}
-		if !record.IsReading() { // its id may be shorter
+		if !record.IsReading() { // skip reads of a recording, whose request ID may be shortened
 			records = append(records, record)
 		}
 	}
+
 	several := slices.ContainsFunc(records, func(r audit.Record) bool { return r.RequestID != records[0].RequestID })
 	if text := summaryOf(records); text != "" && !several {
 		lines := p.paint(cli.Bold, cli.Printable(text)) + "\n"
@@ -37,11 +38,13 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 			return err
 		}
 	}
+
 	for _, r := range answers {
 		if err := p.print(r); err != nil {
 			return err
 		}
 	}
+
 	if len(records) > 0 && !several && strings.HasPrefix(records[0].Detail["action"], "access.") {
 		p.c.Note("To see all activity under this membership: iapmesh query audit "+
 			"--membership %s", records[0].RequestID)
@@ -49,7 +52,8 @@ func (p *recordPrinter) explain(answers []*iapmeshv1.QueryResponse) error {
 	return nil
 }
 
-// userFacts says what the mesh knew about a user who was refused; empty if nothing.
+// userFacts describes what the mesh knew about a denied user. It returns "" if the records have no such
+// information.
 func userFacts(records []audit.Record) string {
 	for _, r := range records {
 		who := r.Actor
@@ -64,7 +68,8 @@ func userFacts(records []audit.Record) string {
 	return ""
 }
 
-// summaryOf says in one sentence who was refused or allowed, where and why; empty if no record says it.
+// summaryOf returns one sentence that states who was denied or allowed, where and why. It returns "" if no
+// record contains a decision.
 func summaryOf(records []audit.Record) string {
 	text := ""
 	for _, r := range records {
@@ -74,6 +79,7 @@ func summaryOf(records []audit.Record) string {
 		if target := r.Detail["target"]; r.Kind == audit.KindSignIn && target != "" {
 			where = "the sign-in to " + target
 		}
+
 		switch {
 		case r.Decision == audit.Deny:
 			return fmt.Sprintf("%s was refused at %s: %s", who, where, r.Reason)

@@ -9,8 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warnOfSilentProxies names the proxies whose newest records may not have reached an aggregator. only is the
-// id of the one node that was searched, or empty. It is no failure: a proxy can be off for weeks.
+// warnOfSilentProxies warns about proxies whose newest records may not have reached an aggregator. only is
+// the ID of the single node that was searched, or empty for all nodes. Silent proxies are not an error,
+// because a proxy can be offline for weeks.
 func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) error {
 	var names []string
 	for _, n := range status.Nodes {
@@ -24,7 +25,7 @@ func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) 
 	}
 	text := "no response from " + health.Some(names) + ": the newest records may be missing"
 	c.Note("warning: %s", text)
-	if c.Output == "csv" { // the file outlasts the message
+	if c.Output == "csv" { // mark the CSV file itself, because it outlives the warning
 		return auditread.WriteCSVIncomplete(c.Stdout, time.Now(), text)
 	}
 	return nil

@@ -23,14 +23,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// verifyFlags say what is verified.
+// verifyFlags holds the flags that select what to verify.
 type verifyFlags struct {
 	node, aggregator string
-	bookmarks        string // the file of --continue
+	bookmarks        string // the checkpoint file from --continue
 	full             bool
 }
 
-// same are the flags with which another command finds the same losses.
+// scopeArgs returns the command-line flags that make another command find the same losses.
 func (f verifyFlags) same() (flags string) {
 	if f.node != "" {
 		flags += " --node " + f.node
@@ -85,6 +85,7 @@ Damaged files are restored immediately if a replica exists.`,
 			if err != nil {
 				return err
 			}
+
 			err = c.Print(proof, func(t *cli.Table) { verifiedTable(t, status, proof) })
 			if proof.OK && proof.LossID != "" && len(unexpectedLosses(proof)) > 0 {
 				c.Note("%s", acceptAdvice(proof, f))
@@ -92,6 +93,7 @@ Damaged files are restored immediately if a replica exists.`,
 			return errors.Join(err, proofError(proof, f))
 		},
 	}
+
 	cmd.Flags().StringVar(&f.node, "node", "", "verify only the log of this `NODE`")
 	cmd.Flags().StringVar(&f.aggregator, "aggregator", "", "query only this aggregator `NODE` (default: all)")
 	cmd.Flags().StringVar(&f.bookmarks, "continue", "",
@@ -100,7 +102,7 @@ Damaged files are restored immediately if a replica exists.`,
 	return cmd
 }
 
-// proveAudit verifies the audit log. A proof that fails is no error.
+// verifyAudit verifies the audit log. A failed verification is reported in the Proof, not as an error.
 func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Proof, *iapmeshv1.Status, error) {
 	status, err := c.Status(ctx)
 	if err != nil {
@@ -110,18 +112,21 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pro
 	if err != nil {
 		return nil, nil, err
 	}
+
 	check := verify.Check{Full: f.full, Index: func(n *iapmeshv1.Node) iapmeshv1.AuditIndexServiceClient {
 		return iapmeshv1.NewAuditIndexServiceClient(c.NodeConn(n))
 	}}
 	check.Copies = cli.UsesAuditStore(status)
+
 	var unknownNode error
 	if f.node != "" {
 		check.Only, unknownNode = logOf(c, status, f.node)
-		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node is found only by id
+		if unknownNode != nil && !strings.HasPrefix(f.node, "n-") { // a forgotten node can be found only by ID
 			return nil, nil, unknownNode
 		}
 		check.Only = cmp.Or(check.Only, f.node)
 	}
+
 	if check.Accepted, err = acceptedLosses(ctx, c); err != nil {
 		return nil, nil, err
 	}
@@ -138,12 +143,14 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pro
 	if err != nil {
 		return nil, nil, err
 	}
+
 	for _, n := range aggregators {
 		check.Aggregators = append(check.Aggregators,
 			verify.Source{Node: n, Client: iapmeshv1.NewAuditServiceClient(c.NodeConn(n))})
 	}
+
 	if f.bookmarks != "" {
-		// Else a second check could overwrite what this one has found.
+		// Lock the file so that a concurrent run cannot overwrite this run's results.
 		unlock, err := atomicfile.Lock(os.OpenFile(f.bookmarks+".lock", os.O_CREATE|os.O_RDWR, 0o600))
 		if err != nil {
 			return nil, nil, fmt.Errorf("lock %s: %w", f.bookmarks, err)
@@ -153,17 +160,20 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pro
 			return nil, nil, err
 		}
 	}
+
 	waiting := c.Await("the audit logs")
 	meter := &verifyMeter{stderr: c.Stderr, inPlace: cli.IsTerminal(c.Stderr), waiting: waiting, name: cli.NodeNames(status)}
 	check.Progress = meter.show
 	proof := check.Prove(ctx)
 	meter.end()
+
 	if unknownNode != nil && len(proof.Runs)+len(proof.Forgotten) == 0 {
 		return nil, nil, unknownNode
 	}
-	for id, name := range proof.Forgotten { // so that the output has their names
+	for id, name := range proof.Forgotten { // add forgotten nodes so that the output shows their names
 		status.Nodes = append(status.Nodes, &iapmeshv1.NodeStatus{Node: &iapmeshv1.Node{Id: id, Name: name}})
 	}
+
 	if err = ctx.Err(); err == nil && check.Bookmarks != nil {
 		if err := check.Bookmarks.Write(f.bookmarks); err != nil && proof.OK {
 			proof.OK, proof.Complete = false, false
@@ -176,7 +186,8 @@ func proveAudit(ctx context.Context, c *cli.Context, f verifyFlags) (*verify.Pro
 	return proof, status, err
 }
 
-// verifyMeter shows how far a check is: on a terminal in one line that it overwrites, else now and then.
+// verifyMeter shows the progress of a verification. On a terminal it overwrites a single line; otherwise it
+// prints periodically.
 type verifyMeter struct {
 	stderr  io.Writer
 	inPlace bool
@@ -190,6 +201,7 @@ func (m *verifyMeter) show(p verify.Progress) {
 		return
 	}
 	m.shownAt = time.Now()
+
 	text := fmt.Sprintf("%s read, now reading %.30s", phrase.Count(p.Records, "record"), m.name(p.Node))
 	switch {
 	case p.Sample:
@@ -197,6 +209,7 @@ func (m *verifyMeter) show(p verify.Progress) {
 	case p.Aggregator != "":
 		text = fmt.Sprintf("checking the index of %.30s: %d of %d files", m.name(p.Aggregator), p.Done, p.Of)
 	}
+
 	if !m.inPlace {
 		m.waiting.SetCause(errors.New(text))
 		return
@@ -225,6 +238,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 		records, earlier = records+run.Records-run.Earlier, earlier+run.Earlier
 		nodes[run.Node] = true
 	}
+
 	what := "record"
 	if earlier > 0 {
 		what = "new record"
@@ -239,6 +253,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 	default:
 		t.Styled(cli.Red, "NOT VERIFIED: %s", result.Err)
 	}
+
 	if len(result.Forgotten) > 0 {
 		t.Line("known only from the audit log, after a restore or lost commits: %s (%s)",
 			phrase.Count(len(result.Forgotten), "node"), health.Some(slices.Sorted(maps.Values(result.Forgotten))))
@@ -249,6 +264,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 		t.Styled(cli.Yellow, "not read again: %s that earlier checks have covered. A change to them since %s may be "+
 			"unnoticed", phrase.Count(earlier, "older record"), cli.ClockText(result.ReadAt))
 	}
+
 	for _, a := range result.Aggregators {
 		if a.Error != "" {
 			t.Styled(cli.Yellow, "%s", a.Error)
@@ -258,6 +274,7 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 				"damaged: see iapmesh verify audit --aggregator %[1]s", a.Name, phrase.Count(a.Lacks, "record"))
 		}
 	}
+
 	runs := listedRuns(result.Runs, vanishedNodes(result.Losses))
 	for _, f := range (audit.Report{Runs: runs}).Findings() {
 		if f.Lost {
@@ -269,8 +286,10 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 		}
 		t.Line("  %s", t.Paint(style, f.String()))
 	}
+
 	gapLines(t, status, result.Runs)
 	lossTable(t, status, result)
+
 	for _, s := range result.Searches {
 		t.Line("%s: checked the index of %s, and searched for %s", s.Name, phrase.Count(s.Files, "file"),
 			phrase.Count(s.Searched, "record"))
@@ -281,10 +300,12 @@ func verifiedTable(t *cli.Table, status *iapmeshv1.Status, result *verify.Proof)
 			t.Styled(cli.Red, "  a search did not return %s", id)
 		}
 	}
+
 	if n := len(result.Runs) - len(runs); n > 0 {
 		t.Styled(cli.Dim, "not shown: %s from former nodes. Use -o json to list all runs, ends and losses",
 			phrase.Count(n, "run"))
 	}
+
 	t.Line("")
 	t.Head("NODE", "RUN", "RECORDS", "VERIFIED", "FINDINGS", "+COUNTERSIGNED", "+GAPS")
 	name := cli.NodeNames(status)
