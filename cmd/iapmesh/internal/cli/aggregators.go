@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// AccessMesh returns the mesh of the profile in the form that package access queries.
+// AccessMesh returns an access.Mesh for querying the profile's mesh and its active aggregators.
 func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*access.Mesh, error) {
 	status, err := c.StatusSummary(ctx)
 	if err != nil {
@@ -34,11 +34,11 @@ func (c *Context) AccessMesh(ctx context.Context, patience time.Duration) (*acce
 	return mesh, nil
 }
 
-// leaderWithin is how long a search waits for the status before it checks whether the mesh has a leader.
+// leaderTimeout is how long a search waits for the status before it checks whether the mesh has a leader.
 const leaderWithin = 3 * time.Second
 
-// StatusForSearch is StatusFor, but also works without a leader. In that case, fromLeader is false, and the
-// status has only the nodes that a control node knows, without their health.
+// StatusForSearch is like StatusFor, but also works without a leader. In that case, fromLeader is false, and
+// the status contains only the nodes that one control node knows about, without their health.
 func (c *Context) StatusForSearch(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest,
 ) (status *iapmeshv1.Status, fromLeader bool, err error) {
@@ -57,7 +57,7 @@ func (c *Context) StatusForSearch(
 	if err != nil {
 		return nil, false, err
 	}
-	if !c.WithoutLeader.Load() { // the leader is only slow
+	if !c.WithoutLeader.Load() { // there is a leader, but it is slow
 		status, err = c.StatusFor(ctx, req)
 		return status, true, err
 	}
@@ -80,7 +80,8 @@ func (c *Context) StatusForSearch(
 	return status, false, nil
 }
 
-// PickAggregators are the nodes that store audit logs: the named one, or all that are trusted.
+// PickAggregators returns the aggregators to query: the one named by ref, or all active aggregators if ref is
+// empty.
 func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error) {
 	if ref != "" {
 		n := FindNode(s, ref)
@@ -93,12 +94,14 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 		}
 		return []*iapmeshv1.Node{n.Node}, nil
 	}
+
 	var out []*iapmeshv1.Node
 	for _, n := range s.Nodes {
 		if IsActiveAggregator(n.Node) {
 			out = append(out, n.Node)
 		}
 	}
+
 	if len(out) == 0 {
 		return nil, Hint(fault.New(fault.NotFound, "the mesh has no aggregator"),
 			"Nodes keep their audit logs locally until there is an aggregator. Grant the role to an existing node "+
@@ -107,9 +110,10 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 	return out, nil
 }
 
-// AskAggregators asks all aggregators at once, and hands over each record once: as it comes while it follows
-// or asks only one, else in the order of time. If req asks for coverage, each also gets those messages, as
-// they come.
+// AskAggregators queries the aggregators concurrently and calls each once per distinct record. When
+// following, or when there is only one aggregator, records are delivered as they arrive. Otherwise they are
+// delivered in time order. If req requests coverage, coverage messages are also passed to each as they
+// arrive.
 func (c *Context) AskAggregators(
 	ctx context.Context, nodes []*iapmeshv1.Node, req *iapmeshv1.QueryRequest,
 	each func(*iapmeshv1.QueryResponse) error,
@@ -130,6 +134,7 @@ func (c *Context) AskAggregators(
 			return nil
 		})
 	}
+
 	waiting := c.Await("the aggregators")
 	defer waiting.Stop()
 	var mu sync.Mutex
@@ -147,9 +152,11 @@ func (c *Context) AskAggregators(
 		})
 	})
 	waiting.Stop()
+
 	if req.Follow && ctx.Err() != nil {
-		return nil // to follow ends by being interrupted
+		return nil // an interrupt is the normal way to stop following
 	}
+
 	all = auditread.Merge(all, func(t timed) time.Time { return t.at }, func(t timed) string { return t.r.Id })
 	if limit := int(req.Limit); limit > 0 && len(all) > limit {
 		all = all[len(all)-limit:]
@@ -162,7 +169,7 @@ func (c *Context) AskAggregators(
 	return errors.Join(errs...)
 }
 
-// askAggregator streams the answer of one aggregator.
+// askAggregator streams the query results of one aggregator.
 func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iapmeshv1.QueryRequest, each auditread.Each) error {
 	err := c.Client.CallNode(ctx, n.Id, n.Addresses.Mesh, auditread.QueryCall(req, each))
 	if err != nil {
@@ -176,12 +183,13 @@ func (c *Context) askAggregator(ctx context.Context, n *iapmeshv1.Node, req *iap
 	return nil
 }
 
-// UsesAuditStore reports whether the mesh uses the audit store feature, with which aggregators copy records.
+// UsesAuditStore reports whether the mesh uses the audit store feature, with which aggregators replicate
+// records.
 func UsesAuditStore(s *iapmeshv1.Status) bool {
 	return slices.Contains(s.Compatibility.GetFeaturesInUse(), feature.AuditStore)
 }
 
-// FilterHints says what may be wrong with --user and --route, after they have matched nothing.
+// FilterHints returns hints about likely mistakes in --user and --route, for use when they matched nothing.
 func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []string) {
 	if user != "" && !strings.ContainsAny(user, "@/") {
 		hints = append(hints, fmt.Sprintf("--user %.64q: specify the full email address or PROVIDER/ID.", user))
@@ -189,7 +197,7 @@ func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []
 	if route == "" {
 		return hints
 	}
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Second) // a hint is not worth the wait for a leader
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second) // a hint is not worth waiting for a leader
 	defer cancel()
 	resp, err := Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Route", Name: route})
@@ -200,7 +208,7 @@ func (c *Context) FilterHints(ctx context.Context, user, route string) (hints []
 	return hints
 }
 
-// RequestNotFound is the error for a request id without a record.
+// RequestNotFound returns the error for a request ID that has no audit record.
 func RequestNotFound(id string) error {
 	return Hint(fault.New(fault.NotFound, "no record has the request ID %.64q", id),
 		"Records take a few seconds to arrive. Some refusals are counted rather than logged individually: 401 "+

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// LoadProfile reads the profile, once.
+// LoadProfile loads the selected profile on first use and caches it.
 func (c *Context) LoadProfile() (*profile.Profile, error) {
 	if c.Profile == nil {
 		p, err := profile.Load(c.ProfileRef)
@@ -28,11 +28,12 @@ func (c *Context) LoadProfile() (*profile.Profile, error) {
 	return c.Profile, nil
 }
 
-// Connect prepares the client of the profile's mesh.
+// Connect returns the client for the profile's mesh, creating it on first use.
 func (c *Context) Connect() (*profile.Client, error) {
 	if c.Client != nil {
 		return c.Client, nil
 	}
+
 	p, err := c.LoadProfile()
 	if err != nil {
 		return nil, err
@@ -45,24 +46,27 @@ func (c *Context) Connect() (*profile.Client, error) {
 		}
 		return nil, err
 	}
+
 	client.Patience, client.Changed = c.Timeout, c.NoteChange
 	client.Revoked = func(r *profile.Revoked) { c.KeepRevoked(p, r) }
 	var warnOnce sync.Once
 	client.ControlNodes = func(addresses []string) {
 		c.ControlNodes.Store(&addresses)
-		_ = p.KeepControlNodes(c.ProfileRef, addresses) // if it fails, the next command hears them again
+		// Best effort: the next command receives the addresses again.
+		_ = p.KeepControlNodes(c.ProfileRef, addresses)
 		warnOnce.Do(func() { c.warnOfFormerControlNodes(addresses) })
 	}
 	client.WithoutLeader = sync.OnceFunc(func() {
 		c.WithoutLeader.Store(true)
 		c.Note("warning: the node that responded has no leader, so its data may be stale. See: iapmesh status")
 	})
+
 	c.Client = client
 	return client, nil
 }
 
 // warnOfFormerControlNodes warns if a profile that cannot be updated lists control nodes that have moved or
-// left. The profile stops working when the last of its addresses does.
+// left. The profile stops working once none of its addresses is valid.
 func (c *Context) warnOfFormerControlNodes(current []string) {
 	stored, err := profile.Load(c.ProfileRef)
 	if err != nil {
@@ -76,18 +80,19 @@ func (c *Context) warnOfFormerControlNodes(current []string) {
 	}
 }
 
-// KeepRevoked notes in the profile which control nodes the mesh no longer trusts, so that the next command
-// refuses their certificates.
+// KeepRevoked saves the revoked control nodes in the profile, so that the next command rejects their
+// certificates.
 func (c *Context) KeepRevoked(p *profile.Profile, r *profile.Revoked) {
-	// If it fails, nothing is lost but the epoch, which the next command hears again.
+	// If no node is revoked, a failure loses only the epoch, which the next command receives again.
 	if err := p.KeepRevoked(c.ProfileRef, r); err != nil && r != nil && len(r.Nodes) > 0 {
 		c.Note("The list of revoked control nodes could not be saved in the profile (%s). Until their certificates "+
 			"expire, within a day, the next command may trust them.", err)
 	}
 }
 
-// Unary makes one call of the leader and returns its answer, within --timeout. After two seconds it says that
-// it waits. With --quarantine-outdated it quarantines the proxies that stand in the way, and calls again.
+// Unary makes a unary call to the leader, limited by --timeout, and returns the response. It prints a waiting
+// notice after two seconds. With --quarantine-outdated, it quarantines the outdated proxies that block the
+// change, and retries.
 func Unary[S, Req, Resp any](
 	ctx context.Context, c *Context,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
@@ -124,8 +129,8 @@ func UnaryOnce[S, Req, Resp any](
 	return profile.Unary(ctx, client, method, req)
 }
 
-// Stream opens a stream on the leader and hands over what comes, until it ends. When the lead moves, it opens
-// it anew.
+// Stream opens a stream to the leader and calls each for every message until the stream ends. It reopens the
+// stream when the leader changes.
 func Stream[S, Req, Resp any](
 	ctx context.Context, c *Context, method func(S, context.Context,
 		*Req, ...grpc.CallOption) (grpc.ServerStreamingClient[Resp], error), req *Req, each func(*Resp) error,
@@ -134,9 +139,11 @@ func Stream[S, Req, Resp any](
 	if err != nil {
 		return err
 	}
+
 	waiting := c.Await("the mesh")
 	defer waiting.Stop()
 	client.Waiting = waiting.SetCause
+
 	return client.Call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface,
 		opts ...grpc.CallOption) error {
 		s, err := method(profile.ServiceClient[S](conn), ctx, req, opts...)
@@ -150,7 +157,7 @@ func Stream[S, Req, Resp any](
 	})
 }
 
-// WaitNotice tells on stderr, after two seconds and then now and again, that something is still awaited.
+// WaitNotice prints a "waiting for" notice to stderr after two seconds, and then every ten seconds.
 type WaitNotice struct {
 	c      *Context
 	what   string
@@ -162,7 +169,7 @@ type WaitNotice struct {
 	last error
 }
 
-// Await prints a notice now and then, until the caller stops it. what names the awaited party.
+// Await starts printing waiting notices until the caller calls Stop. what names the thing being waited for.
 func (c *Context) Await(what string) *WaitNotice {
 	w := &WaitNotice{c: c, what: what, cancel: make(chan struct{}), ended: make(chan struct{})}
 	go w.run()
@@ -201,7 +208,7 @@ func (w *WaitNotice) Stop() {
 	<-w.ended
 }
 
-// LeaderConn makes unary calls of the leader, as unary does.
+// LeaderConn returns a connection for unary calls to the leader, each limited by --timeout.
 func (c *Context) LeaderConn() rpc.Conn {
 	return func(ctx context.Context, f rpc.Func) error {
 		client, err := c.Connect()
@@ -214,7 +221,7 @@ func (c *Context) LeaderConn() rpc.Conn {
 	}
 }
 
-// NodeConn calls one node. The command must have connected before.
+// NodeConn returns a connection for calls to one node. [Context.Connect] must have been called first.
 func (c *Context) NodeConn(n *iapmeshv1.Node) rpc.Conn {
 	return func(ctx context.Context, f rpc.Func) error {
 		return c.Client.CallNode(ctx, n.Id, n.Addresses.GetMesh(), f)

@@ -28,26 +28,28 @@ type Context struct {
 	Output     string // table, json, yaml or csv
 	Wide       bool   // -o wide: a table with all columns
 	NamesOnly  bool   // -o name
-	Watching   bool   // the output is one of a series
+	Watching   bool   // the output is part of a stream of results
 	Timeout    time.Duration
 
-	wait        bool // of commands that change something: until every node has it
+	wait        bool // --wait: wait until the change is in force on every node
 	waitTimeout time.Duration
 
-	// AdviseOnLag says what to do about the nodes that still lack this command's change after two seconds. It
+	// AdviseOnLag returns advice about the nodes that still lack this command's change after two seconds. It
 	// may be nil, and is called at most once.
 	AdviseOnLag func(context.Context, *iapmeshv1.Rollout) (lines []string)
 
-	mayQuarantine bool     // proxies that lack a feature that the change uses
-	quarantined   []string // their ids
+	mayQuarantine bool     // --quarantine-outdated is set
+	quarantined   []string // IDs of the proxies that this command has quarantined
 
-	Profile *profile.Profile // loaded once it is needed
+	Profile *profile.Profile // loaded on first use
 	Client  *profile.Client
 
 	outcomes outcomes
 
-	WithoutLeader atomic.Bool              // a node has answered that knows no leader
-	ControlNodes  atomic.Pointer[[]string] // as the leader has named them; nil: as the profile has learned
+	WithoutLeader atomic.Bool // set once a node without a leader has responded
+	// ControlNodes holds the addresses reported by the leader. If nil, the addresses that the profile has
+	// learned apply.
+	ControlNodes atomic.Pointer[[]string]
 }
 
 // New returns the context for one command line. [Context.Configure] binds the global flags to it.
@@ -58,17 +60,17 @@ func New(stdin io.Reader, stdout, stderr io.Writer) *Context {
 // Close closes the connection to the mesh, if a command has opened one.
 func (c *Context) Close() {
 	if c.Client != nil {
-		_ = c.Client.Close() // nothing is lost with it
+		_ = c.Client.Close() // the command is done, so a close error is harmless
 	}
 }
 
-// Configure completes a command tree: it adds the global flags, and makes every command check its arguments.
+// Configure adds the global flags to a command tree, and makes every command check its arguments.
 func (c *Context) Configure(root *cobra.Command) {
 	checkAllNeeds(root)
 	root.SilenceErrors, root.SilenceUsage = true, true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		if words := cmd.Flags().Args(); IsGroup(cmd) && len(words) > 0 {
-			return unknownCommand(cmd, words) // the flag is probably one of the command that was meant
+			return unknownCommand(cmd, words) // the flag probably belongs to the intended command
 		}
 		return usageError{err}
 	})

@@ -16,19 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/membership"
 )
 
-// usageError is a command line that cannot be understood: exit status 2.
+// usageError indicates an invalid command line. It causes exit status 2.
 type usageError struct{ err error }
 
 func (e usageError) Error() string { return e.err.Error() }
 func (e usageError) Unwrap() error { return e.err }
 
-// Usage marks an error as a mistake in the command line, for exit status 2.
+// Usage marks err as a usage error, which causes exit status 2.
 func Usage(err error) error { return usageError{err} }
 
-// Usagef is [Usage] for a new error.
+// Usagef formats a new usage error. See [Usage].
 func Usagef(format string, args ...any) error { return usageError{fmt.Errorf(format, args...)} }
 
-// hintedError knows better than its kind what to do about it.
+// hintedError is an error with specific advice, which replaces the default advice for its kind.
 type hintedError struct {
 	err  error
 	hint string
@@ -37,7 +37,7 @@ type hintedError struct {
 func (e hintedError) Error() string { return e.err.Error() }
 func (e hintedError) Unwrap() error { return e.err }
 
-// Hint adds advice to an error, which is printed on a line of its own. It returns nil if err is nil.
+// Hint attaches advice to an error. The advice is printed on a separate line. Hint returns nil if err is nil.
 func Hint(err error, format string, args ...any) error {
 	if err == nil {
 		return nil
@@ -59,11 +59,11 @@ func HintNotFound(types string, err error) error {
 	return err
 }
 
-// ErrReported fails a command whose output has said why.
+// ErrReported makes a command fail without an error message, because its output already explains the failure.
 var ErrReported = errors.New("reported")
 
-// ErrNotCommitted ends a command with exit status 4: what it revoked is refused in a region that reaches no
-// leader, and the output has said so.
+// ErrNotCommitted makes a command exit with status 4. It means that a revocation is enforced in a region that
+// cannot reach a leader, but is not committed yet. The command's output has already explained this.
 var ErrNotCommitted = errors.New("not committed")
 
 // Report prints the error of a command with advice, and returns the exit status.
@@ -81,15 +81,19 @@ func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int
 	if status, ok := errors.AsType[ExitStatus](err); ok {
 		return int(status)
 	}
+
 	if ctx.Err() != nil {
 		c.Note("%s: interrupted", cmd.CommandPath())
-		if help := HintOf(err); help != "" && c.outcomeUnknown() { // it says where a new key was kept
+		// The hint tells the user where a new key was saved.
+		if help := HintOf(err); help != "" && c.outcomeUnknown() {
 			fmt.Fprintln(c.Stderr, help)
 		}
 		c.reportOutcome(true)
 		return 1
 	}
-	// An error may have several lines, also of others. None of them looks like the beginning of another error.
+
+	// Indent continuation lines, which may contain untrusted text, so that none can pass for the start of
+	// another error.
 	text := strings.ReplaceAll(strings.TrimRight(err.Error(), "\n"), "\n", "\n  ")
 	fmt.Fprintf(c.Stderr, "%s %s: %s\n", Painter(IsTerminal(c.Stderr))(Red, "error:"), cmd.CommandPath(), text)
 	if help := c.Remedy(cmd, err); help != "" {
@@ -104,20 +108,20 @@ func (c *Context) Report(ctx context.Context, cmd *cobra.Command, err error) int
 		return 2
 	}
 	if removed, ok := errors.AsType[*membership.RemovedError](err); ok && removed.LogUploaded {
-		return 3 // for a supervisor: deploy/systemd/iapmesh.service lets it rest
+		return 3 // tells a supervisor not to restart; see deploy/systemd/iapmesh.service
 	}
 	return 1
 }
 
-// printErrorInfo prints the code and objects of an error as one line of JSON. It uses stderr, because scripts
-// take anything on stdout for a result.
+// printErrorInfo prints the code and objects of an error as one line of JSON. It writes to stderr, because
+// scripts treat anything on stdout as a result.
 func (c *Context) printErrorInfo(err error) {
 	if errors.As(err, new(usageError)) {
 		err = fault.Wrap(fault.Invalid, err)
 	}
 
 	info := fault.InfoOf(err)
-	line, _ := EncodeJSON(struct { // strings always encode
+	line, _ := EncodeJSON(struct { // encoding strings cannot fail
 		Code       string   `json:"code"`
 		Objects    []string `json:"objects,omitempty"`
 		Incomplete bool     `json:"incomplete,omitempty"`
@@ -135,14 +139,16 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	case errors.As(err, new(usageError)):
 		return fmt.Sprintf("Run \"%s --help\".", cmd.CommandPath())
 	case profile.SessionEnded(err):
-		return "" // the error has the login command
+		return "" // the error already includes the login command
 	case c.Client == nil:
-		return "" // it never came to ask the mesh, and the error names what is wrong
+		return "" // the mesh was never contacted, and the error explains the problem
 	}
+
 	if fault.CodeOf(err) == diag.ErrorServerNotTrusted {
 		return "No request was sent. The server at this address is not a control node of your mesh, or it was " +
 			"revoked. Check control_nodes in the profile, or ask another administrator for a new profile."
 	}
+
 	asked := strings.Join(c.Profile.ControlNodes, ", ")
 	switch fault.KindOf(err) {
 	case fault.Unavailable:
@@ -167,7 +173,7 @@ func (c *Context) Remedy(cmd *cobra.Command, err error) string {
 	return ""
 }
 
-// NoLeaderHint returns the advice when control nodes respond, but have no leader.
+// NoLeaderHint returns the advice for when control nodes respond but have no leader.
 func NoLeaderHint(err error) string {
 	if diag.Field.In(err) == diag.EtcdField {
 		return "This mesh keeps its state in etcd. If the problem lasts, follow docs/runbooks/etcd.md."
@@ -179,15 +185,16 @@ func NoLeaderHint(err error) string {
 // RefusesProfile reports whether a node has rejected the certificate of the profile.
 func RefusesProfile(err error) bool { return strings.Contains(err.Error(), "tls: bad certificate") }
 
-// recoverProfileHint ends the advice for somebody without a profile that works.
+// recoverProfileHint is appended to the advice for a user without a working profile.
 const recoverProfileHint = "If no owner has a working profile, run as root on a control node: iapmesh " +
 	"recover admin NAME"
 
-// ExitStatus is the exit status of a program that a command has run. It is passed on without a message.
+// ExitStatus is the exit status of a subprocess that a command ran. The CLI exits with the same status and
+// prints no message.
 type ExitStatus int
 
 func (s ExitStatus) Error() string { return "exit status " + strconv.Itoa(int(s)) }
 
-// ErrNoPaging means that a control node of an older release answered a request for a further page.
+// ErrNoPaging indicates that a request for the next page reached a control node that is too old to paginate.
 var ErrNoPaging = fault.New(fault.Conflict,
 	"the control node that responded is too old to return the next page: upgrade it")

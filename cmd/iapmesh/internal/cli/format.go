@@ -22,8 +22,8 @@ func RevisionText(r *iapmeshv1.Revision) string {
 	return revision.Revision{Epoch: r.Epoch, Index: r.Index}.String()
 }
 
-// EnumText is an enum's value as the command line writes it: ROLE_CONTROL is control,
-// SIGNING_KEY_STATE_VERIFY_ONLY verify-only.
+// EnumText returns the command-line spelling of an enum value. For example, ROLE_CONTROL becomes "control",
+// and SIGNING_KEY_STATE_VERIFY_ONLY becomes "verify-only".
 func EnumText(value protoreflect.Enum) string {
 	names := value.Descriptor().Values()
 	prefix, _ := strings.CutSuffix(string(names.ByNumber(0).Name()), "UNSPECIFIED")
@@ -34,7 +34,7 @@ func EnumText(value protoreflect.Enum) string {
 	return strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(string(name.Name()), prefix), "_", "-"))
 }
 
-// StateCell shows a state in its colour.
+// StateCell returns a table cell that shows a state in the appropriate color.
 func StateCell(state string) Cell {
 	switch state {
 	case "active", "alive", "steady":
@@ -56,7 +56,8 @@ func RolesText(roles []iapmeshv1.Role) string {
 	return strings.Join(words, ",")
 }
 
-// privateProxy stands for the roles of a private node, and the grants of its key. It is one word in a table.
+// privateProxy is displayed in place of a private node's roles and its key's grants. It has no spaces, so
+// that it is one word in a table.
 const privateProxy = "proxy(private)"
 
 // NodeRolesText formats the roles of a node.
@@ -75,7 +76,7 @@ func GrantsText(k *iapmeshv1.ProvisioningKey) string {
 	return RolesText(k.Grants)
 }
 
-// scopeText says what a key is for: nodes, or a service.
+// scopeText describes what a key is for: joining nodes, or a service.
 func scopeText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Service != "" {
 		return "for service " + k.Service
@@ -83,7 +84,7 @@ func scopeText(k *iapmeshv1.ProvisioningKey) string {
 	return "grants " + GrantsText(k) + ", uses " + UsesText(k)
 }
 
-// UsesText formats how often a provisioning key has been used.
+// UsesText formats how many times a provisioning key has been used, and its limit.
 func UsesText(k *iapmeshv1.ProvisioningKey) string {
 	if k.Service != "" {
 		return ""
@@ -105,7 +106,7 @@ func AdminState(a *iapmeshv1.Admin, now time.Time) string {
 	return "active"
 }
 
-// StampText is a time for people: how long ago, or until when.
+// StampText formats a timestamp relative to now, such as "5 s ago" or "in 5 s". It returns "-" for nil.
 func StampText(s *timestamppb.Timestamp, now time.Time) string {
 	if s == nil {
 		return "-"
@@ -116,7 +117,7 @@ func StampText(s *timestamppb.Timestamp, now time.Time) string {
 	return "in " + SpanText(s.AsTime().Sub(now))
 }
 
-// SpanText is a span in its largest unit.
+// SpanText formats a duration in its largest unit.
 func SpanText(d time.Duration) string {
 	if d < time.Second {
 		return fmt.Sprintf("%d ms", d.Milliseconds())
@@ -125,14 +126,14 @@ func SpanText(d time.Duration) string {
 	return fmt.Sprintf("%d %s", n, symbol)
 }
 
-// ClockText is a moment, to the second.
+// ClockText formats a time in UTC, to the second.
 func ClockText(t time.Time) string { return t.UTC().Format("2006-01-02T15:04:05Z") }
 
-// MaxListed is how many nodes with the same trouble get a line each. More share one line, and -o json has
-// them all: with autoscaling, there are more each day.
+// MaxListed is the maximum number of nodes with the same problem that each get their own line. Beyond that
+// they share one line, because with autoscaling the list grows every day. -o json lists them all.
 const MaxListed = 10
 
-// ShellWord quotes a text so that a POSIX shell reads it as one word, and expands nothing in it.
+// ShellWord quotes text so that a POSIX shell reads it as a single word without expanding it.
 func ShellWord(text string) string {
 	if plainShellWord.MatchString(text) {
 		return text
@@ -142,7 +143,8 @@ func ShellWord(text string) string {
 
 var plainShellWord = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`)
 
-// AwaitsApproval is keyring's Key.AwaitsApproval, of a message.
+// AwaitsApproval reports whether a key is waiting for approval. It mirrors keyring.Key.AwaitsApproval for the
+// API message.
 func AwaitsApproval(k *iapmeshv1.ProvisioningKey) bool {
 	return k.State == iapmeshv1.KeyState_KEY_STATE_PENDING && k.NeedsApproval && k.ApprovedAt == nil
 }

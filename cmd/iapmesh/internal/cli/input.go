@@ -8,10 +8,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// MaxSecretBytes is the largest secret that a command reads.
+// MaxSecretBytes is the maximum size of a secret that a command reads.
 const MaxSecretBytes = 64 << 10
 
-// ReadInput reads the text of a file that an argument names, - for standard input, up to a size.
+// ReadInput reads and decodes a text file of at most limit bytes. The name "-" means standard input.
 func (c *Context) ReadInput(name string, limit int) ([]byte, error) {
 	data, err := c.ReadBytes(name, limit)
 	if err != nil {
@@ -23,7 +23,7 @@ func (c *Context) ReadInput(name string, limit int) ([]byte, error) {
 	return data, nil
 }
 
-// ReadBytes is ReadInput for what may be binary.
+// ReadBytes is like ReadInput, but returns the raw bytes, which may be binary.
 func (c *Context) ReadBytes(name string, limit int) ([]byte, error) {
 	if name == "-" {
 		return usertext.ReadBytes(name, c.Stdin, limit)
@@ -36,7 +36,7 @@ func (c *Context) ReadBytes(name string, limit int) ([]byte, error) {
 	return usertext.ReadBytes(name, f, limit)
 }
 
-// HintOldFields says which fields of 0.1 a file has.
+// HintOldFields prints a hint for each field from release 0.1 that a file uses.
 func (c *Context) HintOldFields(file compat.File, name string, data []byte) {
 	for _, line := range compat.Hints(file, name, data) {
 		c.Note("hint: %s", line)

@@ -13,7 +13,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TokenFlags say which tokens of a platform a new key demands.
+// TokenFlags holds the flags that specify which platform token a new key requires.
 type TokenFlags struct {
 	issuer, keysFile, caFile string
 	claims                   []string
@@ -33,8 +33,8 @@ func (t *TokenFlags) Register(cmd *cobra.Command, key string) {
 		"PEM `FILE` with the CA for the issuer's TLS certificate (default: system CAs)")
 }
 
-// Rule returns nil if none of the flags is given. A flag that is empty by mistake must not yield a key that
-// admits everybody who reads it.
+// Rule returns the token rule that the flags describe, or nil if none of them is set. A flag that is set but
+// empty is an error, because it must not produce a key that admits anyone who reads it.
 func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 	given := t.flags.Changed
 	if !given("issuer") && !given("claim") && !given("jwks-file") && !given("issuer-ca") {
@@ -43,6 +43,7 @@ func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 	if t.issuer == "" || len(t.claims) == 0 || !utf8.ValidString(t.issuer) {
 		return nil, Usagef("to require a token, specify both --issuer URL and --claim NAME=VALUE")
 	}
+
 	rule := &keyring.TokenRule{Issuer: t.issuer, Claims: map[string][]string{}}
 	for _, claim := range t.claims {
 		name, value, _ := strings.Cut(claim, "=")
@@ -51,6 +52,7 @@ func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 		}
 		rule.Claims[name] = append(rule.Claims[name], value)
 	}
+
 	for _, f := range []struct {
 		flag, file string
 		into       *string
@@ -67,10 +69,12 @@ func (t *TokenFlags) Rule(c *Context) (*keyring.TokenRule, error) {
 		}
 		*f.into = string(data)
 	}
-	return rule, jointoken.CheckRule(rule) // before a private key would leave this machine
+
+	return rule, jointoken.CheckRule(rule) // validate locally, before a private key could leave this machine
 }
 
-// IssuerText also says where the public keys come from: they decide who can sign tokens.
+// IssuerText formats a token rule's issuer. It includes any custom source of public keys, because those keys
+// determine who can sign tokens.
 func IssuerText(r *iapmeshv1.TokenRule) string {
 	if r.GetKeys() != "" || r.GetCa() != "" {
 		return r.Issuer + ", " + state.TokenRuleOf(r).TrustText()
@@ -86,7 +90,7 @@ func ClaimsText(r *iapmeshv1.TokenRule) string {
 	return state.TokenRuleOf(r).ClaimsText()
 }
 
-// ruleLines continues KeyLines.
+// ruleLines returns the lines that KeyLines prints for a token rule.
 func ruleLines(r *iapmeshv1.TokenRule) []string {
 	if r == nil {
 		return nil

@@ -8,7 +8,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// checkAllNeeds makes all commands check what they need, and their helps name it.
+// addArgChecks makes cmd and all its subcommands check their required arguments and flags, and marks the
+// required flags in the help.
 func checkAllNeeds(cmd *cobra.Command) {
 	for _, sub := range cmd.Commands() {
 		checkAllNeeds(sub)
@@ -23,8 +24,8 @@ func checkAllNeeds(cmd *cobra.Command) {
 	}
 }
 
-// Needs reads from a command's Use line what it must be given: arguments, which are optional in brackets, and
-// flags. What follows a brace is for the command to check.
+// Needs parses a command's Use line and returns its positional arguments and required flags. Arguments in
+// brackets are optional. Parsing stops at a brace, and the command must check the rest itself.
 func Needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 	words := strings.Fields(cmd.Use)
 	for i := 1; i < len(words) && words[i][0] != '{' && words[i] != "[--"; i++ {
@@ -38,20 +39,21 @@ func Needs(cmd *cobra.Command) (arguments []string, flags []*pflag.Flag) {
 			f = cmd.Flags().ShorthandLookup(name)
 		}
 		flags = append(flags, f)
-		i++ // its value
+		i++ // skip the flag's value
 	}
 	return arguments, flags
 }
 
-// checkNeeds refuses a command line that lacks what the command needs, or has more.
+// checkArgs rejects a command line that lacks a required argument or flag, or has extra arguments.
 func checkNeeds(cmd *cobra.Command, args []string) error {
 	arguments, flags := Needs(cmd)
-	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") { // the rest is a program
+	// The arguments after -- are a program to run.
+	if dash := cmd.ArgsLenAtDash(); dash >= 0 && strings.Contains(cmd.Use, "[--") {
 		args = args[:min(len(args), max(dash, len(arguments)))]
 	} else if strings.HasSuffix(cmd.Use, "...") {
 		args = args[:min(len(args), len(arguments))]
 	}
-	dryRun, _ := cmd.Flags().GetBool("dry-run") // it records nothing, so it needs no reason
+	dryRun, _ := cmd.Flags().GetBool("dry-run") // a dry run records nothing, so it needs no --reason
 	deleted, _ := cmd.Flags().GetStringSlice("delete")
 	optional := map[string]bool{"reason": dryRun, "filename": len(deleted) > 0}
 	missing := slices.IndexFunc(flags, func(f *pflag.Flag) bool {

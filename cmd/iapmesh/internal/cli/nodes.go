@@ -11,8 +11,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// FindNode finds a node by id or name. Of several with one name, it is the one that is trusted, or else the
-// one that joined last.
+// FindNode returns the node with the given ID or name, or nil. If several nodes share the name, it prefers
+// the trusted node, and otherwise the node that joined last.
 func FindNode(s *iapmeshv1.Status, ref string) (found *iapmeshv1.NodeStatus) {
 	for _, n := range s.Nodes {
 		switch {
@@ -33,19 +33,20 @@ func (c *Context) Status(ctx context.Context) (*iapmeshv1.Status, error) {
 	return c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{})
 }
 
-// StatusSummary returns a status that has the current control nodes and aggregators, but may lack other nodes.
+// StatusSummary returns a status that includes the current control nodes and aggregators, but may omit other
+// nodes.
 func (c *Context) StatusSummary(ctx context.Context) (*iapmeshv1.Status, error) {
 	return c.StatusFor(ctx, &iapmeshv1.GetStatusRequest{Summary: true})
 }
 
-// StatusFor asks the mesh for its status.
+// StatusFor fetches the status of the mesh with the given request.
 func (c *Context) StatusFor(ctx context.Context, req *iapmeshv1.GetStatusRequest) (*iapmeshv1.Status, error) {
 	resp, err := Unary(ctx, c, iapmeshv1.ClusterServiceClient.GetStatus, req)
 	health.Complete(resp.GetStatus())
 	return resp.GetStatus(), err
 }
 
-// NodeNames returns a function that maps the id of a node to its name, or to the id if the node is unknown.
+// NodeNames returns a function that maps a node's ID to its name, or to the ID itself if the node is unknown.
 func NodeNames(s *iapmeshv1.Status) func(string) string {
 	names := map[string]string{}
 	for _, n := range s.GetNodes() {
@@ -62,7 +63,7 @@ func IsTrusted(n *iapmeshv1.Node) bool {
 	return (&keyring.Node{State: state.NodeStateOf(n.State)}).Trusted()
 }
 
-// IsActiveAggregator reports whether a node is an aggregator that can be asked.
+// IsActiveAggregator reports whether a node is an aggregator that can be queried.
 func IsActiveAggregator(n *iapmeshv1.Node) bool {
 	return HasRole(n, iapmeshv1.Role_ROLE_AGGREGATOR) && n.State == iapmeshv1.NodeState_NODE_STATE_ACTIVE &&
 		n.Addresses.GetMesh() != ""

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// outcomes remembers what a command has changed, so that a failure can say so.
+// outcomes records the changes that a command has made, so that they can be reported if the command fails.
 type outcomes struct {
 	mu      sync.Mutex
 	applied *profile.Change  // the last change that succeeded
@@ -23,7 +23,7 @@ func (c *Context) NoteChange(change profile.Change) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	// A command that sends the same request again learns the outcome from the last call.
+	// If a command retries a request, the last call determines the outcome.
 	o.unknown = slices.DeleteFunc(o.unknown, func(old profile.Change) bool { return old.Request == change.Request })
 	if change.Unknown {
 		o.unknown = append(o.unknown, change)
@@ -38,7 +38,7 @@ func (c *Context) outcomeUnknown() bool {
 	return len(c.outcomes.unknown) > 0
 }
 
-// reportOutcome tells the user of a failed command about changes that the error could hide.
+// reportOutcome tells the user which changes were or may have been applied although the command failed.
 func (c *Context) reportOutcome(interrupted bool) {
 	c.outcomes.mu.Lock()
 	defer c.outcomes.mu.Unlock()
@@ -107,5 +107,5 @@ func CommandThatShows(change profile.Change) string {
 	case "ControlService", "FeatureService":
 		return "iapmesh status"
 	}
-	return "iapmesh query audit" // it shows every change, but needs an aggregator
+	return "iapmesh query audit" // shows every change, but requires an aggregator
 }

@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// Print writes an answer as -o says: a message of the API, or what encodes as JSON. table writes it for
-// people.
+// Print writes a result in the format selected by -o. answer is an API message or any value that encodes as
+// JSON. For table output, Print calls table instead.
 func (c *Context) Print(answer any, table func(*Table)) error {
 	if c.Output == "table" {
 		t := c.StdoutTable()
@@ -35,7 +35,8 @@ func (c *Context) Print(answer any, table func(*Table)) error {
 	return c.printJSON(data)
 }
 
-// JSONMessage is a message of the API as scripts see it: names as in the .proto file, what is unset left out.
+// JSONMessage wraps an API message for JSON output. It uses the field names of the .proto file and omits
+// unset fields.
 type JSONMessage struct{ proto.Message }
 
 // MarshalJSON implements json.Marshaler.
@@ -43,7 +44,7 @@ func (m JSONMessage) MarshalJSON() ([]byte, error) {
 	return protojson.MarshalOptions{UseProtoNames: true}.Marshal(m.Message)
 }
 
-// EncodeJSON encodes an answer without white space.
+// EncodeJSON encodes a result as compact JSON.
 func EncodeJSON(answer any) ([]byte, error) {
 	if m, ok := answer.(proto.Message); ok {
 		answer = JSONMessage{m}
@@ -57,7 +58,7 @@ func EncodeJSON(answer any) ([]byte, error) {
 	return bytes.TrimSpace(out.Bytes()), nil
 }
 
-// PrintJSONLine writes one of a series: JSON on one line, or a YAML document.
+// PrintJSONLine writes one item of a stream, as a line of JSON or as a YAML document.
 func (c *Context) PrintJSONLine(data []byte) error {
 	if c.Output == "yaml" {
 		if _, err := fmt.Fprintln(c.Stdout, "---"); err != nil {
@@ -87,10 +88,10 @@ func (c *Context) printJSON(data []byte) error {
 	return err
 }
 
-// Style is the colour or weight of text on a terminal.
+// Style is the color or weight of text on a terminal.
 type Style string
 
-// The styles.
+// Text styles, as ANSI SGR codes.
 const (
 	Plain  Style = ""
 	Bold   Style = "1"
@@ -101,7 +102,8 @@ const (
 	Cyan   Style = "36"
 )
 
-// Painter colours text, which is one line, where colour is on.
+// Painter returns a function that applies a style to a single line of text. If on is false, the function adds
+// no color.
 func Painter(on bool) func(Style, string) string {
 	return func(s Style, text string) string {
 		if s == Plain || text == "" {
@@ -114,43 +116,44 @@ func Painter(on bool) func(Style, string) string {
 	}
 }
 
-// Table is rows of aligned columns, with lines between them.
+// Table builds output from rows of aligned columns, interspersed with lines of free text.
 type Table struct {
 	Paint  func(Style, string) string
 	Wide   bool
-	hidden []bool   // columns, since the last head
-	rows   [][]Cell // a row of one cell and no column is a line
+	hidden []bool   // which columns of the current header are hidden
+	rows   [][]Cell // a free-text line is a row with one cell that has line set
 }
 
-// Cell is a text in a table, with its style.
+// Cell is the text and style of one table cell.
 type Cell struct {
 	Text  string
 	Style Style
 	line  bool
 }
 
-// StdoutTable returns an empty table for standard output, which follows -o wide.
+// StdoutTable returns an empty table for standard output that honors -o wide.
 func (c *Context) StdoutTable() *Table {
 	t := NewTable(c.Stdout)
 	t.Wide = c.Wide
 	return t
 }
 
-// NewTable returns an empty table that will be written to w. It uses colours if w is a terminal.
+// NewTable returns an empty table that will be written to w. It uses colors if w is a terminal.
 func NewTable(w io.Writer) *Table { return &Table{Paint: Painter(IsTerminal(w))} }
 
-// Line adds a line; it begins a new block of columns.
+// Line adds a line of free text. The rows after it are aligned as a new block.
 func (t *Table) Line(format string, args ...any) {
 	t.hidden = nil
 	t.rows = append(t.rows, []Cell{{Text: LineText(format, args...), line: true}})
 }
 
-// Styled adds a line in a colour.
+// Styled adds a line of free text in the given style.
 func (t *Table) Styled(s Style, format string, args ...any) {
 	t.Line("%s", t.Paint(s, LineText(format, args...)))
 }
 
-// LineText is a line for people. No argument, which others may have written, begins another line.
+// LineText formats a line of output. It escapes newlines in string and error arguments, so that untrusted
+// text cannot start a new line.
 func LineText(format string, args ...any) string {
 	for i, arg := range args {
 		switch arg := arg.(type) {
@@ -163,7 +166,7 @@ func LineText(format string, args ...any) string {
 	return fmt.Sprintf(format, args...)
 }
 
-// Note says something beside the output. If nobody can read it, nothing is lost.
+// Note prints a message to standard error. It ignores write errors.
 func (c *Context) Note(format string, args ...any) {
 	c.noting.Lock()
 	defer c.noting.Unlock()
@@ -171,7 +174,7 @@ func (c *Context) Note(format string, args ...any) {
 	fmt.Fprintln(c.Stderr, LineText(format, args...))
 }
 
-// Head begins columns. One that is written +COLUMN is shown with -o wide only.
+// Head adds a header row. A column written as +COLUMN is shown only with -o wide.
 func (t *Table) Head(columns ...string) {
 	t.hidden = nil
 	row, hidden := make([]any, len(columns)), make([]bool, len(columns))
@@ -183,7 +186,7 @@ func (t *Table) Head(columns ...string) {
 	t.Row(row...)
 }
 
-// Row adds a row: strings, or cells where one is to be coloured.
+// Row adds a row. Each column is a plain value, or a Cell if it needs a style.
 func (t *Table) Row(columns ...any) {
 	var row []Cell
 	for i, column := range columns {
@@ -200,7 +203,7 @@ func (t *Table) Row(columns ...any) {
 	t.rows = append(t.rows, row)
 }
 
-// Fields adds a row for each name and its value, but not for empty values.
+// Fields adds a row for each name and value in pairs, skipping empty values.
 func (t *Table) Fields(pairs ...any) {
 	for pair := range slices.Chunk(pairs, 2) {
 		if pair[1] != "" && pair[1] != (Cell{}) {
@@ -209,7 +212,7 @@ func (t *Table) Fields(pairs ...any) {
 	}
 }
 
-// Flush writes the table. The columns between two lines are as wide as their longest cell.
+// Flush writes the table to w. Within each block of rows, a column is as wide as its longest cell.
 func (t *Table) Flush(w io.Writer) error {
 	var out strings.Builder
 	var widths []int
@@ -226,6 +229,7 @@ func (t *Table) Flush(w io.Writer) error {
 				}
 			}
 		}
+
 		for i, c := range row {
 			out.WriteString(t.Paint(c.Style, c.Text))
 			if i < len(row)-1 {
@@ -234,6 +238,7 @@ func (t *Table) Flush(w io.Writer) error {
 		}
 		out.WriteByte('\n')
 	}
+
 	_, err := io.WriteString(w, out.String())
 	return err
 }

@@ -57,10 +57,10 @@ func ParseCascade(s string) (iapmeshv1.Cascade, error) {
 	return iapmeshv1.Cascade(v), nil
 }
 
-// Lifetime is the value of a flag: a duration that may be written in days, such as 90d.
+// Lifetime is a flag value for a duration that may be given in days, such as 90d.
 type Lifetime time.Duration
 
-func (l *Lifetime) String() string { return "" } // zero means the default, which the flag's help names
+func (l *Lifetime) String() string { return "" } // zero means the default, which the flag's help states
 
 // Type implements pflag.Value.
 func (l *Lifetime) Type() string { return "duration" }
@@ -75,7 +75,8 @@ func (l *Lifetime) Set(s string) error {
 	return nil
 }
 
-// Silence is a Lifetime for how long a node must have been silent. Its error suggests shorter durations.
+// Silence is a Lifetime for flags that set how long a node must have been offline. Its error message suggests
+// shorter durations.
 type Silence struct{ *Lifetime }
 
 // Set implements pflag.Value.
@@ -86,12 +87,12 @@ func (s Silence) Set(text string) error {
 	return nil
 }
 
-// DurationVar is pflag's DurationVar, for durations that may also have days and weeks.
+// DurationVar is like pflag's DurationVar, but also accepts days and weeks.
 func DurationVar(f *pflag.FlagSet, into *time.Duration, name string, value time.Duration, usage string) {
 	*into = value
 	f.Var((*durationValue)(into), name, usage)
 	if value == 0 {
-		f.Lookup(name).DefValue = "0" // so that the help names no default
+		f.Lookup(name).DefValue = "0" // keeps the help from showing a default
 	}
 }
 
@@ -106,7 +107,8 @@ func (d *durationValue) Set(s string) error {
 	return err
 }
 
-// ParseTime reads a moment: a time, a date, or how long before now.
+// ParseTime parses a flag's value as a timestamp, a date, or a duration before now. It returns nil if text is
+// empty.
 func ParseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error) {
 	if text == "" {
 		return nil, nil
@@ -122,7 +124,7 @@ func ParseTime(flag, text string, now time.Time) (*timestamppb.Timestamp, error)
 		flag, text)
 }
 
-// ParseDigest reads a digest as a table shows it, or as JSON has it.
+// ParseDigest parses a 32-byte digest in hex (as in tables) or base64 (as in JSON).
 func ParseDigest(flag, s string) ([32]byte, error) {
 	for _, decode := range []func(string) ([]byte, error){hex.DecodeString, base64.StdEncoding.DecodeString} {
 		if b, err := decode(s); err == nil && len(b) == 32 {

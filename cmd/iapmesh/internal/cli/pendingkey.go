@@ -15,8 +15,8 @@ import (
 )
 
 // PendingKey is the private key of a new administrator whose profile does not exist yet, because the
-// certificate has not arrived. It is on disk before the mesh learns of it. The mesh certifies the same key
-// again, so rerunning an interrupted command completes the profile.
+// certificate has not arrived. The key is written to disk before it is sent to the mesh for certification.
+// The mesh accepts the same key again, so rerunning an interrupted command completes the profile.
 type PendingKey struct {
 	PEM string // for profile.Profile.Key
 	CSR []byte
@@ -72,7 +72,8 @@ func (k *PendingKey) read(info fs.FileInfo) error {
 // Remove deletes the file once the profile holds the key.
 func (k *PendingKey) Remove() { _ = os.Remove(k.file) }
 
-// Failed returns err with advice. It deletes the file only if the mesh certainly does not have the key.
+// Failed returns err with advice added. It deletes the key file only if the mesh has certainly not registered
+// the key.
 func (k *PendingKey) Failed(err error, mayBeRegistered bool) error {
 	advice := HintOf(err)
 	if advice != "" {

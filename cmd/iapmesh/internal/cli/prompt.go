@@ -11,23 +11,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The user has stopped a command at a question. Without a kind, that would be reported as a bug.
+// Errors returned when the user aborts a command at a prompt. They have a fault kind, because an error
+// without one would be reported as a bug.
 var (
 	ErrNoAnswer = fault.New(fault.Invalid, "stopped: nothing was created")
 	ErrDeclined = fault.New(fault.Invalid, "stopped: nothing was changed")
 )
 
-// Prompter returns a function that asks at the terminal, with line editing; nil if there is no terminal.
+// Prompter returns a function that prompts on the terminal, with line editing. It returns nil if there is no
+// terminal.
 func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool) (string, error) {
 	in, ok := c.Stdin.(*os.File)
 	if !ok || !term.IsTerminal(int(in.Fd())) {
 		return nil
 	}
+
 	fd := int(in.Fd())
 	t := term.NewTerminal(struct {
 		io.Reader
 		io.Writer
 	}{in, Underlying(c.Stderr)}, "")
+
 	return func(prompt string, secret bool) (string, error) {
 		before, err := term.MakeRaw(fd)
 		if err != nil {
@@ -35,14 +39,15 @@ func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool)
 		}
 		defer term.Restore(fd, before) //nolint:errcheck // the terminal is gone then
 		if width, height, err := term.GetSize(fd); err == nil && width > 0 {
-			_ = t.SetSize(width, height) // it only writes to the terminal
+			_ = t.SetSize(width, height) // can fail only when writing to the terminal
 		}
+
 		type answer struct {
 			line string
 			err  error
 		}
 		done := make(chan answer, 1)
-		go func() { // after a signal it stays in the read, until the process ends
+		go func() { // after a signal, this goroutine blocks in the read until the process exits
 			var a answer
 			if t.SetPrompt(Printable(prompt)); secret {
 				a.line, a.err = t.ReadPassword(Printable(prompt))
@@ -51,6 +56,7 @@ func (c *Context) Prompter(ctx context.Context) func(prompt string, secret bool)
 			}
 			done <- a
 		}()
+
 		select {
 		case <-ctx.Done():
 			return "", ctx.Err()

@@ -10,17 +10,17 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// SafeOutput wraps the output of a process. Text from others cannot control the terminal through the returned
-// writers, and provisioning keys are hidden on standard error.
+// SafeOutput wraps the output streams of the process. Untrusted text cannot control the terminal through the
+// returned writers, and provisioning keys are redacted on standard error.
 func SafeOutput(stdout, stderr io.Writer) (safeStdout, safeStderr io.Writer) {
 	return screen{stdout}, redactor{screen{stderr}}
 }
 
-// redactor is where all goes that a process says beside its output: errors, findings of a check, the log. No
-// provisioning key stands in it, wherever it came from: a configuration, a variable, an answer.
+// redactor wraps standard error, which carries errors, findings and logs. It redacts provisioning keys
+// regardless of their source, such as a configuration file, an environment variable or a response.
 type redactor struct{ w io.Writer }
 
-// Write writes p whole, or with each key hidden: whoever writes, writes lines.
+// Write writes p with any keys redacted. Callers write whole lines, so a key is never split across calls.
 func (r redactor) Write(p []byte) (int, error) {
 	text := string(p)
 	if hidden := keyring.Redact(text); hidden != text {
@@ -32,14 +32,15 @@ func (r redactor) Write(p []byte) (int, error) {
 	return r.w.Write(p)
 }
 
-// RefuseSecrets refuses a command line that holds a provisioning key, or a piece of one, before anything of it is
-// understood, said or sent.
+// RefuseSecrets rejects a command line that contains all or part of a provisioning key. It must run before
+// the arguments are parsed, printed or sent.
 func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 	id, found := keyring.FindSecret(strings.Join(args, "\n"))
 	if !found {
 		return nil, nil
 	}
-	cmd, _, _ := root.Find(args) // whatever it cannot find, it says how far it came
+
+	cmd, _, _ := root.Find(args) // even on error, Find returns the deepest matching command
 	which, revoke := "", "Revoke it; iapmesh get keys shows its ID."
 	if id != "" {
 		which, revoke = " "+id, "Revoke it: iapmesh revoke key "+id+" --cascade keep."
@@ -49,6 +50,7 @@ func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 		instead = fmt.Sprintf("To use the key itself, save it to a file (mode 0600) and pass "+
 			"--%s FILE. %s", flag, instead)
 	}
+
 	return cmd, usageError{Hint(
 		fmt.Errorf(
 			"the command line contains all or part of secret provisioning key%s: it is now in your shell history, "+
@@ -56,7 +58,7 @@ func RefuseSecrets(root *cobra.Command, args []string) (*cobra.Command, error) {
 		"%s %s", revoke, instead)}
 }
 
-// keyFileFlag is the flag by which a command reads a key from a file; empty if it reads none.
+// keyFileFlag returns the name of the flag with which cmd reads a key file, or "" if it has none.
 func keyFileFlag(cmd *cobra.Command) string {
 	for _, name := range []string{"join-key-file", "key-file"} {
 		if cmd.Flags().Lookup(name) != nil {

@@ -12,13 +12,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RestoreTable shows the state of a restore, and what confirming it brings back.
+// RestoreTable prints the state of a restore, and what confirming it will reactivate.
 func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	r := s.Restoration
 	if r == nil {
 		t.Line("nothing to confirm: mesh %s was never restored", s.MeshId)
 		return
 	}
+
 	now := time.Now()
 	what := EnumText(r.Phase)
 	if dryRun {
@@ -28,12 +29,14 @@ func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 	t.Line("%s of revision %s, taken %s, signed by %s", EnumText(r.Statement.GetKind()),
 		RevisionText(r.Statement.GetSnapshotRevision()),
 		StampText(r.Statement.GetSnapshotTime(), now), r.ByName)
+
 	if r.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED {
 		t.Line("confirmed by %s; still suspended or quarantined: %s", r.ConfirmedBy,
 			cmp.Or(strings.Join(r.Except, " "), "nothing"))
 		problemLines(t, s)
 		return
 	}
+
 	pendingTable(t, s, now)
 	problemLines(t, s)
 	if len(s.Unreported) > 0 {
@@ -43,6 +46,7 @@ func RestoreTable(t *Table, s *iapmeshv1.RestorationStatus, dryRun bool) {
 				"it, or exclude it with --except. If it is running but does not report within a minute, check its log.",
 			strings.Join(unreportedNames(s), ", "))
 	}
+
 	switch {
 	case len(r.Confirmed) > 0:
 		t.Line("")
@@ -69,10 +73,12 @@ func pendingTable(t *Table, s *iapmeshv1.RestorationStatus, now time.Time) {
 	for _, a := range s.Admins {
 		t.Row("admin", a.Id, a.Name, AdminState(a, now), "expires "+StampText(a.ExpiresAt, now))
 	}
+
 	if r := s.Restoration; r.Statement.GetCarrier() == "" && len(r.Kept) > 0 {
 		t.Line("")
 		t.Line("The restore does not quarantine these control nodes: %s.", strings.Join(r.Kept, ", "))
 	}
+
 	refusedTable(t, s)
 	if r := s.Revoked; r.GetKeys()+r.GetNodes()+r.GetAdmins()+r.GetUsers()+r.GetDevices() > 0 {
 		blocked := phrase.Count(r.Users, "blocked user")
@@ -111,7 +117,7 @@ func problemLines(t *Table, s *iapmeshv1.RestorationStatus) {
 	}
 }
 
-// unreportedNames are the nodes of the list that have not reported which revocations they know.
+// unreportedNames returns the names of the listed nodes that have not yet reported their revocations.
 func unreportedNames(s *iapmeshv1.RestorationStatus) []string {
 	var out []string
 	for _, n := range s.Nodes {

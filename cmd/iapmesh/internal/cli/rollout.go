@@ -19,13 +19,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ChangeResponse is the response to a change of the mesh.
+// ChangeResponse is the response to a request that changes the mesh.
 type ChangeResponse interface {
 	proto.Message
 	GetRollout() *iapmeshv1.Rollout
 }
 
-// Change asks the leader for a change, follows it, and prints the answer; about says what was changed.
+// Change sends a change to the leader, waits for its rollout, and prints the response. about prints the
+// description of the change.
 func Change[S, Req any, Resp ChangeResponse](
 	ctx context.Context, c *Context,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req, about func(*Table, Resp),
@@ -53,7 +54,7 @@ func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about fu
 		}
 		advice = nil
 	})
-	c.noteLines(advice) // with -o json or yaml
+	c.noteLines(advice) // not printed yet with -o json or yaml
 	return err
 }
 
@@ -74,7 +75,7 @@ func (c *Context) noteLines(lines []string) {
 	}
 }
 
-// AddChangeFlags adds the flags of a command that changes something. It has no --reason if the request has none.
+// AddChangeFlags adds the flags common to commands that change the mesh. If reason is nil, it omits --reason.
 func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Command {
 	if reason != nil {
 		cmd.Flags().StringVar(reason, "reason", "", "`TEXT` to record as the reason in the audit log")
@@ -86,10 +87,10 @@ func (c *Context) AddChangeFlags(cmd *cobra.Command, reason *string) *cobra.Comm
 	return cmd
 }
 
-// glance is how long a command follows its change without --wait. Most changes take less than a second.
+// briefWait is how long a command waits for its rollout without --wait. Most changes take less than a second.
 const glance = 2 * time.Second
 
-// patience is how long this command may follow its change.
+// waitLimit returns how long this command may wait for its change to roll out.
 func (c *Context) patience() time.Duration {
 	if c.wait {
 		return c.waitTimeout
@@ -97,13 +98,14 @@ func (c *Context) patience() time.Duration {
 	return glance
 }
 
-// AwaitRollout follows a change until it is in force on every node, and fails if that takes too long. Without
-// --wait it follows the change for two seconds at most. It keeps in r how far the change is.
+// AwaitRollout waits until a change is in force on every node, and updates r with the progress. With --wait,
+// it fails if that takes too long. Without --wait, it waits for at most two seconds.
 func (c *Context) AwaitRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
-	return c.WatchRollout(ctx, r, c.Output == "table") // -o json and yaml have all nodes
+	return c.WatchRollout(ctx, r, c.Output == "table") // -o json and yaml list all nodes
 }
 
-// WatchRollout is AwaitRollout. With summary, r may name only some of the nodes.
+// WatchRollout is like AwaitRollout, but lets the caller choose whether r is a summary, which may list only
+// some of the nodes.
 func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summary bool) error {
 	if r == nil || r.AllNodes || r.Complete && !c.wait {
 		return nil
@@ -112,11 +114,13 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	if err != nil {
 		return err
 	}
+
 	defer func(before time.Duration) { client.Patience = before }(client.Patience)
-	client.Patience = c.patience() // for the next leader, too
+	client.Patience = c.patience() // also applies to waiting for a new leader
 	command, began := ctx, time.Now()
 	ctx, cancel := context.WithTimeout(ctx, c.patience())
 	defer cancel()
+
 	shown := ""
 	req := &iapmeshv1.WatchRolloutRequest{Revision: r.Revision, AllNodes: c.wait, Summary: summary}
 	err = Stream(ctx, c, iapmeshv1.ClusterServiceClient.WatchRollout,
@@ -127,12 +131,14 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 				shown = text
 				c.Note("%s", text)
 			}
-			if c.wait && time.Since(began) >= glance { // the wait may take minutes, during which those nodes serve
+			// Advise early: the wait may take minutes, and the lagging nodes keep serving.
+			if c.wait && time.Since(began) >= glance {
 				c.noteLines(c.lagAdvice(command, r))
 			}
 			return nil
 		})
-	// The server knows the deadline, too, and may end the stream a moment before it is over here.
+
+	// The server also knows the deadline, and may end the stream just before the local context expires.
 	deadline, _ := ctx.Deadline()
 	late := err != nil && !errors.Is(ctx.Err(), context.Canceled) && time.Until(deadline) < time.Second/5
 	answered := r.InForce > 0 || len(r.Behind) > 0
@@ -156,7 +162,7 @@ func (c *Context) WatchRollout(ctx context.Context, r *iapmeshv1.Rollout, summar
 	return err
 }
 
-// RolloutText says on how many nodes a change is in force, and names the others.
+// RolloutText describes on how many nodes a change is in force, and lists the remaining nodes.
 func RolloutText(r *iapmeshv1.Rollout) string {
 	all, text := int(r.InForce)+len(r.Behind)+int(r.MoreBehind), ""
 	switch {
@@ -168,6 +174,7 @@ func RolloutText(r *iapmeshv1.Rollout) string {
 	default:
 		text = fmt.Sprintf("in force on all %d nodes", all)
 	}
+
 	if len(r.Unconfirmed) > 0 {
 		var reasons []string
 		for _, n := range r.Unconfirmed {
@@ -185,7 +192,8 @@ func RolloutText(r *iapmeshv1.Rollout) string {
 	return text
 }
 
-// someNodes names the first five nodes, and counts the others. omitted are those that a summary left out.
+// someNodes lists the first five nodes and counts the rest. omitted is the number of nodes that a summary
+// left out.
 func someNodes(nodes []*iapmeshv1.NodeBehind, omitted uint32, text func(*iapmeshv1.NodeBehind) string) string {
 	const most = 5
 	var names []string
@@ -210,7 +218,7 @@ func behindText(n *iapmeshv1.NodeBehind) string {
 	return n.Name + " (last contact " + n.LastContact.AsTime().Format(time.RFC3339) + ")"
 }
 
-// RolloutLines is how a command ends that made a change.
+// RolloutLines prints the rollout status that ends the output of a command that made a change.
 func RolloutLines(t *Table, r *iapmeshv1.Rollout) {
 	if r == nil {
 		return
@@ -226,7 +234,8 @@ func RolloutLines(t *Table, r *iapmeshv1.Rollout) {
 	}
 }
 
-// PrintRollout is for a command that has printed a new key first, since a wait may be interrupted.
+// PrintRollout waits for a rollout and prints its status to standard error. It is for commands that print a
+// new key before waiting, because the wait may be interrupted.
 func (c *Context) PrintRollout(ctx context.Context, r *iapmeshv1.Rollout) error {
 	err := c.AwaitRollout(ctx, r)
 	if err == nil && r != nil {

@@ -14,13 +14,14 @@ import (
 
 // RotationProgress is the result of one poll of a rotation.
 type RotationProgress struct {
-	Lines []string // the last line sums up
+	Lines []string // the last line is a summary
 	Done  bool
-	Size  int // of the leader's response, in bytes
+	Size  int // size of the leader's response, in bytes
 	// Details returns the lines to print before Lines. It may be nil. It is called at most once, after the last
 	// poll, so it may make requests that are too expensive to repeat.
 	Details func() []string
-	// Warning says what the rotation has skipped. It may be nil. Like Details, it is called at most once.
+	// Warning returns a description of what the rotation has skipped. It may be nil. Like Details, it is called
+	// at most once.
 	Warning func() string
 }
 
@@ -43,8 +44,9 @@ const (
 	maxFailedPolls = 3
 )
 
-// pollInterval is the time from the start of one poll to the start of the next. A small response costs the
-// leader little even if it is slow to arrive, as it is over a long distance or during an election.
+// pollInterval returns the time from the start of one poll to the start of the next. Small responses always
+// use minPollInterval, because they cost the leader little even if they are slow to arrive, for example over
+// a long distance or during an election.
 func pollInterval(size int, took time.Duration) time.Duration {
 	if size <= pollBytes {
 		return minPollInterval
@@ -53,9 +55,9 @@ func pollInterval(size int, took time.Duration) time.Duration {
 	return min(max(bySize, pollRest*took), took+maxPollInterval)
 }
 
-// FollowRotation polls a rotation until it is done, and prints the result. With --wait it shows each new
-// summary, and fails if the rotation takes too long. Without --wait it ends after two seconds, and names see as
-// the way to check the progress.
+// FollowRotation polls a rotation until it is done, and prints the result. With --wait, it shows each new
+// summary, and fails if the rotation takes too long. Without --wait, it stops after two seconds. see is the
+// command that it suggests for checking progress.
 func (c *Context) FollowRotation(
 	ctx context.Context, resp proto.Message, see string, poll func(context.Context) (RotationProgress, error),
 ) error {
@@ -90,7 +92,8 @@ func (c *Context) FollowRotation(
 	return err
 }
 
-// pollRotation returns the last successful poll, once the rotation is done or the time is up.
+// pollRotation polls until the rotation is done or the time limit expires, and returns the last successful
+// result.
 func (c *Context) pollRotation(
 	ctx context.Context, poll func(context.Context) (RotationProgress, error),
 ) (last RotationProgress, _ error) {
@@ -107,7 +110,7 @@ func (c *Context) pollRotation(
 			return now, nil
 		case err == nil:
 			last, failed = now, 0
-		case limit.Err() != nil, fault.Is(err, fault.Unavailable): // the next poll or the next leader will answer
+		case limit.Err() != nil, fault.Is(err, fault.Unavailable): // transient: retry, possibly with a new leader
 		case fault.Is(err, fault.Internal), fault.Is(err, fault.Exhausted): // such as a stream that was reset
 			failed++
 			if failed == maxFailedPolls {

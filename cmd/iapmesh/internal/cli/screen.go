@@ -14,17 +14,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// screen is where all output of a command goes. Users and other nodes, also a stolen one, choose a part of
-// that text: their versions, names and paths must not steer the terminal of an administrator. Lines and our own
-// colours are let through, and nothing else that is no text.
+// sanitizer filters all output of a command. Parts of that output, such as versions, names and paths, come
+// from users and other nodes, which may be compromised, and must not control an administrator's terminal. The
+// sanitizer passes through newlines and the CLI's own color codes, and escapes other control sequences.
 type screen struct{ w io.Writer }
 
-// ours begins our own colours on their way to the screen. It is random, so that no text of others can hold it.
+// escapeToken replaces the ESC character in the CLI's own color codes until they reach the sanitizer. It is
+// random, so that untrusted text cannot contain it.
 var ours = rand.Text()
 
 var lineOrColour = lazy.MustCompile("\n|" + ours + "\\[[0-9]+m")
 
-// Write writes p as printable shows it. Whoever writes, writes whole lines.
+// Write writes p after escaping it with Printable. Callers must write whole lines.
 func (s screen) Write(p []byte) (int, error) {
 	var out strings.Builder
 	for rest := string(p); rest != ""; {
@@ -42,8 +43,9 @@ func (s screen) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Printable replaces what steers a terminal by \u and four digits: control characters, also those from 0x80
-// to 0x9f, and marks that turn the direction of text. In JSON, that means the same character.
+// Printable replaces the characters that can control a terminal with \uXXXX escapes. These are control
+// characters, including 0x80 to 0x9f, and bidirectional text marks. In JSON, the escape denotes the same
+// character.
 func Printable(text string) string {
 	steers := func(r rune) bool {
 		return r != '\t' && unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' ||
@@ -53,7 +55,7 @@ func Printable(text string) string {
 		return text
 	}
 	var out strings.Builder
-	for _, r := range text { // what is not UTF-8 becomes U+FFFD
+	for _, r := range text { // invalid UTF-8 becomes U+FFFD
 		if steers(r) {
 			fmt.Fprintf(&out, `\u%04x`, r)
 		} else {
@@ -77,13 +79,13 @@ func Underlying(w io.Writer) io.Writer {
 	return w
 }
 
-// IsTerminal reports whether w is a terminal that may be coloured and overwritten.
+// IsTerminal reports whether w is a terminal on which color and cursor control may be used.
 func IsTerminal(w io.Writer) bool {
 	f, ok := Underlying(w).(*os.File)
 	return ok && os.Getenv("NO_COLOR") == "" && os.Getenv("TERM") != "dumb" && term.IsTerminal(int(f.Fd()))
 }
 
-// ControlTerminal moves the cursor of a terminal, or clears a part of it.
+// ControlTerminal writes control codes, such as cursor movements, directly to a terminal.
 func ControlTerminal(terminal io.Writer, codes string, args ...any) {
 	fmt.Fprintf(Underlying(terminal), codes, args...)
 }

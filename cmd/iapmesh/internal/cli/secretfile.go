@@ -16,10 +16,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// SecretFile is a new file, mode 0600, that takes a provisioning key; nil where the key is printed instead.
+// SecretFile is a new file with mode 0600 that stores a provisioning key. A nil SecretFile means that the key
+// is printed instead.
 type SecretFile struct{ f *os.File }
 
-// CreateSecretFile makes the file before the key is registered; it replaces nothing.
+// CreateSecretFile creates the file for a key, and should be called before the key is registered. It never
+// overwrites a file. It returns nil if path is empty.
 func CreateSecretFile(path string) (*SecretFile, error) {
 	if path == "" {
 		return nil, nil
@@ -47,10 +49,10 @@ func (s *SecretFile) Write(key keyring.ProvisioningSecret) error {
 	return nil
 }
 
-// Discard takes the file away again, of a key that the mesh did not take.
+// Discard deletes the file. It is called when the mesh did not accept the key.
 func (s *SecretFile) Discard() {
 	if s != nil {
-		_ = s.f.Close() // whether or not it was written
+		_ = s.f.Close() // Write may have closed the file already
 		_ = os.Remove(s.f.Name())
 	}
 }
@@ -70,6 +72,7 @@ func (c *Context) ReadKey(path string) (keyring.ProvisioningSecret, error) {
 			return keyring.ProvisioningSecret{}, err
 		}
 	}
+
 	key, err := keyring.ParseSecret(text)
 	if err != nil {
 		return keyring.ProvisioningSecret{}, Hint(err,
@@ -87,6 +90,7 @@ func (c *Context) PrintNewKey(
 	if c.Output != "table" {
 		return c.Print(answer, nil)
 	}
+
 	t := NewTable(c.Stderr)
 	about(t)
 	if file != nil {
@@ -95,6 +99,7 @@ func (c *Context) PrintNewKey(
 	if err := t.Flush(c.Stderr); err != nil {
 		return err
 	}
+
 	if file != nil {
 		return nil
 	}
@@ -102,6 +107,7 @@ func (c *Context) PrintNewKey(
 		return Hint(err, "The key was not saved. Revoke it and issue another: iapmesh revoke key %s --cascade keep",
 			secret.ID())
 	}
+
 	if secret.IsPublic() {
 		c.Note("The key will not be shown again. It is not a secret: nodes cannot join with it unless they " +
 			"have a token.")
@@ -118,7 +124,8 @@ func ShowKey(t *Table, what string, k *iapmeshv1.ProvisioningKey) {
 	}
 }
 
-// KeyLines describes a key, after the words that say what has happened to it.
+// KeyLines returns output lines that describe a key. what is a prefix that states what happened to the key,
+// such as "issued".
 func KeyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
 	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
 		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}
@@ -129,24 +136,24 @@ func KeyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
 	return lines
 }
 
-// GetKey looks up a provisioning key by id or name.
+// GetKey looks up a provisioning key by ID or name.
 func (c *Context) GetKey(ctx context.Context, ref string) (*iapmeshv1.GetKeyResponse, error) {
 	resp, err := Unary(ctx, c, iapmeshv1.KeyServiceClient.GetKey,
 		&iapmeshv1.GetKeyRequest{Key: ref})
 	return resp, HintNotFound("keys", err)
 }
 
-// KeyInfo is what a key says of itself, as -o json shows it.
+// KeyInfo is the public information in a provisioning key, as printed by -o json.
 type KeyInfo struct {
 	ID        string `json:"id"`
-	PublicKey string `json:"public_key"`     // hex
-	Pin       string `json:"pin"`            // hex, of the mesh's root
-	File      string `json:"file,omitempty"` // that was made for the secret half
+	PublicKey string `json:"public_key"`     // hex-encoded
+	Pin       string `json:"pin"`            // hex-encoded pin of the mesh's root CA
+	File      string `json:"file,omitempty"` // the file created for the private key
 	Mesh      string `json:"mesh,omitempty"`
-	Matches   *bool  `json:"matches_profile,omitempty"` // unset: no profile to compare with
+	Matches   *bool  `json:"matches_profile,omitempty"` // nil if there is no profile to compare with
 }
 
-// InfoOfKey returns the public facts of a provisioning key.
+// InfoOfKey returns the public information in a provisioning key.
 func InfoOfKey(key keyring.ProvisioningSecret) KeyInfo {
 	pin := key.Pin()
 	return KeyInfo{ID: key.ID(), PublicKey: hex.EncodeToString(key.PublicKey()), Pin: hex.EncodeToString(pin[:])}

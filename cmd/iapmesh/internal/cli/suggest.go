@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/release/compat"
 )
 
-// unknownCommand returns the error for words that name no command of a group, with the likeliest alternative.
+// unknownCommand returns the error for an unknown subcommand of group, suggesting the most likely
+// alternative.
 func unknownCommand(group *cobra.Command, words []string) error {
 	typed := append(strings.Fields(group.CommandPath())[1:], words...)
 	candidates := []alternative{alternativeTo(typed[0])}
@@ -47,7 +48,7 @@ func unknownCommand(group *cobra.Command, words []string) error {
 // alternative is a command to suggest, with optional advice on how to use it.
 type alternative struct{ command, advice string }
 
-// alternativeTo maps commands that people know from other tools to ours.
+// alternativeTo maps a command name that is common in other tools to the iapmesh equivalent.
 func alternativeTo(word string) alternative {
 	switch word {
 	case "logout", "signout", "sign-out":

@@ -16,7 +16,7 @@ func Group(use, short string, commands ...*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use, Short: short,
 		Annotations: map[string]string{groupAnnotation: "true"},
-		Args:        cobra.ArbitraryArgs, // otherwise cobra reports unknown commands of the root itself
+		Args:        cobra.ArbitraryArgs, // otherwise cobra reports the root's unknown commands itself
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 {
 				return cmd.Help()
@@ -36,7 +36,7 @@ func IsGroup(cmd *cobra.Command) bool { return cmd.Annotations[groupAnnotation] 
 // Mount adds commands to root. A command whose Use line starts with a verb and a noun, such as "issue key
 // NAME", becomes a subcommand of the verb. If no earlier command has the verb as its name, Mount creates a group.
 func Mount(root *cobra.Command, commands []*cobra.Command) {
-	nouns := map[*cobra.Command][]string{} // of the groups that are created here
+	nouns := map[*cobra.Command][]string{} // only for the groups created here
 	for _, cmd := range commands {
 		verb, rest, _ := strings.Cut(cmd.Use, " ")
 		if rest == "" || !unicode.IsLower(rune(rest[0])) {
@@ -84,7 +84,7 @@ type Section struct {
 	Commands []string // paths, such as "revoke key"
 }
 
-// Resolve returns the section's commands, without those that this build lacks.
+// Resolve returns the section's commands, skipping any that are not in this build.
 func (s Section) Resolve(root *cobra.Command) []*cobra.Command {
 	var commands []*cobra.Command
 	for _, path := range s.Commands {
@@ -151,8 +151,8 @@ func SplitTypeName(root *cobra.Command, args []string) []string {
 	return slices.Insert(split, at[1], kind)
 }
 
-// positionalArguments returns the indexes of the arguments that are neither flags nor flag values. Like cobra,
-// it assumes that a flag takes a value unless the command says otherwise.
+// positionalArguments returns the indexes of the arguments that are neither flags nor flag values. Like
+// cobra, it assumes that a flag takes a value unless the command defines it as a switch.
 func positionalArguments(cmd *cobra.Command, args []string) (at []int) {
 	isSwitch := func(c *cobra.Command, name string) bool {
 		f := c.Flags().Lookup(name)

@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ListUsers returns all pages of the known users that a request selects, as one response.
+// ListUsers fetches all pages of the known users that match req, and returns them as one response.
 func (c *Context) ListUsers(
 	ctx context.Context, req *iapmeshv1.ListAccessRequest,
 ) (*iapmeshv1.ListAccessResponse, error) {
@@ -41,14 +41,15 @@ func (c *Context) ListUsers(
 	return out, nil
 }
 
-// claimsTimeout bounds the search for unverified addresses, because some commands work without control nodes.
+// claimsTimeout limits the search for unverified addresses, because some commands work even when no control
+// node is reachable.
 const claimsTimeout = 5 * time.Second
 
-// NoteUnverified runs after every command, with the command's result. If an administrator has named a user by
-// email address, it lists the accounts that claim the address without verification.
+// NoteUnverified runs after every command, with the command's result. If the command named a user by email
+// address, it lists the accounts that claim the address without verification.
 //
-// Anyone can claim any address, so no command selects these accounts. But one of them may belong to the user
-// who was meant, and "not found" would then hide a user who still has access.
+// Anyone can claim any address, so no command selects these accounts. However, one of them may belong to the
+// intended user, and "not found" would then hide a user who still has access.
 func (c *Context) NoteUnverified(ctx context.Context, cmd *cobra.Command, result error) {
 	if c.Client != nil && ctx.Err() == nil && !streams(cmd) && !errors.As(result, new(usageError)) {
 		// A block can record an unverified address, so lifting it by that address does act on the account.
@@ -58,7 +59,8 @@ func (c *Context) NoteUnverified(ctx context.Context, cmd *cobra.Command, result
 	}
 }
 
-// streams reports whether a command runs until it is interrupted, so that its notes must come first.
+// streams reports whether a command runs until it is interrupted. Such a command must print its notes before
+// it starts.
 func streams(cmd *cobra.Command) bool { return isOn(cmd, "follow") || isOn(cmd, "watch") }
 
 func isOn(cmd *cobra.Command, flag string) bool {
@@ -79,7 +81,8 @@ func (c *Context) noteClaims(ctx context.Context, cmd *cobra.Command, onlyBlocke
 		c.Note("warning: cannot check for accounts that claim %.80q without verification: %v", address, err)
 	}
 
-	// Older nodes return all users. Only a compromised proxy reports an account that looks like a flag.
+	// Filter again, because older nodes return all users. Also drop accounts that look like a flag, which only
+	// a compromised proxy would report.
 	accounts := slices.DeleteFunc(resp.GetUsers(), func(u *iapmeshv1.AccessUser) bool {
 		return !strings.EqualFold(u.UnverifiedEmail, address) || strings.HasPrefix(u.Subject, "-") ||
 			onlyBlocked && !u.Blocked
@@ -128,7 +131,7 @@ func (c *Context) commandFor(cmd *cobra.Command, address, account string) string
 		case word == "--user="+address:
 			words = append(words, "--user", ShellWord(account))
 		case strings.HasPrefix(word, "--all-providers") && isOn(cmd, "all-providers") &&
-			!cmd.Flags().Changed("email"): // the flag needs an address, and the account has no verified one
+			!cmd.Flags().Changed("email"): // the flag needs an address, and the account has no verified address
 			words = append(words, ShellWord(word), "--email", ShellWord(address))
 		default:
 			words = append(words, ShellWord(word))

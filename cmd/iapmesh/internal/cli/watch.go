@@ -9,13 +9,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// page is what a watch shows at once, if it differs from what it showed before.
+// watchFrame buffers one refresh of a watch, so that it is shown all at once and only if it has changed.
 type page struct {
 	strings.Builder
 	under io.Writer
 }
 
-// Redraw shows the output of show in place of the last output, if the two differ. It returns the new output.
+// Redraw captures the output of show, and displays it in place of last if the two differ. It returns the new
+// output.
 func (c *Context) Redraw(last string, show func() error) (string, error) {
 	p := &page{under: c.Stdout}
 	c.Stdout, c.Watching = p, true
@@ -35,7 +36,7 @@ func (c *Context) Redraw(last string, show func() error) (string, error) {
 	return p.String(), err
 }
 
-// Watch asks again each second, until it is interrupted.
+// Watch calls show every second and redraws its output, until ctx is canceled.
 func (c *Context) Watch(ctx context.Context, show func(context.Context) error) error {
 	last := ""
 	for range wait.NowAndTicks(ctx, time.Second) {

@@ -70,12 +70,14 @@ func showAccess(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRe
 	case err != nil:
 		return err
 	}
+
 	for _, text := range resp.Warnings {
 		c.Note("warning: %s", text)
 	}
 	if len(req.Groups) == 0 {
 		addUsage(ctx, c, resp, req.Route)
 	}
+
 	return c.Print(resp, func(t *cli.Table) {
 		if req.User != "" || len(req.Groups) > 0 {
 			accessOfUsers(t, resp)
@@ -92,11 +94,12 @@ func showAccess(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRe
 	})
 }
 
-// addUsage asks the aggregators which access is used. The answer is still shown if they do not answer.
+// addUsage queries the aggregators for when each access was last used, and adds that to resp. It does not
+// fail if they are unreachable.
 func addUsage(ctx context.Context, c *cli.Context, resp *iapmeshv1.ListAccessResponse, route string) {
 	var status *iapmeshv1.Status
-	if !c.WithoutLeader.Load() { // else it would wait in vain
-		status, _ = c.StatusSummary(ctx) // AddUsage says that it is missing
+	if !c.WithoutLeader.Load() { // without a leader, the call would only time out
+		status, _ = c.StatusSummary(ctx) // AddUsage reports a missing status
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
@@ -109,7 +112,8 @@ func addUsage(ctx context.Context, c *cli.Context, resp *iapmeshv1.ListAccessRes
 	})
 }
 
-// usageCells are LAST OPENED and USED IN 30 DAYS. They are empty where there is no access and no use.
+// usageCells returns the LAST OPENED and USED IN 30 DAYS cells. Both are empty if the user has no access and
+// has not used the route.
 func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, used cli.Cell) {
 	switch auditread.LastUseOf(resp, a) {
 	case auditread.UsedAt:
@@ -130,7 +134,8 @@ func usageCells(resp *iapmeshv1.ListAccessResponse, a *iapmeshv1.Access) (last, 
 	return last, cli.Cell{Text: "not known", Style: cli.Dim}
 }
 
-// accessOfUsers shows what each user may open. Several can have the same e-mail address.
+// accessOfUsers prints which routes each user can access. There may be several users, because accounts can
+// share an email address.
 func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	for i, u := range resp.Users {
 		if i > 0 {
@@ -142,14 +147,16 @@ func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 				rows = append(rows, a)
 			}
 		}
+
 		t.Styled(cli.Bold, "%s %s", access.UserName(u), access.MayOpenText(u, rows))
 		t.Line("%s", access.SignInText(u))
 		if unused := access.Unused(rows); unused > 0 {
 			t.Line("They have not accessed %d of these routes in 30 days.", unused)
 		}
+
 		t.Line("")
 		columns := []string{"ROUTE", "MAY OPEN IT", "WHY", "LAST OPENED", "USED IN 30 DAYS"}
-		if u.SignedInAt == nil { // a member of groups, who has no records
+		if u.SignedInAt == nil { // a hypothetical group member has no audit records
 			columns = columns[:3]
 		}
 		t.Head(columns...)
@@ -160,11 +167,12 @@ func accessOfUsers(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	}
 }
 
-// accessToRoute shows the policies of a route, and who may open it.
+// accessToRoute prints the policies of a route and the users who can access it.
 func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessResponse) {
 	t.Styled(cli.Bold, "%s", access.RouteHeadline(route, resp))
 	t.Line("Users who have not signed in since %s are not listed, but the policies still apply to them.",
 		resp.Since.AsTime().Format(time.DateOnly))
+
 	t.Line("")
 	t.Head("POLICY", "EFFECT", "WHO", "WHEN")
 	for _, term := range resp.Terms {
@@ -177,6 +185,7 @@ func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessRespons
 	if len(resp.Users) == 0 {
 		return
 	}
+
 	t.Line("")
 	if unused := access.Unused(resp.Access); unused > 0 {
 		t.Line("%d of these users did not access it in the last 30 days.", unused)
@@ -187,12 +196,13 @@ func accessToRoute(t *cli.Table, route string, resp *iapmeshv1.ListAccessRespons
 		t.Row(access.UserName(u), answerCell(resp.Access[i].Answer), access.Why(resp.Access[i]),
 			cli.StampText(u.SignedInAt, resp.At.AsTime()), u.Subject, last, used)
 	}
+
 	if more := resp.Allowed - uint64(len(resp.Users)); more > 0 {
 		t.Styled(cli.Dim, "not shown: %d more (--limit)", more)
 	}
 }
 
-// accessOnRequest shows the temporary groups of a route, and who can get them.
+// accessOnRequest prints the temporary groups that grant access to a route, and who can request them.
 func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	on := resp.OnRequest
 	if on == nil {
@@ -205,6 +215,7 @@ func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 		}
 		return
 	}
+
 	t.Line("")
 	t.Head("TEMPORARY GROUP", "WHO MAY ASK", "WHO MUST APPROVE", "FOR AT MOST")
 	for _, g := range on.Groups {
@@ -217,6 +228,7 @@ func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 	if len(on.Requesters) == 0 {
 		return
 	}
+
 	t.Line("")
 	t.Head("USER", "CAN TAKE AT ONCE", "CAN ASK FOR", "HAS ACCESS NOW", "SIGNED IN", "+ACCOUNT")
 	for _, r := range on.Requesters {
@@ -227,6 +239,7 @@ func accessOnRequest(t *cli.Table, resp *iapmeshv1.ListAccessResponse) {
 		t.Row(cmp.Or(r.Email, r.Subject), cli.Cell{Text: strings.Join(r.AtOnce, ", "), Style: cli.Yellow},
 			strings.Join(r.OnApproval, ", "), has, cli.StampText(r.SignedInAt, resp.At.AsTime()), r.Subject)
 	}
+
 	if more := on.WithoutApproval + on.WithApproval - uint64(len(on.Requesters)); more > 0 {
 		t.Styled(cli.Dim, "not shown: %d more (--limit)", more)
 	}
@@ -271,7 +284,7 @@ func accessPages(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessR
 		}
 	}
 
-	out.NextPageToken = "" // it belongs to the last page, which may have been cut
+	out.NextPageToken = "" // the token belongs to the last page, which may have been truncated
 	return out, nil
 }
 

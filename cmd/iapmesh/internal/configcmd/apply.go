@@ -127,15 +127,17 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 			if requests > access.MaxRequestsDecided {
 				return cli.Usagef("--requests %d: at most %d", requests, access.MaxRequestsDecided)
 			}
+
 			resp, err := runApply(cmd.Context(), c, a, nil)
 			if err != nil {
 				return err
 			}
-			if c.Output == "table" { // first, because the rest can take a while
+			if c.Output == "table" { // print the diff first, because the rest can be slow
 				if err := printDiff(c, resp.Changes); err != nil {
 					return err
 				}
 			}
+
 			resp, preview, err := previewWithRetries(resp,
 				func() (*iapmeshv1.ApplyResponse, error) { return a.send(cmd.Context(), c) },
 				func(dryRun *iapmeshv1.ApplyResponse) (*access.Preview, error) {
@@ -147,6 +149,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 			if err := printChanges(c, resp, preview, func(t *cli.Table) { previewRows(t, preview) }); err != nil {
 				return err
 			}
+
 			if err := a.checkOtherWriters(cmd.Context(), c, resp); err != nil {
 				return err
 			}
@@ -156,6 +159,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 			return nil
 		},
 	}
+
 	cmd.RunE = withinTimeout(c, cmd.RunE)
 	cmd.Flags().Uint32Var(&requests, "requests", access.RequestsDecided,
 		"maximum number of recorded requests to replay; 0 skips the audit log")
@@ -169,7 +173,7 @@ With --refuse-reverts, the exit status is also 1 if the files would revert anoth
 	return cmd
 }
 
-// applyRun is one run of apply or diff.
+// applyRun holds the flags and state of one run of apply or diff.
 type applyRun struct {
 	files        []string
 	prune, yes   bool
@@ -179,12 +183,12 @@ type applyRun struct {
 	reverts      revertCheck
 
 	req          *iapmeshv1.ApplyRequest
-	pruned       []*iapmeshv1.Resource // what --prune or --prune-applied deletes
-	kept         []keptResource        // the missing resources that other writers manage
-	keepsForbids bool                  // a missing Policy is not pruned, because it protects a kept route
-	requirements []string              // the pruned policies of other writers, which are deleted with their routes
-	zones        []string              // if the caller prunes as an editor: the caller's zones
-	warned       map[string]bool       // the warnings that were shown
+	pruned       []*iapmeshv1.Resource // the resources that --prune or --prune-applied deletes
+	kept         []keptResource        // resources missing from the files but managed by other writers
+	keepsForbids bool                  // a missing Policy is kept because it protects a kept route
+	requirements []string              // other writers' policies that are deleted with their routes
+	zones        []string              // the caller's zones, if the caller prunes as an editor
+	warned       map[string]bool       // the warnings already shown
 	fileFindings finding.List
 }
 
@@ -195,10 +199,11 @@ func (a *applyRun) checkFlags() error {
 	return cmp.Or(a.checkPruneFlags(), a.reverts.parseFlags())
 }
 
-// pins reports whether the request depends on the configuration that the command has read.
+// pins reports whether the request must be pinned to the resource versions that the command has read.
 func (a *applyRun) pins() bool { return a.prunes() || a.reverts.refuse }
 
-// runApply sends the files to the leader. ask is nil without a terminal.
+// runApply reads the files, builds the request and sends it to the leader. ask is nil if there is no
+// terminal.
 func runApply(
 	ctx context.Context, c *cli.Context, a *applyRun, ask func(string, bool) (string, error),
 ) (*iapmeshv1.ApplyResponse, error) {
@@ -206,6 +211,7 @@ func runApply(
 	if err != nil {
 		return nil, err
 	}
+
 	req := a.req
 	req.Resources = in.verbatim
 	for _, d := range in.docs {
@@ -216,6 +222,7 @@ func runApply(
 	req.Base, req.Exports, req.FromFiles, a.warned = in.bases, in.exports, true, map[string]bool{}
 	req.Via = cmp.Or(a.appliedBy, req.Via)
 	identifyExport(req)
+
 	if err := canonicalRefs(req.Delete); err != nil {
 		return nil, err
 	}
@@ -228,7 +235,8 @@ func runApply(
 		if err == nil && a.prunes() {
 			stored := newStoredConfig(inForce)
 
-			// What is out of scope is not pinned either, so that a team's change cannot fail an owner's.
+			// Resources that are out of scope are not pinned either, so that a team's change cannot make an owner's
+			// apply fail.
 			inForce.Resources = a.pruneScope(c, stored)
 			err = cmp.Or(a.checkSkipped(in.skipped), a.checkAppliedBy(inForce))
 			if err == nil {
@@ -241,7 +249,8 @@ func runApply(
 		a.pinVersions(inForce)
 	}
 
-	// This follows pinVersions, so that a pinned resource cannot gain an unknown field after the check.
+	// This check must follow pinVersions, so that a pinned resource cannot gain an unknown field after the
+	// check.
 	if err := guardUnreadable(ctx, c, req, in); err != nil {
 		return nil, err
 	}
@@ -269,8 +278,8 @@ func (a *applyRun) send(ctx context.Context, c *cli.Context) (*iapmeshv1.ApplyRe
 	return resp, err
 }
 
-// identifyExport gives an ID to the resources that were exported without one. The leader would otherwise count
-// them as the caller's hand-written file, and miss it when that file reverts them.
+// identifyExport assigns an export ID to the resources that were exported without one. Otherwise the leader
+// would treat them as the caller's handwritten file, and would not detect when that file later reverts them.
 func identifyExport(req *iapmeshv1.ApplyRequest) {
 	id := confighistory.NoExportID + confighistory.NewExportID()
 	for ref := range req.Base {
@@ -278,7 +287,7 @@ func identifyExport(req *iapmeshv1.ApplyRequest) {
 	}
 }
 
-// sendApply makes one call, and shows the warnings that are new.
+// sendApply makes one Apply call, and prints the warnings that have not been shown yet.
 func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.ApplyRequest) (*iapmeshv1.ApplyResponse, error) {
 	resp, err := cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, req)
 	switch {
@@ -293,6 +302,7 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 	case fault.Is(err, fault.Invalid), fault.CodeOf(err) == diag.ErrorZoneBounds:
 		return nil, cli.Hint(err, "Nothing was applied.")
 	}
+
 	for _, f := range resp.GetFindings() {
 		if !a.warned[f.Text] {
 			c.Note("warning: %s", f.Text)
@@ -302,7 +312,7 @@ func sendApply(ctx context.Context, c *cli.Context, a *applyRun, req *iapmeshv1.
 	return resp, err
 }
 
-// canonicalRefs writes the kinds of --delete as the API wants them.
+// canonicalRefs rewrites the --delete values in place to use the API's canonical kind names.
 func canonicalRefs(refs []string) error {
 	for i, text := range refs {
 		kind, name, _ := strings.Cut(text, "/")
@@ -315,8 +325,8 @@ func canonicalRefs(refs []string) error {
 	return nil
 }
 
-// checkLeaderDeletes wants a dry run to show the deletions: a leader of 0.2 would apply the rest and delete
-// nothing.
+// checkLeaderDeletes uses a dry run to verify that the leader supports deletions. A 0.2 leader would apply
+// the rest of the request and delete nothing.
 func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.ApplyRequest) error {
 	if len(req.Delete) == 0 {
 		return nil
@@ -334,17 +344,18 @@ func checkLeaderDeletes(ctx context.Context, c *cli.Context, req *iapmeshv1.Appl
 	return nil
 }
 
-// resourceFiles is the content of the files and folders that -f names.
+// resourceFiles holds the contents of the files and directories given with -f.
 type resourceFiles struct {
 	docs     []resource.Document
-	verbatim []*iapmeshv1.Resource // see parse
+	verbatim []*iapmeshv1.Resource // unreadable exports that are passed through unchanged; see parse
 	bases    map[string][]byte
 	exports  map[string]string
-	skipped  []string     // paths in the folders that were not read
-	findings finding.List // about the text of the files, which the leader does not get
+	skipped  []string     // paths in the directories that were not read
+	findings finding.List // findings about the files' text, which the leader never sees
 }
 
-// readResources reads files, and those of directories, and the bases that they name.
+// readResources reads the resources in the named files and directories, along with their "# base:" and "#
+// export:" annotations.
 func readResources(c *cli.Context, names []string, stored storedResources) (*resourceFiles, error) {
 	in := &resourceFiles{bases: map[string][]byte{}, exports: map[string]string{}}
 	sources := map[resource.Ref]string{}
@@ -366,6 +377,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 			if err != nil {
 				return nil, err
 			}
+
 			title := file
 			if file == "-" {
 				title = "standard input"
@@ -377,6 +389,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 			if err != nil {
 				return nil, err
 			}
+
 			c.HintOldFields(compat.MeshFile, title, data)
 			for _, f := range resource.FileFindings(title, data) {
 				c.Note("warning: %s", f.Text)
@@ -393,6 +406,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 			}
 			maps.Copy(in.bases, named)
 			maps.Copy(in.exports, exports)
+
 			for _, d := range read {
 				if first, twice := sources[d.Ref()]; twice {
 					return nil, fault.New(fault.Invalid, "%s: duplicate %s: the other one is at %s", d.Source,
@@ -405,6 +419,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 				return nil, fmt.Errorf("%s: %w", title, err)
 			}
 		}
+
 		if len(in.docs)+len(in.verbatim) == before {
 			return nil, fault.New(fault.Invalid, "%s: %w", name, resource.ErrNoResource)
 		}
@@ -412,7 +427,7 @@ func readResources(c *cli.Context, names []string, stored storedResources) (*res
 	return in, nil
 }
 
-// changedResource is a ResourceChange with its specs as they are.
+// changedResource is the JSON output for a ResourceChange, with the specs embedded as raw JSON.
 type changedResource struct {
 	Kind   string          `json:"kind"`
 	Name   string          `json:"name"`
@@ -431,6 +446,7 @@ func printChanges(c *cli.Context, resp *iapmeshv1.ApplyResponse, preview *access
 		Findings       finding.List      `json:"findings,omitempty"`
 	}{Changes: []changedResource{}, Access: preview, ManifestDigest: hex.EncodeToString(resp.ManifestDigest),
 		Warnings: resp.Warnings, Findings: resp.Findings}
+
 	for _, ch := range resp.Changes {
 		out.Changes = append(out.Changes, changedResource{ch.Kind, ch.Name, ch.Action, ch.Before, ch.After})
 	}
@@ -440,6 +456,7 @@ func printChanges(c *cli.Context, resp *iapmeshv1.ApplyResponse, preview *access
 			return err
 		}
 	}
+
 	return c.Print(out, table)
 }
 

@@ -1,3 +1,3 @@
-// Package configcmd has the commands that change the configuration or predict its effect: apply, diff,
-// policy, explain and access.
+// Package configcmd implements the commands that change the configuration or predict its effect, such as
+// apply, diff, explain, access and test policy.
 package configcmd

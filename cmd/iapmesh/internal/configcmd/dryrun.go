@@ -60,7 +60,7 @@ func (a *applyRun) checkOtherWriters(ctx context.Context, c *cli.Context, dryRun
 	return a.reverts.check(ctx, c, dryRun.Findings)
 }
 
-// dryRunFirst makes a dry run before an apply, if a flag can refuse the change or needs a confirmation.
+// dryRunFirst performs a dry run before an apply, if a flag can reject the change or requires confirmation.
 func (a *applyRun) dryRunFirst(ctx context.Context, c *cli.Context, ask func(string, bool) (string, error)) error {
 	if a.req.DryRun || !a.strict && !a.reverts.refuse && len(a.pruned) == 0 {
 		return nil

@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How long an aggregator may search, unless --timeout is longer: it reads its whole log. A diff is of use
-// without it, an explanation is not.
+// Time limits for an aggregator's search, which reads its whole log. A longer --timeout overrides them. A
+// diff is still useful without the search, but an explanation is not.
 const (
 	searchForDiff        = 30 * time.Second
 	searchForExplanation = 10 * time.Minute
@@ -40,10 +40,12 @@ enough. To evaluate a hypothetical request, use "iapmesh access" or "iapmesh exp
 			if len(args[0]) < audit.ShortID {
 				return cli.Usagef("request ID %q: specify at least the first %d characters", args[0], audit.ShortID)
 			}
+
 			mesh, err := c.AccessMesh(cmd.Context(), searchForExplanation)
 			if err != nil {
 				return err
 			}
+
 			waiting := c.Await("the aggregators")
 			e, err := mesh.Explain(cmd.Context(), args[0])
 			waiting.Stop()
@@ -53,6 +55,7 @@ enough. To evaluate a hypothetical request, use "iapmesh access" or "iapmesh exp
 			if err != nil {
 				return err
 			}
+
 			return c.Print(e, func(t *cli.Table) { explanationRows(t, e) })
 		},
 	}
@@ -70,6 +73,7 @@ func explanationRows(t *cli.Table, e *access.Explanation) {
 	for _, note := range e.Notes {
 		t.Styled(cli.Yellow, "%s", note)
 	}
+
 	if len(e.Rules) > 0 && len(e.Rules[0].Conditions) > 0 {
 		t.Line("")
 		t.Head(e.Rules[0].Policy+" ASKS FOR", "THE REQUEST HAD", "FITS")
@@ -77,6 +81,7 @@ func explanationRows(t *cli.Table, e *access.Explanation) {
 			t.Row(c.Asks, c.Had, yesCell(c.Met))
 		}
 	}
+
 	if len(e.Rules) > 1 {
 		t.Line("")
 		t.Head("OTHER POLICY", "EFFECT", "APPLIES", "WHY")
@@ -84,6 +89,7 @@ func explanationRows(t *cli.Table, e *access.Explanation) {
 			t.Row(r.Policy, map[bool]string{false: audit.Allow, true: audit.Deny}[r.Deny], yesCell(r.Applies), r.Why)
 		}
 	}
+
 	t.Line("")
 	for _, f := range e.Facts {
 		t.Row(cli.Cell{Text: f.Name, Style: cli.Dim}, f.Value)
@@ -103,7 +109,8 @@ func yesCell(yes bool) cli.Cell {
 	return cli.Cell{Text: "no", Style: cli.Red}
 }
 
-// previewApply says who gains and loses by a dry run; nil if it changes nothing, or for an editor.
+// previewApply determines who gains and loses access through the changes in a dry run. It returns nil if
+// nothing changes, or if the caller is an editor.
 func previewApply(
 	ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse, requests uint32,
 ) (*access.Preview, error) {
@@ -124,7 +131,7 @@ func previewApply(
 	return mesh.Preview(ctx, dryRun, requests)
 }
 
-// withinTimeout lets --timeout limit all of a command, and not only each of its calls, if the flag is given.
+// withinTimeout wraps run so that an explicit --timeout limits the whole command, not just each call.
 func withinTimeout(c *cli.Context, run func(*cobra.Command, []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		if !cmd.Flags().Changed("timeout") {
@@ -141,13 +148,14 @@ func withinTimeout(c *cli.Context, run func(*cobra.Command, []string) error) fun
 	}
 }
 
-// usersShown is how many users of one effect a table lists, unless it is wide.
+// usersShown is how many users a table lists for each effect, unless -o wide is set.
 const usersShown = 10
 
 func previewRows(t *cli.Table, p *access.Preview) {
 	if p == nil {
 		return
 	}
+
 	t.Line("")
 	t.Styled(cli.Bold, "%s", p.Headline)
 	for _, list := range []struct {
@@ -175,6 +183,7 @@ func previewRows(t *cli.Table, p *access.Preview) {
 			}
 		}
 	}
+
 	if p.How != "" {
 		t.Line("")
 		t.Styled(cli.Dim, "%s", p.How)

@@ -15,12 +15,13 @@ import (
 
 var (
 	yamlName = lazy.MustCompile(`(?i)\.ya?ml$`)
-	// Such as mesh.yaml.txt, which Notepad makes.
+	// configurationName matches files that were probably meant as configuration, such as the mesh.yaml.txt that
+	// Notepad creates.
 	configurationName = lazy.MustCompile(`(?i)\.ya?ml|\.(json|cedar)$`)
 )
 
-// yamlFiles lists the files to read in a folder and below it, each once. It also returns, and warns about, the
-// skipped paths that may be meant as configuration.
+// yamlFiles recursively lists the YAML files in a directory, without duplicates. It also returns, and warns
+// about, the skipped paths that may have been meant as configuration.
 func yamlFiles(c *cli.Context, dir string) (files, skipped []string, err error) {
 	skip := func(path, why string) {
 		skipped = append(skipped, path)
@@ -29,9 +30,9 @@ func yamlFiles(c *cli.Context, dir string) (files, skipped []string, err error) 
 
 	var hidden []string
 	listed := map[string]bool{}
-	root := dir + string(filepath.Separator) // so that a link to a folder is followed
+	root := dir + string(filepath.Separator) // the trailing separator makes WalkDir follow a symlink
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
-		below, _ := filepath.Rel(dir, path) // the walk began there
+		below, _ := filepath.Rel(dir, path) // cannot fail: the walk started at dir
 		switch {
 		case below != "." && strings.Contains("/"+filepath.ToSlash(below), "/."):
 			if err == nil && d.Type().IsRegular() && yamlName.MatchString(path) {
@@ -70,7 +71,8 @@ func isFolder(path string) bool {
 	return err == nil && info.IsDir()
 }
 
-// linkTarget is the same for all links to one file. Whoever opens a broken link reports it.
+// linkTarget resolves path, so that all links to one file give the same result. A broken link is returned
+// unchanged, and is reported when it is opened.
 func linkTarget(path string) string {
 	absolute, _ := filepath.Abs(path)
 	if target, err := filepath.EvalSymlinks(absolute); err == nil {

@@ -19,7 +19,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What one row of the history shows without -o wide.
+// Limits on what one row of the history shows without -o wide.
 const (
 	resourcesShown = 2
 	reasonShown    = 60 // bytes
@@ -82,7 +82,7 @@ func parseRevision(text string) (*iapmeshv1.Revision, error) {
 	return &iapmeshv1.Revision{Epoch: at.Epoch, Index: at.Index}, nil
 }
 
-// historyEntry is a change as -o json shows it.
+// historyEntry is a configuration change as printed by -o json.
 type historyEntry struct {
 	Revision      string            `json:"revision"`
 	At            time.Time         `json:"at"`
@@ -110,7 +110,7 @@ func newHistoryEntry(change *iapmeshv1.ConfigChange) historyEntry {
 	return entry
 }
 
-// readChanges joins pages until it has limit changes, or all changes if limit is 0.
+// readChanges fetches pages until it has limit changes, or all changes if limit is 0.
 func readChanges(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.ListConfigChangesRequest, limit uint32,
 ) (*iapmeshv1.ListConfigChangesResponse, error) {

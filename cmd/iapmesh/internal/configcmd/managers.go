@@ -20,7 +20,7 @@ const maxListed = 5
 // storedConfig is the configuration in force, and who manages its resources.
 type storedConfig struct {
 	resources []*iapmeshv1.Resource
-	owned     map[string]bool            // by kind/name: the manifest names an owner
+	owned     map[string]bool            // by kind/name: whether the manifest records an owner
 	writers   *iapmeshv1.ResourceWriters // nil if the leader does not track them
 
 	// compiled returns a configuration without routes if this version cannot compile the resources.
@@ -48,13 +48,14 @@ func newStoredConfig(inForce *iapmeshv1.GetResourcesResponse) *storedConfig {
 	return s
 }
 
-// provenance returns nil if the leader does not report it.
+// provenance returns the write history of a resource, or nil if the leader does not report it.
 func (s *storedConfig) provenance(r *iapmeshv1.Resource) *iapmeshv1.ResourceProvenance {
 	return s.writers.GetProvenance()[refOf(r)]
 }
 
-// manager names the tool that manages a resource, or returns "" if files may prune the resource. The owner in
-// the manifest decides. The history and the source cover resources without one, as after a restore.
+// manager returns the name of the tool that manages a resource, or "" if the resource may be pruned. The
+// owner in the manifest takes precedence. For resources without an owner, as after a restore, it uses the
+// history and the source.
 func (s *storedConfig) manager(r *iapmeshv1.Resource) string {
 	switch p := s.provenance(r); {
 	case s.owned[refOf(r)], p.GetTerraform(), r.Source == confighistory.TerraformSource:
@@ -68,11 +69,11 @@ func (s *storedConfig) manager(r *iapmeshv1.Resource) string {
 // keptResource is a resource that is not in the files, but belongs to another writer.
 type keptResource struct {
 	ref        string
-	reason     string // completes "because it is"
-	handedOver bool   // the files once had it
+	reason     string // completes the phrase "because it is"
+	handedOver bool   // the resource was once applied from these files
 }
 
-// keepFor records that a resource is kept for its manager.
+// keepFor records that a resource is kept because another manager owns it.
 func (a *applyRun) keepFor(c *cli.Context, stored *storedConfig, r *iapmeshv1.Resource, manager string) {
 	_, byCaller := slices.BinarySearch(stored.writers.GetAppliedByCaller(), refOf(r))
 	kept := keptResource{ref: refOf(r), reason: "managed by " + manager}
@@ -82,8 +83,8 @@ func (a *applyRun) keepFor(c *cli.Context, stored *storedConfig, r *iapmeshv1.Re
 	a.kept = append(a.kept, kept)
 }
 
-// listKept prints one line for each reason. Handovers are counted separately, so that they are still named in
-// a mesh where other writers have many resources.
+// listKept prints the kept resources, with one line for each reason. Handed-over resources are counted
+// separately, so that they are still listed by name when other writers have many resources.
 func (a *applyRun) listKept(c *cli.Context) {
 	for _, handedOver := range []bool{true, false} {
 		byReason, total := map[string][]string{}, 0

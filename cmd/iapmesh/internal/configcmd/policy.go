@@ -34,7 +34,8 @@ func PolicyCommands(c *cli.Context) []*cobra.Command {
 
 const regionsUsage = "the mesh's `REGIONS`, in addition to those in the file"
 
-// compileFiles reads and compiles mesh.yaml files as a mesh would that does not have their resources yet.
+// compileFiles reads and compiles mesh.yaml files as if they were applied to a mesh that does not have their
+// resources yet.
 func compileFiles(c *cli.Context, files, regions []string) (*resource.Configuration, error) {
 	in, err := readResources(c, files, nil)
 	if err != nil {
@@ -46,7 +47,7 @@ func compileFiles(c *cli.Context, files, regions []string) (*resource.Configurat
 		docs[i] = d.Replacing(resource.Document{})
 	}
 	config, err := resource.Compile(docs, regions)
-	if err == nil { // only the mesh knows which resources are changed, so here every mistake is a warning
+	if err == nil { // only the mesh knows which resources changed, so report every mistake as a warning
 		warnings, err := config.Review(docs, func(resource.Ref) bool { return false }, nil)
 		for _, text := range warnings {
 			c.Note("warning: %s", text)
@@ -74,6 +75,7 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 			if err != nil {
 				return err
 			}
+
 			text, err := c.ReadInput(tests, resource.MaxFile)
 			if err != nil {
 				return err
@@ -85,6 +87,7 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 			if len(parsed.Tests)+len(parsed.Never) == 0 {
 				return fault.New(fault.Invalid, "%s: no tests found: add them under tests or never", tests)
 			}
+
 			c.HintOldFields(compat.TestsFile, tests, text)
 			checker := newNameChecker(config)
 			for _, name := range slices.Sorted(maps.Keys(parsed.Users)) {
@@ -94,6 +97,7 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 					c.Note("warning: %s: users.%s: %s", tests, name, text)
 				}
 			}
+
 			results, err := runTests(c, config, regions, parsed)
 			if err != nil {
 				return err
@@ -101,6 +105,7 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 			return reportTests(c, tests, results, strict)
 		},
 	}
+
 	filesFlag(cmd, &files)
 	cmd.Flags().StringVarP(&tests, "tests", "t", "", "`FILE` containing the tests")
 	cmd.Flags().BoolVar(&strict, "strict", false, "fail if a \"never\" assertion cannot be proven")
@@ -108,8 +113,9 @@ some Cedar policies, the item passes as "not proven". Use --strict to exit with 
 	return cmd
 }
 
-// runTests runs policy tests. Files do not show whether an MCP route without a path was stored by an older
-// release, so a suite that passes only for such a route still passes, with a warning.
+// runTests runs policy tests. The files do not reveal whether an MCP route without a path was stored by an
+// older release. If the tests pass only under that assumption, runTests treats them as passing and prints a
+// warning.
 func runTests(
 	c *cli.Context, config *resource.Configuration, regions []string, tests policy.Tests,
 ) ([]policy.TestResult, error) {
@@ -147,7 +153,7 @@ func runTests(
 	return results, nil
 }
 
-// userNames lists the names of a made-up user.
+// userNames returns the subject, email address and groups of a hypothetical user, for spell checking.
 func userNames(subject, email string, groups []string) []spelling.Name {
 	all := []spelling.Name{{Kind: spelling.User, Text: subject}, {Kind: spelling.Email, Text: email}}
 	for _, g := range groups {
@@ -156,7 +162,8 @@ func userNames(subject, email string, groups []string) []spelling.Name {
 	return slices.DeleteFunc(all, func(n spelling.Name) bool { return n.Text == "" })
 }
 
-// nameChecker finds unlikely names of made-up users, who would be denied for the wrong reason.
+// nameChecker finds likely misspellings in the names of hypothetical users, who would otherwise be denied for
+// the wrong reason.
 type nameChecker struct {
 	config  *resource.Configuration
 	written *spelling.Known // the names that determine access to routes
@@ -243,7 +250,7 @@ func reportTests(c *cli.Context, file string, results []policy.TestResult, stric
 	return err
 }
 
-// question is a request as explain's flags say it.
+// explainFlags holds the hypothetical request described by the flags of "explain policy".
 type question struct {
 	subject, email, method, url, ip, at, region string
 	device                                      string
@@ -269,6 +276,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			asked := userNames(q.subject, q.email, q.groups)
 			for _, n := range asked {
 				if err := n.Check(); err != nil {
@@ -276,6 +284,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 				}
 			}
 			newNameChecker(config).warn(c, "", asked)
+
 			if q.operation.Tool != "" && !cmd.Flags().Changed("method") {
 				q.method = http.MethodPost
 			}
@@ -283,6 +292,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
 			for _, text := range access.VoidMemberships(config, new(q.user())) {
 				c.Note("warning: %s", text)
 			}
@@ -297,6 +307,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 			if text := stepUpText(config, got); text != "" {
 				c.Note("%s", text)
 			}
+
 			why, err := config.Policy.Explain(&got.Request)
 			if err != nil {
 				return err
@@ -305,6 +316,7 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 			return printExplanation(c, &got.Request, why)
 		},
 	}
+
 	f := cmd.Flags()
 	filesFlag(cmd, &files)
 	f.StringVar(&q.url, "url", "", "request `URL`; use tcp://HOST:PORT for a TCP application, or "+
@@ -331,17 +343,18 @@ func newPolicyExplainCommand(c *cli.Context) *cobra.Command {
 	return cmd
 }
 
-// parseURL reads --url, and takes the account from it.
+// parseURL parses --url, and sets the operation's account from the URL's user name.
 func (q *question) parseURL() (*url.URL, error) {
 	const want = "expected a URL such as https://billing.example.com/invoices or " +
 		"ssh://root@bastion.example.com:22"
 	u, err := url.Parse(q.url)
 	if err != nil || u.Host == "" {
-		if strings.Contains(q.url, "@") { // it may have a password
+		if strings.Contains(q.url, "@") { // do not echo a URL that may contain a password
 			return nil, cli.Usagef("--url: %s", want)
 		}
 		return nil, cli.Usagef("--url %.80q: %s", q.url, want)
 	}
+
 	tunnel := scheme.OfClient(u.Scheme).Tunnel()
 	switch {
 	case !tunnel && u.Scheme != "https" && u.Scheme != "http" && u.Scheme != "wss" && u.Scheme != "":
@@ -349,6 +362,7 @@ func (q *question) parseURL() (*url.URL, error) {
 	case !tunnel && u.User != nil:
 		return nil, cli.Usagef("--url: nodes ignore the user name in a URL: specify the caller with --subject")
 	}
+
 	q.operation, err = q.operation.WithAccountOf(u)
 	if err != nil {
 		return nil, cli.Usagef("--url: %v", err)
@@ -365,6 +379,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	if err != nil {
 		return nil, cli.Usagef("--ip %.60q: expected an IP address", q.ip)
 	}
+
 	now := time.Now()
 	if q.at != "" {
 		if now, err = units.Time(q.at, time.Local); err != nil {
@@ -374,6 +389,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	if q.method != strings.ToUpper(q.method) {
 		return nil, cli.Usagef("--method %.40q: must be uppercase; nodes respond with 405 otherwise", q.method)
 	}
+
 	path, method := cmp.Or(u.EscapedPath(), "/"), q.method
 	if s := scheme.OfClient(u.Scheme); s.Tunnel() {
 		path, method = resource.TunnelPrefix+cmp.Or(u.Port(), s.Port), http.MethodConnect
@@ -386,11 +402,13 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	if err := route.Operations().Check(route.Name, q.operation); err != nil {
 		return nil, cli.Usage(err)
 	}
+
 	region := cmp.Or(q.region, firstRegion(config, route), otherwise)
 	r := policy.Request{
 		Anonymous: q.subject == "", Method: method, Host: host, Operation: q.operation,
 		SourceIP: ip, Region: region, Now: now, KeyringAge: q.keyringAge,
 	}
+
 	if service, ok := strings.CutPrefix(q.subject, identity.ServiceProvider+"/"); ok {
 		if len(q.groups) > 0 || len(q.amr) > 0 || q.email != "" || q.groupsUnknown {
 			return nil, cli.Usagef("--group, --groups-unknown, --email and --amr are for users, not for services")
@@ -408,6 +426,7 @@ func (q *question) decide(config *resource.Configuration, otherwise string) (*ta
 	} else if len(q.groups) > 0 || q.email != "" || q.groupsUnknown {
 		return nil, cli.Usagef("--group, --groups-unknown and --email require --subject")
 	}
+
 	if err := config.Policy.Assume(&r, q.acr, q.device); err != nil {
 		return nil, cli.Usage(err)
 	}
@@ -419,7 +438,8 @@ func (q *question) user() identity.Identity {
 		AMR: q.amr, Claims: q.claims}.AsMember()
 }
 
-// stepUpText says which new sign-in would allow a refused request; empty if there is none.
+// stepUpText describes the step-up authentication that would allow a denied request, or returns "" if there
+// is none.
 func stepUpText(config *resource.Configuration, got *target.Prediction) string {
 	if got.Allow {
 		return ""
@@ -429,8 +449,8 @@ func stepUpText(config *resource.Configuration, got *target.Prediction) string {
 	}))
 }
 
-// firstRegion is where a request is served unless somebody says so: where the application stands, or where
-// the mesh does.
+// firstRegion returns the default region for a request: the region of the route's first upstream that has
+// one, or else the mesh's first region.
 func firstRegion(config *resource.Configuration, route *resource.Route) string {
 	for _, u := range route.Upstreams {
 		if u.Region != "" {
@@ -450,6 +470,7 @@ func printExplanation(c *cli.Context, r *policy.Request, why policy.Explanation)
 			permission = t.Paint(cli.Green, "allow")
 		}
 		t.Line("%s on route %s: %s", permission, r.Route, why.Decision.Reason)
+
 		for _, check := range why.Checks {
 			effect, applies := "permit", "applies"
 			if check.Policy.Forbid {

@@ -16,7 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// manyRoutes is the number of routes from which a script may not prune more of them than its files have.
+// manyRoutes is the threshold for a safety check: an unattended prune of this many routes or more must not
+// delete more routes than the files contain.
 const manyRoutes = 10
 
 func (a *applyRun) addPruneFlags(cmd *cobra.Command) {
@@ -41,7 +42,7 @@ func (a *applyRun) checkPruneFlags() error {
 
 func (a *applyRun) prunes() bool { return a.prune || a.pruneApplied }
 
-// pruneFlag names the flag that is in use, for messages.
+// pruneFlag returns the name of the prune flag in use, for messages.
 func (a *applyRun) pruneFlag() string {
 	if a.pruneApplied {
 		return "--prune-applied"
@@ -69,7 +70,7 @@ func (a *applyRun) checkAppliedBy(inForce *iapmeshv1.GetResourcesResponse) error
 	return nil
 }
 
-// addPruned adds to the request the deletion of the resources in scope that the files do not have.
+// addPruned adds deletions to the request for the resources in scope that are missing from the files.
 func (a *applyRun) addPruned(
 	ctx context.Context, c *cli.Context, stored *storedConfig, scope []*iapmeshv1.Resource,
 ) (err error) {
@@ -144,16 +145,18 @@ func routesIn(resources []*iapmeshv1.Resource) (n int) {
 
 func refOf(r *iapmeshv1.Resource) string { return r.Kind + "/" + r.Name }
 
-// confirmPrune shows on stderr what a request would delete and who would gain access. Unless the user has
-// said yes already, it then asks them. ask is nil without a terminal.
+// confirmPrune prints to stderr what a request would delete and who would gain access, and then asks for
+// confirmation unless --yes is set. ask is nil if there is no terminal.
 func confirmPrune(
 	ctx context.Context, c *cli.Context, a *applyRun, dryRun *iapmeshv1.ApplyResponse, ask func(string, bool) (string, error),
 ) error {
-	// Also an older leader, which warns of nothing, must not lift a forbid in silence.
+	// Compute the preview on the client, so that a forbid is never removed silently, even by an older leader
+	// that sends no warnings.
 	preview, err := previewApply(ctx, c, dryRun, 0)
 	if err != nil {
 		return cli.Hint(fmt.Errorf("find who gains and loses access: %w", err), "Nothing was applied.")
 	}
+
 	count, t := phrase.Count(len(a.pruned), "resource"), c.StdoutTable()
 	t.Line("%s deletes %s:", a.pruneFlag(), count)
 	for _, r := range a.pruned {
@@ -163,6 +166,7 @@ func confirmPrune(
 	if err := t.Flush(c.Stderr); err != nil || a.yes {
 		return err
 	}
+
 	if ask == nil {
 		return cli.Hint(errors.New(a.pruneFlag()+" requires confirmation"),
 			"Nothing was applied. To confirm, rerun the command with --yes.")

@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// servicePrefix begins the name under which the history records a Service.
+// servicePrefix is the prefix of a Service's name in the history.
 const servicePrefix = identity.ServiceProvider + "/"
 
 // selectApplied implements --prune-applied. It returns the missing resources that the caller, or the Service in
@@ -64,7 +64,7 @@ func (a *applyRun) selectApplied(
 	return pruned, nil
 }
 
-// applier names the writer whose files are applied.
+// applier returns the name of the writer whose files are being applied.
 func (a *applyRun) applier(c *cli.Context) string { return cmp.Or(a.appliedBy, c.Profile.Name) }
 
 // noteOthersWork reports the pruned resources that someone else has written.
@@ -84,7 +84,7 @@ func (a *applyRun) noteOthersWork(
 // requirementRoute returns the route of an MFA or device requirement from the console, or "".
 func requirementRoute(r *iapmeshv1.Resource) string { return requirement.Route(cedarOf(r)) }
 
-// noteOtherAuthor reports if someone else was the last to change a resource that a Service manages.
+// noteOtherAuthor prints a note if a resource that a Service manages was last changed by someone else.
 func noteOtherAuthor(ctx context.Context, c *cli.Context, r *iapmeshv1.Resource, service string) error {
 	if service == "" {
 		return nil

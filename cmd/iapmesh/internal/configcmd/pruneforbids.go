@@ -9,10 +9,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepForbids takes out of a.pruned each Policy with a forbid on a route that has left the files but is kept.
-// Otherwise, removing a whole application from the files would leave it running without its restrictions.
+// keepForbids removes from a.pruned each Policy that has a forbid on a route that is missing from the files
+// but is kept. Otherwise, removing a whole application from the files would leave it running without its
+// restrictions.
 //
-// Whatever such a Policy refers to is kept too, because the leader would refuse to delete it.
+// The resources that such a Policy refers to are kept too, because the leader would refuse to delete them.
 func (a *applyRun) keepForbids(c *cli.Context, stored *storedConfig) {
 	pruned := map[string]bool{}
 	for _, r := range a.pruned {
@@ -43,8 +44,8 @@ func (a *applyRun) keepForbids(c *cli.Context, stored *storedConfig) {
 	}
 }
 
-// vanishingForbids returns the pruned policies with a forbid, by name. A forbid whose ID is in the files has
-// only moved to another Policy, and could not exist twice.
+// vanishingForbids returns the pruned policies that contain a forbid, by name. It ignores a forbid whose ID
+// is in the files: that rule has only moved to another Policy, and cannot exist twice.
 func (a *applyRun) vanishingForbids() map[string]*iapmeshv1.Resource {
 	if !slices.ContainsFunc(a.pruned, func(r *iapmeshv1.Resource) bool { return r.Kind == "Policy" }) {
 		return nil
@@ -68,9 +69,9 @@ func (a *applyRun) vanishingForbids() map[string]*iapmeshv1.Resource {
 	return forbids
 }
 
-// protectedRoutes returns, by the name of a Policy, the routes for which it must be kept. A route counts if
-// the Policy names it, or if both were in the same files. Otherwise, the routes of other writers would keep
-// every forbid on a zone or on all routes from ever being pruned.
+// protectedRoutes maps the name of each Policy to the routes that require it to be kept. A route qualifies if
+// the Policy names it, or if both came from the same files. Without this restriction, the routes of other
+// writers would prevent any zone-wide or global forbid from ever being pruned.
 func protectedRoutes(
 	stored *storedConfig, forbids map[string]*iapmeshv1.Resource, routes []*iapmeshv1.Resource,
 ) map[string][]string {
@@ -100,15 +101,15 @@ func protectedRoutes(
 	return protected
 }
 
-// mayShareFiles reports whether one writer has applied a route and a Policy from files, or the history cannot
-// rule that out.
+// mayShareFiles reports whether the same writer applied both a route and a Policy from files, or the history
+// is too incomplete to rule that out.
 func mayShareFiles(route, policy *iapmeshv1.ResourceProvenance) bool {
 	return !route.GetComplete() || slices.ContainsFunc(route.AppliedBy, func(name string) bool {
 		return !policy.GetComplete() || slices.Contains(policy.AppliedBy, name)
 	})
 }
 
-// keepWithDependencies takes resources out of a.pruned, along with everything that they refer to. It returns
+// keepWithDependencies removes resources from a.pruned, along with everything that they refer to. It returns
 // the routes among them.
 func (a *applyRun) keepWithDependencies(
 	c *cli.Context, queue []*iapmeshv1.Resource,

@@ -21,8 +21,8 @@ var (
 		`@\s*id\s*\(\s*"([^"]*)"\s*\)\s*(?:@\s*\w+\s*(?:\(\s*` + cedarString + `\s*\)\s*)?)*(permit|forbid)`)
 )
 
-// referencesOf returns a function that reports whether a resource may refer to another one. Where references
-// are plain strings, it matches them by name alone, and so errs toward keeping a resource.
+// referencesOf returns a function that reports whether from may refer to a given resource. References that
+// are plain strings are matched only by name, which errs on the side of keeping a resource.
 func referencesOf(from *iapmeshv1.Resource) func(*iapmeshv1.Resource) bool {
 	text, isPolicy := string(from.Spec), from.Kind == "Policy"
 	if isPolicy {
@@ -53,7 +53,7 @@ func referencesOf(from *iapmeshv1.Resource) func(*iapmeshv1.Resource) bool {
 	}
 }
 
-// entitiesIn returns kind/name of the routes, zones and Services that a Cedar text names.
+// entitiesIn returns the set of routes, zones and Services that Cedar source refers to, as kind/name.
 func entitiesIn(text string) map[string]bool {
 	refs := map[string]bool{}
 	for _, match := range cedarEntity.Compiled().FindAllStringSubmatch(text, -1) {
@@ -62,7 +62,7 @@ func entitiesIn(text string) map[string]bool {
 	return refs
 }
 
-// cedarOf returns the text of a Policy, or "" for another kind.
+// cedarOf returns the Cedar source of a Policy, or "" for any other kind.
 func cedarOf(r *iapmeshv1.Resource) string {
 	var p resource.Policy
 	if r.Kind != "Policy" || json.Unmarshal(r.Spec, &p) != nil {
@@ -71,7 +71,7 @@ func cedarOf(r *iapmeshv1.Resource) string {
 	return p.Cedar
 }
 
-// cedarCode is cedarOf without comments.
+// cedarCode is like cedarOf, but strips comments.
 func cedarCode(r *iapmeshv1.Resource) string {
 	return cedarComment.Compiled().ReplaceAllString(cedarOf(r), "$1")
 }

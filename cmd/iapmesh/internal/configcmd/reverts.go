@@ -74,7 +74,7 @@ func (r *revertCheck) check(ctx context.Context, c *cli.Context, findings findin
 		strings.Join(revisions, ","))
 }
 
-// noteInherited explains why a revert that the warnings name is not refused.
+// noteInherited explains why a revert that appears in the warnings is not refused.
 func (r *revertCheck) noteInherited(c *cli.Context, findings finding.List) {
 	if slices.ContainsFunc(findings, func(f *iapmeshv1.Finding) bool {
 		return f.Code == diag.FindingInheritedRevert && !slices.Contains(r.allowed, f.Revision)
@@ -84,8 +84,8 @@ func (r *revertCheck) noteInherited(c *cli.Context, findings finding.List) {
 	}
 }
 
-// getWithWriters returns the resources of one kind, or all for "". If writers are required, it fails unless
-// the leader tracks them.
+// getWithWriters returns the resources of one kind, or all resources if kind is empty. If required is true,
+// it fails unless the leader tracks writers.
 func getWithWriters(
 	ctx context.Context, c *cli.Context, kind string, required bool,
 ) (*iapmeshv1.GetResourcesResponse, error) {
@@ -111,7 +111,7 @@ func (a *applyRun) pinVersions(inForce *iapmeshv1.GetResourcesResponse) {
 
 	for _, ref := range refs {
 		if _, named := a.req.Base[ref]; !named {
-			a.req.Base[ref] = inForce.Hashes[ref] // empty: it must not exist
+			a.req.Base[ref] = inForce.Hashes[ref] // an empty hash requires that the resource not exist
 		}
 	}
 }

@@ -23,15 +23,17 @@ func isUnreadable(r *iapmeshv1.Resource) bool {
 	return gap != nil
 }
 
-// guardUnreadable refuses a request that replaces a stored resource which this version cannot read, because
-// the files cannot have the new field or value. A dry run gets findings instead, so that it shows the rest.
+// guardUnreadable rejects a request that replaces a stored resource that this version cannot read, because
+// the files cannot contain the new field or value. For a dry run it adds findings instead, so that the other
+// changes are still shown.
 func guardUnreadable(ctx context.Context, c *cli.Context, req *iapmeshv1.ApplyRequest, in *resourceFiles) error {
 	gaps, err := replacedGaps(ctx, c, req.Resources)
 	if err != nil || len(gaps) == 0 {
 		return err
 	}
 
-	// If the leader cannot read its own configuration, replacing the resource is how the mesh is repaired.
+	// If the leader cannot read its own configuration either, allow the replacement, because it is the way to
+	// repair the mesh.
 	_, err = cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.Apply, &iapmeshv1.ApplyRequest{DryRun: true})
 	repairs := fault.Is(err, fault.Invalid)
 
@@ -86,8 +88,9 @@ func (in *resourceFiles) warnOfGap(c *cli.Context, gap *skew.Gap, text string) *
 // storedResources returns the configuration in force.
 type storedResources func() (*iapmeshv1.GetResourcesResponse, error)
 
-// parse is resource.Parse, but accepts the export of a newer mesh if stored is not nil. An unreadable document
-// that still matches the stored resource is added to in.verbatim, and is blank in the returned text.
+// parse is like resource.Parse, but also accepts the export of a newer mesh if stored is not nil. An
+// unreadable document that still matches the stored resource is added to in.verbatim, and is blanked out in
+// the returned text.
 func (in *resourceFiles) parse(
 	c *cli.Context, title string, data []byte, stored storedResources,
 ) (docs []resource.Document, rest []byte, err error) {
@@ -96,7 +99,7 @@ func (in *resourceFiles) parse(
 		return docs, data, err
 	}
 
-	inForce, _ := stored() // without the mesh, the error in the file stands
+	inForce, _ := stored() // if the mesh is unreachable, the parse error is returned
 	texts := strings.Split(strings.ReplaceAll(string(data), "\r\n", "\n"), documentSeparator)
 	before := len(in.verbatim)
 	for _, r := range inForce.GetResources() {
@@ -107,7 +110,8 @@ func (in *resourceFiles) parse(
 
 		if i := indexOfExport(texts, r); i >= 0 {
 			texts[i] = strings.Repeat("\n", strings.Count(texts[i], "\n")) // keeps the line numbers
-			hash := resource.HashOf(gap.Ref, r.Spec)                       // as the base, it makes any change a conflict
+			// Using this as the base makes any change a conflict.
+			hash := resource.HashOf(gap.Ref, r.Spec)
 			in.verbatim, in.bases[refOf(r)] = append(in.verbatim, r), hash[:]
 			in.warnOfGap(c, gap, gap.String()+", and leaves it unchanged")
 		} else if bytes.Contains(data, []byte(r.Name)) {
@@ -143,7 +147,8 @@ func indexOfExport(texts []string, r *iapmeshv1.Resource) int {
 	})
 }
 
-// readResourcesToApply is readResources for files that go to the mesh.
+// readResourcesToApply is like readResources, but queries the mesh so that it can accept the export of a
+// newer release.
 func readResourcesToApply(ctx context.Context, c *cli.Context, names []string) (*resourceFiles, error) {
 	return readResources(c, names, func() (*iapmeshv1.GetResourcesResponse, error) {
 		return cli.Unary(ctx, c, iapmeshv1.ConfigServiceClient.GetResources, nil)

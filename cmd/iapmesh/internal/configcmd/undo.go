@@ -44,12 +44,12 @@ revocation.`,
 	return cmd
 }
 
-// undoRun is one run of undo.
+// undoRun holds the flags and state of one run of undo.
 type undoRun struct {
 	revision, reason string
 	yes, dryRun      bool
 	ask              func(string, bool) (string, error) // nil without a terminal
-	warned           []string                           // the warnings that were shown
+	warned           []string                           // the warnings already shown
 }
 
 func (u *undoRun) run(ctx context.Context, c *cli.Context) error {
@@ -114,7 +114,7 @@ func (u *undoRun) preview(
 	}
 	previewRows(t, preview)
 
-	out := c.Stderr // with the prompt
+	out := c.Stderr // same stream as the prompt
 	if u.dryRun && c.Output == "table" {
 		out = c.Stdout
 	}
@@ -132,7 +132,7 @@ func (u *undoRun) confirm() error {
 	return askForYes(u.ask, "Undo revision "+u.revision+"?")
 }
 
-// apply sends the undo to the leader, and shows the warnings that are new.
+// apply sends the undo to the leader, and prints the warnings that have not been shown yet.
 func (u *undoRun) apply(
 	ctx context.Context, c *cli.Context, undo *confighistory.Undo, dryRun bool,
 ) (*iapmeshv1.ApplyResponse, error) {

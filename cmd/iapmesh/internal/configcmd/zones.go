@@ -15,8 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// checkEditor refuses the flags that a zone's editor cannot use, and limits --prune-applied to the editor's
-// zones. This is for clear messages only: the leader enforces the bounds.
+// checkEditor rejects the flags that a zone editor cannot use, and limits --prune-applied to the editor's
+// zones. It exists only to give clear messages; the leader enforces the limits.
 func (a *applyRun) checkEditor(ctx context.Context, c *cli.Context) error {
 	if !a.strict && !a.prunes() {
 		return nil
@@ -95,9 +95,10 @@ func (a *applyRun) pruneScope(c *cli.Context, stored *storedConfig) (scope []*ia
 	return scope
 }
 
-// warnOfLeftovers names the routes that --prune keeps in delegated zones although they are not a team's.
+// warnOfLeftovers warns about the routes that --prune keeps in delegated zones although they do not belong to
+// the zone's team.
 func warnOfLeftovers(c *cli.Context, stored *storedConfig, routes []*iapmeshv1.Resource) {
-	owners := map[string]bool{} // editors can write only routes
+	owners := map[string]bool{} // editors can write only routes, so other writers are owners
 	for _, r := range stored.resources {
 		for _, name := range stored.provenance(r).GetAppliedBy() {
 			owners[name] = owners[name] || r.Kind != "Route"
@@ -127,10 +128,11 @@ func warnOfLeftovers(c *cli.Context, stored *storedConfig, routes []*iapmeshv1.R
 	}
 }
 
-// zoneFields can be read even from a resource that is too new for this version.
+// zoneFields holds the zone-related fields, which can be decoded even from a resource that is too new for
+// this version.
 type zoneFields struct {
-	Zone    string          `json:"zone"`    // of a Route
-	Editors json.RawMessage `json:"editors"` // of a Zone
+	Zone    string          `json:"zone"`    // set for a Route
+	Editors json.RawMessage `json:"editors"` // set for a Zone
 }
 
 func zoneFieldsOf(r *iapmeshv1.Resource) (f zoneFields) {

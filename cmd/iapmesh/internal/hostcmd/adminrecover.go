@@ -81,11 +81,11 @@ func recoverOwnerToFile(
 	return c.Print(admin, func(t *cli.Table) { recoveredLines(t, admin, path) })
 }
 
-// recoverOwnerToStdout prints only the profile, whatever -o says, and the rest on stderr.
+// recoverOwnerToStdout writes only the profile to stdout, regardless of -o, and all other output to stderr.
 func recoverOwnerToStdout(
 	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) error {
-	// The terminal of "kubectl exec -t" would also mix stderr into the profile.
+	// Refuse to write to a terminal. With "kubectl exec -t", stderr would also be mixed into the profile.
 	if f, ok := cli.Underlying(c.Stdout).(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		return cli.Usagef("--profile-out - does not print a private key on a terminal: redirect the output to " +
 			"a file, and run kubectl exec or docker exec without -t")
@@ -123,6 +123,7 @@ func recoverOwner(
 	waiting := c.Await("the mesh")
 	made, admin, err := bootstrap.RecoverOwner(ctx, config, req)
 	waiting.Stop()
+
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		c.NoteChange(profile.Change{Method: iapmeshv1.OwnerRecoveryService_RecoverOwner_FullMethodName,
@@ -139,8 +140,8 @@ func recoverOwner(
 	return made, admin, nil
 }
 
-// mayHaveRecovered reports whether the owner may exist despite an error. The leader accepts the same key again,
-// so a retry is only refused by the rate limit.
+// mayHaveRecovered reports whether the owner may have been created despite err. The leader accepts the same
+// key again, so only the rate limit can reject a retry.
 func mayHaveRecovered(err error) bool {
 	return fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Exhausted)
 }

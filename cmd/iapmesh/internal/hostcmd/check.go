@@ -62,6 +62,7 @@ owner cannot open.`,
 			return checkSnapshot(cmd.Context(), c, snapshot, providers)
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&config, "config", "", "check a node.yaml `FILE` and its data directory; - for standard input")
 	f.StringVar(&dir, "data-dir", "", "check which key providers can unseal the data directory `DIR`")
@@ -80,6 +81,7 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, p := range checked.problems {
 		c.Note("%s", p)
 	}
@@ -87,12 +89,14 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 		invalid := fault.New(fault.Invalid, "%s: %s", file, phrase.Count(len(checked.problems), "problem"))
 		return fault.About(invalid, checked.fields...)
 	}
+
 	blocked := warnOfFiles(ctx, c, file, &checked.config)
 	err = checkSeal(ctx, c, checked.config.DataDir, checked.config.Seal)
 	if fault.Is(err, fault.NotFound) || fault.Is(err, fault.Denied) { // the file may be for another machine
 		fmt.Fprintf(c.Stdout, "seal: not tried: %v\n", err)
 		err = nil
 	}
+
 	switch {
 	case err != nil:
 		return err
@@ -106,8 +110,9 @@ func checkConfig(ctx context.Context, c *cli.Context, file string) error {
 	return nil
 }
 
-// warnOfFiles prints what a running node warns about, and reports whether any of it may prevent a start. The
-// exit status stays 0, because the systemd unit runs this command first, and the start may still succeed.
+// warnOfFiles prints the warnings that a running node would log, and reports whether any of them may prevent
+// startup. They do not affect the exit status, because the systemd unit runs this command first, and the node
+// may still start.
 func warnOfFiles(ctx context.Context, c *cli.Context, file string, config *node.Config) (blocked bool) {
 	blockers, expiring := config.Warnings(ctx, time.Now())
 	if owner, ok := fileaccess.OwnerForRoot(config.DataDir); ok && isRereadable(file) {
@@ -122,8 +127,8 @@ func warnOfFiles(ctx context.Context, c *cli.Context, file string, config *node.
 	return len(blockers) > 0
 }
 
-// runPreflight returns what run would refuse. What a later step may supply is only a warning, and counts as
-// pending: the scripts that install a machine check its node.yaml first.
+// runPreflight returns the errors that would stop "iapmesh run". If something can still be supplied by a
+// later step, it only warns and sets pending, because install scripts check node.yaml before they finish.
 func runPreflight(c *cli.Context, file string, config *node.Config) (errs []error, pending bool) {
 	for _, err := range fault.List(config.Preflight(file == "-")) {
 		if later, ok := errors.AsType[*node.PendingError](err); ok {
@@ -141,13 +146,13 @@ func runPreflight(c *cli.Context, file string, config *node.Config) (errs []erro
 	return append(errs, fault.List(config.Check())...), pending
 }
 
-// warnOfCertificates names those that have expired. That is no problem of the file: the node starts with
-// them, and the systemd unit runs this command first.
+// warnOfCertificates warns about expired certificates. They are not errors, because the node starts with
+// them, and the systemd unit runs this command before starting the node.
 func warnOfCertificates(c *cli.Context, config *node.Config) {
 	for _, f := range config.TLS.Certificates {
 		pair, err := keypair.Load(f.CertFile, f.KeyFile)
 		if err != nil {
-			continue // Preflight has said so, if the node needs it
+			continue // Preflight reports this if the node needs the certificate
 		}
 		if why := pair.Problem(time.Now()); why != "" {
 			c.Note("warning: browsers may refuse certificate %s: %s", f.CertFile, why)
@@ -163,12 +168,13 @@ func noteAddedRole(c *cli.Context, config *node.Config) {
 	}
 }
 
-// checkSeal says which key providers open a data directory, and fails if none does.
+// checkSeal prints which key providers can unseal a data directory, and fails if none can.
 func checkSeal(ctx context.Context, c *cli.Context, dir string, urls []string) error {
 	wraps, err := node.SealedDirectory(dir, urls, c.Timeout).Wraps(ctx)
 	if err != nil {
 		return err
 	}
+
 	opens := false
 	for _, w := range wraps {
 		if w.Err == nil {
@@ -179,27 +185,29 @@ func checkSeal(ctx context.Context, c *cli.Context, dir string, urls []string) e
 				strings.Join(strings.Fields(w.Err.Error()), " "))
 		}
 	}
+
 	if !opens {
 		return fmt.Errorf("no key provider can unseal %s: the node would not be able to restart", dir)
 	}
 	return nil
 }
 
-// checkedConfig is what a node.yaml says, and every problem of it with its place.
+// checkedConfig is a parsed node.yaml and its problems, each with its location.
 type checkedConfig struct {
 	config   node.Config
 	problems []string
-	fields   []string // the objects of the problems
-	pending  bool     // see preflight
+	fields   []string // the fields that the problems refer to
+	pending  bool     // a later step must supply something; see runPreflight
 }
 
-// runCheck reads a node.yaml. The error says that there is nothing to check.
+// runCheck reads and checks a node.yaml. It returns an error only if the file cannot be read.
 func runCheck(c *cli.Context, name string) (*checkedConfig, error) {
 	out := &checkedConfig{config: node.DefaultConfig()}
 	data, err := c.ReadInput(name, node.MaxConfig)
 	if err != nil {
 		return nil, err
 	}
+
 	docs, err := strictyaml.Parse(name, data, node.MaxConfig)
 	if err != nil {
 		out.problems = []string{err.Error()}
@@ -209,6 +217,7 @@ func runCheck(c *cli.Context, name string) (*checkedConfig, error) {
 	if len(docs) > 0 {
 		doc = docs[0]
 	}
+
 	var problems []*strictyaml.Problem
 	add := func(errs []error) {
 		for _, err := range errs {
@@ -220,16 +229,19 @@ func runCheck(c *cli.Context, name string) (*checkedConfig, error) {
 			out.fields = append(out.fields, fault.InfoOf(err).Objects...)
 		}
 	}
+
 	if len(docs) > 1 {
 		second := &strictyaml.Problem{File: name, Line: docs[1].Line, Text: "unexpected second document: " +
 			"node.yaml must contain only one"}
 		problems = append(problems, second)
 	}
+
 	c.HintOldFields(compat.NodeFile, name, data)
 	add(fault.List(compat.Decode(compat.NodeFile, doc, &out.config)))
 	var refused []error
 	refused, out.pending = runPreflight(c, name, &out.config)
 	add(refused)
+
 	slices.SortStableFunc(problems, func(a, b *strictyaml.Problem) int { return a.Line - b.Line })
 	for _, p := range problems {
 		out.problems = append(out.problems, p.Error())
@@ -242,6 +254,7 @@ func checkKey(c *cli.Context, file string) error {
 	if err != nil {
 		return err
 	}
+
 	out := cli.InfoOfKey(key)
 	if p, err := c.LoadProfile(); err == nil {
 		matches := slices.ContainsFunc(p.RootCertificates(), func(root *x509.Certificate) bool { return keyring.Pin(root) == key.Pin() })
@@ -249,6 +262,7 @@ func checkKey(c *cli.Context, file string) error {
 	} else if c.ProfileRef != "" {
 		return err
 	}
+
 	err = c.Print(out, func(t *cli.Table) {
 		t.Row("id", out.ID)
 		t.Row("public key", out.PublicKey)
@@ -263,14 +277,15 @@ func checkKey(c *cli.Context, file string) error {
 				Style: cli.Yellow})
 		}
 	})
+
 	if err == nil && c.ProfileRef != "" && !*out.Matches {
 		return cli.ErrReported
 	}
 	return err
 }
 
-// ShowSeal is the part of "check" that tries the key providers. "check --config" would pass where it finds no
-// data directory.
+// ShowSeal runs only the part of "check" that tests the key providers. Unlike "check --config", it fails if
+// there is no data directory.
 func ShowSeal(c *cli.Context, cmd *cobra.Command) error {
 	value := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
 	d := nodeDir{file: value("config"), dir: value("data-dir")}

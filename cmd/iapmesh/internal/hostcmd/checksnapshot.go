@@ -15,7 +15,8 @@ import (
 // checkedSnapshot is the result of "check --snapshot" for a snapshot that can be restored.
 type checkedSnapshot struct {
 	snapshotInfo
-	RestorableBy string   `json:"restorable_by,omitempty"` // the profile's owner; empty: it needs another one
+	// The profile's name; empty if another profile is needed.
+	RestorableBy string   `json:"restorable_by,omitempty"`
 	Warnings     []string `json:"warnings,omitempty"`
 	NotChecked   []string `json:"not_checked"`
 }
@@ -43,8 +44,8 @@ func checkSnapshot(ctx context.Context, c *cli.Context, file string, providers [
 	return c.Print(out, out.table)
 }
 
-// providerWarnings names each --seal value that does not decrypt the snapshot. Opening a snapshot falls back
-// to other keys, which would otherwise make a bad copy of the key look verified.
+// providerWarnings returns a warning for each --seal value that does not decrypt the snapshot. Opening a
+// snapshot falls back to other keys, so without this check a bad copy of the key would appear to work.
 func providerWarnings(ctx context.Context, c *cli.Context, file string, urls []string) (warnings []string) {
 	providers := node.SealedDirectory("", nil, c.Timeout)
 	for i, url := range urls {
@@ -87,7 +88,8 @@ func (out *checkedSnapshot) rehearse(c *cli.Context, s *snapshotfile.Snapshot) e
 }
 
 func (out *checkedSnapshot) rehearseAsNewOwner(s *snapshotfile.Snapshot) error {
-	// The name must not belong to an administrator in the snapshot, which cannot contain its own digest.
+	// Derive the name from the snapshot's digest, so that it cannot collide with an administrator in the
+	// snapshot.
 	owner, err := newOfflineOwner("check-" + out.SHA256[:16])
 	if err != nil {
 		return err

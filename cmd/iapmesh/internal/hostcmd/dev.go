@@ -41,21 +41,25 @@ Browsers and curl resolve names such as echo.localhost to this machine. For othe
 					return err
 				}
 			}
+
 			config.Out, config.Log = c.Stdout, c.Stderr
 			paint := cli.Painter(cli.IsTerminal(c.Stdout))
 			config.Paint = func(code, text string) string { return paint(cli.Style(code), text) }
-			// The provider's library logs each refusal there, also that of the invalid code which apply sends.
+			// Discard the default log. The identity provider's library logs every rejection there, including the
+			// deliberately invalid code that apply sends.
 			slog.SetDefault(slog.New(slog.DiscardHandler))
 			m, err := mesh.New(config)
 			if err != nil {
 				return err
 			}
-			// A terminal that is closed ends it as Ctrl-C does.
+
+			// Closing the terminal stops the mesh, as Ctrl-C does.
 			ctx, stop := signal.NotifyContext(cmd.Context(), syscall.SIGHUP)
 			defer stop()
 			return m.Run(ctx)
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&config.DataDir, "data-dir", "",
 		"store the mesh in `DIR` and reuse it on the next start (default: a temporary directory)")

@@ -14,15 +14,15 @@ import (
 const (
 	defaultGOGC = 100      // Go's default for GOGC
 	maxGarbage  = 64 << 20 // bytes
-	minHeap     = 4 << 20  // where Go collects at first, with the default
-	idleGarbage = 1 << 20  // in a second; the leader of an idle mesh makes a fifth of it
-	idleSeconds = 10       // after which memory is given back to the system
+	minHeap     = 4 << 20  // heap size at which Go first collects with the default GOGC
+	idleGarbage = 1 << 20  // bytes per second; an idle mesh's leader allocates a fifth of this
+	idleSeconds = 10       // idle time after which memory is returned to the OS
 )
 
-// adjustGC lets a busy node collect garbage less often. By default, Go collects when there is as much garbage
-// as live memory, and most nodes have little live memory. A busy node uses at most 64 MiB more because of
-// this, an idle one nothing. When the work is over, adjustGC returns unused memory to the system. If the environment
-// variable GOGC is set, it does nothing.
+// adjustGC tunes GOGC so that a busy node collects garbage less often. By default, Go collects when there is
+// as much garbage as live memory, and most nodes have little live memory. The tuning costs a busy node at
+// most 64 MiB, and an idle node nothing. When the node becomes idle, adjustGC returns unused memory to the
+// OS. It does nothing if the GOGC environment variable is set.
 func adjustGC(ctx context.Context, controlNode bool) {
 	if os.Getenv("GOGC") != "" {
 		return
@@ -40,6 +40,7 @@ func adjustGC(ctx context.Context, controlNode bool) {
 		for _, s := range samples[1:] {
 			base += s.Value.Uint64()
 		}
+
 		recent += allocated - before - recent/10
 		if idle++; allocated-before > idleGarbage {
 			idle = 0
@@ -48,6 +49,7 @@ func adjustGC(ctx context.Context, controlNode bool) {
 			debug.FreeOSMemory()
 		}
 		before = allocated
+
 		next := garbageFor(recent, base)
 		if controlNode {
 			next = min(next, controlNodeGOGC(base))
@@ -59,14 +61,14 @@ func adjustGC(ctx context.Context, controlNode bool) {
 	}
 }
 
-// garbageFor returns the GOGC by which as much garbage piles up as was allocated in the last ten seconds, but
-// at most maxGarbage. base is the memory to which GOGC refers.
+// gogcFor returns the GOGC value that lets as much garbage accumulate as was allocated in the last ten
+// seconds, up to maxGarbage. base is the amount of memory that GOGC is relative to.
 func garbageFor(recent, base uint64) int {
 	return max(defaultGOGC, int(100*min(recent, maxGarbage)/max(base, minHeap)))
 }
 
-// controlNodeGOGC returns the highest GOGC for a control node. A large heap there consists mostly of sign-ins,
-// which rarely change, and Go's default would reserve as much memory again for garbage.
+// controlNodeGOGC returns the maximum GOGC for a control node. A large heap on a control node consists mostly
+// of sign-ins, which rarely change, and Go's default would reserve the same amount again for garbage.
 func controlNodeGOGC(base uint64) int {
 	const enoughGarbage, minGOGC = 192 << 20, 30
 	return max(minGOGC, int(100*enoughGarbage/max(base, minHeap)))

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// initFlags is what init was asked for, beside the node's configuration.
+// initFlags holds the flags of "iapmesh init".
 type initFlags struct {
 	flags       nodeFlags
 	trustDomain string
@@ -22,7 +22,7 @@ type initFlags struct {
 	keyFile     string
 	profileOut  string
 	grants      []string
-	without     []string // features
+	without     []string // features to leave disabled
 	token       cli.TokenFlags
 }
 
@@ -45,6 +45,7 @@ no other copies.`,
 			return initMesh(cmd.Context(), c, &f)
 		},
 	}
+
 	f.flags.register(cmd)
 	cmd.Flags().StringVar(&f.trustDomain, "trust-domain",
 		"", "SPIFFE trust `DOMAIN`, such as mesh.example.com")
@@ -62,13 +63,13 @@ no other copies.`,
 	return cmd
 }
 
-// created is what init prints with -o json.
+// initResult is the output of init with -o json.
 type created struct {
 	Mesh         string `json:"mesh"`
 	TrustDomain  string `json:"trust_domain"`
 	Node         string `json:"node"`
 	Key          string `json:"key"`
-	BootstrapKey string `json:"bootstrap_key,omitempty"` // unless it went to a file
+	BootstrapKey string `json:"bootstrap_key,omitempty"` // omitted if written to a file
 	KeyFile      string `json:"bootstrap_key_file,omitempty"`
 	Profile      string `json:"profile"`
 }
@@ -81,6 +82,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	if !f.flags.flags.Changed("roles") && f.flags.file == "" {
 		config.Roles = []string{string(keyring.RoleControl)}
 	}
+
 	var grants []keyring.Role
 	for _, g := range f.grants {
 		if _, err := cli.ParseRole(g); err != nil {
@@ -92,8 +94,9 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	if err != nil {
 		return err
 	}
+
 	f.profileOut = cmp.Or(f.profileOut, c.ProfileRef)
-	// What takes the secrets is made first: a mesh whose keys were lost would be no use.
+	// Prepare the destinations for the secrets first, because a mesh whose keys were lost is unusable.
 	path, err := c.NewProfilePath(f.profileOut)
 	if err != nil {
 		return err
@@ -102,6 +105,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 	if err != nil {
 		return err
 	}
+
 	waiting := c.Await("the new mesh")
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: config, TrustDomain: f.trustDomain, Admin: f.admin, Grants: grants,
@@ -116,6 +120,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 		}
 		return err
 	}
+
 	errKey := keyFile.Write(made.Bootstrap)
 	_, errProfile := made.Profile.Save(path)
 	if err := errors.Join(errKey, errProfile); err != nil {
@@ -123,6 +128,7 @@ func initMesh(ctx context.Context, c *cli.Context, f *initFlags) error {
 			"rerun the command.",
 			config.DataDir)
 	}
+
 	out := created{Mesh: made.MeshID, TrustDomain: f.trustDomain, Node: made.NodeID, Key: made.Key.ID,
 		KeyFile: f.keyFile, Profile: path}
 	if f.keyFile == "" {

@@ -22,11 +22,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/identity"
 )
 
-// The names of the two keys. The chart has them in the audiences of its tokens.
+// The names of the two provisioning keys. The Helm chart uses them in its token audiences.
 const joinKeyName, aggregatorKeyName = "bootstrap", "bootstrap-aggregator"
 
-// kubernetesInit is the Job of the Helm chart. The chart's pods do not start before meshSecret exists, and
-// the Job writes it last. So the Job has the first node's disk for itself while it creates the mesh.
+// kubernetesInit implements the Helm chart's init Job. The chart's pods do not start until meshSecret exists,
+// and the Job writes that Secret last. The Job therefore has exclusive use of the first node's disk while it
+// creates the mesh.
 type kubernetesInit struct {
 	flags        nodeFlags
 	trustDomain  string
@@ -42,8 +43,8 @@ type kubernetesInit struct {
 	secrets *kubesecret.Client
 }
 
-// handover is what the Secrets are to contain. It stays on the disk until they do, so that the next attempt
-// can go on.
+// handover holds the contents of the Secrets. It stays on disk until they are stored, so that a retry can
+// resume.
 type handover struct {
 	Profile       []byte `json:"profile"`
 	JoinKey       []byte `json:"join_key"`
@@ -69,6 +70,7 @@ accounts in IAPMESH_JOIN_ACCOUNTS or IAPMESH_AGGREGATOR_ACCOUNTS.`,
     --aggregator-secret mesh-aggregator-join`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return k.run(cmd.Context(), c) },
 	}
+
 	k.flags.register(cmd)
 	f := cmd.Flags()
 	f.StringVar(&k.trustDomain, "trust-domain", "",
@@ -96,6 +98,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	if k.config, err = k.flags.config(c); err != nil {
 		return err
 	}
+
 	host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 	if host == "" || port == "" {
 		return cli.Usagef("KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set: run this command in a pod")
@@ -103,6 +106,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	if k.secrets, err = kubesecret.New(net.JoinHostPort(host, port), k.accountDir); err != nil {
 		return err
 	}
+
 	mesh, err := k.secrets.Get(ctx, k.meshSecret)
 	if err == nil {
 		return k.report(c, string(mesh["mesh"]), string(mesh["trust_domain"]))
@@ -110,6 +114,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	if !fault.Is(err, fault.NotFound) {
 		return err
 	}
+
 	id, err := identity.Read(ctx, k.config.SealedDirectory())
 	if fault.Is(err, fault.NotFound) || err == nil && !id.Enrolled() {
 		if err := k.create(ctx, c); err != nil {
@@ -120,6 +125,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
 	if id.TrustDomain == k.trustDomain {
 		if err := k.store(ctx, c, id.MeshID); err != nil {
 			return err
@@ -128,7 +134,7 @@ func (k *kubernetesInit) run(ctx context.Context, c *cli.Context) (err error) {
 	return k.report(c, id.MeshID, id.TrustDomain)
 }
 
-// report says which mesh exists. It fails if that is not the one that was asked for.
+// report prints the existing mesh. It fails if the mesh's trust domain differs from the requested one.
 func (k *kubernetesInit) report(c *cli.Context, mesh, trustDomain string) error {
 	if trustDomain != k.trustDomain {
 		return fault.New(fault.Conflict, "mesh %s already exists with trust domain %q, which cannot be "+
@@ -143,7 +149,8 @@ func (k *kubernetesInit) report(c *cli.Context, mesh, trustDomain string) error 
 
 func (k *kubernetesInit) handoverFile() string { return k.config.DataDir + ".handover" }
 
-// checkNoMesh fails if anything shows that the disk is empty only because it was lost.
+// checkNoMesh fails if there is any sign of an existing mesh, which would mean that the disk is empty only
+// because its data was lost.
 func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	const advice = "No mesh was created. If you already have one, omit create.trustDomain so that the " +
 		"pods join it."
@@ -155,6 +162,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 			return err
 		}
 	}
+
 	dialer := net.Dialer{Timeout: 2 * time.Second}
 	for _, address := range slices.Concat(k.controlNodes, k.config.Join.Addresses) {
 		if conn, err := dialer.DialContext(ctx, "tcp", address); err == nil {
@@ -165,7 +173,7 @@ func (k *kubernetesInit) checkNoMesh(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// create creates the mesh on the disk, and writes the handover beside it.
+// create creates the mesh on disk, and writes the handover file next to the data directory.
 func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	if err := k.checkNoMesh(ctx); err != nil {
 		return err
@@ -174,10 +182,12 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+
 	// If this file stays empty, the next attempt knows that the keys were lost.
 	if err := atomicfile.Write(k.handoverFile(), nil, 0o600); err != nil {
 		return err
 	}
+
 	grants := append(k.config.KeyringRoles(), keyring.RoleProxy)
 	slices.Sort(grants)
 	regions, unlimited := []string{k.config.Region}, new(uint32)
@@ -194,6 +204,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if len(k.controlNodes) > 0 {
 		made.Profile.ControlNodes = k.controlNodes
 	}
@@ -205,7 +216,8 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 	return atomicfile.WriteJSON(k.handoverFile(), h)
 }
 
-// store moves the handover, if there is one, into its Secrets. Then it records that the mesh exists.
+// store moves the contents of the handover file, if it exists, into the Secrets. It then creates the Secret
+// that marks the mesh as created.
 func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string) error {
 	data, err := os.ReadFile(k.handoverFile())
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
@@ -217,6 +229,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string)
 			return cli.Hint(fault.New(fault.Internal, "mesh %s was created, but its keys were not saved", mesh),
 				"Uninstall the release, and reinstall it with a new volume for %s.", k.config.Name)
 		}
+
 		if err := errors.Join(
 			k.secrets.Create(ctx, k.profileSecret, map[string][]byte{"admin.json": h.Profile}),
 			k.secrets.Create(ctx, k.joinSecret,
@@ -226,6 +239,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string)
 		); err != nil {
 			return err
 		}
+
 		if err := os.Remove(k.handoverFile()); err != nil {
 			return fault.New(fault.Internal, "delete the keys from the disk: %w", err)
 		}
@@ -233,6 +247,7 @@ func (k *kubernetesInit) store(ctx context.Context, c *cli.Context, mesh string)
 			k.aggregatorSecret)
 		h.explain(c)
 	}
+
 	return k.secrets.Create(ctx, k.meshSecret,
 		map[string][]byte{"mesh": []byte(mesh), "trust_domain": []byte(k.trustDomain)})
 }

@@ -13,24 +13,25 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The chart names the service accounts of each key in these variables, separated by spaces. It must also work
-// with an image of 0.3, which would refuse a flag.
+// The chart lists each key's service accounts in these environment variables, separated by spaces. They are
+// not flags, because the chart must also work with a 0.3 image, which would reject an unknown flag.
 const (
 	joinAccountsVariable       = "IAPMESH_JOIN_ACCOUNTS"
 	aggregatorAccountsVariable = "IAPMESH_AGGREGATOR_ACCOUNTS"
 )
 
-// podTokens says which tokens of the cluster the two keys demand. It is a part of the handover.
+// podTokens specifies which service account tokens the two keys require. It is part of the handover.
 type podTokens struct {
 	JoinAccounts       []string `json:"join_accounts,omitempty"`
 	AggregatorAccounts []string `json:"aggregator_accounts,omitempty"`
-	NoToken            string   `json:"no_token,omitempty"` // why they demand none
+	NoToken            string   `json:"no_token,omitempty"` // why the keys require no token
 	HoldsKeys          bool     `json:"holds_keys,omitempty"`
 
 	issuer kubesecret.Issuer
 }
 
-// findTokens finds out whether the mesh can verify tokens of this cluster.
+// findTokens determines whether the mesh can verify this cluster's tokens, and returns the token requirements
+// for the keys.
 func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 	t := podTokens{
 		JoinAccounts:       strings.Fields(os.Getenv(joinAccountsVariable)),
@@ -40,11 +41,13 @@ func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 	if err != nil {
 		return t, err
 	}
+
 	if len(t.JoinAccounts) == 0 || len(t.AggregatorAccounts) == 0 {
 		err = errors.New("create.token is never, or the chart is older than the image")
 	} else {
 		t.issuer, err = k.secrets.Issuer(ctx, public)
 	}
+
 	switch {
 	case err == nil:
 		t.HoldsKeys = t.issuer.Keys != nil
@@ -56,7 +59,7 @@ func (k *kubernetesInit) findTokens(ctx context.Context) (podTokens, error) {
 	return podTokens{NoToken: err.Error()}, nil
 }
 
-// rule returns nil for a key without accounts.
+// rule returns the token rule for a key, or nil if accounts is empty.
 func (t *podTokens) rule(cluster *kubesecret.Client, accounts []string) *keyring.TokenRule {
 	if len(accounts) == 0 {
 		return nil
@@ -69,7 +72,7 @@ func (t *podTokens) rule(cluster *kubesecret.Client, accounts []string) *keyring
 		Claims: map[string][]string{"sub": subjects}}
 }
 
-// secret returns the values of a key's Secret. The chart reads all but the key.
+// secret returns the data for a key's Secret. The chart reads every entry except the key itself.
 func (t *podTokens) secret(key []byte, audience string, accounts []string) map[string][]byte {
 	if len(accounts) == 0 {
 		return map[string][]byte{"key": key, "no_token": []byte(t.NoToken)}
@@ -78,7 +81,7 @@ func (t *podTokens) secret(key []byte, audience string, accounts []string) map[s
 		"accounts": []byte(strings.Join(accounts, " "))}
 }
 
-// explain says what a copy of the keys is worth.
+// explain prints what someone who copies the keys could do with them.
 func (t *podTokens) explain(c *cli.Context) {
 	if len(t.JoinAccounts) == 0 {
 		c.Note("Anyone who copies these keys can join the mesh. They do not require a token: %s", t.NoToken)

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// explainJoin says what to do about a node that was not let in.
+// explainJoin adds advice to the error of a node that failed to join.
 func explainJoin(err error) error {
 	var format keyring.KeyFormatError
 	switch {
@@ -21,6 +21,7 @@ func explainJoin(err error) error {
 	case diag.Field.In(err) != "join" && diag.Field.In(err) != "join.key":
 		return err
 	}
+
 	switch fault.KindOf(err) {
 	case fault.Exhausted:
 		return cli.Hint(err, "Ask an administrator for another key: iapmesh issue key")

@@ -47,7 +47,8 @@ for another aggregator to replicate them, or have an owner run "iapmesh delete n
 	return cmd
 }
 
-// entranceOf is the entrance in a node.yaml, if that is the file of the node with this data directory.
+// entranceOf returns the tunnel endpoint (entrance) set in a node.yaml, or "" if the file does not belong to
+// the node with this data directory.
 func entranceOf(c *cli.Context, dataDir, file string) string {
 	config, err := readConfig(c, file)
 	if err != nil || filepath.Clean(config.DataDir) != filepath.Clean(dataDir) {
@@ -62,6 +63,7 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	waiting := c.Await("the mesh")
 	gone, err := node.Leave(ctx, config, node.Env{Logger: errorLogger(c, config)})
 	waiting.Stop()
+
 	if fault.Is(err, fault.Unavailable) && config.Entrance != "" {
 		return cli.Hint(err, "If the node uses HTTPS_PROXY, set the same value for this command. Then try "+
 			"again, or increase --timeout.")
@@ -75,6 +77,7 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	if err != nil {
 		return err
 	}
+
 	if gone.Unsent > 0 {
 		c.Note("warning: no aggregator has the last %s from this node. Before you delete the data directory, "+
 			"rerun the command while an aggregator is running. If the control nodes run 0.3 or older, start the "+
@@ -88,6 +91,7 @@ func leaveMesh(ctx context.Context, c *cli.Context, config node.Config) error {
 	for line := range strings.Lines(gone.ExportWarnings) {
 		c.Note("warning: %s", strings.TrimSpace(line))
 	}
+
 	return c.Print(gone, func(t *cli.Table) {
 		if gone.Revision.IsZero() {
 			t.Line("node %s (%s) has already left mesh %s", gone.Name, gone.NodeID, gone.MeshID)

@@ -20,13 +20,14 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// tokenFileVariable is for the Helm chart, which must also work with an image that knows no tokens.
+// tokenFileVariable is the environment variable for the join token file. The Helm chart uses it instead of a
+// flag, because the chart must also work with images that predate tokens.
 const tokenFileVariable = "IAPMESH_JOIN_TOKEN_FILE"
 
-// nodeFlags are the flags that say what a node.yaml says; those that are given come on top of the file.
+// nodeFlags holds the flags that correspond to node.yaml fields. Flags that are set override the file.
 type nodeFlags struct {
 	file  string
-	joins bool // also the flags of a node that joins
+	joins bool // also register the flags for joining a mesh
 	flags *pflag.FlagSet
 }
 
@@ -36,7 +37,7 @@ func (n *nodeFlags) register(cmd *cobra.Command) {
 	n.bind(n.flags, &node.Config{})
 }
 
-// bind adds flags that write into c, and have its values as their defaults.
+// bind registers flags that write to c and use its current values as defaults.
 func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text := func(to *string, name, usage string) { f.StringVar(to, name, *to, usage) }
 	text(&c.Name, "name", "node `NAME`")
@@ -53,12 +54,14 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 	text(&c.Log.Level, "log-level", "log `LEVEL`: debug, info, warn or error (default info)")
 	text(&c.Log.Format, "log-format", "log `FORMAT`: text or json (default text)")
 	f.StringSliceVar(&c.Roles, "roles", c.Roles, "node `ROLES`: control, proxy, aggregator")
+
 	certificate := &node.CertificateFiles{}
 	if len(c.TLS.Certificates) > 0 {
 		certificate = &c.TLS.Certificates[0]
 	}
 	text(&certificate.CertFile, "tls-cert", "PEM `FILE` with the certificate chain for the HTTPS listener")
 	text(&certificate.KeyFile, "tls-key", "PEM `FILE` with the private key for --tls-cert")
+
 	if !n.joins {
 		return
 	}
@@ -77,7 +80,7 @@ func (n *nodeFlags) bind(f *pflag.FlagSet, c *node.Config) {
 		"stop trying to join after this long (default: never)")
 }
 
-// config is the file with the flags on top; it is not validated.
+// config returns the configuration from the file, overridden by the flags. It does not validate the result.
 func (n *nodeFlags) config(cli *cli.Context) (node.Config, error) {
 	c := node.DefaultConfig()
 	if n.file != "" {
@@ -117,9 +120,9 @@ func isRereadable(file string) bool {
 		!strings.HasPrefix(file, "/dev/fd/")
 }
 
-// override returns c with the flags that were given.
+// override returns c with the explicitly set flags applied.
 func (n *nodeFlags) override(c node.Config) (node.Config, error) {
-	n.flags.Visit(func(f *pflag.Flag) { // one of these replaces all that the file has
+	n.flags.Visit(func(f *pflag.Flag) { // each of these flags replaces a whole section of the file
 		if strings.HasPrefix(f.Name, "tls-") {
 			c.TLS.Certificates = make([]node.CertificateFiles, 1)
 		} else if strings.HasPrefix(f.Name, "join-key-") {
@@ -128,20 +131,23 @@ func (n *nodeFlags) override(c node.Config) (node.Config, error) {
 			c.Join.Token = node.JoinToken{}
 		}
 	})
+
 	over := pflag.NewFlagSet("", pflag.ContinueOnError)
 	n.bind(over, &c)
 	n.flags.Visit(func(f *pflag.Flag) {
 		if to := over.Lookup(f.Name); to == nil {
 			return
 		} else if list, ok := f.Value.(pflag.SliceValue); ok {
-			_ = to.Value.(pflag.SliceValue).Replace(list.GetSlice()) // it was parsed before
+			_ = to.Value.(pflag.SliceValue).Replace(list.GetSlice()) // cannot fail: the value was already parsed
 		} else {
 			_ = to.Value.Set(f.Value.String())
 		}
 	})
+
 	if token := &c.Join.Token; n.joins && token.File == "" && len(token.Command) == 0 {
 		token.File = os.Getenv(tokenFileVariable)
 	}
+
 	if c.DataDir != "" {
 		dir, err := filepath.Abs(c.DataDir)
 		if err != nil {
@@ -152,7 +158,7 @@ func (n *nodeFlags) override(c node.Config) (node.Config, error) {
 	return c, nil
 }
 
-// nodeDir are the flags that name the data directory of a node on this machine.
+// nodeDir holds the flags that locate the data directory of a node on this machine.
 type nodeDir struct{ file, dir string }
 
 func (d *nodeDir) register(cmd *cobra.Command) {
@@ -171,7 +177,7 @@ func (d *nodeDir) config(c *cli.Context) (config node.Config, err error) {
 	return config, err
 }
 
-// run makes the RunE of a command that needs the node's configuration.
+// run returns the RunE function for a command that needs the node's configuration.
 func (d *nodeDir) run(c *cli.Context, f func(context.Context, node.Config, []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		config, err := d.config(c)
@@ -182,7 +188,7 @@ func (d *nodeDir) run(c *cli.Context, f func(context.Context, node.Config, []str
 	}
 }
 
-// readConfig reads a node.yaml by name.
+// readConfig reads a node.yaml file. The name "-" means standard input.
 func readConfig(c *cli.Context, name string) (node.Config, error) {
 	r := c.Stdin
 	if name == "-" {
@@ -203,11 +209,11 @@ func readConfig(c *cli.Context, name string) (node.Config, error) {
 	return config, err
 }
 
-// newLogger logs to w as the configuration says.
+// newLogger returns a logger that writes to w with the configured level and format.
 func newLogger(w io.Writer, c node.Log) *slog.Logger {
 	var level slog.Level
 	if c.Level != "" {
-		_ = level.UnmarshalText([]byte(c.Level)) // Validate has seen it
+		_ = level.UnmarshalText([]byte(c.Level)) // Validate checks the level
 	}
 	options := &slog.HandlerOptions{Level: level}
 	if c.Format == "json" {
@@ -216,12 +222,13 @@ func newLogger(w io.Writer, c node.Log) *slog.Logger {
 	return slog.New(slog.NewTextHandler(w, options))
 }
 
-// errorLogger is for what a command does in place of a node: it logs only what goes wrong.
+// errorLogger returns a logger that logs only errors, for commands that run node code themselves.
 func errorLogger(c *cli.Context, config node.Config) *slog.Logger {
 	return newLogger(c.Stderr, node.Log{Level: "error", Format: config.Log.Format})
 }
 
-// untilEOF returns a context that ends when the pipe does: with the process that holds its other end.
+// untilEOF returns a context that is canceled when the pipe fd is closed, which happens when the process at
+// its other end exits.
 func untilEOF(ctx context.Context, fd int) (context.Context, error) {
 	f := os.NewFile(uintptr(fd), "parent")
 	if f == nil {
@@ -233,7 +240,7 @@ func untilEOF(ctx context.Context, fd int) (context.Context, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	go func() {
 		defer cancel()
-		_, _ = io.Copy(io.Discard, f) // whatever ends it, the parent is gone
+		_, _ = io.Copy(io.Discard, f) // EOF or any error means that the parent is gone
 	}()
 	return ctx, nil
 }

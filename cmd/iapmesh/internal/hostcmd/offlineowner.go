@@ -25,7 +25,7 @@ const (
 		"other nodes must rejoin with new provisioning keys, and other administrators need new profiles."
 )
 
-// ownerFlags choose who signs "recover" and "restore snapshot --new-mesh".
+// ownerFlags holds the flags that select the owner who signs "recover" and "restore snapshot --new-mesh".
 type ownerFlags struct{ newOwner, profileOut string }
 
 func (f *ownerFlags) register(cmd *cobra.Command) {
@@ -86,7 +86,7 @@ func newOfflineOwner(name string) (*offlineOwner, error) {
 	return &offlineOwner{profile: p, created: &created, key: key}, nil
 }
 
-// askAuditLog returns the revocations that the audit log knows.
+// askAuditLog returns the revocations recorded in the audit log.
 func (o *offlineOwner) askAuditLog(
 	ctx context.Context, c *cli.Context, q restore.Question, skip bool,
 ) []keyring.Denial {
@@ -95,8 +95,8 @@ func (o *offlineOwner) askAuditLog(
 	return denials
 }
 
-// sign implements bootstrap.Sign. An aggregator does not let a revoked owner read that revocation, so the
-// rejection is the only evidence of it.
+// sign implements bootstrap.Sign. It refuses to sign if an aggregator rejected the profile. A revoked owner
+// cannot read their own revocation from an aggregator, so the rejection is the only evidence of it.
 func (o *offlineOwner) sign(s *keyring.RestorationStatement) ([]byte, error) {
 	switch {
 	case o.created != nil:
@@ -109,7 +109,7 @@ func (o *offlineOwner) sign(s *keyring.RestorationStatement) ([]byte, error) {
 	return backup.Sign(o.profile, s)
 }
 
-// explain adds advice to the refusal of a signer.
+// explain adds advice to err if the signer was rejected.
 func (o *offlineOwner) explain(err error) error {
 	if o.created == nil && fault.Is(err, fault.Denied) && !o.rejected {
 		return cli.Hint(err, otherOwnerHint)

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/control/restore"
 )
 
-// recovering holds the flags of "iapmesh recover".
+// recoverFlags holds the flags of "iapmesh recover".
 type recovering struct {
 	epoch      uint64
 	noAuditLog bool

@@ -22,7 +22,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// restoring is what restore was asked for.
+// restoreFlags holds the flags of "iapmesh restore snapshot".
 type restoring struct {
 	providers  []string
 	dryRun     bool
@@ -67,6 +67,7 @@ the surviving nodes.`,
 				}
 				return rebootstrap(cmd.Context(), c, args[0], &r)
 			}
+
 			var err error
 			cmd.LocalFlags().VisitAll(func(f *pflag.Flag) {
 				if f.Changed && f.Name != "dry-run" && f.Name != "without-audit-log" && f.Name != "seal" {
@@ -79,6 +80,7 @@ the surviving nodes.`,
 			return restoreSnapshot(cmd.Context(), c, args[0], &r)
 		},
 	}
+
 	r.flags.register(cmd)
 	r.owner.register(cmd)
 	cmd.Flags().BoolVar(&r.dryRun, "dry-run", false,
@@ -103,6 +105,7 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 	if err != nil {
 		return err
 	}
+
 	now, err := backup.Pending(ctx, client)
 	if err != nil {
 		return err
@@ -116,14 +119,15 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 	if err != nil {
 		return err
 	}
+
 	question := questionOf(s)
-	question.Aggregators = map[string]string{} // those of the mesh that runs, instead
+	question.Aggregators = map[string]string{} // use the running mesh's aggregators instead
 	if status, err := c.Status(ctx); err == nil {
 		for _, n := range status.Nodes {
 			switch control := cli.HasRole(n.Node, iapmeshv1.Role_ROLE_CONTROL); {
 			case !control, cli.IsTrusted(n.Node):
 				question.Control[n.Node.Id] = control
-			default: // also where the snapshot trusts it still
+			default: // untrusted now, even if the snapshot still trusts it
 				delete(question.Control, n.Node.Id)
 			}
 			if cli.HasRole(n.Node, iapmeshv1.Role_ROLE_AGGREGATOR) && cli.IsTrusted(n.Node) && n.Live {
@@ -131,12 +135,14 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 			}
 		}
 	}
+
 	waiting := c.Await("the mesh to be restored")
 	reported, _ := reportedDenials(ctx, c, question, r.noAuditLog)
 	resp, err := backup.Restore(ctx, client, backup.Restoring{
 		Snapshot: s, Statement: statement, Signature: signature, Reported: reported,
 	})
 	waiting.Stop()
+
 	if fault.Is(err, fault.Unavailable) {
 		return cli.Hint(err,
 			"The restore has started, and users cannot sign in until it finishes. Rerun the command with "+
@@ -148,8 +154,9 @@ func restoreSnapshot(ctx context.Context, c *cli.Context, file string, r *restor
 	return printStatus(c, resp.Status, r.dryRun)
 }
 
-// reportedDenials asks the audit log what was revoked since. If part of the log cannot be read, it prints a
-// note, and returns the reason along with the revocations from the rest.
+// reportedDenials queries the audit log for revocations made after the state that is being restored. If part
+// of the log cannot be read, it prints a note, and returns the reason along with the revocations from the
+// rest.
 func reportedDenials(
 	ctx context.Context, c *cli.Context, q restore.Question, noAuditLog bool,
 ) (denials []keyring.Denial, unread error) {
@@ -160,12 +167,13 @@ func reportedDenials(
 		c.Note("No aggregator is known, so revocations recorded only in the audit log are not applied.")
 		return nil, nil
 	}
+
 	auditLog := backup.AuditLog{Aggregators: q.Aggregators, Within: c.Timeout, Store: q.Store, Since: q.Since,
 		Revision: q.Revision, Writers: q.Control}
 	var client *profile.Client
 	var unknown error
 	if len(q.Aggregators) > 0 {
-		// The administrator's certificate may have ended while nobody could renew it.
+		// Connecting can fail, because the administrator's certificate may have expired while the mesh was down.
 		if client, unknown = c.Connect(); unknown != nil {
 			auditLog.Aggregators = nil
 		}
@@ -223,8 +231,8 @@ func rebootstrap(ctx context.Context, c *cli.Context, file string, r *restoring)
 	return printStatus(c, made.Status, false)
 }
 
-// nextEpoch is the least epoch in which a mesh can begin again, as far as the profile knows: nodes follow only
-// into an epoch that is later than their own.
+// nextEpoch returns the epoch for a recovered mesh: wanted, or the epoch after the profile's last known epoch
+// if that is higher. Nodes accept only an epoch that is later than their own.
 func nextEpoch(c *cli.Context, p *profile.Profile, wanted uint64) uint64 {
 	if wanted != 0 && wanted <= p.Epoch() {
 		c.Note("--epoch %d is too low: your profile has seen the mesh in epoch %d. Using a later epoch.",
@@ -233,13 +241,14 @@ func nextEpoch(c *cli.Context, p *profile.Profile, wanted uint64) uint64 {
 	return max(wanted, p.Epoch()+1)
 }
 
-// questionOf is what to ask of whom the snapshot knows: they may be all that is left.
+// questionOf builds the audit log query from the nodes listed in a snapshot, which may be the only nodes
+// left.
 func questionOf(s *snapshotfile.Snapshot) restore.Question {
 	out := restore.Question{Since: s.TakenAt, Revision: s.Revision, Control: map[string]bool{},
 		Aggregators: map[string]string{}}
 	view, err := state.Build(s.Entries, s.Revision)
 	if err != nil {
-		return out // said by whoever needs it
+		return out // the code that needs the view reports the error
 	}
 	out.Control = restore.Writers(view)
 	for _, n := range view.Keyring.Nodes {
@@ -280,6 +289,7 @@ in "iapmesh status".`,
 				}
 				return c.Print(resp, func(t *cli.Table) { t.Line("the list of lost changes is removed") })
 			}
+
 			digest, err := cli.ParseDigest("list", list)
 			if err != nil {
 				return err
@@ -299,6 +309,7 @@ in "iapmesh status".`,
 			return c.PrintChange(cmd.Context(), resp, func(t *cli.Table) { confirmedTable(t, resp.Status) })
 		},
 	}, nil)
+
 	cmd.Flags().StringVar(&list, "list", "", "`DIGEST` of the list that you reviewed")
 	cmd.Flags().BoolVar(&lostChanges, "lost-changes", false,
 		"acknowledge and clear the list of changes that the control nodes lost")
@@ -309,7 +320,7 @@ in "iapmesh status".`,
 	return cmd
 }
 
-// confirmedTable shows a confirmed restore, and what is left to repair.
+// confirmedTable prints a confirmed restore, and what remains to be repaired.
 func confirmedTable(t *cli.Table, s *iapmeshv1.RestorationStatus) {
 	statement := s.Restoration.Statement
 	t.Line("the restore is confirmed (epoch %d): users can sign in", statement.GetNewEpoch())
@@ -328,7 +339,7 @@ func confirmedTable(t *cli.Table, s *iapmeshv1.RestorationStatus) {
 	}
 }
 
-// printStatus shows a restoration.
+// printStatus prints the status of a restore.
 func printStatus(c *cli.Context, s *iapmeshv1.RestorationStatus, dryRun bool) error {
 	return c.Print(s, func(t *cli.Table) { cli.RestoreTable(t, s, dryRun) })
 }

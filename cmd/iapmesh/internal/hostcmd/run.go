@@ -45,11 +45,12 @@ exits with status 1; restart it to retry the upload.`,
 					return err
 				}
 			}
+
 			logger := newLogger(c.Stderr, config.Log)
 			go adjustGC(ctx, config.HasRole(keyring.RoleControl))
 			mentionMeshFile(logger, flags.file)
 			warnIfRoot(logger, config.DataDir)
-			defer warnIfRoot(logger, config.DataDir) // the first warning has long scrolled away by then
+			defer warnIfRoot(logger, config.DataDir) // repeat on exit, when the first warning has scrolled away
 
 			env := node.Env{Logger: logger, Reload: flags.reloader()}
 			for {
@@ -60,12 +61,13 @@ exits with status 1; restart it to retry the upload.`,
 				if err = n.Run(ctx); !node.StartsAnew(err) {
 					return explainJoin(err)
 				}
-				if wait.Sleep(ctx, 2*time.Second) != nil { // as a supervisor does
+				if wait.Sleep(ctx, 2*time.Second) != nil { // pause before restarting, as a supervisor would
 					return nil
 				}
 			}
 		},
 	}
+
 	flags.register(cmd)
 	cmd.Flags().IntVar(&parent, "parent-fd", -1,
 		"exit when the pipe `FD` is closed, such as when the parent process exits")

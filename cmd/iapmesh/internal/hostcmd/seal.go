@@ -42,12 +42,13 @@ that case, revoke the node and join a new node with an empty data directory.`,
 
 func rotateSeal(ctx context.Context, c *cli.Context, config node.Config, to []string) error {
 	for _, raw := range to {
-		if strings.HasPrefix(raw, "base64key:") { // arguments are for all to see
+		if strings.HasPrefix(raw, "base64key:") { // other users can see command-line arguments
 			return cli.Usagef(
 				"--to base64key://…: other users could read the key on the command line; set it under \"seal\" in " +
 					"node.yaml and omit --to")
 		}
 	}
+
 	r, err := node.SealedDirectory(config.DataDir, config.Seal, c.Timeout).Rotate(ctx, to)
 	if r == nil {
 		if fault.Is(err, fault.Unavailable) {
@@ -56,6 +57,7 @@ func rotateSeal(ctx context.Context, c *cli.Context, config node.Config, to []st
 		}
 		return err
 	}
+
 	return errors.Join(c.Print(r, func(t *cli.Table) {
 		for _, list := range []struct {
 			what  string

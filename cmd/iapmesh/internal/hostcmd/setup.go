@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// setupFlags are the plan, and the flags from which the rest of it is read.
+// setupFlags holds the setup plan, and the flags from which the rest of the plan is derived.
 type setupFlags struct {
 	plan                           setup.Plan
 	allow                          []string
@@ -72,6 +72,7 @@ writes node.yaml. The key is not consumed until you start the node.`,
 			return runSetup(cmd.Context(), c, &f)
 		},
 	}
+
 	p, flags := &f.plan, cmd.Flags()
 	flags.SortFlags = false
 	text := func(to *string, name, usage string) { flags.StringVar(to, name, "", usage) }
@@ -122,7 +123,7 @@ func runInterview(ctx context.Context, c *cli.Context, f *setupFlags) *setup.Int
 		Say: func(line string) { fmt.Fprintln(c.Stderr, line) }}
 }
 
-// setupResult is what setup prints with -o json.
+// setupResult is the output of setup with -o json.
 type setupResult struct {
 	Mesh       string             `json:"mesh,omitempty"`
 	Node       string             `json:"node,omitempty"`
@@ -130,14 +131,14 @@ type setupResult struct {
 	MeshFile   string             `json:"mesh_file,omitempty"`
 	Profile    string             `json:"profile,omitempty"`
 	Start      string             `json:"start,omitempty"`
-	NodeYAML   string             `json:"node_yaml,omitempty"` // of a dry run
+	NodeYAML   string             `json:"node_yaml,omitempty"` // only for a dry run
 	MeshYAML   string             `json:"mesh_yaml,omitempty"`
 	URL        string             `json:"url"`
 	Warnings   []string           `json:"warnings,omitempty"`
 	NotCarried []oauth2proxy.Note `json:"not_carried_over,omitempty"`
 
 	ConsoleURL         string `json:"console_url,omitempty"`
-	ConsoleFingerprint string `json:"console_fingerprint,omitempty"` // of a self-signed certificate
+	ConsoleFingerprint string `json:"console_fingerprint,omitempty"` // only for a self-signed certificate
 }
 
 func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
@@ -149,12 +150,14 @@ func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
 	if err != nil {
 		return err
 	}
+
 	var out setupResult
 	if f.oauth2File != "" {
 		if out.NotCarried, err = fromOAuth2Proxy(c, f.oauth2File, p); err != nil {
 			return err
 		}
 	}
+
 	p.ListenProxy = cmp.Or(p.ListenProxy, setup.DefaultListenProxy)
 	out.Warnings, err = runInterview(ctx, c, f).Complete(ctx, p)
 	if errors.As(err, new(*setup.MissingError)) {
@@ -162,29 +165,32 @@ func runSetup(ctx context.Context, c *cli.Context, f *setupFlags) error {
 	} else if err != nil {
 		return err
 	}
+
 	out.URL, out.ConsoleURL = p.URL(), p.Console.URL()
 	if f.dryRun {
 		out.NodeYAML = p.NodeYAML()
-		out.MeshYAML, _ = p.MeshYAML() // Complete has compiled it
+		out.MeshYAML, _ = p.MeshYAML() // cannot fail: Complete has compiled it
 		if c.Output != "table" {
 			return c.Print(out, nil)
 		}
 		_, err := fmt.Fprintf(c.Stdout, "# %s\n%s\n# %s\n%s", p.NodeFile(), out.NodeYAML, p.MeshFile(), out.MeshYAML)
 		return err
 	}
+
 	waiting := c.Await("the new mesh")
 	made, err := setup.Create(ctx, p, errorLogger(c, node.Config{}))
 	waiting.Stop()
 	if err != nil {
 		return err
 	}
+
 	out.Mesh, out.Node, out.Start = made.Mesh, made.Node, startCommand(p, made.Owner)
 	out.NodeFile, out.MeshFile, out.Profile = p.NodeFile(), p.MeshFile(), p.Profile
 	out.ConsoleFingerprint = p.Console.Fingerprint
 	return c.Print(out, func(t *cli.Table) { setupLines(t, p, made, &out) })
 }
 
-// readNodeFlags reads those that every node has.
+// readNodeFlags validates and normalizes the flags that apply to every node.
 func (f *setupFlags) readNodeFlags() (err error) {
 	p := &f.plan
 	p.Console.Enabled = p.Console != setup.Console{}
@@ -196,6 +202,7 @@ func (f *setupFlags) readNodeFlags() (err error) {
 			p.CertFile = setup.ACME
 		}
 	}
+
 	if p.ConfigDir == "" || p.DataDir == "" {
 		return cli.Usagef("--config-dir and --data-dir must not be empty")
 	}
@@ -213,22 +220,25 @@ func readSetupFlags(c *cli.Context, f *setupFlags) (err error) {
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
+
 	if p.Profile, err = profile.Path(cmp.Or(p.Profile, c.ProfileRef)); err != nil {
 		return err
 	}
 	if p.Profile, err = filepath.Abs(p.Profile); err != nil {
 		return err
 	}
+
 	if f.caFile != "" {
 		if p.ProviderCA, err = setup.ReadCA(f.caFile); err != nil {
 			return fmt.Errorf("--provider-ca: %w", err)
 		}
 	}
+
 	if f.secretFile == "" {
 		return nil
 	}
 	secret, err := c.ReadInput(f.secretFile, cli.MaxSecretBytes)
-	if errors.Is(err, os.ErrNotExist) { // the error would repeat a secret that was given in place of its file
+	if errors.Is(err, os.ErrNotExist) { // do not echo the name, which may be the secret itself
 		return cli.Usagef("--client-secret-file: there is no such file")
 	}
 	if p.ClientSecret = strings.TrimSpace(string(secret)); err == nil && p.ClientSecret == "" {
@@ -237,7 +247,8 @@ func readSetupFlags(c *cli.Context, f *setupFlags) (err error) {
 	return err
 }
 
-// fromOAuth2Proxy fills the plan from a file, and names what it leaves out.
+// fromOAuth2Proxy fills in the plan from an oauth2-proxy configuration file, and reports the settings that it
+// could not import.
 func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.Note, error) {
 	data, err := c.ReadInput(file, oauth2proxy.MaxFile)
 	if err != nil {
@@ -247,6 +258,7 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "%s: %w", file, err)
 	}
+
 	c.Note("Only %s was read. If oauth2-proxy also uses flags or environment variables, add them to a copy "+
 		"of that file.", file)
 	if len(notes) > 0 {
@@ -258,6 +270,7 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 			restrictions = append(restrictions, n.Option)
 		}
 	}
+
 	switch {
 	case p.Allow != "":
 		c.Note("--allow replaces the file's access rule.")
@@ -271,7 +284,8 @@ func fromOAuth2Proxy(c *cli.Context, file string, p *setup.Plan) ([]oauth2proxy.
 
 const startService = "systemctl enable --now iapmesh"
 
-// startCommand is that of the packaged service, if it is there and would use these files.
+// startCommand returns the command that starts the node. It uses the packaged systemd service if that is
+// installed and would use these files.
 func startCommand(p *setup.Plan, owner string) string {
 	for _, dir := range []string{"/etc", "/usr/lib"} {
 		if _, err := os.Stat(dir + "/systemd/system/iapmesh.service"); err == nil && owner != "" &&
@@ -279,7 +293,7 @@ func startCommand(p *setup.Plan, owner string) string {
 			return startService
 		}
 	}
-	if owner != "" { // as root, it would write files that their owner cannot read
+	if owner != "" { // run as root, the node would write files that their owner cannot read
 		return "runuser -u " + owner + " -- iapmesh run --config " + cli.ShellWord(p.NodeFile())
 	}
 	return "iapmesh run --config " + cli.ShellWord(p.NodeFile())
@@ -300,8 +314,10 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	if made.Example != "" {
 		t.Row("  "+made.Example, "the package's sample")
 	}
+
 	notePlainHTTP(t, p)
 	setupWarnings(t, "Users may be unable to connect", out.Warnings)
+
 	t.Line("")
 	t.Line("Start the node:  %s", out.Start)
 	if p.CertFile == setup.ACME {
@@ -309,6 +325,7 @@ func setupLines(t *cli.Table, p *setup.Plan, made *setup.Created, out *setupResu
 	}
 	t.Line("Then open:       %s", out.URL)
 	consoleLines(t, &p.Console)
+
 	flag := ""
 	if usual, _ := profile.Path(""); usual != p.Profile {
 		flag = " --profile " + p.Profile

@@ -22,7 +22,8 @@ func registerConsoleFlags(flags *pflag.FlagSet, c *setup.Console) {
 		"8443 on the --listen-proxy address, or 9443 if the proxy uses 8443)")
 }
 
-// hintAtConsoleGuide helps users who rerun setup to add the console to a node that already exists.
+// hintAtConsoleGuide adds a link to the console guide to err, for users who rerun setup to add the console to
+// an existing node.
 func hintAtConsoleGuide(err error, c *setup.Console) error {
 	if !c.Enabled || !fault.Is(err, fault.Conflict) {
 		return err

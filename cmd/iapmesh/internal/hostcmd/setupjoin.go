@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// joinFlags are those of setup that a first node does not need.
+// joinFlags holds the setup flags for --join and --open, which the first node does not need.
 type joinFlags struct {
 	mesh, roles                          []string
 	keyFile, address, listenGossip, open string
@@ -45,7 +45,7 @@ func (f *joinFlags) register(flags *pflag.FlagSet) {
 			")")
 }
 
-// The flags of setup by what it does. All others are only for a first node.
+// The flags that each mode of setup accepts. All other flags apply only to the first node.
 const (
 	flagsOfAll     = "dry-run ignore-checks listen-mesh config-dir output timeout profile"
 	flagsOfNewNode = "name region tls-cert tls-key acme listen-proxy listen-ops data-dir"
@@ -54,17 +54,20 @@ const (
 	flagsOfOpen    = "open listen-gossip"
 )
 
-// setupMode is join, open, or empty for a first node. It refuses a flag that would have no effect.
+// setupMode returns "join", "open", or "" for the first node. It rejects flags that would have no effect in
+// that mode.
 func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 	among := func(f *pflag.Flag, lists ...string) bool {
 		return slices.Contains(strings.Fields(strings.Join(lists, " ")), f.Name)
 	}
+
 	switch {
 	case flags.Changed("join"):
 		mode = "join"
 	case flags.Changed("open"):
 		mode = "open"
 	}
+
 	flags.Visit(func(f *pflag.Flag) {
 		switch {
 		case mode == "" && among(f, flagsOfJoin):
@@ -77,7 +80,7 @@ func setupMode(flags *pflag.FlagSet) (mode string, err error) {
 	return mode, err
 }
 
-// flagValue is the value of a flag, without its default.
+// flagValue returns the value of a flag, or "" if the flag was not set explicitly.
 func flagValue(cmd *cobra.Command, flag string) string {
 	if !cmd.Flags().Changed(flag) {
 		return ""
@@ -85,7 +88,7 @@ func flagValue(cmd *cobra.Command, flag string) string {
 	return cmd.Flag(flag).Value.String()
 }
 
-// withPort adds a port to a host that has none.
+// withPort appends port to an address that does not have one.
 func withPort(address, port string) string {
 	if _, _, err := net.SplitHostPort(address); err == nil {
 		return address
@@ -100,7 +103,7 @@ func configDirFlag(p *setup.Plan) string {
 	return " --config-dir " + cli.ShellWord(p.ConfigDir)
 }
 
-// joinResult is what setup --join prints with -o json.
+// joinResult is the output of setup --join with -o json.
 type joinResult struct {
 	Name     string   `json:"name"`
 	Region   string   `json:"region"`
@@ -109,7 +112,7 @@ type joinResult struct {
 	NodeFile string   `json:"node_file,omitempty"`
 	KeyFile  string   `json:"key_file,omitempty"`
 	Start    string   `json:"start,omitempty"`
-	NodeYAML string   `json:"node_yaml,omitempty"` // of a dry run
+	NodeYAML string   `json:"node_yaml,omitempty"` // only for a dry run
 	Warnings []string `json:"warnings,omitempty"`
 }
 
@@ -117,11 +120,13 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 	if err := f.readNodeFlags(); err != nil {
 		return nil, err
 	}
+
 	j = &setup.Joining{Plan: f.plan, Roles: f.join.roles, Address: f.join.address, Patience: c.Timeout,
 		ListenGossip: cmp.Or(f.join.listenGossip, setup.DefaultListenGossip)}
 	j.Name, j.Region = flagValue(cmd, "name"), flagValue(cmd, "region")
 	j.ListenMesh = cmp.Or(flagValue(cmd, "listen-mesh"), setup.DefaultListenMesh)
 	j.ListenProxy = cmp.Or(j.ListenProxy, setup.DefaultListenProxy)
+
 	switch mesh := f.join.mesh; {
 	case len(mesh) == 0 || slices.Contains(mesh, "") || f.join.entrance && len(mesh) > 1:
 		return nil, cli.Usagef("--join requires node addresses or a single tunnel endpoint, as printed by " +
@@ -135,6 +140,7 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 			j.Mesh = append(j.Mesh, withPort(address, "7443"))
 		}
 	}
+
 	j.Token.File = f.join.tokenFile
 	if f.join.tokenCommand != "" {
 		if j.Token.File != "" {
@@ -142,6 +148,7 @@ func readJoinFlags(c *cli.Context, cmd *cobra.Command, f *setupFlags) (j *setup.
 		}
 		j.Token.Command = []string{"sh", "-c", f.join.tokenCommand}
 	}
+
 	if f.join.keyFile != "" {
 		j.Key, err = c.ReadKey(f.join.keyFile)
 	}
@@ -157,17 +164,20 @@ func setupJoin(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	if err != nil {
 		return err
 	}
+
 	warnings, err := runInterview(ctx, c, f).CompleteJoin(ctx, j)
 	if errors.As(err, new(*setup.MissingError)) {
 		return cli.Usage(err)
 	} else if err != nil {
 		return explainDryRun(err, j.Entrance)
 	}
+
 	out := joinResult{Name: j.Name, Region: j.Region, Roles: j.Roles, DialOut: j.DialsOut(), Warnings: warnings}
 	if f.dryRun {
 		out.NodeYAML = j.NodeYAML()
 		return printFile(c, out, j.NodeFile(), out.NodeYAML)
 	}
+
 	written, err := setup.WriteJoin(ctx, j)
 	if err != nil {
 		return err
@@ -194,7 +204,8 @@ func explainDryRun(err error, entrance string) error {
 	return explainJoin(err)
 }
 
-// printFile prints the file of a dry run, or the result that has it.
+// printFile prints the file that a dry run would write. For JSON or YAML output, it prints result, which
+// includes the file.
 func printFile(c *cli.Context, result any, path, content string) error {
 	if c.Output != "table" {
 		return c.Print(result, nil)
@@ -218,10 +229,12 @@ func joinLines(t *cli.Table, j *setup.Joining, written *setup.Written, out *join
 	if written.Example != "" {
 		t.Row("  "+written.Example, "the package's sample")
 	}
+
 	if j.ServesUsers() && !j.DialsOut() {
 		notePlainHTTP(t, &j.Plan)
 	}
 	setupWarnings(t, "The node may not work", out.Warnings)
+
 	t.Line("")
 	t.Line("Start the node:  %s", out.Start)
 	t.Line("Then check it:   iapmesh doctor, on a machine with your profile")
@@ -237,11 +250,11 @@ func joinLines(t *cli.Table, j *setup.Joining, written *setup.Written, out *join
 	}
 }
 
-// openResult is what setup --open prints with -o json.
+// openResult is the output of setup --open with -o json.
 type openResult struct {
 	NodeFile string         `json:"node_file"`
 	Changes  []setup.Change `json:"changes"`
-	NodeYAML string         `json:"node_yaml,omitempty"` // of a dry run
+	NodeYAML string         `json:"node_yaml,omitempty"` // only for a dry run
 	Warnings []string       `json:"warnings,omitempty"`
 }
 
@@ -249,23 +262,27 @@ func setupOpen(c *cli.Context, cmd *cobra.Command, f *setupFlags) error {
 	if err := f.readNodeFlags(); err != nil {
 		return err
 	}
+
 	p := &f.plan
 	opened, err := runInterview(cmd.Context(), c, f).Open(cmd.Context(), setup.Opening{File: p.NodeFile(),
 		Address: f.join.open, ListenMesh: flagValue(cmd, "listen-mesh"), ListenGossip: f.join.listenGossip, DryRun: f.dryRun})
 	if err != nil {
 		return err
 	}
+
 	out := openResult{NodeFile: p.NodeFile(), Changes: append([]setup.Change{}, opened.Changes...),
 		Warnings: opened.Warnings}
 	if f.dryRun {
 		out.NodeYAML = opened.NodeYAML
 		return printFile(c, out, out.NodeFile, out.NodeYAML)
 	}
+
 	p.DataDir = opened.DataDir
 	restart := "systemctl restart iapmesh"
 	if start := startCommand(p, opened.Owner); start != startService {
 		restart = "stop it, and run " + start
 	}
+
 	return c.Print(out, func(t *cli.Table) {
 		if len(out.Changes) == 0 {
 			t.Line("%s already has these addresses.", out.NodeFile)

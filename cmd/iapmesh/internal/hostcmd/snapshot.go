@@ -36,7 +36,7 @@ func providerURLs(cmd *cobra.Command, into *[]string, usage string) {
 	cmd.Flags().StringArrayVar(into, "seal", nil, usage)
 }
 
-// checkKeyProviders refuses what would put a key into the command line, where others can read it.
+// checkKeyProviders rejects provider URLs that embed a key, because other users can read the command line.
 func checkKeyProviders(providers []string) error {
 	for _, k := range providers {
 		if strings.HasPrefix(k, "base64key://") {
@@ -48,7 +48,7 @@ func checkKeyProviders(providers []string) error {
 	return nil
 }
 
-// defaultKeyProvider is the key file beside the profile.
+// defaultKeyProvider returns the URL and path of the snapshot key file next to the profile.
 func defaultKeyProvider(c *cli.Context) (url, path string, err error) {
 	path, err = profile.Path(c.ProfileRef)
 	if err != nil {
@@ -85,7 +85,7 @@ mesh's CA.`,
 	return cmd
 }
 
-// snapshotInfo is what save and check print with -o json.
+// snapshotInfo is the output of "save snapshot" and "check --snapshot" with -o json.
 type snapshotInfo struct {
 	File         string         `json:"file"`
 	SHA256       string         `json:"sha256"`
@@ -182,6 +182,7 @@ func openSnapshot(
 			providers = append(providers, url)
 		}
 	}
+
 	s, err := snapshotfile.Open(ctx, file, node.SealedDirectory("", providers, c.Timeout))
 	switch {
 	case fault.Is(err, fault.Unavailable):
@@ -193,6 +194,7 @@ func openSnapshot(
 	case err != nil:
 		return nil, cli.Hint(err, "Use another copy of the file.")
 	}
+
 	for _, note := range s.Notes {
 		c.Note("Migrated from 0.1: %s", note)
 	}

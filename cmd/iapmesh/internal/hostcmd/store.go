@@ -49,6 +49,7 @@ func migrateStore(ctx context.Context, c *cli.Context, config node.Config, cance
 	if err != nil {
 		return err
 	}
+
 	waiting := c.Await("the migration")
 	made, err := bootstrap.Migrate(ctx, bootstrap.MigrateConfig{
 		Config: config, Client: client, Cancel: cancel,
@@ -58,6 +59,7 @@ func migrateStore(ctx context.Context, c *cli.Context, config node.Config, cance
 	if err != nil {
 		return err
 	}
+
 	if cancel {
 		c.Note("The mesh stays on its current engine and accepts changes again.")
 		return nil

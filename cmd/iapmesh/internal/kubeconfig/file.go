@@ -15,14 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-// Files are those that kubectl reads as one kubeconfig.
+// Files lists the files that kubectl merges into one kubeconfig.
 type Files struct {
-	Path  string   // to which it adds
-	Later []string // for what Path does not say
+	Path  string   // the file that new entries are added to
+	Later []string // files with lower precedence than Path
 }
 
-// Find returns the files of KUBECONFIG, or else ~/.kube/config. kubectl adds to the first that exists, or
-// else to the last.
+// Find returns the files listed in KUBECONFIG, or else ~/.kube/config. Like kubectl, it selects the first
+// file that exists for new entries, or the last file if none exists.
 func Find() (Files, error) {
 	files := filepath.SplitList(os.Getenv("KUBECONFIG"))
 	files = slices.DeleteFunc(files, func(f string) bool { return f == "" })
@@ -35,13 +35,14 @@ func Find() (Files, error) {
 	return Files{Path: filepath.Join(home, ".kube", "config")}, err
 }
 
-// Add merges kubeconfigs into Path, which need not exist. It hides nothing that a later file says, and takes
-// the same lock as kubectl.
+// Add merges kubeconfigs into f.Path, which need not exist. It never shadows an entry in a later file, and
+// takes the same lock as kubectl.
 func (f Files) Add(additions ...[]byte) error {
 	path := f.Path
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return err
 	}
+
 	lock, err := os.OpenFile(path+".lock", os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return fault.New(fault.Conflict, "the file is locked by another program: try again, or "+
@@ -49,14 +50,16 @@ func (f Files) Add(additions ...[]byte) error {
 	} else if err != nil {
 		return err
 	}
-	_ = lock.Close() // it is empty
+	_ = lock.Close() // nothing was written
 	defer os.Remove(lock.Name())
-	if target, err := filepath.EvalSymlinks(path); err == nil { // a link stays one
+
+	if target, err := filepath.EvalSymlinks(path); err == nil { // preserve a symlink by writing to its target
 		path = target
 	} else if target, err := os.Readlink(path); err == nil {
 		return fault.New(fault.NotFound,
 			"it is a link to %s, which is missing: create that file, or delete the link", target)
 	}
+
 	text, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -65,18 +68,21 @@ func (f Files) Add(additions ...[]byte) error {
 	if err != nil {
 		return err
 	}
+
 	for _, later := range f.Later {
 		if err := leaveTo(later, path, more); err != nil {
 			return fmt.Errorf("KUBECONFIG also lists %s: %w", later, err)
 		}
 	}
+
 	if text, err = merge(text, more); err != nil {
 		return err
 	}
 	return replace(path, text)
 }
 
-// leaveTo removes from additions to path what a later file has already.
+// dropDefinedIn removes from additions the entries that the file later already defines. path is the file that
+// they would be added to.
 func leaveTo(later, path string, additions []*yaml.Node) error {
 	info, err := os.Stat(later)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -87,6 +93,7 @@ func leaveTo(later, path string, additions []*yaml.Node) error {
 	if first, err := os.Stat(path); err == nil && os.SameFile(first, info) {
 		return nil
 	}
+
 	text, err := os.ReadFile(later)
 	if err != nil {
 		return err
@@ -95,6 +102,7 @@ func leaveTo(later, path string, additions []*yaml.Node) error {
 	if err != nil {
 		return err
 	}
+
 	for _, addition := range additions {
 		keepCurrentContext(file.Content[0], addition)
 		for _, field := range []string{"clusters", "contexts", "users"} {
@@ -106,7 +114,7 @@ func leaveTo(later, path string, additions []*yaml.Node) error {
 	return nil
 }
 
-// dropKnown removes the entries of a list that another one has.
+// dropKnown removes from list the entries that other already contains.
 func dropKnown(list, other *yaml.Node, field string) error {
 	var rest []*yaml.Node
 	for _, entry := range list.Content {
@@ -121,17 +129,20 @@ func dropKnown(list, other *yaml.Node, field string) error {
 	return nil
 }
 
-// replace keeps the file's mode and owner: a command under sudo must not take it away from its user.
+// replace atomically replaces a file, keeping its mode and owner so that running under sudo does not take the
+// file away from its user.
 func replace(path string, text []byte) error {
 	old, err := os.Stat(path)
 	if err != nil {
 		return atomicfile.Write(path, text, 0o600)
 	}
+
 	f, err := atomicfile.Create(path)
 	if err != nil {
 		return err
 	}
 	defer f.Discard()
+
 	if uid, gid, ok := system.Owner(old); ok && uid != os.Geteuid() {
 		if err := f.Chown(uid, gid); err != nil {
 			return err
@@ -140,6 +151,7 @@ func replace(path string, text []byte) error {
 	if err := f.Chmod(old.Mode().Perm()); err != nil {
 		return err
 	}
+
 	if _, err := f.Write(text); err != nil {
 		return err
 	}

@@ -1,9 +1,9 @@
 // Package kubeconfig adds clusters to a user's kubeconfig.
 //
-// Invariants. It changes only entries that it could have written, and keeps all others, with their comments.
-// The file is replaced as a whole, or not at all. No error has a value of the file, which may be a secret.
+// It changes only entries that it could have written, and preserves all other entries with their comments.
+// The file is replaced atomically. Errors never include values from the file, which may be secrets.
 //
-// cmd/iapmesh says what the entries are.
+// The caller in cmd/iapmesh defines the entries.
 package kubeconfig
 
 import (
@@ -22,12 +22,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// PluginFlag is among the arguments of the credential plugin of each user that Merge may change.
+// PluginFlag marks the user entries that Merge may change. It appears in the arguments of their credential
+// plugin.
 const PluginFlag = "--exec-credential"
 
-// Merge adds the clusters, users and contexts of kubeconfigs to one that may be empty. An entry that it has
-// already keeps what the user has added, such as a namespace. Only one without contexts gets a current
-// context. The error is Conflict if a name means something else there.
+// Merge adds the clusters, users and contexts in additions to the kubeconfig text, which may be empty. An
+// existing entry keeps the user's own settings, such as a namespace. The current context is set only if text
+// has no contexts. Merge returns Conflict if a name is already used for a different entry.
 func Merge(text []byte, additions ...[]byte) ([]byte, error) {
 	more, err := parseAll(additions)
 	if err != nil {
@@ -36,7 +37,7 @@ func Merge(text []byte, additions ...[]byte) ([]byte, error) {
 	return merge(text, more)
 }
 
-// parseAll returns the mapping of each kubeconfig.
+// parseAll returns the root mapping of each kubeconfig.
 func parseAll(texts [][]byte) ([]*yaml.Node, error) {
 	var roots []*yaml.Node
 	for _, text := range texts {
@@ -54,6 +55,7 @@ func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for _, addition := range additions {
 		keepCurrentContext(file.Content[0], addition)
 		for pair := range slices.Chunk(addition.Content, 2) {
@@ -62,20 +64,23 @@ func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 			}
 		}
 	}
+
 	var out bytes.Buffer
-	if file.Line == 0 && len(bytes.TrimSpace(text)) > 0 { // it has only comments, which the parser drops
+	if file.Line == 0 && len(bytes.TrimSpace(text)) > 0 { // the file has only comments, which the parser drops
 		comments, err := usertext.Decode(text)
 		if err != nil {
 			return nil, err
 		}
 		out.Write(append(comments, '\n'))
 	}
+
 	encoder := yaml.NewEncoder(&out)
 	encoder.SetIndent(2)
 	if err := errors.Join(encoder.Encode(file), encoder.Close()); err != nil {
 		return nil, fmt.Errorf("write YAML: %w", err)
 	}
-	if _, err := parse(out.Bytes()); err != nil { // a replaced user had an anchor that others need
+
+	if _, err := parse(out.Bytes()); err != nil { // a replaced value defined an anchor that is still referenced
 		return nil, fault.New(fault.Conflict, "its YAML anchors cannot be preserved: add the cluster by hand")
 	}
 	return out.Bytes(), nil
@@ -84,7 +89,7 @@ func merge(text []byte, additions []*yaml.Node) ([]byte, error) {
 var errNoKubeconfig = fault.New(fault.Invalid, "not a valid kubeconfig: run \"kubectl config "+
 	"view\" for details")
 
-// parse returns a document with one mapping.
+// parse parses a kubeconfig into a YAML document that contains one mapping.
 func parse(text []byte) (*yaml.Node, error) {
 	var file yaml.Node
 	decoder := yaml.NewDecoder(bytes.NewReader(withoutJSONEscapes(text)))
@@ -98,20 +103,23 @@ func parse(text []byte) (*yaml.Node, error) {
 	if kind := at(file.Content[0], "kind"); isSet(kind) && kind.Value != "Config" {
 		return nil, errNoKubeconfig
 	}
-	// kubectl takes both, so it would not say what is wrong.
+
+	// kubectl accepts the next two cases, so errNoKubeconfig's advice would not help.
 	if !errors.Is(decoder.Decode(new(yaml.Node)), io.EOF) {
 		return nil, fault.New(fault.Invalid, "it has a second YAML document, which kubectl ignores: remove the "+
 			"\"---\" separator and everything after it")
 	}
-	if merged := at(file.Content[0], "<<"); !merged.IsZero() { // a new list would hide the one that it brings
+	if merged := at(file.Content[0], "<<"); !merged.IsZero() { // adding a list would shadow the merged list
 		return nil, fault.New(fault.Conflict, "line %d uses a YAML merge key (\"<<\"): add the "+
 			"cluster by hand", merged.Line)
 	}
-	file.Content[0].Style = 0 // kubectl takes what begins with { for JSON
+
+	file.Content[0].Style = 0 // kubectl parses a file that starts with { as JSON
 	return &file, nil
 }
 
-// withoutJSONEscapes writes the strings of a JSON file again. The YAML parser lacks some of their escapes.
+// withoutJSONEscapes requotes the strings in a JSON file, because the YAML parser does not support all JSON
+// escapes.
 func withoutJSONEscapes(text []byte) []byte {
 	if !json.Valid(text) {
 		return text
@@ -137,6 +145,7 @@ func mergeField(root, key, value *yaml.Node) error {
 	case have.Kind != value.Kind:
 		return errNoKubeconfig
 	}
+
 	if have.Kind != yaml.SequenceNode || slices.Equal(have.Content, value.Content) {
 		return nil
 	}
@@ -148,8 +157,9 @@ func mergeField(root, key, value *yaml.Node) error {
 	return nil
 }
 
-// keepCurrentContext removes that of an addition, unless the file has nothing to choose from. Some users have
-// no current context on purpose, so that no command reaches a cluster by mistake.
+// keepCurrentContext removes current-context from an addition, unless the file has neither contexts nor a
+// current context. Some users deliberately set no current context, so that no command reaches a cluster by
+// mistake.
 func keepCurrentContext(root, addition *yaml.Node) {
 	const current = "current-context"
 	if len(at(root, "contexts").Content) == 0 && !isSet(at(root, current)) {
@@ -174,7 +184,7 @@ func mergeEntry(list *yaml.Node, field string, entry *yaml.Node) error {
 	if err := checkSame(field, have, entry); err != nil {
 		return err
 	}
-	if field == "users" { // the program or the key may be elsewhere by now
+	if field == "users" { // the binary or the key file may have moved
 		for _, key := range []string{"command", "args"} {
 			*at(have, "user", "exec", key) = *at(entry, "user", "exec", key)
 		}
@@ -182,7 +192,7 @@ func mergeEntry(list *yaml.Node, field string, entry *yaml.Node) error {
 	return nil
 }
 
-// named returns what has the name of entry in a list; nil if nothing has.
+// named returns the element of list that has the same name as entry, or nil.
 func named(list, entry *yaml.Node) *yaml.Node {
 	for _, n := range list.Content {
 		if at(n, "name").Value == at(entry, "name").Value {
@@ -192,7 +202,7 @@ func named(list, entry *yaml.Node) *yaml.Node {
 	return nil
 }
 
-// checkSame returns nil if two entries with one name mean the same.
+// checkSame returns Conflict unless two entries with the same name are equivalent.
 func checkSame(field string, have, entry *yaml.Node) error {
 	same := func(path ...string) bool { return at(have, path...).Value == at(entry, path...).Value }
 	switch {
@@ -208,7 +218,7 @@ func checkSame(field string, have, entry *yaml.Node) error {
 	return nil
 }
 
-// at returns the value below these keys; a zero node if there is none.
+// at returns the value at a path of mapping keys, or a zero node if there is none.
 func at(n *yaml.Node, path ...string) *yaml.Node {
 	if len(path) == 0 {
 		return n

@@ -16,23 +16,24 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/jwks"
 )
 
-// Issuer says how to verify the tokens of the cluster's service accounts.
+// Issuer specifies how to verify the tokens of the cluster's service accounts.
 type Issuer struct {
 	URL  string
 	Keys []byte // a JSON Web Key Set; nil if the issuer publishes its keys
 }
 
-// Subject is the claim sub in the tokens of a service account of the client's namespace.
+// Subject returns the sub claim in the tokens of a service account in the client's namespace.
 func (c *Client) Subject(account string) string {
 	return "system:serviceaccount:" + c.namespace + ":" + account
 }
 
-// Issuer returns the issuer of the client's own token, after it has verified this token as a stranger would.
-// public is a client of fetch.NewClient.
+// Issuer returns the issuer of the client's own token, after verifying the token as an outside party would.
+// public must be a client from fetch.NewClient.
 //
-// If the API server is the issuer, the result has its keys: strangers may not read them there, and in another
-// cluster the same name leads to other keys. Any other issuer must publish them. It belongs to a managed
-// cluster, which replaces its keys without notice, so a copy would soon be useless.
+// If the API server is the issuer, the result includes its keys, because unauthenticated clients may be
+// unable to read them, and the same name resolves to different keys in another cluster. Any other issuer must
+// publish its keys. Such an issuer belongs to a managed cluster, which rotates its keys without notice, so a
+// copy would soon be stale.
 func (c *Client) Issuer(ctx context.Context, public *http.Client) (Issuer, error) {
 	var claims struct {
 		Issuer string `json:"iss"`
@@ -45,6 +46,7 @@ func (c *Client) Issuer(ctx context.Context, public *http.Client) (Issuer, error
 	if address == nil {
 		return Issuer{}, fault.New(fault.Invalid, "the cluster's issuer %.200q is not an https URL", claims.Issuer)
 	}
+
 	issuer := Issuer{URL: claims.Issuer}
 	keys := jwks.New(jwks.Config{Client: public, Now: time.Now, Issuers: []string{issuer.URL},
 		URL: strings.TrimSuffix(issuer.URL, "/") + "/.well-known/openid-configuration"})
@@ -59,6 +61,7 @@ func (c *Client) Issuer(ctx context.Context, public *http.Client) (Issuer, error
 		}
 		keys = jwks.Fixed(set)
 	}
+
 	if _, _, err := keys.Verify(ctx, signed, jwks.Always); err != nil {
 		return Issuer{}, fmt.Errorf("verify a token from %.200s: %w", issuer.URL, err)
 	}
@@ -72,6 +75,7 @@ func (c *Client) ownKeys(ctx context.Context, host string) ([]byte, error) {
 		return nil, err
 	}
 	defer response.Body.Close()
+
 	inCluster := strings.HasPrefix(host+".", "kubernetes.default.svc.")
 	if !inCluster && response.TLS.PeerCertificates[0].VerifyHostname(host) != nil {
 		return nil, nil
@@ -80,6 +84,7 @@ func (c *Client) ownKeys(ctx context.Context, host string) ([]byte, error) {
 		return nil, fault.New(fault.Unavailable, "the API server returned %s for /openid/v1/jwks",
 			response.Status)
 	}
+
 	set, err := io.ReadAll(io.LimitReader(response.Body, maxResponse))
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "%w", err)

@@ -1,6 +1,6 @@
-// Package kubesecret reads and creates Secrets of Kubernetes, as the service account of a pod. It needs the
-// verbs get, patch and create, and works if a Role allows them for named Secrets only. It never changes a
-// value. It also finds out how others can verify the tokens of the cluster's service accounts.
+// Package kubesecret reads and creates Kubernetes Secrets as a pod's service account. It needs the verbs get,
+// patch and create, and works even if a Role allows them only for named Secrets. It never changes an existing
+// value. It also determines how others can verify the tokens of the cluster's service accounts.
 package kubesecret
 
 import (
@@ -26,15 +26,16 @@ import (
 // AccountDir is where Kubernetes mounts the files of a pod's service account.
 const AccountDir = "/var/run/secrets/kubernetes.io/serviceaccount"
 
-const maxResponse = 2 << 20 // a Secret has at most 1 MiB, in base64
+const maxResponse = 2 << 20 // fits a Secret of the maximum 1 MiB in base64
 
-// Client reaches the Secrets of one namespace.
+// Client accesses the Secrets of one namespace.
 type Client struct {
 	http                     *http.Client
 	server, namespace, token string
 }
 
-// New returns a client for the API server at host:port. dir has the files ca.crt, namespace and token.
+// New returns a client for the API server at address (host:port). dir must contain the files ca.crt,
+// namespace and token.
 func New(address, dir string) (*Client, error) {
 	authority, err1 := os.ReadFile(filepath.Join(dir, "ca.crt"))
 	namespace, err2 := os.ReadFile(filepath.Join(dir, "namespace"))
@@ -42,10 +43,12 @@ func New(address, dir string) (*Client, error) {
 	if err := errors.Join(err1, err2, err3); err != nil {
 		return nil, fault.New(fault.Invalid, "read the service account: %w", err)
 	}
+
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(authority) {
 		return nil, fault.New(fault.Invalid, "read the service account: ca.crt in %s has no certificate", dir)
 	}
+
 	return &Client{
 		http: &http.Client{
 			Timeout: time.Minute,
@@ -72,7 +75,7 @@ type metadata struct {
 	Name string `json:"name"`
 }
 
-// Get returns the values of a Secret. NotFound: it does not exist.
+// Get returns the data of a Secret. It returns NotFound if the Secret does not exist.
 func (c *Client) Get(ctx context.Context, name string) (map[string][]byte, error) {
 	s, err := c.do(ctx, http.MethodGet, url.PathEscape(name), nil)
 	if err != nil {
@@ -81,13 +84,13 @@ func (c *Client) Get(ctx context.Context, name string) (map[string][]byte, error
 	return s.Data, nil
 }
 
-// Create stores values in a Secret. It can be repeated. Conflict: the Secret has another value for one of the
-// keys.
+// Create stores data in a Secret, and is idempotent. It returns Conflict if the Secret already has a
+// different value for one of the keys.
 func (c *Client) Create(ctx context.Context, name string, data map[string][]byte) error {
 	body, err := json.Marshal(secret{APIVersion: "v1", Kind: "Secret", Metadata: metadata{name}, Data: data})
 	if err == nil {
-		// A Role cannot limit POST to a name, but it can limit server-side apply. A new field manager may not
-		// change what any other has written.
+		// Use server-side apply, because a Role can restrict it to a name, unlike POST. A new field manager
+		// cannot overwrite what another manager has written.
 		_, err = c.do(ctx, http.MethodPatch, url.PathEscape(name)+"?fieldManager=iapmesh-"+rand.Text(), body)
 	}
 	if err != nil {
@@ -96,7 +99,7 @@ func (c *Client) Create(ctx context.Context, name string, data map[string][]byte
 	return nil
 }
 
-// send asks the API server as the service account.
+// send sends a request to the API server, authenticated as the service account.
 func (c *Client) send(ctx context.Context, method, path string, body []byte) (*http.Response, error) {
 	request, err := http.NewRequestWithContext(ctx, method, c.server+path, bytes.NewReader(body))
 	if err != nil {
@@ -117,9 +120,10 @@ func (c *Client) do(ctx context.Context, method, path string, body []byte) (*sec
 		return nil, err
 	}
 	defer response.Body.Close()
+
 	var object struct {
 		secret
-		Reason, Message string // of a Status
+		Reason, Message string // set if the response is a Status
 	}
 	if err := json.NewDecoder(io.LimitReader(response.Body, maxResponse)).Decode(&object); err != nil {
 		return nil, fault.New(fault.Unavailable, "the API server returned %s without an object",
@@ -128,8 +132,9 @@ func (c *Client) do(ctx context.Context, method, path string, body []byte) (*sec
 	if response.StatusCode/100 == 2 && object.Kind == "Secret" {
 		return &object.secret, nil
 	}
+
 	kind := fault.Unavailable
-	switch object.Reason { // not the status code: a proxy's 404 does not say that a Secret is missing
+	switch object.Reason { // ignore the status code: a 404 from a proxy does not mean that the Secret is missing
 	case "NotFound":
 		kind = fault.NotFound
 	case "Conflict":

@@ -1,11 +1,9 @@
-// Package mysqlport keeps other users of a computer away from the port on which "iapmesh connect" waits for
-// the clients of MySQL. In this protocol the server speaks first, and clients depend on what it says of
-// itself. So the tunnel opens at once, and the port asks for its password after the server's greeting.
+// Package mysqlport protects the local MySQL port of "iapmesh connect" from other users of the machine. In
+// the MySQL protocol the server speaks first, and clients depend on its greeting. The tunnel therefore opens
+// immediately, and the port checks its password after the server's greeting.
 //
-// Invariants. Nothing of a client goes to the mesh before it has proved the password. The proof is never
-// passed on.
-//
-// It leaves all else to the node.
+// No client data is sent to the mesh until the client has authenticated, and the client's password proof is
+// never forwarded. The node handles the rest of the protocol.
 package mysqlport
 
 import (
@@ -34,27 +32,27 @@ func (p *Port) Environment() tunnel.Environment {
 	return tunnel.Environment{Set: []string{"MYSQL_PWD=" + p.Password}}
 }
 
-// At leads the clients of MySQL to an address.
+// At returns the environment variables that point MySQL clients at an address.
 func At(host, port string) tunnel.Environment {
 	return tunnel.Environment{Set: []string{"MYSQL_HOST=" + host, "MYSQL_TCP_PORT=" + port}}
 }
 
-// Admit implements tunnel.Guard. The client logs in while the tunnel reads from the result.
+// Admit implements tunnel.Guard. The client's login happens during the first Read on the returned connection.
 func (p *Port) Admit(c net.Conn) (tunnel.Guarded, error) {
 	return &conn{client: c, password: p.Password, x: mysqlwire.Exchange{ReadWriter: c},
 		greeted: make(chan *mysqlwire.Greeting, 1), closed: make(chan struct{})}, nil
 }
 
-// stage says how far a connection is.
+// stage is a connection's progress through the login.
 type stage int
 
 const (
 	beforeGreeting stage = iota
-	beforeAnswer         // of the node to the login
-	over                 // the login, however it has ended
+	beforeAnswer         // waiting for the node's response to the login
+	over                 // the login has succeeded or failed
 )
 
-// conn is a client's connection, for a tunnel.
+// conn wraps a client's connection for use by a tunnel.
 type conn struct {
 	client   net.Conn
 	password string
@@ -62,23 +60,24 @@ type conn struct {
 	closed   chan struct{}
 	closing  sync.Once
 
-	from io.Reader // nil before the login; only for Read
+	from io.Reader // nil before the login; used only by Read
 
 	mu      sync.Mutex // held for the whole login
 	x       mysqlwire.Exchange
 	stage   stage
-	partial []byte // of the node's packet, until stage is over
+	partial []byte // buffers an incomplete packet from the node during the login
 }
 
 var errPassword = mysqlwire.AccessDenied.With(
 	"wrong password: use the password printed by \"iapmesh connect\" or stored in its --password-file")
 
-// Read begins with the client's login, without its proof.
+// Read returns the client's data, starting with its login packet with the password proof removed.
 func (c *conn) Read(b []byte) (int, error) {
 	if c.from == nil {
 		select {
 		case g := <-c.greeted:
-			c.from = bytes.NewReader(nil) // after a failure, an orderly end lets the node say goodbye to the server
+			// On failure, a clean EOF lets the node close its server connection gracefully.
+			c.from = bytes.NewReader(nil)
 			if login, err := c.logIn(g); err == nil {
 				c.from = io.MultiReader(bytes.NewReader(mysqlwire.Packet(1, login.Payload())), c.client)
 			}
@@ -101,12 +100,14 @@ func (c *conn) logIn(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	return login, err
 }
 
-// check greets the client with a nonce of its own, and verifies its proof; mu is held.
+// check sends the greeting to the client with a fresh nonce, and verifies the client's password proof. The
+// caller must hold c.mu.
 func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	g.Nonce = mysqlwire.NewNonce()
 	if err := c.x.Send(g.Payload()); err != nil {
 		return nil, err
 	}
+
 	payload, err := c.x.Receive()
 	if err != nil {
 		return nil, err
@@ -115,6 +116,7 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	// A client that prefers another method sends no proof at first.
 	if login.Capabilities&mysqlwire.PluginAuth != 0 && (!mysqlwire.Knows(login.Method) ||
 		login.Method != g.Method && len(login.Proof) == 0) {
@@ -128,10 +130,12 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 			return nil, err
 		}
 	}
+
 	want := mysqlwire.Prove(login.Method, c.password, g.Nonce)
 	if len(want) == 0 || subtle.ConstantTimeCompare(login.Proof, want) != 1 {
 		return nil, errPassword
 	}
+
 	login.Proof = nil
 	if login.Method == mysqlwire.CachingSHA2 {
 		err = c.x.Send([]byte{mysqlwire.MoreData, mysqlwire.ProofAccepted})
@@ -139,14 +143,15 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 	return login, err
 }
 
-// Write passes on what the node sends. Its first two packets belong to the login, and get the numbers that
-// the client expects.
+// Write forwards data from the node to the client. The node's first two packets are part of the login, and
+// are renumbered with the sequence numbers that the client expects.
 func (c *conn) Write(b []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.stage == over {
 		return c.client.Write(b)
 	}
+
 	c.partial = append(c.partial, b...)
 	for c.stage != over && len(c.partial) >= mysqlwire.HeaderSize {
 		size, _ := mysqlwire.Header(c.partial)
@@ -156,6 +161,7 @@ func (c *conn) Write(b []byte) (int, error) {
 		if len(c.partial) < mysqlwire.HeaderSize+size {
 			return len(b), nil
 		}
+
 		payload := c.partial[mysqlwire.HeaderSize:][:size]
 		c.partial = c.partial[mysqlwire.HeaderSize+size:]
 		if g, err := mysqlwire.ParseGreeting(payload); c.stage == beforeGreeting && err == nil {
@@ -163,11 +169,13 @@ func (c *conn) Write(b []byte) (int, error) {
 			c.greeted <- g
 			continue
 		}
+
 		c.stage = over
 		if err := c.x.Send(payload); err != nil {
 			return 0, err
 		}
 	}
+
 	if c.stage != over || len(c.partial) == 0 {
 		return len(b), nil
 	}
@@ -176,7 +184,7 @@ func (c *conn) Write(b []byte) (int, error) {
 	return len(b), err
 }
 
-// CloseWrite says that the node has sent everything.
+// CloseWrite signals to the client that the node has finished sending.
 func (c *conn) CloseWrite() error {
 	c.closing.Do(func() { close(c.closed) })
 	if half, ok := c.client.(interface{ CloseWrite() error }); ok {
@@ -185,18 +193,18 @@ func (c *conn) CloseWrite() error {
 	return nil
 }
 
-// Close ends all reads and writes. The connection stays open for Finish.
+// Close aborts all reads and writes, but leaves the connection open for Finish.
 func (c *conn) Close() error {
 	c.closing.Do(func() { close(c.closed) })
 	return c.client.SetDeadline(time.Unix(1, 0))
 }
 
-// Reset implements tunnel.Resetter. After a reset, the client cannot send its next statement, so it knows
-// that it may reconnect and repeat it (error 2006). After an orderly close, it sends the statement and gets
-// no answer (error 2013).
+// Reset implements tunnel.Resetter. After a TCP reset, the client cannot send its next statement, so it knows
+// that it can safely reconnect and retry (error 2006). After a graceful close, it would send the statement
+// and get no response (error 2013).
 func (c *conn) Reset() {
 	if tcp, ok := c.client.(*net.TCPConn); ok {
-		_ = tcp.SetLinger(0) // it fails only if the connection is closed
+		_ = tcp.SetLinger(0) // fails only if the connection is closed
 	}
 }
 
@@ -205,21 +213,22 @@ func (c *conn) Finish(err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if err != nil {
-		_ = c.client.SetWriteDeadline(time.Now().Add(loginWait)) // if it is closed, the write fails
+		// If the connection is closed, the write fails anyway.
+		_ = c.client.SetWriteDeadline(time.Now().Add(loginWait))
 		c.refuse(mysqlwire.Unknown.With(err.Error()))
 	}
 	c.client.Close()
 }
 
-// refuse ends the login, unless it is over; mu is held.
+// refuse fails the login with an error, unless the login has already finished. The caller must hold c.mu.
 func (c *conn) refuse(why *mysqlwire.Error) {
 	if c.stage == over {
 		return
 	}
 	told := why.With("iapmesh: " + why.Message)
-	if c.x.Next == 0 { // in the place of a greeting, an error has no state
+	if c.x.Next == 0 { // an error sent in place of the greeting has no SQL state
 		told.State = ""
 	}
 	c.stage = over
-	_ = c.x.Send(told.Payload()) // the client may have left
+	_ = c.x.Send(told.Payload()) // the client may have disconnected
 }

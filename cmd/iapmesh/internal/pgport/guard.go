@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/tunnel"
 )
 
-// Admit implements tunnel.Guard by Accept.
+// Admit implements tunnel.Guard by calling Accept.
 func (p *Port) Admit(c net.Conn) (tunnel.Guarded, error) {
 	conn, err := p.Accept(c)
 	switch {
@@ -22,7 +22,8 @@ func (p *Port) Admit(c net.Conn) (tunnel.Guarded, error) {
 // Credentials implements tunnel.Guard.
 func (p *Port) Credentials() string { return "Password: " + p.Password }
 
-// Environment implements tunnel.Guard. It removes what would make libpq ask for what the port does not offer.
+// Environment implements tunnel.Guard. It unsets the variables that would make libpq request features that
+// the port does not support.
 func (p *Port) Environment() tunnel.Environment {
 	return tunnel.Environment{
 		Set:   []string{"PGPASSWORD=" + p.Password, "PGSSLMODE=disable", "PGGSSENCMODE=disable"},
@@ -30,8 +31,8 @@ func (p *Port) Environment() tunnel.Environment {
 	}
 }
 
-// At leads libpq to an address, and removes what would lead it elsewhere. It is for a port without a Guard,
-// too: a tcp:// route may have PostgreSQL behind it.
+// At returns the environment that points libpq at an address, and unsets the variables that would override
+// it. It is also used for ports without a Guard, because a tcp:// route may lead to PostgreSQL.
 func At(host, port string) tunnel.Environment {
 	return tunnel.Environment{
 		Set:   []string{"PGHOST=" + host, "PGPORT=" + port},

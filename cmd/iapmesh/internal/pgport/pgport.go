@@ -1,10 +1,10 @@
-// Package pgport keeps other users of a computer away from the port on which "iapmesh connect" waits for
-// PostgreSQL's clients. It asks each client for a password, before anything goes to the mesh.
+// Package pgport protects the local PostgreSQL port of "iapmesh connect" from other users of the machine. It
+// requires a password from each client before sending anything to the mesh.
 //
-// Invariants. The password is never passed on. A request to cancel has none: it passes only
-// with the key that the server gave to an open connection. Sizes are checked before anything is read.
+// The password is never forwarded. A cancel request carries no password, so it is forwarded only if it has
+// the key that the server issued to an open connection. Message sizes are checked before a message is read.
 //
-// It leaves all else to the node (https://www.postgresql.org/docs/18/protocol-flow.html).
+// The node handles the rest of the protocol (https://www.postgresql.org/docs/18/protocol-flow.html).
 package pgport
 
 import (
@@ -23,7 +23,7 @@ import (
 
 const loginWait = time.Minute
 
-// What a message of the type R asks for.
+// Request codes in an Authentication ('R') message.
 const (
 	authCleartext    = 3
 	authSASL         = 10
@@ -31,25 +31,25 @@ const (
 	authSASLFinal    = 12
 )
 
-// Errors of Port.Accept, of which the client has been told.
+// Errors that Port.Accept returns after reporting them to the client.
 var (
 	ErrPassword = errors.New("wrong password: use the password printed by \"iapmesh connect\" or stored in " +
 		"its --password-file")
 	ErrProtocol = errors.New("the client does not support PostgreSQL protocol version 3")
 )
 
-// Port is what the connections to one port share.
+// Port holds the state shared by the connections to one port.
 type Port struct {
 	Password string
-	scram    *verifier // nil: clients send the password as it is
-	keys     sync.Map  // of open connections, as strings: what BackendKeyData and CancelRequest have
+	scram    *verifier // if nil, clients send the password in cleartext
+	keys     sync.Map  // set of the open connections' cancel keys (BackendKeyData), as strings
 }
 
-// New makes a Port with a new password.
+// New returns a Port with a random password.
 func New() *Port { return &Port{Password: rand.Text()} }
 
-// Accept reads a client's first message and its password. The Conn begins with that message again. After an
-// error, c is closed.
+// Accept reads a client's startup message and checks its password. Reading from the returned Conn starts with
+// that startup message. On error, Accept closes c.
 func (p *Port) Accept(c net.Conn) (*Conn, error) {
 	conn := &Conn{conn: c, port: p}
 	_ = c.SetDeadline(time.Now().Add(loginWait)) // a closed connection fails below
@@ -70,20 +70,20 @@ func (p *Port) Accept(c net.Conn) (*Conn, error) {
 	return conn, nil
 }
 
-// Conn is a client's connection, for a tunnel. Call Finish when that has ended.
+// Conn wraps a client's connection for use by a tunnel. Call Finish when the tunnel has closed.
 type Conn struct {
 	io.Reader
 	conn net.Conn
 	port *Port
 
 	answered bool   // the server has sent something
-	greeting []byte // what it has sent of a message, until it has sent its key
+	greeting []byte // buffers a partial server message until the cancel key arrives
 	key      string
-	keyless  bool // none will come
+	keyless  bool // the server will not send a cancel key
 }
 
 func (c *Conn) logIn() error {
-	for range 3 { // a client may ask for both kinds of encryption first
+	for range 3 { // a client may request TLS and GSS encryption before the startup message
 		first, code, err := pgwire.ReadFirst(c.conn)
 		if err != nil {
 			return err
@@ -95,7 +95,7 @@ func (c *Conn) logIn() error {
 			}
 		case code == pgwire.CancelRequest:
 			if _, known := c.port.keys.Load(string(first[8:])); !known {
-				return errors.New("no open connection has this key") // a server does not answer either
+				return errors.New("no open connection has this key") // like a real server, send no response
 			}
 			c.Reader, c.answered = bytes.NewReader(first), true
 			return nil
@@ -123,20 +123,20 @@ func (c *Conn) askForPassword() error {
 	return nil
 }
 
-// say sends a message of the type R.
+// sendAuth sends an Authentication ('R') message.
 func (c *Conn) say(code uint32, text string) error {
 	_, err := c.conn.Write(pgwire.Append(nil, 'R', append(binary.BigEndian.AppendUint32(nil, code), text...)))
 	return err
 }
 
-// ask is say that returns the client's answer.
+// challenge sends an Authentication message and returns the client's response.
 func (c *Conn) ask(code uint32, text string) (string, error) {
 	if err := c.say(code, text); err != nil {
 		return "", err
 	}
 	kind, answer, err := pgwire.ReadLogin(c.conn)
 	if err != nil {
-		return "", err // psql leaves here, to ask the user
+		return "", err // psql disconnects here to prompt for the password
 	}
 	if kind != 'p' {
 		return "", ErrPassword
@@ -144,7 +144,7 @@ func (c *Conn) ask(code uint32, text string) (string, error) {
 	return string(answer), nil
 }
 
-// Write passes on what the server sends.
+// Write forwards data from the server to the client.
 func (c *Conn) Write(b []byte) (int, error) {
 	if c.answered = true; c.key == "" && !c.keyless {
 		c.findKey(b)
@@ -170,7 +170,7 @@ func (c *Conn) findKey(b []byte) {
 	}
 }
 
-// CloseWrite says that the server has sent everything.
+// CloseWrite signals to the client that the server has finished sending.
 func (c *Conn) CloseWrite() error {
 	if half, ok := c.conn.(interface{ CloseWrite() error }); ok {
 		return half.CloseWrite()
@@ -178,11 +178,11 @@ func (c *Conn) CloseWrite() error {
 	return nil
 }
 
-// Close ends all reads and writes. The connection stays open for Finish.
+// Close aborts all reads and writes, but leaves the connection open for Finish.
 func (c *Conn) Close() error { return c.conn.SetDeadline(time.Unix(1, 0)) }
 
-// Finish closes the connection. If the server has sent nothing, the client is told the error, which may be
-// nil.
+// Finish closes the connection. If err is not nil and the server has sent nothing, it first reports err to
+// the client.
 func (c *Conn) Finish(err error) {
 	if err != nil && !c.answered {
 		c.refuse(pgwire.ConnectionRejected, err)
@@ -191,8 +191,8 @@ func (c *Conn) Finish(err error) {
 	c.conn.Close()
 }
 
-// refuse sends an ErrorResponse with a code of SQLSTATE.
+// refuse sends an ErrorResponse with the given SQLSTATE code.
 func (c *Conn) refuse(code string, err error) {
 	_ = c.conn.SetWriteDeadline(time.Now().Add(loginWait))
-	_, _ = c.conn.Write(pgwire.Fatal(code, "iapmesh: "+err.Error())) // the client may have left
+	_, _ = c.conn.Write(pgwire.Fatal(code, "iapmesh: "+err.Error())) // the client may have disconnected
 }

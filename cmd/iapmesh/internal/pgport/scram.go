@@ -11,22 +11,23 @@ import (
 	"strings"
 )
 
-// A password that outlasts the command is not sent as it is. The client proves it by SCRAM-SHA-256 (RFC 5802,
-// RFC 7677), so it can be told never to give it to whoever has the port while the command does not run.
+// A password that is reused across runs is never sent in cleartext. The client authenticates with
+// SCRAM-SHA-256 (RFC 5802, RFC 7677) instead, so it can be configured never to reveal the password to another
+// process that binds the port while the command is not running.
 
 const (
 	mechanism  = "SCRAM-SHA-256"
 	iterations = 4096 // as in PostgreSQL
-	// minKept makes it useless to guess a password from a recorded proof, if it is random.
+	// minPasswordLen makes it infeasible to brute-force a random password from a recorded proof.
 	minKept = 16
 )
 
-// verifier checks proofs of one password.
+// verifier checks SCRAM client proofs for one password.
 type verifier struct{ salt, storedKey, serverKey []byte }
 
-// Keep makes a Port with a password that the user keeps from one run to the next.
+// Keep returns a Port with a password that the user reuses across runs.
 func Keep(password string) (*Port, error) {
-	// Clients would normalize other characters (RFC 4013).
+	// Allow only printable ASCII, because clients would normalize other characters (RFC 4013).
 	isOther := func(r rune) bool { return r < ' ' || r > '~' }
 	if len(password) < minKept || strings.ContainsFunc(password, isOther) {
 		return nil, fmt.Errorf("the password must be one line of at least %d ASCII characters", minKept)
@@ -52,7 +53,9 @@ func (c *Conn) askForProof(v *verifier) error {
 	if err != nil {
 		return err
 	}
-	// SCRAM-SHA-256, a length, and n,,n=NAME,r=NONCE. The port has no TLS, and so no channel binding.
+
+	// The response is SCRAM-SHA-256, a length, and n,,n=NAME,r=NONCE. The port has no TLS, so there is no
+	// channel binding.
 	answer, ok := strings.CutPrefix(answer, mechanism+"\x00")
 	const lengthSize, headerSize = 4, len("n,,")
 	if !ok || len(answer) < lengthSize+headerSize {
@@ -63,12 +66,14 @@ func (c *Conn) askForProof(v *verifier) error {
 	if !ok || header != "n,," && header != "y,," {
 		return ErrPassword
 	}
+
 	nonce += rand.Text()
 	serverFirst := fmt.Sprintf("r=%s,s=%s,i=%d", nonce, encode(v.salt), iterations)
 	answer, err = c.ask(authSASLContinue, serverFirst)
 	if err != nil {
 		return err
 	}
+
 	clientFinal := "c=" + encode([]byte(header)) + ",r=" + nonce
 	signed := clientFirst + "," + serverFirst + "," + clientFinal
 	proof, ok := strings.CutPrefix(answer, clientFinal+",p=")

@@ -38,7 +38,8 @@ func (in *Interview) checkCertificate(ctx context.Context) (string, error) {
 	return "the certificate is valid for both names until " + until, err
 }
 
-// checkChain checks the dates and the issuer of the plan's certificate, and returns its last day.
+// checkChain checks the validity period and the issuer of the plan's certificate, and returns its expiry
+// date.
 func (in *Interview) checkChain(chain []*x509.Certificate) (until string, _ error) {
 	until, err := checkDates(in.plan.CertFile, chain[0])
 	if err == nil {
@@ -66,12 +67,14 @@ func (in *Interview) checkTrust(file string, chain []*x509.Certificate) {
 	}
 }
 
-// ReadCertificates reads the certificates of a PEM file, at least one, and skips all else.
+// ReadCertificates reads the certificates in a PEM file and skips other blocks. It fails if there is no
+// certificate.
 func ReadCertificates(file string) (certificates []*x509.Certificate, err error) {
 	rest, err := usertext.ReadFile(file)
 	if err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
+
 	for {
 		var block *pem.Block
 		if block, rest = pem.Decode(rest); block == nil {
@@ -86,13 +89,14 @@ func ReadCertificates(file string) (certificates []*x509.Certificate, err error)
 		}
 		certificates = append(certificates, c)
 	}
+
 	if len(certificates) == 0 {
 		return nil, fault.New(fault.Invalid, "%s has no certificate in PEM format", file)
 	}
 	return certificates, nil
 }
 
-// ReadCA returns the certificates of a file for Plan.ProviderCA.
+// ReadCA returns the certificates in a file as PEM, for Plan.ProviderCA.
 func ReadCA(file string) (string, error) {
 	certificates, err := ReadCertificates(file)
 	var out []byte
@@ -120,8 +124,9 @@ func (in *Interview) checkACME(ctx context.Context) (string, error) {
 	}); err != nil {
 		return "", err
 	}
+
 	for _, host := range []string{p.Host, p.SignInHost} {
-		// A suffix with a dot that ICANN does not manage is that of a company, such as duckdns.org.
+		// A non-ICANN suffix that contains a dot, such as duckdns.org, is run by a company and is still public.
 		suffix, icann := publicsuffix.PublicSuffix(host)
 		if p.ACMEDirectory == "" && !icann && !strings.Contains(suffix, ".") {
 			return "", refusedError{fmt.Errorf("%s is not a public name, so Let's Encrypt cannot issue a "+
@@ -129,6 +134,7 @@ func (in *Interview) checkACME(ctx context.Context) (string, error) {
 				host)}
 		}
 	}
+
 	var directory struct {
 		NewOrder string `json:"newOrder"`
 	}
@@ -139,6 +145,7 @@ func (in *Interview) checkACME(ctx context.Context) (string, error) {
 	if directory.NewOrder == "" {
 		return "", refusedError{fmt.Errorf("%s is not an ACME directory", at)}
 	}
+
 	if p.port() != "443" {
 		in.warn(fmt.Errorf("the CA validates both names on port 443: forward that port to %s", p.ListenProxy))
 	}

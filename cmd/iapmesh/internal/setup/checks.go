@@ -23,7 +23,8 @@ import (
 
 const checkWithin = 10 * time.Second
 
-// compileWith checks some answers by the rules of mesh.yaml, in a plan whose other answers are valid.
+// compileWith validates individual answers against the rules of mesh.yaml. It applies set to a plan with
+// valid placeholder answers, and compiles the result.
 func compileWith(set func(*Plan)) (*resource.Configuration, []string, error) {
 	p := &Plan{Provider: OtherProvider, Issuer: "https://sso.example.invalid", Host: "app.example.invalid",
 		SignInHost: "auth.example.invalid", ClientID: "iapmesh", Upstream: "http://127.0.0.1", Allow: Everyone}
@@ -31,7 +32,7 @@ func compileWith(set func(*Plan)) (*resource.Configuration, []string, error) {
 	return p.Compile()
 }
 
-// checkNode checks the flags for which there is no question, and whether the node's ports are free.
+// checkNode validates the flags that have no prompt, and checks that the node's ports are free.
 func (in *Interview) checkNode(ctx context.Context) error {
 	if err := in.checkConsoleListener(ctx); err != nil {
 		return err
@@ -52,7 +53,7 @@ func (in *Interview) checkNode(ctx context.Context) error {
 	return nil
 }
 
-// checkPort warns if the node cannot listen at an address, which may be empty.
+// checkPort warns if the node cannot listen on address. It ignores an empty address.
 func (in *Interview) checkPort(ctx context.Context, flag, address string) {
 	if address == "" {
 		return
@@ -66,7 +67,7 @@ func (in *Interview) checkPort(ctx context.Context, flag, address string) {
 	}
 	in.listeners = append(in.listeners, address)
 
-	// The service may open ports that this user may not.
+	// Ignore permission errors, because the service may be allowed to bind ports that this user cannot.
 	if err := tryPort(ctx, address); err != nil && !errors.Is(err, syscall.EACCES) {
 		in.warn(fmt.Errorf("the node cannot start until its address is free (%s): %w", flag, err))
 	}
@@ -97,7 +98,7 @@ func (in *Interview) checkSignInHost(ctx context.Context) (string, error) {
 	return in.checkName(ctx, &in.plan.SignInHost, in.plan.Host)
 }
 
-// checkName checks a host name of the mesh. It takes one that was copied from a browser.
+// checkName normalizes and checks one of the mesh's host names. It also accepts a URL copied from a browser.
 func (in *Interview) checkName(ctx context.Context, name *string, taken string) (string, error) {
 	host := strings.TrimSuffix(strings.TrimPrefix(strings.ToLower(*name), "https://"), "/")
 	*name = host
@@ -111,6 +112,7 @@ func (in *Interview) checkName(ctx context.Context, name *string, taken string) 
 	if issuer, err := url.Parse(in.plan.Issuer); err == nil && issuer.Host == in.plan.withPort(host) {
 		return "", fmt.Errorf("%s is the identity provider's host name: choose another", host)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, host)
@@ -122,7 +124,7 @@ func (in *Interview) checkName(ctx context.Context, name *string, taken string) 
 
 func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 	p := in.plan
-	if strings.Contains(p.Upstream, "@") { // no error may repeat a password
+	if strings.Contains(p.Upstream, "@") { // errors must never echo a password
 		return "", errors.New("the URL must not contain a user name or password")
 	}
 	if !strings.HasPrefix(p.Upstream, "unix:") {
@@ -140,7 +142,8 @@ func (in *Interview) checkUpstream(ctx context.Context) (string, error) {
 	return p.reach(ctx, p.Upstream)
 }
 
-// reach connects to an upstream, and for https verifies its certificate. It sends no request.
+// reach tests the connection to an upstream, and verifies its certificate if it uses https. It sends no
+// request.
 func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 	u, err := url.Parse(upstream)
 	if err != nil {
@@ -150,6 +153,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 		return "", notYetError{fmt.Errorf("%s points to the mesh itself, which would create a forwarding loop: "+
 			"use the application's own address", upstream)}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	dial := new(net.Dialer).DialContext
@@ -160,6 +164,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 	case "unix":
 		network, address = "unix", u.Path
 	}
+
 	conn, err := dial(ctx, network, address)
 	if errors.As(err, new(*tls.CertificateVerificationError)) {
 		return "", notYetError{fmt.Errorf("the application at %s needs upstreams[].ca or server_name in "+
@@ -169,6 +174,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 		return "", notYetError{fmt.Errorf("the application at %s is not responding: %w", upstream, err)}
 	}
 	_ = conn.Close() // nothing was sent
+
 	if network == "unix" {
 		if err := ownerOf(p.DataDir).checkSocket(address); err != nil {
 			return "", notYetError{err}
@@ -220,7 +226,8 @@ func (in *Interview) checkAllow(ctx context.Context) (string, error) {
 }
 
 // requestGroupsScope adds the groups scope if the provider offers and accepts it, because many providers send
-// no groups without it. needed says that the first rule already uses groups. Presets have their own scopes.
+// no groups without it. needed indicates that the first rule already uses groups. Presets are skipped,
+// because they have their own scopes.
 func (in *Interview) requestGroupsScope(ctx context.Context, needed bool) (leftOut bool) {
 	p := in.plan
 	if p.Provider != OtherProvider || len(p.Details.Scopes) > 0 || !p.offersScope(ctx, "groups") {
@@ -238,7 +245,7 @@ func (in *Interview) requestGroupsScope(ctx context.Context, needed bool) (leftO
 	return true
 }
 
-// OpenToAll reports whether the provider is known to give an account to whoever asks.
+// OpenToAll reports whether the provider is known to let anyone create an account.
 func (p *Plan) OpenToAll() bool {
 	issuer := strings.ToLower(cmp.Or(p.Issuer, p.preset().Issuer))
 	return slices.Contains([]string{"accounts.google.com", "github.com", "gitlab.com"}, hostOf(issuer)) ||

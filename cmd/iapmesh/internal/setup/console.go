@@ -16,12 +16,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// ConsoleGuide explains how to enable the console on existing nodes.
+// ConsoleGuide is the URL of the guide to enabling the console on existing nodes.
 const ConsoleGuide = docsURL + "console.md"
 
 const (
 	defaultConsolePort   = "8443"
-	alternateConsolePort = "9443" // if the proxy has the default port
+	alternateConsolePort = "9443" // used if the proxy listens on the default port
 )
 
 // consoleOffer is a notice instead of a question, because scripts type a fixed list of answers into a
@@ -34,7 +34,7 @@ type Console struct {
 	Enabled  bool
 	Host     string // only for the first node
 	Admin    string // only for the first node: comma-separated email addresses and group:NAME
-	CertFile string // or SelfSigned
+	CertFile string // a path, or SelfSigned
 	KeyFile  string
 	Listen   string
 
@@ -42,7 +42,7 @@ type Console struct {
 	Fingerprint string
 }
 
-// Port is the port of the console's listener.
+// Port returns the port of the console's listener.
 func (c *Console) Port() string {
 	_, port, _ := net.SplitHostPort(c.Listen)
 	return cmp.Or(port, defaultConsolePort)
@@ -52,7 +52,7 @@ func (c *Console) authority() string {
 	return strings.TrimSuffix(net.JoinHostPort(c.Host, c.Port()), ":443")
 }
 
-// URL is the console's address for browsers, or empty if the console is not enabled.
+// URL returns the console's address for browsers, or "" if the console is not enabled.
 func (c *Console) URL() string {
 	if !c.Enabled {
 		return ""
@@ -106,7 +106,8 @@ func (in *Interview) consoleKeyQuestion() question {
 		skip:  func() bool { return c.CertFile == SelfSigned || c.CertFile == "" && in.Ask == nil }}
 }
 
-// askConsole configures a joining node. The mesh already has the console's host name and administrators.
+// askConsole configures the console on a joining node. The mesh already has the console's host name and
+// administrators.
 func (in *joinInterview) askConsole(ctx context.Context) error {
 	c := &in.Console
 	if !c.Enabled {
@@ -152,7 +153,8 @@ func (in *Interview) checkConsoleListener(ctx context.Context) error {
 	return nil
 }
 
-// suggestConsoleHost goes one level deeper if the applications have a wildcard certificate.
+// suggestConsoleHost returns the default console host name. It uses a deeper subdomain if the usual name is
+// taken or covered by the applications' certificate, such as a wildcard.
 func (p *Plan) suggestConsoleHost() string {
 	host := "console." + p.domain()
 	if host == p.Host || host == p.SignInHost || p.proxiesCover(host) {
@@ -177,7 +179,8 @@ func (in *Interview) checkConsoleHost(ctx context.Context) (string, error) {
 // checkConsoleAdmin checks that the administrator will be able to sign in.
 func (in *Interview) checkConsoleAdmin(ctx context.Context) (string, error) {
 	p, c := in.plan, &in.plan.Console
-	c.Admin = strings.ReplaceAll(c.Admin, resource.ConsoleEmailPrefix+p.ProviderName()+"/", "") // as in Settings
+	// Also accept the Settings syntax.
+	c.Admin = strings.ReplaceAll(c.Admin, resource.ConsoleEmailPrefix+p.ProviderName()+"/", "")
 	admins, err := c.admins()
 	if err != nil {
 		return "", err

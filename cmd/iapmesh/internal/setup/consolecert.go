@@ -30,7 +30,7 @@ func (p *Plan) ConsoleCertificate() (cert, key string) {
 	return filepath.Join(p.ConfigDir, "console.crt"), filepath.Join(p.ConfigDir, "console.key")
 }
 
-// proxyCertificate returns the applications' certificate, or nil if there is no such file.
+// proxyCertificate returns the applications' certificate, or nil if there is no certificate file.
 func (p *Plan) proxyCertificate() *x509.Certificate {
 	if p.CertFile == "" || p.CertFile == ACME {
 		return nil
@@ -48,7 +48,8 @@ func (p *Plan) proxiesCover(host string) bool {
 	return leaf != nil && leaf.VerifyHostname(host) == nil
 }
 
-// checkConsoleCertificate also serves joining nodes, which do not know the console's host name.
+// checkConsoleCertificate checks the console's certificate. It is also used for joining nodes, which do not
+// know the console's host name.
 func (in *Interview) checkConsoleCertificate(context.Context) (string, error) {
 	p, c := in.plan, &in.plan.Console
 	switch {
@@ -92,7 +93,7 @@ func (in *Interview) checkConsoleKey(context.Context) (string, error) {
 	return checkKeyPair(in.plan.Console.CertFile, in.plan.Console.KeyFile)
 }
 
-// consoleFiles returns the console's certificate and key, which it copies or generates.
+// consoleFiles returns the console's certificate and key files, which are either copied or generated.
 func (p *Plan) consoleFiles(o owner) ([]file, error) {
 	c := &p.Console
 	if !c.Enabled {

@@ -20,8 +20,8 @@ import (
 )
 
 const (
-	// stageDir is the folder of the data directory in which the mesh is made. No node ever serves from it, so
-	// it can always be deleted.
+	// stageDir is the subdirectory of the data directory in which the mesh is created. No node ever serves from
+	// it, so it is always safe to delete.
 	stageDir        = ".setup"
 	configureWithin = time.Minute
 )
@@ -29,12 +29,12 @@ const (
 // Created describes the new mesh.
 type Created struct {
 	Mesh, Node string
-	Owner      string // the user who must run the node; empty: the one who ran Create
-	Example    string // where the package's sample of node.yaml is now, if there was one
+	Owner      string // the user who must run the node; empty for the current user
+	Example    string // the new path of the package's sample node.yaml, if any
 }
 
-// Prepare reports whether Create would find its place free, so that nobody answers questions in vain. It
-// removes what an interrupted Create has left.
+// Prepare checks that Create's paths and port are free, so that the user does not answer questions in vain.
+// It also removes the leftovers of an interrupted Create.
 func Prepare(ctx context.Context, p *Plan) error {
 	if err := p.undoInterrupted(); err != nil {
 		return err
@@ -59,12 +59,13 @@ func (p *Plan) undoInterrupted() error {
 	return errors.Join(undo(p.journalFile()), unlock())
 }
 
-// Create makes the mesh of a complete plan: the data directory, node.yaml, mesh.yaml, a copy of the
-// certificate, and the administrator's profile. It makes all of them or none.
+// Create creates the mesh for a complete plan: the data directory, node.yaml, mesh.yaml, a copy of the
+// certificate, and the administrator's profile. It creates either all of them or none.
 func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err error) {
 	if err := errors.Join(makeConfigDir(p.ConfigDir), os.MkdirAll(p.DataDir, 0o700)); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
+
 	dirs := []string{p.ConfigDir}
 	if !sameFile(p.ConfigDir, p.DataDir) {
 		dirs = append(dirs, p.DataDir)
@@ -76,6 +77,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 		}
 		defer unlock() //nolint:errcheck // the lock ends with the process
 	}
+
 	owner := ownerOf(p.DataDir)
 	if err := p.checkPlace(); err != nil {
 		return nil, err
@@ -84,6 +86,7 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 	if err != nil {
 		return nil, err
 	}
+
 	stage := filepath.Join(p.DataDir, stageDir)
 	if err := os.RemoveAll(stage); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
@@ -93,11 +96,13 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 	if err != nil {
 		return nil, err
 	}
+
 	admin, err := made.Profile.Encode()
 	if err != nil {
 		return nil, err
 	}
 	files = append([]file{{path: p.Profile, content: admin}}, files...)
+
 	example, err := p.install(ctx, files, owner)
 	if err != nil {
 		return nil, fmt.Errorf("write the files: %w", err)
@@ -105,17 +110,21 @@ func Create(ctx context.Context, p *Plan, logger *slog.Logger) (_ *Created, err 
 	return &Created{Mesh: made.MeshID, Node: made.NodeID, Owner: owner.name, Example: example}, nil
 }
 
-// makeMesh creates the mesh in a directory, and runs its node until it has the secret and the configuration.
-// The node uses up the first key, which nobody gets: a node that joins later gets a key of its own.
+// makeMesh creates the mesh in dir, and runs its node until the client secret and the configuration are
+// stored. The node consumes the first provisioning key, which is never handed out. Nodes that join later get
+// their own keys.
 func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*bootstrap.Created, error) {
 	c, err := p.nodeConfig()
 	if err != nil {
 		return nil, err
 	}
+
 	c.DataDir, c.Seal = dir, []string{"file://seal.key"} // relative, because the directory moves
-	// It serves no user yet, and another proxy may still have the port.
+	// Use a temporary port, because the node serves no users yet and another proxy may still hold the real
+	// port.
 	c.Listen.Proxy, c.Listen.Ops, c.TLS.Certificates, c.StopDelay = "127.0.0.1:0", "", nil, 0
 	c.Listen.Console = ""
+
 	made, err := bootstrap.Init(ctx, bootstrap.InitConfig{
 		Config: c, TrustDomain: p.trustDomain(), Admin: "admin", Logger: logger,
 		Keys: []keyring.KeyRequest{{Name: "setup", Grants: c.KeyringRoles()}}, FirstNodeUsesKey: true,
@@ -123,6 +132,7 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 	if err != nil {
 		return nil, fmt.Errorf("create the mesh: %w", err)
 	}
+
 	n, err := node.New(ctx, c, logger)
 	if err != nil {
 		return nil, fmt.Errorf("start the node: %w", err)
@@ -134,6 +144,7 @@ func (p *Plan) makeMesh(ctx context.Context, dir string, logger *slog.Logger) (*
 		defer stop()
 		ended <- n.Run(running)
 	}()
+
 	err = p.configure(running, made.Profile)
 	stop()
 	if err := <-ended; err != nil {
@@ -153,16 +164,18 @@ func (p *Plan) configure(ctx context.Context, admin profile.Profile) error {
 	}
 	defer client.Close()
 	client.Patience = configureWithin
+
 	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.SetSecret,
 		&iapmeshv1.SetSecretRequest{Name: p.secretName(), Value: []byte(p.ClientSecret)}); err != nil {
 		return fmt.Errorf("set the client secret: %w", err)
 	}
+
 	request := &iapmeshv1.ApplyRequest{Reason: "iapmesh setup", Via: confighistory.ViaSetup}
 	for _, d := range docs {
 		request.Resources = append(request.Resources,
 			&iapmeshv1.Resource{Kind: d.Ref().Kind, Name: d.Ref().Name, Spec: d.JSON, Source: d.Source})
 	}
-	// Its warnings are those of Interview.
+	// Ignore the warnings, because Interview has already shown them.
 	if _, err := profile.Unary(ctx, client, iapmeshv1.ConfigServiceClient.Apply, request); err != nil {
 		return fmt.Errorf("apply mesh.yaml: %w", err)
 	}

@@ -17,19 +17,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// file is one to be written.
+// file is a file that setup will write.
 type file struct {
 	path    string
 	content []byte
-	forNode bool // the node's user may read it; otherwise only this user
-	ofNode  bool // it belongs to the node's user, and nobody else may read it
+	forNode bool // readable by the node's user, not only by the current user
+	ofNode  bool // owned by the node's user, and unreadable by others
 }
 
-// journal lists what install is about to do, so that undo can take it back, also after a crash.
+// journal lists what install is about to do, so that undo can roll it back, even after a crash.
 type journal struct {
 	Files  []written `json:"files"`
-	Sample string    `json:"sample,omitempty"` // node.yaml, if the package's sample must make room
-	Aside  string    `json:"aside,omitempty"`  // where the sample goes
+	Sample string    `json:"sample,omitempty"` // node.yaml, if the package's sample must be moved aside
+	Aside  string    `json:"aside,omitempty"`  // the sample's new path
 }
 
 type written struct {
@@ -39,7 +39,8 @@ type written struct {
 
 func (p *Plan) journalFile() string { return filepath.Join(p.ConfigDir, ".setup-unfinished") }
 
-// install puts the staged data directory and the files in their places. It returns where the sample went.
+// install moves the staged data directory into place and writes the files. It returns the sample's new path,
+// if it moved the sample.
 func (p *Plan) install(ctx context.Context, files []file, o owner) (string, error) {
 	data, err := os.OpenRoot(p.DataDir)
 	if err != nil {
@@ -53,7 +54,7 @@ func (p *Plan) install(ctx context.Context, files []file, o owner) (string, erro
 	return p.carryOut(ctx, j, steps)
 }
 
-// carryOut takes all steps of a journal, or none.
+// runSteps writes the journal and runs the steps. If a step fails, it rolls back all of them.
 func (p *Plan) carryOut(ctx context.Context, j *journal, steps []func() error) (aside string, err error) {
 	if err := j.write(p.journalFile()); err != nil {
 		return "", err
@@ -69,8 +70,9 @@ func (p *Plan) carryOut(ctx context.Context, j *journal, steps []func() error) (
 	return j.Aside, os.Remove(p.journalFile())
 }
 
-// installSteps changes nothing. No step replaces a file, or follows a link out of the data directory: its
-// owner can make one at any time, and would get what it leads to.
+// installSteps returns the journal and the steps of an installation without changing anything. No step
+// overwrites a file, or follows a symlink out of the data directory, because the directory's owner could
+// create such a link at any time to gain ownership of its target.
 func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []func() error, error) {
 	j := &journal{}
 	var steps []func() error
@@ -94,10 +96,12 @@ func (p *Plan) installSteps(data *os.Root, files []file, o owner) (*journal, []f
 		}
 		return err
 	})
+
 	return j, append(steps, p.fileSteps(j, files, o)...), err
 }
 
-// fileSteps are those that write files, after the package's sample has made room. It adds them to a journal.
+// fileSteps returns the steps that move the package's sample aside and write the files, and records them in
+// j.
 func (p *Plan) fileSteps(j *journal, files []file, o owner) (steps []func() error) {
 	if isSample(p.NodeFile()) {
 		j.Sample, j.Aside = p.NodeFile(), p.exampleFile()
@@ -115,11 +119,13 @@ func (f file) write(o owner) error {
 	if err := os.MkdirAll(filepath.Dir(f.path), 0o700); err != nil {
 		return err
 	}
+
 	out, err := atomicfile.Create(f.path)
 	if err != nil {
 		return err
 	}
 	defer out.Discard()
+
 	switch {
 	case o.name == "":
 	case f.ofNode:
@@ -133,6 +139,7 @@ func (f file) write(o owner) error {
 	if err != nil {
 		return err
 	}
+
 	return out.Place()
 }
 
@@ -144,13 +151,14 @@ func (j *journal) write(path string) error {
 	return atomicfile.WriteNew(path, data, 0o600)
 }
 
-// undo takes back what a killed install has done. It leaves everything if the install came to its end, or if
-// a file has changed since: a node may have run with it.
+// undo rolls back an install that was killed. It keeps all files if the install had finished, or if a file
+// has changed since, because a node may have run with it.
 func undo(journalFile string) error {
 	var j journal
 	if err := atomicfile.ReadJSON(journalFile, &j); err != nil {
 		return fault.New(fault.Invalid, "read %s from an interrupted setup: %w", journalFile, err)
 	}
+
 	missing, changed := false, false
 	for _, f := range j.Files {
 		switch got, err := hashFile(f.Path); {
@@ -160,6 +168,7 @@ func undo(journalFile string) error {
 			changed = true
 		}
 	}
+
 	if missing && !changed {
 		if err := j.remove(); err != nil {
 			return fmt.Errorf("remove the files of an interrupted setup: %w", err)

@@ -14,16 +14,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Interview asks for what a plan lacks, and checks each answer before the next question.
+// Interview prompts for the missing fields of a plan, and checks each answer before asking the next question.
 type Interview struct {
-	// Ask shows a prompt and reads a line; a secret is not echoed. Nil: there is no terminal, so a missing
-	// answer is a MissingError, and a wrong one an error.
+	// Ask shows a prompt and reads a line, without echo if secret is true. If nil, there is no terminal: a
+	// missing answer is a MissingError, and an invalid answer is an error.
 	Ask func(prompt string, secret bool) (string, error)
-	// Say shows a line.
+	// Say prints a line.
 	Say func(line string)
-	// IgnoreChecks makes a warning of what an identity provider, a CA or a certificate's names and dates say.
+	// IgnoreChecks turns failed checks of an identity provider, a CA, or a certificate's names and dates into
+	// warnings.
 	IgnoreChecks bool
-	// LookupHost resolves host names. Nil: the system does.
+	// LookupHost resolves host names. If nil, the system resolver is used.
 	LookupHost func(ctx context.Context, host string) ([]string, error)
 
 	plan      *Plan
@@ -31,32 +32,35 @@ type Interview struct {
 	listeners []string // the addresses that checkPort has seen
 }
 
-// MissingError names the flags whose answers nobody can be asked for.
+// MissingError lists the flags that are required because there is no terminal to prompt on.
 type MissingError struct{ Flags []string }
 
 func (e *MissingError) Error() string {
 	return "cannot prompt without a terminal: specify " + strings.Join(e.Flags, ", ")
 }
 
-// A check returns one of these for an answer that is well-formed and does not work. The user may keep it.
+// A check returns one of these errors for an answer that is well-formed but does not work. The user may
+// choose to keep the answer.
 type (
-	// notYetError is often put right after the set-up, such as a DNS record. It is a warning for a flag.
+	// notYetError is a problem that is often fixed after setup, such as a missing DNS record. If the answer
+	// came from a flag, it is only a warning.
 	notYetError struct{ error }
-	// refusedError is an error for a flag, except with IgnoreChecks.
+	// refusedError is a problem that fails setup if the answer came from a flag, unless IgnoreChecks is set.
 	refusedError struct{ error }
 )
 
-// question is one field of the plan.
+// question describes the prompt for one field of the plan.
 type question struct {
 	flag, prompt string
 	answer       *string
 	secret       bool
 	skip         func() bool   // may be nil
-	help         func() string // above the prompt; may be nil
-	suggest      func() string // what an empty answer means; may be nil
-	// check may correct the spelling of the answer. It says what it has found to be true, if anything.
+	help         func() string // text shown above the prompt; may be nil
+	suggest      func() string // the default for an empty answer; may be nil
+	// check validates the answer, and may normalize it. It returns a description of what it verified, if
+	// anything.
 	check func(ctx context.Context) (found string, err error)
-	after func() string // shown also without a terminal; may be nil
+	after func() string // text shown afterward, even without a terminal; may be nil
 }
 
 func always(s string) func() string { return func() string { return s } }
@@ -102,7 +106,7 @@ func (in *Interview) questions() []question {
 	}
 }
 
-// Complete fills in the plan, and returns what may keep users from signing in all the same.
+// Complete fills in the plan, and returns warnings about problems that may still keep users from signing in.
 func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, err error) {
 	in.plan, in.warnings, in.listeners = p, nil, nil
 	questions := slices.DeleteFunc(append(in.questions(), in.consoleQuestions()...),
@@ -118,7 +122,7 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 	}
 
 	for _, q := range questions {
-		if q.skip != nil && q.skip() { // by an answer since
+		if q.skip != nil && q.skip() { // an earlier answer may have made the question unnecessary
 			continue
 		}
 		if err := in.settle(ctx, q); err != nil {
@@ -128,6 +132,7 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 			in.Say(q.after())
 		}
 	}
+
 	for _, path := range p.Details.Paths {
 		if path.Upstream == "" {
 			continue
@@ -136,6 +141,7 @@ func (in *Interview) Complete(ctx context.Context, p *Plan) (warnings []string, 
 			in.warn(err)
 		}
 	}
+
 	if _, err := p.nodeConfig(); err != nil {
 		return nil, err
 	}
@@ -160,7 +166,7 @@ func (in *Interview) checkMissing(questions []question) error {
 	return &MissingError{flags}
 }
 
-// settle checks the answer that a question has, and asks until it has a good one.
+// obtain checks a question's current answer, and prompts until the answer is acceptable.
 func (in *Interview) settle(ctx context.Context, q question) error {
 	suggestion := ""
 	if q.suggest != nil {
@@ -169,16 +175,19 @@ func (in *Interview) settle(ctx context.Context, q question) error {
 	if in.Ask == nil {
 		*q.answer = cmp.Or(*q.answer, suggestion)
 	}
+
 	typed := *q.answer == ""
 	if typed && q.help != nil {
 		in.Say("\n" + q.help())
 	}
+
 	for ; ; typed = true {
 		if typed {
 			if err := in.read(q, suggestion); err != nil {
 				return err
 			}
 		}
+
 		found, err := q.check(ctx)
 		notYet, refused := errors.As(err, new(notYetError)), errors.As(err, new(refusedError))
 		switch {
@@ -197,6 +206,7 @@ func (in *Interview) settle(ctx context.Context, q question) error {
 		case in.Ask == nil:
 			return fault.New(fault.Invalid, "%s: %w", q.flag, err)
 		}
+
 		in.Say("  problem: " + err.Error())
 		if !notYet && !refused {
 			continue
@@ -208,8 +218,9 @@ func (in *Interview) settle(ctx context.Context, q question) error {
 			in.warnings = append(in.warnings, err.Error())
 			return nil
 		}
+
 		if !q.secret {
-			suggestion = *q.answer // so that Enter checks it again
+			suggestion = *q.answer // pressing Enter checks the same answer again
 		}
 	}
 }
@@ -236,7 +247,8 @@ func (p *Plan) preset() resource.Preset {
 	return (&resource.IdentityProvider{Preset: p.Provider}).Special()
 }
 
-// suggestSignInHost avoids the names of the application and of the provider, which is often auth, too.
+// suggestSignInHost returns the default sign-in host name. It avoids the host names of the application and
+// the provider, which often starts with "auth" too.
 func (p *Plan) suggestSignInHost() string {
 	free := slices.DeleteFunc([]string{"auth", "login", "sign-in"}, func(label string) bool {
 		return slices.Contains([]string{p.Host, hostOf(p.Issuer)}, label+"."+p.domain())
@@ -244,7 +256,7 @@ func (p *Plan) suggestSignInHost() string {
 	return free[0] + "." + p.domain()
 }
 
-// registration says what the provider must know.
+// registration returns the instructions for registering the client at the identity provider.
 func (p *Plan) registration() string {
 	origin := "https://" + p.withPort(p.SignInHost)
 	out := "\nRegister a web application at the identity provider, with\n" +
@@ -259,7 +271,7 @@ func (p *Plan) registration() string {
 }
 
 func (in *Interview) lookupHost(ctx context.Context, host string) ([]string, error) {
-	if strings.HasSuffix(host, ".localhost") { // browsers ask nobody (RFC 6761)
+	if strings.HasSuffix(host, ".localhost") { // browsers resolve these names without DNS (RFC 6761)
 		return []string{"127.0.0.1"}, nil
 	}
 	if in.LookupHost != nil {

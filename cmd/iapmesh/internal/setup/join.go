@@ -17,28 +17,30 @@ import (
 	"github.com/iapmesh/iapmesh/node"
 )
 
-// The addresses of a node that others connect to, and the answer for one that has none.
+// Default listen addresses for a node that accepts connections, and the address value for a node that does
+// not.
 const (
 	DefaultListenMesh   = "0.0.0.0:7443"
 	DefaultListenGossip = "0.0.0.0:7946"
 	NoAddress           = "none" // as Joining.Address: the node is a proxy that dials out
 )
 
-// Joining says how a node joins a mesh that exists. [Interview.CompleteJoin] fills in what is empty.
+// Joining specifies how a node joins an existing mesh. [Interview.CompleteJoin] fills in the empty fields.
 type Joining struct {
-	// Of the plan count the node's name and region, the certificate, the listeners and the directories.
+	// Only the Plan's node name, region, certificate, listeners and directories are used.
 	Plan
-	Mesh         []string // host:port of nodes of the mesh
-	Entrance     string   // in place of Mesh, for a node that dials out
+	Mesh         []string // host:port addresses of existing nodes
+	Entrance     string   // replaces Mesh for a node that dials out
 	Key          keyring.ProvisioningSecret
-	Token        node.JoinToken // for a key that demands one
-	Roles        []string       // empty: all that the key grants
+	Token        node.JoinToken // only for a key that requires a token
+	Roles        []string       // if empty, all roles that the key grants
 	Address      string         // the host at which other nodes reach this one, or NoAddress
 	ListenGossip string
-	Patience     time.Duration // for how long it asks a mesh that does not answer
+	Patience     time.Duration // how long to keep retrying an unresponsive mesh
 }
 
-// KeyPath is where the node reads its provisioning key; empty if that is no secret, and stands in node.yaml.
+// KeyPath returns the file from which the node reads its provisioning key. It returns "" if the key is not a
+// secret and is stored in node.yaml.
 func (j *Joining) KeyPath() string {
 	if j.Key.IsPublic() {
 		return ""
@@ -52,20 +54,20 @@ func (j *Joining) DialsOut() bool { return j.Address == NoAddress }
 // ServesUsers reports whether users connect to the node.
 func (j *Joining) ServesUsers() bool { return j.has(keyring.RoleProxy) && !j.DialsOut() }
 
-// HasCertificate reports whether the node reads a certificate for users from files.
+// HasCertificate reports whether the node serves users with a certificate from files.
 func (j *Joining) HasCertificate() bool {
 	return j.ServesUsers() && j.CertFile != "" && j.CertFile != ACME
 }
 
 func (j *Joining) has(role keyring.Role) bool { return slices.Contains(j.Roles, string(role)) }
 
-// advertised is the address of a listener for others.
+// advertised returns host combined with the port of a listen address.
 func advertised(host, listen string) string {
 	_, port, _ := net.SplitHostPort(listen)
 	return net.JoinHostPort(host, port)
 }
 
-// NodeYAML is the text of node.yaml.
+// NodeYAML returns the contents of node.yaml.
 func (j *Joining) NodeYAML() string {
 	var t text
 	j.writeIdentity(&t)
@@ -112,6 +114,7 @@ func (j *Joining) writeAddresses(t *text) {
 	if j.DialsOut() {
 		return
 	}
+
 	t.line("  mesh: %s  # for administrators and other nodes", quote(j.ListenMesh))
 	t.line("  gossip: %s  # TCP and UDP", quote(j.ListenGossip))
 	if j.ServesUsers() {
@@ -119,6 +122,7 @@ func (j *Joining) writeAddresses(t *text) {
 		j.writeListenHTTP(t)
 	}
 	j.Console.writeListener(t)
+
 	t.line("advertise:  # where others reach this node")
 	t.field("  mesh", advertised(j.Address, j.ListenMesh))
 	t.field("  gossip", advertised(j.Address, j.ListenGossip))
@@ -127,7 +131,7 @@ func (j *Joining) writeAddresses(t *text) {
 	}
 }
 
-// readNode reads a node.yaml as the node will.
+// readNode parses and validates a node.yaml in the same way as the node.
 func readNode(file, yaml string) (node.Config, error) {
 	c, err := node.ReadConfig(file, strings.NewReader(yaml))
 	if err == nil {
@@ -139,7 +143,7 @@ func readNode(file, yaml string) (node.Config, error) {
 	return c, err
 }
 
-// PrepareJoin is Prepare for WriteJoin.
+// PrepareJoin checks that WriteJoin's paths are free, and removes the leftovers of an interrupted run.
 func PrepareJoin(j *Joining) error {
 	if err := j.undoInterrupted(); err != nil {
 		return err
@@ -168,12 +172,12 @@ func (j *Joining) checkPlace() error {
 
 // Written describes the files of a node that will join.
 type Written struct {
-	Owner   string // see Created
+	Owner   string // see Created.Owner
 	Example string
 }
 
-// WriteJoin writes node.yaml, the key, and a copy of the certificate: all of them or none. The node joins
-// when it starts.
+// WriteJoin writes node.yaml, the key, and a copy of the certificate. It writes either all of them or none.
+// The node joins when it starts.
 func WriteJoin(ctx context.Context, j *Joining) (*Written, error) {
 	if err := makeConfigDir(j.ConfigDir); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
@@ -183,6 +187,7 @@ func WriteJoin(ctx context.Context, j *Joining) (*Written, error) {
 		return nil, err
 	}
 	defer unlock() //nolint:errcheck // the lock ends with the process
+
 	o := ownerOf(j.DataDir)
 	files, err := j.certificateFiles(o, j.HasCertificate())
 	if err := errors.Join(err, j.checkPlace()); err != nil {
@@ -192,6 +197,7 @@ func WriteJoin(ctx context.Context, j *Joining) (*Written, error) {
 		files = append(files, file{path: j.KeyPath(), content: []byte(j.Key.String() + "\n"), ofNode: true})
 	}
 	files = append(files, file{path: j.NodeFile(), content: []byte(j.NodeYAML()), forNode: true})
+
 	done := &journal{}
 	example, err := j.carryOut(ctx, done, j.fileSteps(done, files, o))
 	if err != nil {

@@ -20,20 +20,20 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxList bounds a list of names in a message, in bytes.
+// maxList is the maximum length of a list of names in a message, in bytes.
 const maxList = 200
 
 func joined(names []string) string { return phrase.Clip(strings.Join(names, ", "), maxList) }
 
-// joinInterview is an Interview about a node that joins. The mesh checks the answers, by dry runs.
+// joinInterview is an Interview for a joining node. It checks the answers with dry runs against the mesh.
 type joinInterview struct {
 	*Interview
 	*Joining
-	about *enroll.Checked // what the mesh says of the key and of itself
+	about *enroll.Checked // the mesh's description of the key and of itself
 }
 
-// CompleteJoin fills in what the key does not say, and returns what may keep the node from working all the
-// same. It takes no use of the key.
+// CompleteJoin fills in the settings that the key does not determine, and returns warnings about problems
+// that may still keep the node from working. It does not consume a use of the key.
 func (in *Interview) CompleteJoin(ctx context.Context, j *Joining) (warnings []string, err error) {
 	in.plan, in.warnings, in.listeners = &j.Plan, nil, nil
 	ji := &joinInterview{Interview: in, Joining: j}
@@ -50,7 +50,7 @@ func (in *Interview) CompleteJoin(ctx context.Context, j *Joining) (warnings []s
 	return in.warnings, err
 }
 
-// checkFlags checks those for which there is no question, in a node whose other answers are valid.
+// checkFlags validates the flags that have no prompt, using valid placeholders for the other answers.
 func (in *joinInterview) checkFlags(context.Context) error {
 	j := *in.Joining
 	j.Name, j.Region, j.Address, j.CertFile = "node", "region", "node.invalid", ""
@@ -69,7 +69,8 @@ func (in *joinInterview) checkFlags(context.Context) error {
 	return err
 }
 
-// ask settles a question. Without a terminal, it needs an answer or a suggestion.
+// ask obtains a valid answer to a question. Without a terminal, the question must already have an answer or a
+// default.
 func (in *joinInterview) ask(ctx context.Context, q question) error {
 	if in.Ask == nil && *q.answer == "" && q.suggest == nil {
 		return &MissingError{[]string{q.flag}}
@@ -90,11 +91,12 @@ func (in *joinInterview) askKey(ctx context.Context) error {
 		}})
 }
 
-// askToken is for a key that demands a token. The mesh verifies it in each dry run.
+// askToken asks for the token file if the key requires a token. The mesh verifies the token in each dry run.
 func (in *joinInterview) askToken(ctx context.Context) error {
 	if len(in.Token.Command) > 0 || in.Token.File == "" && !in.Key.IsPublic() {
 		return nil
 	}
+
 	return in.ask(ctx, question{flag: "--token-file or --token-command", prompt: "Token file",
 		answer: &in.Token.File,
 		help: always("The key requires a token from this machine's platform. Which file contains it?\nIf a " +
@@ -103,7 +105,7 @@ func (in *joinInterview) askToken(ctx context.Context) error {
 			if in.Token.File, err = filepath.Abs(in.Token.File); err != nil {
 				return "", err
 			}
-			if _, err := os.Stat(in.Token.File); err != nil { // the error would repeat a token in place of its file
+			if _, err := os.Stat(in.Token.File); err != nil { // do not echo the name, which may be the token itself
 				return "", errors.New("there is no such file")
 			}
 			o := ownerOf(in.DataDir)
@@ -120,7 +122,7 @@ func (in *joinInterview) request() (*enroll.Request, error) {
 	return c.DryRunRequest(in.Key)
 }
 
-// dryRun asks the mesh about a node.
+// dryRun asks the mesh whether the described node could join.
 func (in *joinInterview) dryRun(ctx context.Context, body *iapmeshv1.CheckJoinBody) (*enroll.Checked, error) {
 	r, err := in.request()
 	if err != nil {
@@ -129,7 +131,7 @@ func (in *joinInterview) dryRun(ctx context.Context, body *iapmeshv1.CheckJoinBo
 	return r.Check(ctx, body, in.Patience)
 }
 
-// described is the node as far as it has been checked, up to its name.
+// checkBody returns a dry-run request with the node's roles and region so far, and the given name.
 func (in *joinInterview) described(name string) *iapmeshv1.CheckJoinBody {
 	roles := make([]keyring.Role, len(in.Roles))
 	for i, r := range in.Roles {
@@ -140,7 +142,7 @@ func (in *joinInterview) described(name string) *iapmeshv1.CheckJoinBody {
 
 func (in *joinInterview) greetMesh(ctx context.Context) (err error) {
 	body := &iapmeshv1.CheckJoinBody{}
-	if in.Entrance != "" { // it lets in no other
+	if in.Entrance != "" { // the tunnel endpoint admits only proxies
 		body.Roles = []iapmeshv1.Role{iapmeshv1.Role_ROLE_PROXY}
 	}
 	if in.about, err = in.dryRun(ctx, body); err != nil {
@@ -156,6 +158,7 @@ func (in *joinInterview) chooseRoles(context.Context) error {
 	for _, r := range state.RolesOf(in.about.Grants) {
 		granted = append(granted, string(r))
 	}
+
 	if in.about.Private {
 		if in.Address != "" && !in.DialsOut() {
 			return fault.New(fault.Invalid, "omit --address: the key is private, so the node accepts no "+
@@ -163,6 +166,7 @@ func (in *joinInterview) chooseRoles(context.Context) error {
 		}
 		in.Address = NoAddress
 	}
+
 	switch {
 	case len(in.Roles) > 0:
 	case in.DialsOut():
@@ -170,12 +174,14 @@ func (in *joinInterview) chooseRoles(context.Context) error {
 	default:
 		in.Roles = granted
 	}
+
 	for _, r := range in.Roles {
 		if !slices.Contains(granted, r) {
 			return fault.New(fault.Denied, "key %s does not grant the role %s, only: %s", in.about.KeyName, r,
 				joined(granted))
 		}
 	}
+
 	in.Say("  ok: the node gets the roles: " + joined(in.Roles))
 	if in.about.Etcd && in.has(keyring.RoleControl) {
 		in.warn(errors.New("the mesh keeps its state in etcd: copy the store section from another control " +
@@ -193,6 +199,7 @@ func (in *joinInterview) askRegion(ctx context.Context) error {
 	if len(allowed) == 1 && in.Region == "" {
 		in.Region = allowed[0]
 	}
+
 	return in.ask(ctx, question{flag: "--region", prompt: "Region", answer: &in.Region, help: always(help),
 		check: func(ctx context.Context) (string, error) {
 			if err := names.ValidRegion(in.Region); err != nil {
@@ -221,7 +228,7 @@ func (in *joinInterview) askName(ctx context.Context) error {
 			_, err := in.dryRun(ctx, in.described(in.Name))
 			return "the node can join as " + in.Name, err
 		}}
-	host, _ := os.Hostname() // without one, there is no suggestion
+	host, _ := os.Hostname() // without a host name, there is no default
 	host, _, _ = strings.Cut(strings.ToLower(host), ".")
 	if names.Valid("name", host) == nil {
 		q.suggest = always(host)
@@ -239,6 +246,7 @@ func (in *joinInterview) askCertificate(ctx context.Context) error {
 	case in.CertFile == "" && in.about.Acme && len(hosts) == 0:
 		in.CertFile = ACME
 	}
+
 	why := "the mesh does not manage HTTPS certificates"
 	if len(hosts) > 0 {
 		why = "the mesh does not manage a certificate for " + joined(hosts)
@@ -248,6 +256,7 @@ func (in *joinInterview) askCertificate(ctx context.Context) error {
 		help: always("This proxy needs its own PEM certificate file, because " + why + ".\nOr enter " + ACME +
 			" and add \"acme: {}\" to Settings to have the mesh obtain certificates for all proxies."),
 		check: func(context.Context) (string, error) { return in.checkHostsCertificate(why) }})
+
 	if errors.As(err, new(*MissingError)) {
 		return fmt.Errorf("%s: %w", why, err)
 	}
@@ -265,6 +274,7 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 		}
 		return "the mesh manages HTTPS certificates, so this node needs no certificate file", nil
 	}
+
 	chain, err := ReadCertificates(in.CertFile)
 	if err != nil {
 		return "", err
@@ -276,6 +286,7 @@ func (in *joinInterview) checkHostsCertificate(why string) (string, error) {
 		return "", refusedError{fmt.Errorf("%s does not cover any of the "+
 			"mesh's hosts: %s", in.CertFile, joined(hosts))}
 	}
+
 	until, err := in.checkChain(chain)
 	if err == nil && len(lacks) > 0 {
 		err = notYetError{fmt.Errorf("%s does not cover %s: add more certificates to tls.certificates in node.yaml",

@@ -21,7 +21,7 @@ import (
 
 var hostName = lazy.MustCompile(`^[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?$`)
 
-// validHost wants a host name or an IP address that others can connect to.
+// validHost checks that host is a host name or an IP address that other nodes can connect to.
 func validHost(host string) error {
 	ip, err := netip.ParseAddr(host)
 	if err == nil && !ip.IsUnspecified() || err != nil && hostName.MatchString(host) {
@@ -31,7 +31,7 @@ func validHost(host string) error {
 		host)
 }
 
-// IsLoopback reports whether only this machine can connect to a host, or to host:port.
+// IsLoopback reports whether an address (host or host:port) is reachable only from this machine.
 func IsLoopback(address string) bool {
 	return joincommand.IsLoopback(address)
 }
@@ -58,7 +58,8 @@ func (in *joinInterview) askAddress(ctx context.Context) error {
 		help: always(help), suggest: always(suggestion), check: in.checkAddress})
 }
 
-// isBehindNAT is false for a node that cannot dial out, or is meant for users.
+// isBehindNAT reports whether this machine appears to be behind NAT. It always returns false for a node that
+// cannot dial out or is meant to serve users.
 func (in *joinInterview) isBehindNAT(ctx context.Context) bool {
 	if !in.onlyProxy() || in.CertFile != "" || in.about.Local.String() == in.about.SourceAddress {
 		return false
@@ -67,20 +68,23 @@ func (in *joinInterview) isBehindNAT(ctx context.Context) bool {
 	return err == nil && ports[0].Result == iapmeshv1.CheckResult_CHECK_RESULT_FINDING
 }
 
-// tryPorts has a control node connect to this machine. The mesh port is the first in the answer.
+// tryPorts asks a control node to connect back to this machine. The first result is for the mesh port.
 func (in *joinInterview) tryPorts(ctx context.Context, host string) ([]*iapmeshv1.PortCheck, error) {
 	nonce, stop, err := enroll.AnswerPorts(ctx, in.ListenMesh, in.ListenGossip)
 	if err != nil {
 		return nil, refusedError{fmt.Errorf("the node cannot listen (--listen-mesh, --listen-gossip): %w", err)}
 	}
 	defer stop()
+
 	body := in.described(in.Name)
 	body.Nonce, body.MeshAddress = nonce, advertised(host, in.ListenMesh)
-	// The control node that answers is the first. Others gossip with it only if they are of its region.
+	// The responding control node is listed first. Test the gossip port only if this node will gossip with it,
+	// which requires the control role or the same region.
 	nodes := in.about.ControlNodes
 	if in.has(keyring.RoleControl) || len(nodes) > 0 && nodes[0].Region == in.Region {
 		body.GossipAddress = advertised(host, in.ListenGossip)
 	}
+
 	checked, err := in.dryRun(ctx, body)
 	if err != nil {
 		return nil, err
@@ -98,16 +102,19 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 		}
 		return "the node dials out, so it needs no inbound connections", nil
 	}
+
 	if err := validHost(in.Address); err != nil {
 		return "", err
 	}
 	if IsLoopback(in.Address) && !IsLoopback(in.about.SourceAddress) {
 		return "", fmt.Errorf("other machines cannot connect to %s", in.Address)
 	}
+
 	ports, err := in.tryPorts(ctx, in.Address)
 	if err != nil {
 		return "", err
 	}
+
 	var open, closed []string
 	cause := ""
 	for _, p := range ports {
@@ -121,6 +128,7 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 				"machine is behind NAT, that address may be wrong", p.Address, p.Cause)}
 		}
 	}
+
 	if len(closed) == 0 {
 		return "the mesh can reach this machine at " + strings.Join(open, ", "), nil
 	}
@@ -131,7 +139,8 @@ func (in *joinInterview) checkAddress(ctx context.Context) (string, error) {
 	return "", refusedError{fmt.Errorf("the mesh cannot reach %s: %s. %s", joined(closed), cause, remedy)}
 }
 
-// preferEntrance sends a node that dials out through the mesh's entrance, if this machine can join there.
+// preferEntrance configures a node that dials out to use the mesh's tunnel endpoint (entrance), if this
+// machine can join through it.
 func (in *joinInterview) preferEntrance(ctx context.Context) error {
 	if in.Entrance == "" && in.DialsOut() && in.about.Entrance != "" {
 		if err := in.tryEntrance(ctx); err != nil {
@@ -145,17 +154,19 @@ func (in *joinInterview) preferEntrance(ctx context.Context) error {
 		return nil
 	}
 	in.Say("  ok: this machine can reach the mesh through the tunnel endpoint " + in.Entrance)
-	if os.Getenv("HTTPS_PROXY")+os.Getenv("https_proxy") != "" { // its value may have a password
+	// Do not print the value, which may contain a password.
+	if os.Getenv("HTTPS_PROXY")+os.Getenv("https_proxy") != "" {
 		in.warn(errors.New("this command used HTTPS_PROXY, so the node needs it too. Add it to the service " +
 			"with: systemctl edit iapmesh"))
 	}
 	return nil
 }
 
-// tryEntrance repeats the dry run. There the mesh may see another address, which the key does not allow.
+// tryEntrance repeats the dry run through the tunnel endpoint, where the mesh may see a different source
+// address that the key does not allow.
 func (in *joinInterview) tryEntrance(ctx context.Context) error {
 	if err := node.CheckEntrance(ctx, in.about.Entrance, in.Key.Pin(), node.Env{}); err != nil {
-		return err // a dry run would wait for it
+		return err // fail fast, because a dry run would keep retrying
 	}
 	c := node.Config{Entrance: in.about.Entrance, Join: node.Join{Token: in.Token}}
 	r, err := c.DryRunRequest(in.Key)
@@ -166,7 +177,7 @@ func (in *joinInterview) tryEntrance(ctx context.Context) error {
 	return err
 }
 
-// reachControlNodes tries the addresses that the node will use once it has joined.
+// reachControlNodes tests the control node addresses that the node will use once it has joined.
 func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 	if in.Entrance != "" {
 		return nil
@@ -175,6 +186,7 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	nodes := in.about.ControlNodes
 	errs := make([]error, len(nodes))
 	var all sync.WaitGroup
@@ -189,6 +201,7 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 		})
 	}
 	all.Wait()
+
 	errs = slices.DeleteFunc(errs, func(err error) bool { return err == nil })
 	switch {
 	case ctx.Err() != nil:
@@ -198,6 +211,7 @@ func (in *joinInterview) reachControlNodes(ctx context.Context) error {
 	case len(errs) == len(nodes) && !in.IgnoreChecks:
 		return fault.New(fault.Invalid, "%w (use --ignore-checks to continue anyway)", errs[0])
 	}
+
 	for _, err := range errs {
 		in.warn(err)
 	}

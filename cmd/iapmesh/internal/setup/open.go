@@ -20,34 +20,35 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Opening lets other nodes connect to a node that only its own machine could reach.
+// Opening specifies how to open a loopback-only node to connections from other nodes.
 type Opening struct {
-	File         string // node.yaml
-	Address      string // the host at which others reach it
-	ListenMesh   string // empty: as it is; on all addresses if it was on loopback
-	ListenGossip string // the same; DefaultListenGossip if it had none
+	File         string // the path of node.yaml
+	Address      string // the host at which other nodes reach this node
+	ListenMesh   string // if empty, unchanged, except that loopback becomes all addresses
+	ListenGossip string // like ListenMesh; DefaultListenGossip if the node had none
 	DryRun       bool
 }
 
-// Change is a field of node.yaml with another value.
+// Change records a changed field of node.yaml.
 type Change struct {
 	Field  string `json:"field"`
 	Before string `json:"before,omitempty"`
 	After  string `json:"after"`
 }
 
-// Opened says what Open has done, or would do.
+// Opened describes what Open has done, or would do in a dry run.
 type Opened struct {
-	Changes  []Change // none: the node was open already
+	Changes  []Change // empty if the node was already open
 	NodeYAML string
 	Mesh     string // the advertised addresses
 	Gossip   string
 	DataDir  string
-	Owner    string // see Created
+	Owner    string // see Created.Owner
 	Warnings []string
 }
 
-// Open changes the addresses in node.yaml, and no other byte of it. The node must restart afterwards.
+// Open changes the addresses in node.yaml, and leaves the rest of the file byte for byte. The node must be
+// restarted afterward.
 func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	in.warnings, in.listeners = nil, nil
 	data, err := readUnchanged(o.File)
@@ -61,11 +62,13 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	if c.DialOut {
 		return nil, fault.New(fault.Invalid, "%s sets dial_out, so the node accepts no inbound connections", o.File)
 	}
+
 	err = in.settle(ctx, question{flag: "--open", prompt: "Address of this machine", answer: &o.Address,
 		check: func(ctx context.Context) (string, error) { return in.checkOwnAddress(ctx, &o.Address) }})
 	if err != nil {
 		return nil, err
 	}
+
 	mesh := cmp.Or(o.ListenMesh, forOthers(c.Listen.Mesh))
 	gossip := cmp.Or(o.ListenGossip, forOthers(cmp.Or(c.Listen.Gossip, DefaultListenGossip)))
 	if c.Listen.Gossip == "" {
@@ -93,12 +96,14 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 			out.NodeYAML, *f.in = setField(out.NodeYAML, f.section, f.key, f.value), f.value
 		}
 	}
+
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}
 	if got, err := readNode(o.File, out.NodeYAML); err != nil || !reflect.DeepEqual(got, c) {
 		return nil, byHand(o.File, out.Changes)
 	}
+
 	if out.Warnings = in.warnings; o.DryRun || len(out.Changes) == 0 {
 		return out, nil
 	}
@@ -108,9 +113,9 @@ func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	return out, nil
 }
 
-// proxyAddress returns advertise.proxy for the opened node. Setup advertises the application's host name at
-// first, but that name will soon resolve to other nodes too, so probing it would say nothing about this node.
-// The node therefore advertises its own address, as joining nodes do. A custom value is kept.
+// proxyAddress returns advertise.proxy for the opened node. Setup initially advertises the application's host
+// name, but that name will soon resolve to other nodes too, so probing it would not test this node. The node
+// therefore advertises its own address, as joining nodes do. A custom value is kept.
 func (o Opening) proxyAddress(c *node.Config) string {
 	host, port, _ := net.SplitHostPort(c.Advertise.Proxy)
 	listenHost, listenPort, err := net.SplitHostPort(c.Listen.Proxy)
@@ -140,7 +145,7 @@ func isRouteHost(meshFile, host string) bool {
 	})
 }
 
-// readUnchanged keeps the file's line ends.
+// readUnchanged reads a file without normalizing its line endings.
 func readUnchanged(file string) ([]byte, error) {
 	f, err := os.Open(file)
 	if err != nil {
@@ -166,7 +171,8 @@ func stillListens(listen, previous string) bool {
 	return listen == previous || everywhere && listen == advertised(host, previous)
 }
 
-// forOthers is a listener on all addresses, in place of one on loopback.
+// openListener converts a loopback listen address to one on all interfaces. Other addresses are returned
+// unchanged.
 func forOthers(listen string) string {
 	if IsLoopback(listen) {
 		return advertised("0.0.0.0", listen)
@@ -188,13 +194,14 @@ func (in *Interview) checkOwnAddress(ctx context.Context, host *string) (string,
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	addresses, err := in.lookupHost(ctx, *host)
-	if err != nil { // with it, the node could not take part in gossip
+	if err != nil { // the node cannot gossip under a name that does not resolve
 		return "", refusedError{fmt.Errorf("%s needs a DNS record that points to this machine: %w", *host, err)}
 	}
 	return *host + " resolves to " + strings.Join(addresses, ", "), nil
 }
 
-// checkOwnIP only warns, because NAT may lead another address to this machine.
+// checkOwnIP checks that ip is a local address. A mismatch is only a warning, because NAT may forward another
+// address to this machine.
 func checkOwnIP(ip net.IP) error {
 	own, err := net.InterfaceAddrs()
 	if err != nil {
@@ -209,7 +216,7 @@ func checkOwnIP(ip net.IP) error {
 		"this machine", ip)}
 }
 
-// rewrite replaces a file at once. Its owner, its mode and a link to it stay.
+// rewrite replaces a file atomically, preserving its owner, its mode and any symlink to it.
 func rewrite(path, content string) error {
 	path, err := filepath.EvalSymlinks(path)
 	if err != nil {
@@ -219,11 +226,13 @@ func rewrite(path, content string) error {
 	if err != nil {
 		return err
 	}
+
 	out, err := atomicfile.Create(path)
 	if err != nil {
 		return err
 	}
 	defer out.Discard()
+
 	if uid, gid, ok := system.Owner(info); ok {
 		err = out.Chown(uid, gid)
 	}

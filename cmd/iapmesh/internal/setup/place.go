@@ -17,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// serviceUser runs the node in deploy/systemd/iapmesh.service.
+// serviceUser is the user that runs the node in deploy/systemd/iapmesh.service.
 const serviceUser = "iapmesh"
 
 // owner is the user who will run the node. The zero value is the user of this process.
@@ -26,12 +26,14 @@ type owner struct {
 	uid, gid int
 }
 
-// ownerOf finds out for whom root sets up a data directory: for its owner, or for the packaged service.
+// ownerOf returns the user for whom root is setting up a data directory: the directory's owner, or the
+// packaged service's user. It returns the zero owner if the process is not running as root.
 func ownerOf(dataDir string) owner {
 	info, err := os.Stat(dataDir)
 	if os.Geteuid() != 0 {
 		return owner{}
 	}
+
 	var o owner
 	if err == nil {
 		o.uid, o.gid, _ = system.Owner(info)
@@ -40,10 +42,11 @@ func ownerOf(dataDir string) owner {
 		o.name = strconv.Itoa(o.uid)
 		if u, err := user.LookupId(o.name); err == nil {
 			o.name = u.Username
-			o.gid, _ = strconv.Atoi(u.Gid) // it is a number on Unix
+			o.gid, _ = strconv.Atoi(u.Gid) // always numeric on Unix
 		}
 		return o
 	}
+
 	if u, err := user.Lookup(serviceUser); err == nil && dataDir == DefaultDataDir {
 		uid, _ := strconv.Atoi(u.Uid)
 		gid, _ := strconv.Atoi(u.Gid)
@@ -52,7 +55,7 @@ func ownerOf(dataDir string) owner {
 	return owner{}
 }
 
-// give hands a file or directory of the node's data to the owner.
+// chown makes o the owner of a file or directory in the node's data directory.
 func (o owner) give(data *os.Root, name string) error {
 	if o.name == "" {
 		return nil
@@ -60,14 +63,15 @@ func (o owner) give(data *os.Root, name string) error {
 	return data.Lchown(name, o.uid, o.gid)
 }
 
-// The bits of a mode.
+// Permission bits of a file mode.
 const (
 	mayRead  = 0o4
 	mayWrite = 0o2
 	mayEnter = 0o1
 )
 
-// may goes by the mode of a file. It is true of what cannot be found.
+// may reports whether the mode of the file at path grants o a permission. It returns true if the file cannot
+// be examined.
 func (o owner) may(bit fs.FileMode, path string) bool {
 	info, err := os.Stat(path)
 	if err != nil || o.name == "" {
@@ -82,7 +86,7 @@ func (o owner) may(bit fs.FileMode, path string) bool {
 	return info.Mode()&bit != 0
 }
 
-// checkReach refuses a directory that the owner cannot get to.
+// checkReach returns an error if the owner cannot enter dir or one of its parents.
 func (o owner) checkReach(dir string) error {
 	for ; dir != filepath.Dir(dir); dir = filepath.Dir(dir) {
 		if !o.may(mayEnter, dir) {
@@ -93,10 +97,11 @@ func (o owner) checkReach(dir string) error {
 	return nil
 }
 
-// checkSocket refuses a Unix socket to which root can connect, but not the owner.
+// checkSocket returns an error if the owner cannot connect to a Unix socket, even though root can.
 func (o owner) checkSocket(path string) error {
 	for _, hidden := range []string{"/tmp/", "/var/tmp/", "/home/", "/root/", "/run/user/"} {
-		if o.name == serviceUser && strings.HasPrefix(path, hidden) { // PrivateTmp and ProtectHome
+		// Hidden by systemd's PrivateTmp and ProtectHome.
+		if o.name == serviceUser && strings.HasPrefix(path, hidden) {
 			return fault.New(fault.Invalid, "the service cannot see %s: move the socket %s to /run", hidden, path)
 		}
 	}
@@ -107,7 +112,7 @@ func (o owner) checkSocket(path string) error {
 	return o.checkReach(filepath.Dir(path))
 }
 
-// makeConfigDir makes a directory that the node's user can enter, whatever the umask is.
+// makeConfigDir creates a directory that the node's user can enter, regardless of the umask.
 func makeConfigDir(dir string) error {
 	if _, err := os.Stat(dir); !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -121,7 +126,7 @@ func makeConfigDir(dir string) error {
 	return os.Chmod(dir, 0o755) //nolint:gosec // the files in it have modes of their own
 }
 
-// checkPlace refuses a plan that would replace something, or that this user cannot carry out.
+// checkPlace rejects a plan that would overwrite something, or that this user lacks the permissions for.
 func (p *Plan) checkPlace() error {
 	for _, dir := range []string{p.ConfigDir, p.DataDir, filepath.Dir(p.Profile)} {
 		if err := writable(dir); err != nil {
@@ -132,6 +137,7 @@ func (p *Plan) checkPlace() error {
 	if err := p.checkOwnerReaches(); err != nil {
 		return err
 	}
+
 	if found := firstFile(p.DataDir); found != "" {
 		return fault.New(fault.Conflict, "the data directory %s is not empty: it contains %s. To change an "+
 			"existing mesh, use iapmesh apply; to create another, specify --data-dir", p.DataDir, found)
@@ -151,7 +157,7 @@ func (p *Plan) checkOwnerReaches() error {
 	return cmp.Or(o.checkReach(p.ConfigDir), o.checkReach(filepath.Dir(p.DataDir)))
 }
 
-// checkFree refuses a node.yaml that exists, and one more file, if it is named.
+// checkFree returns Conflict if node.yaml or the file other already exists. other may be empty.
 func (p *Plan) checkFree(other string) error {
 	config := []string{other, p.NodeFile()}
 	if isSample(p.NodeFile()) {
@@ -166,7 +172,7 @@ func (p *Plan) checkFree(other string) error {
 	return nil
 }
 
-// writable reports whether files can be made in a directory, or the directory itself.
+// writable returns nil if this process can create files in dir, or can create dir itself.
 func writable(dir string) error {
 	info, err := os.Stat(dir)
 	switch {
@@ -180,11 +186,12 @@ func writable(dir string) error {
 	return system.Writable(dir)
 }
 
-// firstFile names a file of a data directory, if it has one. Hidden ones do not count: it may be a home.
+// firstFile returns the name of any file in a data directory, or "" if there is none. It ignores hidden
+// files, because the directory may be a home directory.
 func firstFile(dir string) (found string) {
 	_ = fs.WalkDir(os.DirFS(dir), ".", func(path string, entry fs.DirEntry, err error) error {
 		switch {
-		case err != nil || path == ".": // such as lost+found; install replaces nothing in any case
+		case err != nil || path == ".": // skip errors, such as for lost+found; install never overwrites anyway
 		case strings.HasPrefix(path, ".") && entry.IsDir():
 			return fs.SkipDir
 		case !strings.HasPrefix(path, ".") && !entry.IsDir():
@@ -198,7 +205,7 @@ func firstFile(dir string) (found string) {
 
 var sampleName = lazy.MustCompile(`(?m)^name: NAME\b.*\nregion: REGION\b`)
 
-// isSample reports whether a node.yaml is that of the package, with which no node can start.
+// isSample reports whether path is the package's sample node.yaml, with which no node can start.
 func isSample(path string) bool {
 	data, err := usertext.ReadFile(path)
 	return err == nil && sampleName.Match(data)
@@ -212,8 +219,8 @@ func sameFile(a, b string) bool {
 	return err == nil && err2 == nil && os.SameFile(first, second)
 }
 
-// configFiles are the files for the configuration directory. node.yaml is the last: with it, a service can
-// start.
+// configFiles returns the files to write to the configuration directory. node.yaml comes last, because a
+// service can start as soon as it exists.
 func (p *Plan) configFiles(o owner) (files []file, err error) {
 	if files, err = p.certificateFiles(o, p.CertFile != ACME); err != nil {
 		return nil, err
@@ -223,7 +230,8 @@ func (p *Plan) configFiles(o owner) (files []file, err error) {
 		file{path: p.NodeFile(), content: []byte(p.NodeYAML()), forNode: true}), err
 }
 
-// certificateFiles are copies, because the service can read neither home directories nor root's files.
+// certificateFiles returns copies of the certificate files, because the service can read neither home
+// directories nor root's files.
 func (p *Plan) certificateFiles(o owner, forUsers bool) ([]file, error) {
 	console, err := p.consoleFiles(o)
 	if err != nil || !forUsers {
@@ -251,6 +259,7 @@ func copyFiles(o owner, copies ...fileCopy) (files []file, _ error) {
 			return nil, fault.New(fault.Conflict, "%s already exists, and setup does not overwrite files: use this "+
 				"file, or move it", c.to)
 		}
+
 		content, err := usertext.ReadFile(c.from)
 		if err != nil {
 			return nil, fault.Wrap(fault.Invalid, err)

@@ -7,8 +7,8 @@ import (
 	"syscall"
 )
 
-// redirectAddress returns the value of listen.http: port 80 beside a proxy on port 443, if it is free. The
-// redirect always leads to port 443, so a proxy on another port gets none.
+// redirectAddress returns the value of listen.http: port 80 if the proxy listens on port 443 and port 80 is
+// free. The redirect always points to port 443, so a proxy on another port gets no redirect.
 func redirectAddress(
 	ctx context.Context, listenProxy string, tryPort func(context.Context, string) error,
 ) string {
@@ -19,14 +19,15 @@ func redirectAddress(
 
 	address := net.JoinHostPort(host, "80")
 	err = tryPort(ctx, address)
-	if err != nil && !errors.Is(err, syscall.EACCES) { // the service may open ports that this user may not
+	// The service may be allowed to bind ports that this user cannot.
+	if err != nil && !errors.Is(err, syscall.EACCES) {
 		return ""
 	}
 	return address
 }
 
-// PlainHTTP says what happens to users who open an http:// link. It is empty if the node does not serve users
-// on port 443.
+// PlainHTTP describes what happens when a user opens an http:// link. It returns "" if the node does not
+// serve users on port 443.
 func (p *Plan) PlainHTTP() string {
 	switch _, port, _ := net.SplitHostPort(p.ListenProxy); {
 	case port != "443":

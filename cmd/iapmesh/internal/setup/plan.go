@@ -1,9 +1,9 @@
-// Package setup makes a mesh of one node from a few answers. [Interview] completes and checks a [Plan], and
-// [Create] carries it out by the calls that init, secret set and apply make. For a further node, the plan is
-// a [Joining], and [WriteJoin] writes its files.
+// Package setup creates a single-node mesh from a few answers. [Interview] completes and checks a [Plan], and
+// [Create] executes it with the same calls as the init, set secret and apply commands. For an additional
+// node, the plan is a [Joining], and [WriteJoin] writes its files.
 //
-// Only [Interview.Open] replaces a file. A run that fails or is killed leaves nothing that blocks the next
-// one. It does not start the node, and leaves flags and the terminal to the command.
+// Only [Interview.Open] overwrites a file. A run that fails or is killed leaves nothing behind that blocks
+// the next run. The package does not start the node, and leaves flags and terminal handling to the command.
 package setup
 
 import (
@@ -17,74 +17,74 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Answers with a meaning of their own, and the defaults of the package for Linux.
+// Special answer values, and the defaults of the Linux package.
 const (
-	OtherProvider = "oidc"     // as Plan.Provider: one without a preset
+	OtherProvider = "oidc"     // as Plan.Provider: a provider without a preset
 	ACME          = "acme"     // as Plan.CertFile: the mesh obtains certificates
-	Everyone      = "everyone" // as Plan.Allow: all who can sign in
+	Everyone      = "everyone" // as Plan.Allow: anyone who can sign in
 
 	DefaultConfigDir   = "/etc/iapmesh"
 	DefaultDataDir     = "/var/lib/iapmesh"
 	DefaultListenProxy = "0.0.0.0:443"
 )
 
-// Plan says what to set up. Interview asks for the fields of the first group that are empty.
+// Plan specifies what to set up. Interview prompts for any empty fields in the first group.
 type Plan struct {
 	Provider     string // a preset, or OtherProvider
 	Issuer       string
-	Host         string // of the application
+	Host         string // the application's host name
 	SignInHost   string
 	ClientID     string
 	ClientSecret string
 	Upstream     string
 	Allow        string // see parseAllow
-	CertFile     string // or ACME
+	CertFile     string // a path, or ACME
 	KeyFile      string
 
-	ProviderCA    string // PEM
+	ProviderCA    string // PEM-encoded
 	ACMEEmail     string
-	ACMEDirectory string // empty: Let's Encrypt
-	Name, Region  string // of the node
-	TrustDomain   string // empty: mesh. and the domain of the application
+	ACMEDirectory string // if empty, Let's Encrypt
+	Name, Region  string // the node's name and region
+	TrustDomain   string // if empty, "mesh." followed by the application's domain
 	ListenProxy   string
-	ListenHTTP    string // the interview sets it; empty: off
+	ListenHTTP    string // set by the interview; disabled if empty
 	ListenMesh    string
-	ListenOps     string // empty: off
-	ConfigDir     string // absolute
-	DataDir       string // absolute
+	ListenOps     string // disabled if empty
+	ConfigDir     string // an absolute path
+	DataDir       string // an absolute path
 	Profile       string // path of the administrator's new profile
 
 	Console Console
 	Details Details
 }
 
-// Details are settings for which there is no question. They come from the configuration of another proxy.
+// Details holds settings that have no prompt. They are imported from the configuration of another proxy.
 type Details struct {
 	Scopes          []string
 	GroupsClaim     string
 	EmailClaim      string
-	AskUserInfo     bool // always: it may say that the address is not verified
-	ExactGroups     bool // a text with commas is one group
+	AskUserInfo     bool // always query userinfo, which may report an unverified address
+	ExactGroups     bool // do not split a groups string at commas
 	SessionMax      time.Duration
 	SessionRecheck  time.Duration
-	Access          *Access  // who may open the application, unless Plan.Allow says so
-	Public          []string // Cedar conditions of requests that need no sign-in
+	Access          *Access  // who can access the application, unless Plan.Allow is set
+	Public          []string // Cedar conditions for requests that need no sign-in
 	Paths           []Path
 	ClaimHeaders    map[string]string
 	HostOfUpstream  bool
 	UpstreamTimeout time.Duration
 }
 
-// Path is a part of the host with an upstream of its own. Without one, it answers 404.
+// Path is a path prefix with its own upstream. If Upstream is empty, the path responds with 404.
 type Path struct{ Prefix, Upstream string }
 
-// Access says who may open the application: users who match any of its fields.
+// Access specifies who can access the application: users who match any of its fields.
 type Access struct {
 	Everyone bool
 	Emails   []string
 	Domains  []string
-	Groups   []string // without the provider
-	When     string   // a Cedar condition about a user
+	Groups   []string // without the provider prefix
+	When     string   // a Cedar condition on the user
 }
 
 // parseAllow reads a list such as "example.com, ana@example.org, group:staff".
@@ -92,6 +92,7 @@ func parseAllow(text string) (*Access, error) {
 	if text == Everyone {
 		return &Access{Everyone: true}, nil
 	}
+
 	a := &Access{}
 	for word := range strings.SplitSeq(text, ",") {
 		word = strings.TrimSpace(word)
@@ -118,7 +119,7 @@ func (p *Plan) access() (*Access, error) {
 	return parseAllow(p.Allow)
 }
 
-// ProviderName is the name of the IdentityProvider, and so the beginning of the ids of its groups.
+// ProviderName returns the name of the IdentityProvider, which is also the prefix of its group IDs.
 func (p *Plan) ProviderName() string {
 	if p.Provider == OtherProvider || p.Provider == "" {
 		return "sso"
@@ -128,18 +129,18 @@ func (p *Plan) ProviderName() string {
 
 func (p *Plan) secretName() string { return p.ProviderName() + "-client" }
 
-// NodeFile is the path of node.yaml.
+// NodeFile returns the path of node.yaml.
 func (p *Plan) NodeFile() string { return filepath.Join(p.ConfigDir, "node.yaml") }
 
-// MeshFile is the path of mesh.yaml.
+// MeshFile returns the path of mesh.yaml.
 func (p *Plan) MeshFile() string { return filepath.Join(p.ConfigDir, "mesh.yaml") }
 
-// Certificate returns the files that the node reads.
+// Certificate returns the paths from which the node reads its certificate and key.
 func (p *Plan) Certificate() (cert, key string) {
 	return filepath.Join(p.ConfigDir, "tls.crt"), filepath.Join(p.ConfigDir, "tls.key")
 }
 
-// URL is the address of the application for users.
+// URL returns the application's URL for users.
 func (p *Plan) URL() string { return "https://" + p.withPort(p.Host) + "/" }
 
 func (p *Plan) port() string {
@@ -151,7 +152,7 @@ func (p *Plan) withPort(host string) string {
 	return strings.TrimSuffix(net.JoinHostPort(host, p.port()), ":443")
 }
 
-// domain is example.com for app.example.com, and for example.com.
+// domain returns the application's parent domain: example.com for both app.example.com and example.com.
 func (p *Plan) domain() string {
 	if _, parent, _ := strings.Cut(p.Host, "."); !isPublicSuffix(parent) {
 		return parent
@@ -161,7 +162,8 @@ func (p *Plan) domain() string {
 
 func (p *Plan) trustDomain() string { return cmp.Or(p.TrustDomain, "mesh."+p.domain()) }
 
-// hasRoot reports whether Upstream is needed: it is not if other paths have one.
+// hasRoot reports whether the plan needs a route for the root path. It does not if Upstream is empty and
+// another path has an upstream.
 func (p *Plan) hasRoot() bool {
 	return p.Upstream != "" ||
 		!slices.ContainsFunc(p.Details.Paths, func(path Path) bool { return path.Upstream != "" })

@@ -30,15 +30,15 @@ func (in *Interview) checkProvider(context.Context) (string, error) {
 // unregisteredHost is a redirect host that every provider should refuse.
 const unregisteredHost = "not-registered.invalid"
 
-// attempt is what the provider is asked to accept. If it is empty, only the discovery document and the keys
-// are checked.
+// attempt holds the client settings to test against the provider. If it is empty, only the discovery document
+// and the keys are checked.
 type attempt struct {
 	host, secret string
 	console      bool // try the console's redirect URI instead of host
 }
 
-// askProvider has the provider checked as apply does. A problem that the user has kept is no error again, but
-// the attempt is not accepted either.
+// askProvider checks the identity provider in the same way as apply. A problem that the user has already
+// chosen to ignore is not returned as an error again, but accepted is still false.
 func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool, err error) {
 	p := in.plan
 	c, _, err := compileWith(func(q *Plan) {
@@ -49,6 +49,7 @@ func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool,
 	if err != nil {
 		return false, err
 	}
+
 	var hosts, news []string
 	switch {
 	case a.console:
@@ -56,9 +57,11 @@ func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool,
 	case a.host != "":
 		hosts = []string{p.withPort(a.host)}
 	}
-	// The user has not seen the file whose fields the problems name.
+
+	// Reword the field names in the problems, because the user has not seen mesh.yaml yet.
 	words := strings.NewReplacer(", as far as the leader can tell", "", "oidc.issuer", "the issuer URL",
 		"oidc.client_id", "the client ID", "the secret "+p.secretName(), "the client secret")
+
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	problems := login.CheckClient(ctx, c.Providers[p.ProviderName()], hosts, a.secret)
@@ -68,14 +71,15 @@ func (in *Interview) askProvider(ctx context.Context, a attempt) (accepted bool,
 			news = append(news, problem)
 		}
 	}
+
 	if len(news) > 0 {
 		return false, refusedError{errors.New(strings.Join(news, "; "))}
 	}
 	return len(problems) == 0, nil
 }
 
-// prove reports that the provider accepts something only if it also refuses what is wrong on purpose. Some
-// providers object to nothing before a user signs in.
+// confirm tests that the provider accepts the right settings. It reports success only if the provider also
+// rejects deliberately wrong settings, because some providers reject nothing until a user signs in.
 func (in *Interview) prove(ctx context.Context, what string, right, wrong attempt) (string, error) {
 	if accepted, err := in.askProvider(ctx, right); !accepted {
 		return "", err
@@ -91,7 +95,7 @@ func (in *Interview) checkIssuer(ctx context.Context) (string, error) {
 	p := in.plan
 	p.Issuer = strings.TrimSuffix(p.Issuer, "/.well-known/openid-configuration")
 	if accepted, err := in.askProvider(ctx, attempt{}); !accepted || p.Provider == resource.GitHub {
-		return "", err // GitHub has no document to fetch
+		return "", err // GitHub has no discovery document
 	}
 	return "the provider is reachable and publishes signing keys", nil
 }

@@ -20,13 +20,13 @@ const (
 	reference = docsURL + "configuration.md"
 )
 
-// text builds a YAML file. The files are written by hand, because they have comments.
+// text builds a YAML file line by line. A YAML encoder is not used, because the files contain comments.
 type text struct{ strings.Builder }
 
-// line adds a line. Its values must have passed quote or list.
+// line adds a line. Its values must have been escaped with quote or list.
 func (t *text) line(format string, values ...any) { fmt.Fprintf(t, format+"\n", values...) }
 
-// field adds a line, unless the value is empty.
+// field adds a "key: value" line, unless the value is empty.
 func (t *text) field(key, value string) {
 	if value != "" {
 		t.line("%s: %s", key, quote(value))
@@ -46,7 +46,7 @@ var (
 	specialWord = lazy.MustCompile(`^(?i:true|false|null|yes|no|on|off|y|n)$`)
 )
 
-// quote writes a value so that YAML reads exactly this string.
+// quote quotes value if necessary, so that YAML reads it as exactly this string.
 func quote(value string) string {
 	if plainWord.MatchString(value) && !specialWord.MatchString(value) {
 		return value
@@ -62,7 +62,7 @@ func list(prefix string, values []string) string {
 	return "[" + strings.Join(quoted, ", ") + "]"
 }
 
-// NodeYAML is the text of node.yaml.
+// NodeYAML returns the contents of node.yaml.
 func (p *Plan) NodeYAML() string {
 	var t text
 	p.writeIdentity(&t)
@@ -70,6 +70,7 @@ func (p *Plan) NodeYAML() string {
 	if p.DataDir != DefaultDataDir {
 		t.field("data_dir", p.DataDir)
 	}
+
 	t.line("listen:")
 	t.line("  proxy: %s  # HTTPS for users", quote(p.ListenProxy))
 	p.writeListenHTTP(&t)
@@ -78,6 +79,7 @@ func (p *Plan) NodeYAML() string {
 	if p.ListenOps != "" {
 		t.line("  ops: %s  # /readyz and /metrics", quote(p.ListenOps))
 	}
+
 	t.line("advertise:")
 	t.line("  proxy: %s  # where users reach this node", quote(net.JoinHostPort(p.Host, p.port())))
 	p.writeCertificates(&t, p.CertFile != ACME)
@@ -106,12 +108,13 @@ func (p *Plan) writeCertificates(t *text, forUsers bool) {
 	}
 }
 
-// MeshYAML is the text of mesh.yaml.
+// MeshYAML returns the contents of mesh.yaml.
 func (p *Plan) MeshYAML() (string, error) {
 	access, err := p.access()
 	if err != nil {
 		return "", err
 	}
+
 	var t text
 	t.line("# The configuration of the mesh. All fields: %s", reference)
 	t.line("# Changes take effect only after: iapmesh apply -f mesh.yaml")
@@ -120,6 +123,7 @@ func (p *Plan) MeshYAML() (string, error) {
 		return "", err
 	}
 	p.writeProvider(&t)
+
 	paths := p.Details.Paths
 	if p.hasRoot() {
 		paths = append([]Path{{Upstream: p.Upstream}}, paths...)
@@ -133,6 +137,7 @@ func (p *Plan) MeshYAML() (string, error) {
 		routes = append(routes, name)
 		p.writeRoute(&t, name, path, access)
 	}
+
 	p.writePolicy(&t, routes, access)
 	return t.String(), nil
 }
@@ -141,6 +146,7 @@ func (p *Plan) writeSettings(t *text) {
 	t.line("kind: Settings\nname: mesh")
 	t.field("issuer", "https://"+p.withPort(p.SignInHost))
 	t.line("sign_in_host: %s  # users sign in here, for all applications", quote(p.SignInHost))
+
 	d := &p.Details
 	if d.SessionMax != 0 || d.SessionRecheck != 0 {
 		t.line("session:")
@@ -152,6 +158,7 @@ func (p *Plan) writeSettings(t *text) {
 		t.line("  recheck: %s  # how often the identity provider is asked again", d.SessionRecheck)
 		t.line("  offline: 0s  # sessions end if it does not answer")
 	}
+
 	switch {
 	case p.CertFile != ACME:
 	case p.ACMEEmail+p.ACMEDirectory == "":
@@ -169,6 +176,7 @@ func (p *Plan) writeProvider(t *text) {
 	if p.Provider != OtherProvider {
 		t.field("preset", p.Provider)
 	}
+
 	t.line("oidc:")
 	t.field("  issuer", p.Issuer)
 	t.field("  client_id", p.ClientID)
@@ -177,6 +185,7 @@ func (p *Plan) writeProvider(t *text) {
 	if len(p.Details.Scopes) > 0 {
 		t.line("  scopes: %s", list("", p.Details.Scopes))
 	}
+
 	t.field("  email_claim", p.Details.EmailClaim)
 	if p.Details.AskUserInfo {
 		t.line("  always_ask_userinfo: true  # it may say that an e-mail address is not verified")
@@ -195,16 +204,18 @@ func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
 	t.line("---\nkind: Route\nname: %s", name)
 	t.line("hosts: [%s]", quote(p.Host))
 	t.field("path", path.Prefix)
+
 	if path.Prefix != "" && path.Upstream == "" {
 		t.line("answer: {status: 404}  # its upstream was not carried over")
 	} else {
 		region := ""
-		if p.Region != "" { // the address was checked on this machine, and may mean another one elsewhere
+		if p.Region != "" { // pin the region: the address was checked here, and may be a different host elsewhere
 			region = ", region: " + quote(p.Region)
 		}
 		t.line("upstreams: [{url: %s%s}]  # your application", quote(path.Upstream), region)
 		p.writeForwarding(t)
 	}
+
 	t.line("identity_providers: [%s]", quote(p.ProviderName()))
 	if access.When != "" {
 		t.line("# The Policy below controls who can access the application.")
@@ -213,6 +224,7 @@ func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
 	if len(d.Public) > 0 {
 		t.line("# The Policy below also allows some requests without a sign-in.")
 	}
+
 	t.line("allow:  # who can access the application; everyone else is denied")
 	if access.Everyone {
 		t.line("  - {authenticated: true}  # everybody who can sign in")
@@ -220,7 +232,7 @@ func (p *Plan) writeRoute(t *text, name string, path Path, access *Access) {
 	if len(access.Domains) > 0 {
 		t.line("  - {domains: %s}", list("", access.Domains))
 	}
-	for emails := range slices.Chunk(access.Emails, 500) { // an item has at most 64 KiB
+	for emails := range slices.Chunk(access.Emails, 500) { // a rule item is limited to 64 KiB
 		t.line("  - {emails: %s}", list("", emails))
 	}
 	if len(access.Groups) > 0 {
@@ -264,7 +276,8 @@ func (p *Plan) writePolicy(t *text, routes []string, access *Access) {
 
 func (p *Plan) nodeConfig() (node.Config, error) { return readNode("node.yaml", p.NodeYAML()) }
 
-// Compile reads mesh.yaml as apply will, and returns the warnings that need no running mesh.
+// Compile compiles mesh.yaml in the same way as apply, and returns the warnings that do not require a running
+// mesh.
 func (p *Plan) Compile() (c *resource.Configuration, warnings []string, err error) {
 	docs, err := p.documents()
 	if err == nil {

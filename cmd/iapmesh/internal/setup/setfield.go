@@ -8,14 +8,15 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// setField sets section.key in the text of a valid node.yaml. It edits the text, because a library that
-// writes the file anew moves comments and changes the layout. For an unusual layout the result is wrong, so
-// the caller must read it again.
+// setField sets section.key in the text of a valid node.yaml. It edits the text directly, because re-encoding
+// the file would move comments and change the layout. The result can be wrong for an unusual layout, so the
+// caller must parse it again to verify it.
 func setField(text, section, key, value string) string {
 	var doc yaml.Node
 	if yaml.Unmarshal([]byte(text), &doc) != nil || len(doc.Content) == 0 {
 		return text
 	}
+
 	root, entry, newline := doc.Content[0], key+": "+strconv.Quote(value), "\n"
 	if strings.Contains(text, "\r\n") {
 		newline = "\r\n"
@@ -23,8 +24,10 @@ func setField(text, section, key, value string) string {
 	if !strings.HasSuffix(text, "\n") {
 		text += newline
 	}
+
 	insert := func(at int, more string) string { return text[:at] + more + text[at:] }
 	indent := func(n *yaml.Node, more int) string { return strings.Repeat(" ", n.Column-1+more) }
+
 	name, fields := fieldOf(root, section)
 	switch _, old := fieldOf(fields, key); {
 	case name == nil:
@@ -43,14 +46,15 @@ func setField(text, section, key, value string) string {
 	case len(fields.Content) == 0:
 		return insert(offset(text, name.Line+1, 1), indent(name, 2)+entry+newline)
 	}
-	after := name // the last field, unless its value may have more lines
+
+	after := name // insert after the last field, unless its value may span several lines
 	if last := fields.Content[len(fields.Content)-1]; last.Kind == yaml.ScalarNode {
 		after = fields.Content[len(fields.Content)-2]
 	}
 	return insert(offset(text, after.Line+1, 1), indent(fields.Content[0], 0)+entry+newline)
 }
 
-// fieldOf returns a key of a mapping and its value; nil if there is none.
+// fieldOf returns the key and value nodes of a mapping's field, or nil if there is no such field.
 func fieldOf(mapping *yaml.Node, name string) (key, value *yaml.Node) {
 	if mapping == nil || mapping.Kind != yaml.MappingNode {
 		return nil, nil
@@ -63,7 +67,7 @@ func fieldOf(mapping *yaml.Node, name string) (key, value *yaml.Node) {
 	return nil, nil
 }
 
-// offset is the byte at a line and a column, which count from 1. A column counts characters.
+// offset returns the byte offset of a 1-based line and column. Columns count characters, not bytes.
 func offset(text string, line, column int) int {
 	for at, r := range text {
 		switch {

@@ -1,4 +1,4 @@
-// Package clitest helps to test a group of commands without the root command.
+// Package clitest provides helpers for testing a group of commands without the root command.
 package clitest
 
 import (
@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// Render returns a table as a user sees it, without colours.
+// Render returns a table as a user sees it, without colors.
 func Render(t *testing.T, draw func(*cli.Table)) string {
 	t.Helper()
 	var out strings.Builder
