@@ -12,8 +12,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepAdministrator stores a sign-in at the console as the user's last sign-in. Without it, neither SCIM nor
-// "revoke user" could find the account of an administrator who opens no applications by their email address.
+// keepAdministrator stores a console sign-in as the user's last sign-in. Without that record, neither SCIM
+// nor "revoke user" could look up an administrator by email address if the administrator never opens an
+// application.
 func (s *SignIns) keepAdministrator(
 	ctx context.Context, term store.Term, view *state.View, node *keyring.Node, in *iapmeshv1.SignIn,
 ) error {
@@ -27,7 +28,7 @@ func (s *SignIns) keepAdministrator(
 	}
 	last, err := s.read(ctx, view, id)
 	if err == nil && last.SignedInAt.AsTime().After(in.SignedInAt.AsTime()) {
-		return nil // this sign-in has waited in an outbox
+		return nil // this sign-in was delayed in an outbox
 	}
 
 	if directory.HasGroups(in.Identity) {
@@ -35,7 +36,7 @@ func (s *SignIns) keepAdministrator(
 	}
 
 	in.NodeId = node.ID
-	in.AuthTimeSigned = last.GetAuthTimeSigned() // the console does not report this
+	in.AuthTimeSigned = last.GetAuthTimeSigned() // the console does not report AuthTimeSigned
 	record, err := s.lastOf(view, in)
 	if err != nil {
 		return err
@@ -45,7 +46,8 @@ func (s *SignIns) keepAdministrator(
 
 // isAdministrator reports whether a user has a CLI session, or had a role or a zone at their last sign-in.
 func (s *SignIns) isAdministrator(ctx context.Context, subject string) bool {
-	// A later sign-in to an application may have stored only the groups that policies name.
+	// Check CLI sessions first, because a later sign-in to an application may have stored only the groups that
+	// policies refer to.
 	view := s.cfg.Views.Load()
 	for _, session := range view.AdminSessions() {
 		if session.Subject == subject {

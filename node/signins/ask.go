@@ -23,19 +23,19 @@ var (
 	errSlowStore = fault.New(fault.Unavailable, "the check of the sign-in is waiting for the storage engine")
 )
 
-// providerError marks a check that has failed or is delayed because of the provider. Every other error is a
-// problem of the mesh, which must not give an overdue sign-in more time (docs/decisions/0099).
+// providerError marks a check that failed or was delayed because of the identity provider. Any other error is
+// the mesh's own problem and must not extend an overdue sign-in (docs/decisions/0099).
 type providerError struct{ error }
 
 func (e providerError) Unwrap() error { return e.error }
 
-// urgency says how much a renewal depends on its check.
+// urgency describes how urgently a renewal needs the result of its provider check.
 type urgency int
 
 const (
 	checkEarly    urgency = iota // session.recheck has not passed yet
 	checkOverdue                 // the session continues unchecked only if the provider is slow or down
-	checkRequired                // session.offline is over too, or nearly so
+	checkRequired                // session.offline has also expired, or is about to
 )
 
 // urgencyOf returns the urgency for a sign-in that was last confirmed age ago.
@@ -49,19 +49,18 @@ func urgencyOf(times resource.SessionTimes, age time.Duration) urgency {
 	return checkEarly
 }
 
-// ask has the provider confirm a sign-in. Concurrent callers share one check. It returns ErrOver if the
-// provider says no; after any other error, the provider has said neither yes nor no.
+// checkWithProvider asks the identity provider to confirm a sign-in. Concurrent callers share one check. It
+// returns ErrOver if the provider rejects the sign-in. Any other error means that the result is unknown.
 //
-// Unless the check is required, ask waits only briefly. The check goes on, and a later renewal finds its
-// result.
+// Unless u is checkRequired, it waits only briefly. The check continues in the background, and a later
+// renewal picks up the result.
 //
-// For a sign-in that is overdue, only a slow provider can lead to an unchecked token: a shutdown, a slow
-// commit or a proxy's short deadline makes the client try again instead.
+// An overdue sign-in can get an unchecked token only if the provider is slow. A shutdown, a slow commit or a
+// proxy's short deadline makes the client retry instead.
 //
-// Refresh tokens also expire for harmless reasons, so after a refusal the leader revokes nothing and only
-// marks the browser in the list of cutoffs. It skips the mark if the check was already due under the previous
-// leader, which may have used the token, or if it had lost the provider's previous answer, and may therefore
-// have sent a used token.
+// Refresh tokens also expire for harmless reasons, so after a rejection the leader revokes nothing and only
+// marks the browser in the cutoff list. It skips the mark if it may have sent an already used token: when the
+// check was already due under the previous leader, or when the provider's previous response was lost.
 func (s *SignIns) ask(ctx context.Context, in *iapmeshv1.SignIn, u urgency) error {
 	if err := s.awaitAnnouncements(ctx); err != nil {
 		return err
@@ -83,7 +82,7 @@ func (s *SignIns) ask(ctx context.Context, in *iapmeshv1.SignIn, u urgency) erro
 	case <-s.callContext.Done():
 		return errStopping
 	case <-ctx.Done():
-		if time.Since(f.queuedAt) >= answerWithin/2 { // otherwise, the caller had little time to begin with
+		if time.Since(f.queuedAt) >= answerWithin/2 { // a short caller deadline is not a provider delay
 			f.queue.noteDelay()
 		}
 		return fault.New(fault.Unavailable, "ask identity provider %s: %w", f.provider, context.Cause(ctx))
@@ -99,10 +98,11 @@ func (f *flight) timeout(ctx context.Context, u urgency) <-chan time.Time {
 	full := f.queue.patience()
 	patience := full
 	if deadline, ok := ctx.Deadline(); ok {
-		patience = min(patience, time.Until(deadline)*3/4) // the answer has to reach the proxy in time
+		patience = min(patience, time.Until(deadline)*3/4) // leave time for the response to reach the proxy
 	}
 
-	// A proxy that has waited through an election has little time left. That does not make the provider slow.
+	// A proxy that waited through a leader election has little time left. Do not mistake that for a slow
+	// provider.
 	if u == checkOverdue {
 		patience = max(patience, full-time.Since(f.queuedAt))
 	}
@@ -147,7 +147,7 @@ func (s *SignIns) enqueueCheck(in *iapmeshv1.SignIn) (*flight, error) {
 	return f, nil
 }
 
-// startCheck marks a check as started, unless it must no longer be made after its time in the queue.
+// startCheck marks a dequeued check as started. It returns an error if the check must no longer run.
 func (s *SignIns) startCheck(f *flight) (store.Term, error) {
 	term, settled, err := s.leading()
 	if err != nil {
@@ -159,11 +159,13 @@ func (s *SignIns) startCheck(f *flight) (store.Term, error) {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f.started = true // under the same lock as the test for a move: Export waits for each started check
+	// Set started under the same lock as the migration check, because Export waits for every started check.
+	f.started = true
 	return term, s.paused(f.provider, f.id)
 }
 
-// refresh calls the provider. The call cannot be repeated, so its deadline begins only here.
+// refresh redeems the sign-in's token at the provider. The call cannot be retried, so its timeout starts
+// here, excluding the time spent in the queue.
 func (s *SignIns) refresh(
 	ctx context.Context, term store.Term, f *flight, in *iapmeshv1.SignIn,
 ) (Answer, error) {
@@ -177,7 +179,7 @@ func (s *SignIns) refresh(
 	return s.cfg.Provider.Refresh(ctx, s.cfg.Views.Load(), in.Identity.Subject, tokenOf(in))
 }
 
-// call asks the provider once, and stores what it answers.
+// call runs one check against the provider and stores the result.
 func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 	f.inStore.Store(true)
 	term, err := s.startCheck(f)
@@ -185,7 +187,7 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 		return err
 	}
 
-	// Read the sign-in only now: it may have ended, or have a new refresh token.
+	// Read the sign-in again: while the check was queued, it may have ended or received a new refresh token.
 	provider, view := f.provider, s.cfg.Views.Load()
 	reading, cancel := context.WithTimeout(ctx, settleFor/2)
 	defer cancel()
@@ -218,24 +220,28 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 		s.cfg.Logger.Info("an identity provider ended a sign-in", "provider", provider,
 			"subject", in.Identity.Subject, "session_id", in.SessionId, "reason", err,
 			"after_lost_answer", previous.answerLost)
-		if !previous.answerLost { // a refusal of a used token says nothing about the account
+		if !previous.answerLost { // rejecting a used token does not mean that the account is disabled
 			s.noteRefusal(ctx, term, in, began)
 		}
 		return errors.Join(ErrOver, s.endSignIn(ctx, term, in))
 	}
-	switch { // also after an error: the old token may be used up
+
+	switch { // Save the new token even after an error, because the old token may have been consumed.
 	case answer.RefreshToken == "":
 	case in.ApiToken != "":
 		next.ApiToken = answer.RefreshToken
 	default:
 		next.RefreshToken = answer.RefreshToken
 	}
+
 	switch same := proto.Equal(next, in); {
 	case same && err != nil:
 		return err
 	case same:
 		s.mu.Lock()
-		s.checked[in.SessionId] = began // a new leader asks once more: that costs less than a write for each call
+		// Keep the check time in memory only. An extra check by a new leader is cheaper than a write for every
+		// call.
+		s.checked[in.SessionId] = began
 		s.mu.Unlock()
 		s.setEnded(ctx, term, in.Identity.Subject, time.Time{})
 		return nil
@@ -245,43 +251,50 @@ func (s *SignIns) call(ctx context.Context, f *flight, crowded bool) error {
 	return errors.Join(err, s.storeAnswer(ctx, term, in, next))
 }
 
-// tokenOf returns the token by which the provider can be asked about a sign-in; empty if there is none.
+// tokenOf returns the token used to check a sign-in with its provider, or "" if there is none.
 //
-// Only GitHub is checked with an access token, since other providers may accept one without checking the
-// account.
+// Only GitHub is checked with an access token, since other providers may accept an access token without
+// checking the account.
 func tokenOf(in *iapmeshv1.SignIn) string { return cmp.Or(in.GetRefreshToken(), in.GetApiToken()) }
 
 var errInterrupted = fault.New(fault.Unavailable, "a call for the user's groups or address has failed")
 
-// update puts what a provider says now into a sign-in. With an error, it changes nothing.
+// update applies the provider's response to a sign-in. On error, the sign-in is left unchanged.
 func update(in *iapmeshv1.SignIn, answer Answer) error {
 	was, now := IdentityOf(in.Identity), answer.Identity
 	if was.UnverifiedEmail != "" && strings.EqualFold(now.Email, was.UnverifiedEmail) {
-		now.Email, now.UnverifiedEmail = "", was.UnverifiedEmail // the answer may just not say so again
+		// The refresh response may simply omit that the email address is unverified.
+		now.Email, now.UnverifiedEmail = "", was.UnverifiedEmail
 	}
+
 	groupsLost := now.GroupsUnknown && (in.GroupsLost || !was.GroupsUnknown)
 	emailLost := now.Email == "" && (in.EmailLost || was.Email != "")
 	bare := func(who identity.Identity) bool {
 		return who.GroupsUnknown && who.Email+who.UnverifiedEmail+who.Name == ""
 	}
+
 	lost := groupsLost || emailLost || len(now.Claims) < len(was.Claims)
 	switch {
 	case answer.AddressUnknown, answer.Interrupted && (lost || bare(now) && !bare(was)):
 		return errInterrupted
-	case bare(now) && !bare(was): // so Authelia answers for an account that is disabled or deleted
+	case bare(now) && !bare(was): // this is how Authelia reports a disabled or deleted account
 		return fault.New(fault.Unauthenticated, "it no longer says anything about the user")
 	}
-	if now.Email+now.UnverifiedEmail == "" { // the last address lets nobody in now, but a forbid still holds
+
+	// Keep the last email address as unverified, so that it grants no access but still matches forbid rules.
+	if now.Email+now.UnverifiedEmail == "" {
 		now.UnverifiedEmail = cmp.Or(was.Email, was.UnverifiedEmail)
 	}
-	// A refresh is no authentication. Some providers write its time there, others leave the methods out.
+
+	// A refresh is not an authentication, so keep the original details. Some providers report the refresh time
+	// as the authentication time, and others omit the authentication methods.
 	now.AuthTime, now.AMR, now.ACR, now.Device = was.AuthTime, was.AMR, was.ACR, was.Device
 	in.Identity, in.GroupsLost, in.EmailLost = IdentityProto(now), groupsLost, emailLost
 	return nil
 }
 
-// revoke revokes the refresh token of a sign-in that has ended at its provider. It does so in the background
-// and tries only once, because the mesh does not use the token any more.
+// revoke asks the provider to revoke the refresh token of an ended sign-in. It runs in the background and
+// tries only once, because the mesh no longer uses the token.
 func (s *SignIns) revoke(ctx context.Context, view *state.View, in *iapmeshv1.SignIn) {
 	if tokenOf(in) == "" {
 		return

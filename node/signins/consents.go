@@ -16,20 +16,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A consent is a grant as users and administrators see it. Its id is revoked like that of a session.
+// A consent is the form in which users and administrators see a grant. Consent IDs are revoked in the same
+// way as session IDs.
 
-const maxShown = 200 // bytes that are kept of the name of a client or route
+const maxShown = 200 // maximum stored length of a client or route name, in bytes
 
 var errNoConsent = fault.New(fault.NotFound, "there is no such consent")
 
-// ConsentID names a grant. A user has the key of their sign-in and so can choose the id of a grant: by that
-// alone, they could revoke what belongs to others.
+// ConsentID returns the public ID of a grant. It includes the session ID because users hold their sign-in's
+// key and can therefore choose a grant ID. With the grant ID alone, they could revoke other users' grants.
 func ConsentID(sessionID, grantID string) string {
 	sum := sha256.Sum256([]byte(sessionID + " " + grantID))
 	return keyring.ConsentPrefix + hex.EncodeToString(sum[:12])
 }
 
-// shown makes a name fit for lists.
+// displayName sanitizes and truncates a name for display in lists.
 func shown(name string) string {
 	name = strings.Map(func(r rune) rune {
 		if r <= ' ' || r > '~' {
@@ -44,8 +45,8 @@ func consentRevoked(view *state.View, sessionID, grantID string) bool {
 	return view.Keyring.Revocations[keyring.RevokeSession][ConsentID(sessionID, grantID)] != nil
 }
 
-// consentsEnd is when the last token of the sign-in's MCP clients expires at the latest. They cannot visit
-// the provider, as a browser does.
+// consentsEnd returns the latest time at which a token of the sign-in's MCP clients can expire. Unlike a
+// browser, an MCP client cannot be redirected to the provider for a recheck.
 func (s *SignIns) consentsEnd(view *state.View, in *iapmeshv1.SignIn, checkable bool) time.Time {
 	times := view.Config.SessionTimesOf(knownOf(in).provider())
 	end := in.SignedInAt.AsTime().Add(time.Duration(times.Max))
@@ -55,7 +56,7 @@ func (s *SignIns) consentsEnd(view *state.View, in *iapmeshv1.SignIn, checkable 
 	return end
 }
 
-// consentsOf returns the consents of a sign-in that still count.
+// consentsOf returns the valid consents of a sign-in.
 func (s *SignIns) consentsOf(
 	ctx context.Context, view *state.View, in *iapmeshv1.SignIn,
 ) ([]*iapmeshv1.Consent, error) {
@@ -68,8 +69,8 @@ func (s *SignIns) consentsOf(
 	return s.validConsents(view, in, tokenOf(in) != "", all.Grants), nil
 }
 
-// validConsents converts the grants of a sign-in that still count. checkable says whether the sign-in has a
-// token with which its provider can be asked.
+// validConsents converts the valid grants of a sign-in to consents. checkable indicates whether the sign-in
+// has a token for provider checks.
 func (s *SignIns) validConsents(
 	view *state.View, in *iapmeshv1.SignIn, checkable bool, grants []*iapmeshv1.StoredGrant,
 ) []*iapmeshv1.Consent {
@@ -99,21 +100,25 @@ func newestConsents(all []*iapmeshv1.Consent) []*iapmeshv1.Consent {
 	return all[:min(len(all), maxListed)]
 }
 
-// signInsOf returns the sign-ins of a user that hold.
+// signInsOf returns the current view and the user's valid sign-ins.
 func (s *SignIns) signInsOf(ctx context.Context, subject string) (*state.View, []*iapmeshv1.SignIn, error) {
 	if _, _, err := s.leading(); err != nil {
 		return nil, nil, err
 	}
+
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
 		return nil, nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	if err := s.count(ctx); err != nil {
 		return nil, nil, err
 	}
+
 	s.mu.Lock()
 	ids := s.known.ids(subject)
 	s.mu.Unlock()
+
 	var out []*iapmeshv1.SignIn
 	for _, id := range ids {
 		switch in, err := s.read(ctx, view, id); {
@@ -135,6 +140,7 @@ func (s *SignIns) ListConsents(
 	if err != nil {
 		return nil, err
 	}
+
 	out := &iapmeshv1.ListConsentsResponse{}
 	for _, in := range signIns {
 		if in.SessionId == req.SessionId {
@@ -146,12 +152,14 @@ func (s *SignIns) ListConsents(
 		}
 		out.Consents = append(out.Consents, consents...)
 	}
+
 	out.Consents = newestConsents(out.Consents)
 	return out, nil
 }
 
-// EndConsent ends one grant. revoke refuses its access tokens, for as long as they last. The error is
-// NotFound unless the request names a grant of this user, or has one of its tokens.
+// EndConsent ends one grant. It calls revoke, which must block the grant's access tokens until they expire.
+// It returns NotFound unless the request identifies one of the user's grants or contains one of the grant's
+// tokens.
 func (s *SignIns) EndConsent(
 	ctx context.Context, req *iapmeshv1.EndConsentRequest, revoke func(id, subject string) error,
 ) error {
@@ -172,7 +180,7 @@ func (s *SignIns) EndConsent(
 	return errNoConsent
 }
 
-// mayHave returns the sign-ins in which a request may end a consent, and its id.
+// consentCandidates returns the ID of the consent that req ends, and the sign-ins that may contain it.
 func (s *SignIns) mayHave(
 	ctx context.Context, req *iapmeshv1.EndConsentRequest,
 ) (signIns []*iapmeshv1.SignIn, id string, err error) {
@@ -193,34 +201,41 @@ func (s *SignIns) mayHave(
 	return []*iapmeshv1.SignIn{in}, ConsentID(t.SessionId, t.GrantId), nil
 }
 
-// endGrant also revokes a grant that a second use has ended, because its last access token may still count.
+// endGrant revokes and ends one grant of a session. It revokes the grant even if token reuse has already
+// ended it, because its last access token may still be valid.
 func (s *SignIns) endGrant(
 	ctx context.Context, term store.Term, sessionID, id string, revoke func() error,
 ) error {
 	defer s.lockGrants(sessionID)()
+
 	view := s.cfg.Views.Load()
 	if moving(view) {
 		return errMoving
 	}
+
 	all, err := s.read(ctx, view, grantsPrefix+sessionID)
 	if err != nil {
 		return err
 	}
+
 	i := slices.IndexFunc(all.Grants, func(g *iapmeshv1.StoredGrant) bool {
 		return ConsentID(sessionID, g.Id) == id
 	})
 	if i < 0 {
 		return errNoConsent
 	}
+
 	g := all.Grants[i]
 	if !consentRevoked(view, sessionID, g.Id) {
 		if err := revoke(); err != nil {
 			return err
 		}
 	}
+
 	if g.Counter == 0 {
 		return nil
 	}
+
 	g.Counter = 0
 	record, err := s.seal(view, all, resource.MaxSession)
 	if err != nil {

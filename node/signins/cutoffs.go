@@ -16,15 +16,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Without a leader, proxies renew sessions from the clients' own tokens. So before the leader deletes a
-// sign-in that is not revoked, or changes its identity, it commits a cutoff (docs/decisions/0099).
+// Without a leader, proxies renew sessions from the clients' own tokens. The leader therefore commits a
+// cutoff before it deletes an unrevoked sign-in or changes a sign-in's identity (docs/decisions/0099).
 //
 // Cutoffs are smaller than revocations and can reject only a session's older tokens. Offline renewal is
-// disabled while a control node that writes no cutoffs could lead.
+// disabled as long as a control node that does not write cutoffs could become the leader.
 
-// endSignIn deletes a sign-in that must not work again.
+// endSignIn deletes a sign-in and commits a cutoff so that it cannot be renewed offline.
 func (s *SignIns) endSignIn(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) error {
-	// No setting can revive a sign-in that is older than the longest session.
+	// A sign-in older than keyring.MaxSession needs no cutoff, because no setting can revive it.
 	if s.cfg.Clock.Confirmed().Sub(in.SignedInAt.AsTime()) < keyring.MaxSession {
 		if err := s.cutOffEnded(ctx, in.SessionId); err != nil {
 			return err
@@ -48,12 +48,12 @@ func (s *SignIns) noteRefusal(ctx context.Context, term store.Term, in *iapmeshv
 
 // cutOffEnded stops all offline renewals for a session ID or a browser.
 func (s *SignIns) cutOffEnded(ctx context.Context, name string) error {
-	until := s.cfg.Now().Add(2 * keyring.Skew) // proxies date a sign-in by their own clocks
+	until := s.cfg.Now().Add(2 * keyring.Skew) // proxies timestamp sign-ins with their own clocks
 	return s.cutOff(ctx, offline.Cutoff{Name: name, CheckedUntil: until, Ended: true})
 }
 
-// cutOffSignedOut completes a sign-out that a leader has left unfinished. The revocation of a sign-out
-// expires before the session's tokens stop being renewable without a leader.
+// cutOffSignedOut commits the cutoff for a sign-out that a leader left unfinished. The cutoff is needed
+// because a sign-out's revocation expires while the session's tokens can still be renewed offline.
 func (s *SignIns) cutOffSignedOut(ctx context.Context, view *state.View, in *iapmeshv1.SignIn) error {
 	r := view.Keyring.Revocations[keyring.RevokeSession][in.SessionId]
 	if r == nil || !r.ExpiresAt.Before(in.SignedInAt.AsTime().Add(keyring.MaxSession)) {
@@ -62,8 +62,8 @@ func (s *SignIns) cutOffSignedOut(ctx context.Context, view *state.View, in *iap
 	return s.cutOffEnded(ctx, in.SessionId)
 }
 
-// cutOffChanged stops offline renewals with a sign-in's previous identity. An added group counts too, because
-// a deny rule can name it. was is nil for a new sign-in.
+// cutOffChanged stops offline renewals that use was, the sign-in's previous identity. Adding a group is also
+// a change, because a deny rule can refer to the group. was is nil for a new sign-in.
 func (s *SignIns) cutOffChanged(
 	ctx context.Context, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
 ) error {
@@ -75,7 +75,7 @@ func (s *SignIns) cutOffChanged(
 	return s.cutOff(ctx, offline.Cutoff{Name: in.SessionId, CheckedUntil: until})
 }
 
-// policyInput returns a copy of an identity without the differences that no policy can see.
+// policyInput returns a normalized copy of an identity, without the details that cannot affect a policy.
 func policyInput(who *iapmeshv1.UserIdentity) *iapmeshv1.UserIdentity {
 	i := IdentityOf(who)
 	i.Name, i.GroupsCause, i.Groups = "", "", slices.Sorted(slices.Values(i.Groups))
@@ -83,7 +83,8 @@ func policyInput(who *iapmeshv1.UserIdentity) *iapmeshv1.UserIdentity {
 }
 
 func (s *SignIns) cutOff(ctx context.Context, c offline.Cutoff) error {
-	// An engine that the mesh is leaving accepts no commits. The next epoch outdates all bindings instead.
+	// During a migration, the old storage engine accepts no commits. The next epoch invalidates all bindings
+	// instead.
 	view := s.cfg.Views.Load()
 	if s.cfg.CommitCutoff == nil || view != nil && moving(view) {
 		return nil
@@ -95,9 +96,9 @@ func (s *SignIns) cutOff(ctx context.Context, c offline.Cutoff) error {
 	return nil
 }
 
-// RenewUndelivered is Renew for a sign-in that a proxy has verified by itself, and that may still be in the
-// outbox of another proxy. If the leader has neither received nor ended the sign-in, the response has only
-// Undelivered set.
+// RenewUndelivered is like Renew, for a sign-in that the calling proxy has verified locally and that may
+// still be in another proxy's outbox. If the leader has neither received nor ended the sign-in, only
+// Undelivered is set in the response.
 func (s *SignIns) RenewUndelivered(
 	ctx context.Context, node string, req *iapmeshv1.RenewSessionRequest,
 ) (*iapmeshv1.RenewSessionResponse, error) {
@@ -118,7 +119,8 @@ func (s *SignIns) RenewUndelivered(
 		return s.Renew(ctx, req.SessionId, req.Host, req.Secret)
 	}
 
-	view := s.cfg.Views.Load() // after the read, so that it has the cutoff of a sign-in that was just deleted
+	// Load the view after the read, so that it includes the cutoff of a sign-in that was just deleted.
+	view := s.cfg.Views.Load()
 	status := offline.StatusOf(view, in.SessionId, claimed.GetCheckedAt().AsTime())
 	if status != offline.Current || revoked(view, in) {
 		return nil, ErrOver

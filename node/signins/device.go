@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// SignedInOn lists the user of each sign-in that counts by a view and has a device, which is named by its
+// SignedInOn returns the user of each sign-in on the given device that is valid in view. device is a
 // keyring.DeviceValue.
 func (s *SignIns) SignedInOn(
 	ctx context.Context, view *state.View, device string,

@@ -23,7 +23,7 @@ func (s *SignIns) mirrorRecords() {
 
 func isUserRecord(id string) bool { return strings.HasPrefix(id, userPrefix) }
 
-// storedSessions returns the directory, or an error if it lacks a session.
+// storedSessions returns a snapshot of the directory. It returns an error if a session could not be loaded.
 func (s *SignIns) storedSessions(ctx context.Context) (*directory.Snapshot, error) {
 	snapshot, err := s.mirror.Snapshot(ctx)
 	if err != nil {
@@ -62,7 +62,7 @@ func (s *SignIns) Directory(ctx context.Context) (*directory.Users, error) {
 	}), nil
 }
 
-// KnownUsers returns who the users of LastSignIns were.
+// KnownUsers returns the identities of the users in LastSignIns.
 func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
 	users, err := s.Directory(ctx)
 	if err != nil {
@@ -71,8 +71,8 @@ func (s *SignIns) KnownUsers(ctx context.Context) ([]identity.Identity, error) {
 	return directory.Identities(users.All()), nil
 }
 
-// RelatedUsers returns the KnownUsers who have one of these subjects or e-mail addresses, and everybody who
-// shares an address with them.
+// RelatedUsers returns the KnownUsers whose subject or email address is in names, plus all users who share an
+// email address with them.
 func (s *SignIns) RelatedUsers(ctx context.Context, names ...string) ([]identity.Identity, error) {
 	users, err := s.Directory(ctx)
 	if err != nil {
@@ -81,7 +81,7 @@ func (s *SignIns) RelatedUsers(ctx context.Context, names ...string) ([]identity
 	return directory.Identities(users.Related(names...)), nil
 }
 
-// UserOfSession returns who has signed in with a session. The error is NotFound if no sign-in is stored.
+// UserOfSession returns the identity of a session's user. It returns NotFound if the sign-in is not stored.
 func (s *SignIns) UserOfSession(ctx context.Context, id string) (identity.Identity, error) {
 	view := s.cfg.Views.Load()
 	if view == nil {

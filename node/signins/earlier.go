@@ -12,18 +12,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/sessionid"
 )
 
-// EndEarlier ends the other sign-ins of a browser whose user signs out, for all of its accounts. Each visit
-// to the provider begins a new sign-in, and the cookies of other hosts, CLIs and MCP clients may still use
-// any of them. Call it after revoking the session id, and before End. revoke revokes one session.
+// EndEarlier ends a browser's other sign-ins, for all of its accounts, when its user signs out. Each visit to
+// the provider starts a new sign-in, and the cookies of other hosts, CLIs and MCP clients may still use any
+// of them. Call it after revoking session id and before End. It calls revoke for each session to revoke.
 func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id string) error) error {
 	term, _, err := s.leading()
 	if err != nil {
 		return err
 	}
+
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
-		return nil // nobody can sign in
+		return nil // without settings, there can be no sign-ins
 	}
+
 	if err := s.count(ctx); err != nil {
 		return err
 	}
@@ -38,7 +40,8 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		return err
 	}
 
-	// The revocation of a sign-out expires before the browser's tokens stop being renewable without a leader.
+	// A sign-out's revocation expires while the browser's tokens can still be renewed offline, so commit a
+	// cutoff too.
 	if err := s.cutOffEnded(ctx, sessionid.Browser(id)); err != nil {
 		return err
 	}
@@ -52,28 +55,34 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		} else if err != nil {
 			return err
 		}
+
 		if !sessionid.SameBrowser(id, other) {
 			if err := s.cutOffEnded(ctx, other); err != nil {
 				return err
 			}
 		}
-		// One that cannot be checked has no valid token after recheck. Its connections end with its successor.
+
+		// A sign-in without a refresh token has no valid session token after session.recheck. Its connections are
+		// closed when its successor ends.
 		recheck := time.Duration(view.Config.SessionTimesOf(knownOf(in).provider()).Recheck)
 		now := s.cfg.Now()
 		stale := tokenOf(in) == "" && now.Sub(s.checkedAt(in)) > recheck+keyring.Skew
 		if endedForGood(view, in, now) || stale && s.hasSuccessor(knownOf(in)) {
 			continue
 		}
+
 		if failed == nil {
 			failed = revoke(other)
 		}
 		if failed != nil && sessionid.SameBrowser(id, other) {
 			continue // the proxy retries, and must find this sign-in again
 		}
+
 		s.revoke(ctx, view, in)
-		ended = append(ended, other) // also without a revocation: then it gets no new tokens
+		ended = append(ended, other) // even if revocation failed, deleting it prevents new tokens
 	}
-	for batch := range slices.Chunk(ended, store.MaxOps/2) { // each with its grants
+
+	for batch := range slices.Chunk(ended, store.MaxOps/2) { // each sign-in also deletes its grants record
 		if err := s.delete(ctx, term, batch...); err != nil {
 			return errors.Join(failed, err)
 		}

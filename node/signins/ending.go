@@ -18,32 +18,35 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxProviderSession limits the provider's own id of a session, in bytes.
+// MaxProviderSession is the maximum length of a provider's session ID, in bytes.
 const MaxProviderSession = 256
 
-// A provider cannot end the sessions of all users by mistake: within limitFor, it may end those of a tenth of
-// its users, or of minEnded users if that is more. Even at the end of a working day, fewer people sign out.
+// These limits keep a provider from ending all users' sessions by mistake. Within limitFor, it may end the
+// sessions of a tenth of its users, or of minEnded users if that is more. Fewer users than that sign out even
+// at the end of a working day.
 const (
 	limitFor = 10 * time.Minute
 	minEnded = 20
-	// The limit for users without a known sign-in. They lose nothing, but every node stores the revocation.
+	// maxUnknown is the limit for users without a known sign-in. They lose no session, but every node has to
+	// store the revocation.
 	maxUnknown = 1000
 )
 
-// Who says whose sessions an identity provider ends. One field is enough.
+// Who selects the sessions that an identity provider ends. Setting one field is enough.
 type Who struct {
-	// Session is the provider's own id of a session: claim sid, or saml.Session.Digest. Only sessions that came
-	// from it end, and those of Subject whose provider session is not known.
+	// Session is the provider's session ID: the sid claim or saml.Session.Digest. If set, only the sessions
+	// created from it are ended, plus Subject's sessions whose provider session is unknown.
 	Session string
-	Subject string // <idp>/<subject>: all sessions of this user end
-	Email   string // all sessions of the provider's users with this address end
+	Subject string // <idp>/<subject>; ends all sessions of this user
+	Email   string // ends all sessions of the provider's users with this address
 }
 
-// known has the names of a sign-in that providers use, and its place among those of its browser.
+// known is the index entry of a sign-in. It holds the identifiers that providers use for the sign-in, and its
+// browser and start time, which order the sign-ins of one browser.
 type known struct {
 	subject, email, session, browser string
-	since                            int64 // unix seconds
-	checkable                        bool  // it has a token with which the provider can be asked
+	since                            int64 // sign-in time, in Unix seconds
+	checkable                        bool  // whether the sign-in has a token for provider checks
 }
 
 func knownOf(in *iapmeshv1.SignIn) known {
@@ -57,7 +60,8 @@ func (k known) follows(other known) bool {
 	return k.browser != "" && k.browser == other.browser && k.subject == other.subject && k.since > other.since
 }
 
-// isOf reports whether who names this sign-in. The caller has checked that it is one of the provider.
+// matchedBy reports whether who selects this sign-in. The caller must check that the sign-in belongs to the
+// reporting provider.
 func (k known) isOf(who Who) bool {
 	if who.Session != "" && k.session != "" {
 		return k.session == who.Session && (who.Subject == "" || k.subject == who.Subject)
@@ -71,10 +75,10 @@ func (k known) provider() string {
 	return provider
 }
 
-const maxNames = 4 // of one sign-in
+const maxNames = 4 // maximum number of index keys per sign-in
 
-// names are the keys of a sign-in in an index. Anybody can make the leader search for a session, so that must
-// be fast.
+// names returns the index keys of a sign-in. Unauthenticated clients can make the leader search for a
+// session, so lookups must be fast.
 func (k known) names(id string) []string {
 	names := append(make([]string, 0, maxNames), k.subject, browserName(id))
 	if k.session != "" {
@@ -86,19 +90,21 @@ func (k known) names(id string) []string {
 	return names
 }
 
-// addressKey is the key of an e-mail address in an index. No provider's name begins with "@".
+// addressKey returns the index key for an email address. It cannot collide with other keys, because no
+// provider name starts with "@".
 func addressKey(email string) string { return "@" + directory.Fold(email) }
 
-// index finds sign-ins by their names.
+// index looks up sign-ins by the keys that known.names returns.
 type index struct {
-	of        map[string]known // by session
+	of        map[string]known // by session ID
 	byName    *ranked.Set[string]
 	seed      maphash.Seed
-	count     map[string]int // by provider
-	checkable map[string]int // the same of those that are known.checkable
+	count     map[string]int // number of sign-ins, by provider
+	checkable map[string]int // number of checkable sign-ins, by provider
 }
 
-// posting says that a session has a name. It holds only the name's hash, to save memory.
+// posting returns the index item that maps a name to a session ID. It holds only the name's hash, to save
+// memory.
 func (x *index) posting(name, id string) ranked.Item[string] {
 	return ranked.Item[string]{Rank: maphash.String(x.seed, name), Value: id}
 }
@@ -129,7 +135,7 @@ func (x *index) addCount(k known, n int) {
 	}
 }
 
-// ids returns the sessions that have a name.
+// ids returns the IDs of the sessions indexed under name.
 func (x *index) ids(name string) (found []string) {
 	first := x.posting(name, "")
 	for p := range x.byName.From(first) {
@@ -168,7 +174,7 @@ func (x *index) drop(id string) {
 	}
 }
 
-// near returns the sessions that who may name. The caller checks each with isOf.
+// lookup returns the IDs of the sessions that may match who. The caller must confirm each with matchedBy.
 func (x *index) near(provider string, who Who) []string {
 	ids := slices.Concat(x.ids(provider+" "+who.Session), x.ids(who.Subject), x.ids(addressKey(who.Email)))
 	slices.Sort(ids)
@@ -182,8 +188,8 @@ func (x *index) sameBrowser(id, other string) bool {
 		(sessionid.SameBrowser(id, other) || a.browser != "" && a.browser == b.browser)
 }
 
-// BelongElsewhere reports whether any of a provider's sessions is known to belong to a different user or
-// browser than the session own. All are identified as in Who.Session.
+// BelongElsewhere reports whether any of the given provider sessions is known to belong to a different user
+// or browser than the provider session own. The session IDs have the format of Who.Session.
 func (s *SignIns) BelongElsewhere(
 	ctx context.Context, provider string, sessions []string, own string,
 ) (bool, error) {
@@ -207,18 +213,19 @@ func (s *SignIns) BelongElsewhere(
 	return false, nil
 }
 
-// EndSessions revokes the sessions that an identity provider ends, in every region. The caller has verified
-// that the request comes from this provider. A second call changes nothing. An error of kind Exhausted says
-// that the provider has ended the sessions of too many users, and must repeat this later; administrators see
-// a warning.
+// EndSessions revokes, in every region, the sessions that an identity provider reports as ended. The caller
+// must have verified that the request comes from that provider. It is idempotent. It returns Exhausted if the
+// provider has ended too many users' sessions and must retry later; administrators then see a warning.
 func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, reason string) error {
 	term, _, err := s.leading()
 	if err != nil {
 		return err
 	}
+
 	if who == (Who{}) || who.Subject != "" && !strings.HasPrefix(who.Subject, provider+"/") {
 		return fault.New(fault.Invalid, "identity provider %s names nobody, or another provider's user", provider)
 	}
+
 	if err := s.count(ctx); err != nil {
 		return err
 	}
@@ -241,6 +248,7 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 			s.setEnded(ctx, term, user, s.cfg.Now())
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, id := range ids {
@@ -249,8 +257,8 @@ func (s *SignIns) EndSessions(ctx context.Context, provider string, who Who, rea
 	return nil
 }
 
-// Users returns the users of a provider who are signed in and have one of these names there: their subject or
-// their e-mail address.
+// Users returns the subjects of a provider's signed-in users whose ID at the provider or email address is in
+// names.
 func (s *SignIns) Users(ctx context.Context, provider string, names ...string) ([]string, error) {
 	if _, _, err := s.leading(); err != nil {
 		return nil, err
@@ -258,8 +266,10 @@ func (s *SignIns) Users(ctx context.Context, provider string, names ...string) (
 	if err := s.count(ctx); err != nil {
 		return nil, err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	found := map[string]bool{}
 	for _, name := range names {
 		who := Who{Subject: provider + "/" + name, Email: name}
@@ -272,13 +282,15 @@ func (s *SignIns) Users(ctx context.Context, provider string, names ...string) (
 	return slices.Sorted(maps.Keys(found)), nil
 }
 
-// find returns the sign-ins that who names, the revocations for each user, and how many sign-ins the provider
-// has. It revokes a named user also without a known sign-in, because one may be on its way to the leader.
+// find returns the sign-ins that match who, the revocation requests for each user, and the provider's total
+// number of sign-ins. A user identified by subject gets a revocation even without a known sign-in, because a
+// sign-in may still be in transit to the leader.
 func (s *SignIns) find(
 	provider string, who Who,
 ) (ids []string, out map[string][]*iapmeshv1.RevokeRequest, signedIn int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	out = map[string][]*iapmeshv1.RevokeRequest{}
 	user := func(subject string) {
 		out[subject] = []*iapmeshv1.RevokeRequest{{Value: subject,
@@ -287,18 +299,21 @@ func (s *SignIns) find(
 	if who.Session == "" && who.Subject != "" {
 		user(who.Subject)
 	}
+
 	for _, id := range s.known.near(provider, who) {
 		k := s.known.of[id]
 		if k.provider() != provider || !k.isOf(who) {
 			continue
 		}
-		// Earlier sessions of the browser may still have connections, and another id at the provider.
+		// Include the browser's earlier sessions, which may still have open connections and a different provider
+		// session ID.
 		for _, other := range s.known.ids(k.subject) {
 			if other == id || s.known.sameBrowser(id, other) && s.known.of[other].since <= k.since {
 				ids = append(ids, other)
 			}
 		}
 	}
+
 	slices.Sort(ids)
 	ids = slices.Compact(ids)
 	for _, id := range ids {
@@ -309,31 +324,35 @@ func (s *SignIns) find(
 			user(subject)
 		}
 	}
+
 	return ids, out, s.known.count[provider]
 }
 
-// ending is what a limit of mayEnd applies to.
+// endLimitKey identifies one of the limits that allowEnd enforces.
 type ending struct {
 	provider string
-	signedIn bool // users with a known sign-in
+	signedIn bool // whether the limit is for users with a known sign-in
 }
 
-// mayEnd counts the users whose sessions a provider ends, each once within limitFor. Its error says that
-// there are too many.
+// allowEnd limits the number of users whose sessions a provider may end within limitFor. Each user is counted
+// once. It returns Exhausted if the limit is reached.
 func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error {
 	now, of := s.cfg.Now(), ending{provider, known}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	recent := s.ended[of]
 	if recent == nil {
 		recent = map[string]time.Time{}
 		s.ended[of] = recent
 	}
 	maps.DeleteFunc(recent, func(_ string, at time.Time) bool { return now.Sub(at) >= limitFor })
+
 	most := maxUnknown
 	if known {
 		most = max(minEnded, (signedIn+len(recent))/10)
 	}
+
 	if _, again := recent[user]; again {
 		return nil
 	}
@@ -341,6 +360,7 @@ func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error 
 		recent[user] = now
 		return nil
 	}
+
 	if now.Sub(s.refused[provider]) >= limitFor {
 		s.cfg.Logger.Warn("an identity provider ends the sessions of too many users: the rest is refused for now",
 			"provider", provider, "ended", len(recent), "within", limitFor)
@@ -353,18 +373,21 @@ func (s *SignIns) mayEnd(provider, user string, known bool, signedIn int) error 
 // Warnings returns the warnings about identity providers and their groups, for the status of the mesh.
 func (s *SignIns) Warnings() []*iapmeshv1.Warning {
 	out := append(s.groups.warnings(s.cfg.Views.Load()), s.misspeltWarnings()...)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	add := func(provider, what string) {
 		out = append(out, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_IDENTITY_PROVIDER,
 			Subject: provider, Text: "identity provider " + provider + " " + what})
 	}
+
 	now := s.cfg.Now()
 	for provider := range s.queues {
 		if trouble := s.providerTrouble(provider); trouble != "" {
 			add(provider, trouble)
 		}
 	}
+
 	for provider, at := range s.refused {
 		if now.Sub(at) < limitFor {
 			add(provider, "reported so many users as signed out or disabled that some reports were refused: if "+

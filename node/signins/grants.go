@@ -22,9 +22,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A grant is one consent of a user to an MCP client (docs/decisions/0060). Its code and its refresh tokens
-// say what they are for, with a MAC under the key of the sign-in. The leader stores only a counter, by which
-// it sees that one of them is used twice.
+// A grant is a user's consent to one MCP client (docs/decisions/0060). Its authorization code and refresh
+// tokens are self-describing, and carry a MAC under the sign-in's key. The leader stores only a counter,
+// which it uses to detect reuse of a code or token.
 //
 // The hand-off key changes too often to serve as the MAC key. The previous token works for another minute,
 // because clients refresh concurrently and lose responses.
@@ -33,20 +33,21 @@ import (
 const GrantCodeLife = 2 * time.Minute
 
 const (
-	maxGrants     = 32          // of one sign-in
-	refreshGrace  = time.Minute // the previous refresh token works so long: clients refresh twice at once
+	maxGrants     = 32          // per sign-in
+	refreshGrace  = time.Minute // how long the previous token stays valid, for concurrent refreshes
 	maxGrantToken = 4 << 10     // bytes
-	maxGrantID    = 32          // bytes, also of an attempt
+	maxGrantID    = 32          // bytes; also limits the attempt ID
 
-	// grantsPrefix begins the id of the record with the grants of a sign-in. They are not in the sign-in's
-	// record, because that is written back after a call of the provider, which would undo a rotation.
-	// After a rollback, a leader of 0.2 reads this record as a sign-in. So it is one, which does not hold.
+	// grantsPrefix is the ID prefix of the record that holds a sign-in's grants. Grants are stored separately
+	// because the sign-in's record is written back after a provider call, which would undo a token rotation.
+	// After a rollback, a 0.2 leader reads the grants record as a sign-in, so it is encoded as an invalid
+	// sign-in.
 	grantsPrefix = "grants/"
 )
 
 var errGrantOver = fault.New(fault.Unauthenticated, "the grant has ended")
 
-// SignGrant returns a code or a refresh token. key is that of the sign-in.
+// SignGrant returns t as an authorization code or refresh token, signed with the sign-in's renewal key.
 func SignGrant(key string, t *iapmeshv1.GrantToken) (string, error) {
 	plain, err := proto.Marshal(t)
 	if err != nil {
@@ -61,8 +62,8 @@ func withMAC(key, text string) string {
 	return text + "." + base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// ReadGrant returns what a code or a refresh token says. Only UseGrant can tell whether that is true. The
-// error is Unauthenticated.
+// ReadGrant decodes an authorization code or refresh token without verifying it; only UseGrant verifies it.
+// It returns Unauthenticated if the token is malformed.
 func ReadGrant(token string) (*iapmeshv1.GrantToken, error) {
 	if text, _, signed := strings.Cut(token, "."); signed && len(token) <= maxGrantToken {
 		t := &iapmeshv1.GrantToken{}
@@ -75,8 +76,8 @@ func ReadGrant(token string) (*iapmeshv1.GrantToken, error) {
 	return nil, fault.New(fault.Unauthenticated, "it is no code or refresh token of this mesh")
 }
 
-// UseGrant exchanges a code or a refresh token for the next refresh token, while the sign-in holds. An error
-// of kind Unauthenticated says that the user has to consent again.
+// UseGrant exchanges an authorization code or refresh token for the next refresh token, provided that the
+// sign-in is still valid. It returns Unauthenticated if the user has to consent again.
 func (s *SignIns) UseGrant(
 	ctx context.Context, req *iapmeshv1.UseGrantRequest,
 ) (*iapmeshv1.UseGrantResponse, error) {
@@ -84,6 +85,7 @@ func (s *SignIns) UseGrant(
 	if err != nil {
 		return nil, err
 	}
+
 	view := s.cfg.Views.Load()
 	switch {
 	case view == nil:
@@ -91,6 +93,7 @@ func (s *SignIns) UseGrant(
 	case req.Attempt == "" || len(req.Attempt) > maxGrantID:
 		return nil, fault.New(fault.Invalid, "use a grant: attempt must have 1 to %d bytes", maxGrantID)
 	}
+
 	t, in, err := s.verifyGrant(ctx, view, req.Token)
 	if err != nil {
 		return nil, err
@@ -98,23 +101,28 @@ func (s *SignIns) UseGrant(
 	if consentRevoked(view, t.SessionId, t.GrantId) {
 		return nil, errGrantOver
 	}
+
 	out := &iapmeshv1.UseGrantResponse{}
 	out.Session, err = s.Renew(ctx, t.SessionId, t.Host, RenewalSecret(in.RenewalKey, t.Host))
-	if errors.Is(err, ErrAskBrowser) && !settled { // the client would throw its refresh token away
+	// ErrAskBrowser would make the client discard its refresh token.
+	if errors.Is(err, ErrAskBrowser) && !settled {
 		return nil, fault.New(fault.Unavailable, "this node has just begun to lead")
 	} else if err != nil {
 		return nil, err
 	}
+
 	next, err := s.rotate(ctx, term, in, t, req)
 	if err != nil || next == 0 {
 		return out, err
 	}
+
 	t.Counter, t.Challenge, t.ExpiresAt = next, "", nil
 	out.RefreshToken, err = SignGrant(in.RenewalKey, t)
 	return out, err
 }
 
-// verifyGrant returns what a code or a refresh token says, and the sign-in whose key has signed it.
+// verifyGrant verifies an authorization code or refresh token. It returns the token's contents and the
+// sign-in whose key signed it.
 func (s *SignIns) verifyGrant(
 	ctx context.Context, view *state.View, token string,
 ) (*iapmeshv1.GrantToken, *iapmeshv1.SignIn, error) {
@@ -131,16 +139,18 @@ func (s *SignIns) verifyGrant(
 	return t, in, err
 }
 
-// rotate stores the use of a token, and returns the counter of the next one; 0 if this use ends the grant.
+// rotate records that a token was used. It returns the next token's counter, or 0 if this use ends the grant.
 func (s *SignIns) rotate(
 	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, t *iapmeshv1.GrantToken,
 	req *iapmeshv1.UseGrantRequest,
 ) (uint64, error) {
 	defer s.lockGrants(in.SessionId)()
+
 	view, now := s.cfg.Views.Load(), s.cfg.Now()
 	if moving(view) {
 		return 0, errMoving
 	}
+
 	all, err := s.read(ctx, view, grantsPrefix+in.SessionId)
 	if fault.Is(err, fault.NotFound) {
 		all = &iapmeshv1.SignIn{SessionId: grantsPrefix + in.SessionId, SignedInAt: in.SignedInAt,
@@ -148,10 +158,12 @@ func (s *SignIns) rotate(
 	} else if err != nil {
 		return 0, err
 	}
+
 	g, changed, err := use(all, t, req.Attempt, now)
 	if err != nil || !changed {
 		return g.GetCounter(), err
 	}
+
 	g.Client, g.Route = shown(req.Client), shown(t.Route)
 	record, err := s.seal(view, all, resource.MaxSession)
 	if err != nil {
@@ -160,7 +172,7 @@ func (s *SignIns) rotate(
 	return g.Counter, s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
-// use applies the use of a token to the grants of a sign-in, and returns its grant.
+// useToken updates a sign-in's grants for one use of token t, and returns the token's grant.
 func use(
 	all *iapmeshv1.SignIn, t *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (g *iapmeshv1.StoredGrant, changed bool, err error) {
@@ -169,9 +181,11 @@ func use(
 		g, err = add(all, t, attempt, now)
 		return g, true, err
 	}
+
 	if i < 0 || all.Grants[i].Counter == 0 {
 		return nil, false, errGrantOver
 	}
+
 	switch g = all.Grants[i]; {
 	case t.Counter == 0 && g.Counter == 1 && g.Attempt == attempt,
 		t.Counter > 0 && t.Counter == g.Counter-1 && now.Sub(g.UsedAt.AsTime()) <= refreshGrace:
@@ -181,18 +195,20 @@ func use(
 	default:
 		g.Counter = 0
 	}
+
 	g.UsedAt = state.Stamp(now)
 	return g, true, nil
 }
 
-// add begins the grant of a code. If there are too many, it forgets one that has ended, or else the one that
-// was not used for the longest time.
+// addGrant creates the grant for an authorization code. If the sign-in has too many grants, it evicts an
+// ended grant, or else the least recently used grant.
 func add(
 	all *iapmeshv1.SignIn, code *iapmeshv1.GrantToken, attempt string, now time.Time,
 ) (*iapmeshv1.StoredGrant, error) {
 	if left := code.ExpiresAt.AsTime().Sub(now); left < 0 || left > GrantCodeLife+keyring.Skew {
 		return nil, fault.New(fault.Unauthenticated, "the code has expired")
 	}
+
 	if len(all.Grants) >= maxGrants {
 		slices.SortFunc(all.Grants, func(a, b *iapmeshv1.StoredGrant) int {
 			return cmp.Or(cmp.Compare(min(a.Counter, 1), min(b.Counter, 1)),
@@ -206,6 +222,7 @@ func add(
 		}
 		all.Grants = slices.Delete(all.Grants, i, i+1)
 	}
+
 	g := &iapmeshv1.StoredGrant{Id: code.GrantId, Counter: 1, UsedAt: state.Stamp(now),
 		CodeExpiresAt: code.ExpiresAt, Attempt: attempt}
 	all.Grants = append(all.Grants, g)

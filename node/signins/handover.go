@@ -15,20 +15,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A rotated refresh token exists only in this process until it is stored, and the provider treats a second
-// use of the old token as theft. This file gets the new token through failed commits and leader changes.
+// A rotated refresh token exists only in this process until it is stored, and the provider treats reuse of
+// the old token as theft. The code in this file preserves the new token across failed commits and leader
+// changes.
 
 const (
-	storeFor        = 30 * time.Minute // all attempts to store an answer
+	storeFor        = 30 * time.Minute // total time allowed for storing a provider's response
 	storeAttemptFor = 30 * time.Second
-	announceWithin  = time.Second        // a new leader makes no call at all for this long
-	maxStoreBackoff = announceWithin / 2 // a new leader gets the token before its first call
+	announceWithin  = time.Second        // how long a new leader waits before its first provider call
+	maxStoreBackoff = announceWithin / 2 // short enough that a new leader gets the token before its first call
 )
 
 var errCheckedElsewhere = fault.New(fault.Unavailable, "the previous leader is still checking the sign-in")
 
-// storeAnswer replaces the sign-in old with next, and retries until that works. If another node leads by now,
-// that node gets the answer. It returns ErrOver if the sign-in has ended during the call.
+// storeAnswer replaces the sign-in old with next, retrying on failure. If leadership has changed, it hands
+// next over to the new leader. It returns ErrOver if the sign-in ended during the provider call.
 func (s *SignIns) storeAnswer(ctx context.Context, term store.Term, old, next *iapmeshv1.SignIn) error {
 	ctx, cancel := context.WithTimeout(ctx, storeFor)
 	defer cancel()
@@ -53,7 +54,8 @@ func (s *SignIns) tryToStore(ctx context.Context, term store.Term, old, next *ia
 	defer cancel()
 
 	if current, _ := s.cfg.Leading(); current != term {
-		// A leader accepts only a later check, but the token is new even if the rest of the check has failed.
+		// The new leader accepts only a sign-in with a later CheckedAt. Advance it even if the rest of the check
+		// failed, because the token is new.
 		if checked := old.CheckedAt.AsTime(); !next.CheckedAt.AsTime().After(checked) {
 			next = proto.CloneOf(next)
 			next.CheckedAt = timestamppb.New(checked.Add(time.Nanosecond))
@@ -76,8 +78,9 @@ func (s *SignIns) tryToStore(ctx context.Context, term store.Term, old, next *ia
 	return s.write(ctx, term, view, next, old.Identity)
 }
 
-// announceCall runs during a call, until ctx ends. If leadership changes, it hands the unchanged sign-in to
-// the new leader, which then waits for the answer: a slow call can outlast announceWithin.
+// announceCall watches for a leader change during a provider call, until ctx is done. On a change, it sends
+// the unchanged sign-in to the new leader, which then waits for the call's result. This is needed because a
+// slow call can outlast announceWithin.
 func (s *SignIns) announceCall(ctx context.Context, term store.Term, in *iapmeshv1.SignIn) {
 	for wait.Sleep(ctx, maxStoreBackoff) == nil {
 		if current, _ := s.cfg.Leading(); current != term && s.cfg.HandOver(ctx, in) == nil {
@@ -86,10 +89,10 @@ func (s *SignIns) announceCall(ctx context.Context, term store.Term, in *iapmesh
 	}
 }
 
-// awaitAnnouncements returns when the previous leader has had time to announce its running calls.
+// awaitAnnouncements blocks until the previous leader has had time to announce its in-flight provider calls.
 //
-// A former leader hands running calls to its successor. Recording each call in advance would double the
-// commits.
+// A former leader hands in-flight calls over to its successor, because recording each call in advance would
+// double the number of commits.
 func (s *SignIns) awaitAnnouncements(ctx context.Context) error {
 	_, since := s.cfg.Leading()
 	led := max(s.cfg.Now().Sub(since), 0)
@@ -99,12 +102,14 @@ func (s *SignIns) awaitAnnouncements(ctx context.Context) error {
 	return nil
 }
 
-// handedOver reports whether a sign-in comes from a previous leader. Only stored sign-ins name their node.
+// handedOver reports whether a sign-in was sent by a previous leader. NodeId is set only on sign-ins that
+// have already been stored.
 func handedOver(from *keyring.Node, in *iapmeshv1.SignIn) bool {
 	return from.HasRole(keyring.RoleControl) && in.NodeId != ""
 }
 
-// awaitPreviousLeader postpones the checks of a sign-in for which announceCall was received.
+// awaitPreviousLeader postpones the checks of a sign-in that the previous leader is still checking (see
+// announceCall).
 func (s *SignIns) awaitPreviousLeader(id string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -4,7 +4,7 @@ import "sync"
 
 // keyedMutex is a separate lock for each key. The zero value is ready to use.
 type keyedMutex struct {
-	held sync.Map // from a key to a channel that is closed on unlock
+	held sync.Map // maps each locked key to a channel that is closed on unlock
 }
 
 func (m *keyedMutex) lock(key string) (unlock func()) {

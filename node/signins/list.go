@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const maxListed = 10_000 // on one page
+const maxListed = 10_000 // maximum number of results per page
 
 // ListSessions implements SessionService.
 func (s *SignIns) ListSessions(
@@ -143,8 +143,8 @@ func (q *sessionQuery) matches(e *directory.Entry) bool {
 		s.In(e.DeviceName())
 }
 
-// sessions returns one page. Only the first and the last page of a list count all sessions. The pages between
-// them read only their own sessions and repeat the total, so that reading a whole list takes linear time.
+// sessions returns one page of sessions. Only the first and last pages count all sessions. The pages in
+// between read only their own sessions and reuse the total, so that reading the whole list takes linear time.
 func (q *sessionQuery) sessions(p *pager) (page []*iapmeshv1.SessionStatus) {
 	stored, seeks := q.stored(), p.earlierTotal > 0 && !q.usesIndex() && q.req.CountSince == nil
 	if seeks {
@@ -211,9 +211,9 @@ func (q *sessionQuery) consents(p *pager) (page []*iapmeshv1.Consent) {
 	return page
 }
 
-// position is a place in a list that has the newest first. A page token is the position of the last result
-// and the total, as NANOSECONDS.ID,TOTAL, so it stays valid when sessions begin or end, and under another
-// leader.
+// position is a cursor in a list sorted newest first. A page token encodes the position of the last result
+// and the total, as NANOSECONDS.ID,TOTAL, so it stays valid when sessions start or end and when the leader
+// changes.
 //
 // Release 0.6 writes no total, and reads ",TOTAL" as part of the ID. It still finds the same position,
 // because a comma sorts before every character of an ID.
@@ -229,7 +229,7 @@ func (p position) compare(other position) int {
 	return strings.Compare(p.id, other.id)
 }
 
-// pager selects one page from the results, which it must see in order.
+// pager selects one page of results. It must be given the results in order.
 type pager struct {
 	after        *position
 	earlierTotal uint64 // from the page token; 0 if there is none
@@ -237,7 +237,7 @@ type pager struct {
 
 	last  position
 	total uint64
-	more  bool // a result was left for a later page
+	more  bool // whether more results follow this page
 }
 
 func newPager(req *iapmeshv1.ListSessionsRequest) (*pager, error) {

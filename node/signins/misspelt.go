@@ -14,25 +14,26 @@ import (
 )
 
 const (
-	maxKnownGroups      = 100_000 // with more, no group is called misspelt
+	maxKnownGroups      = 100_000 // above this, misspelling detection is disabled
 	maxMisspeltWarnings = 20
-	compareEach         = 20 * time.Second // at most, while new groups keep coming
+	compareEach         = 20 * time.Second // minimum time between comparisons triggered by new groups
 )
 
-// knownGroups are the groups that users have had within KnownFor. The zero value works.
+// knownGroups tracks the groups seen in sign-ins within KnownFor. The zero value is ready to use.
 type knownGroups struct {
 	mu      sync.Mutex
-	last    map[string]time.Time // by group: the last sign-in with it; guarded by mu
-	version int                  // changes with the keys of last; guarded by mu
+	last    map[string]time.Time // time of the last sign-in, by group; guarded by mu
+	version int                  // changes when a group is added or removed; guarded by mu
 
-	comparing sync.Mutex // guards what follows, so that sign-ins wait for no comparison
+	// comparing guards the fields below. It is separate from mu so that sign-ins never wait for a comparison.
+	comparing sync.Mutex
 	of        *resource.Configuration
 	ofVersion int
 	at        time.Time
 	found     []resource.RuleWarning
 }
 
-// note takes a sign-in, or nil.
+// note records the groups of a sign-in, which may be nil.
 func (k *knownGroups) note(in *iapmeshv1.SignIn) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -59,7 +60,7 @@ func (k *knownGroups) expire(now time.Time) {
 	k.version += before - len(k.last)
 }
 
-// changed returns the groups if the routes must be compared with them again, and otherwise nil.
+// changed returns the known groups if the routes need to be compared with them again, or nil otherwise.
 func (k *knownGroups) changed(c *resource.Configuration, now time.Time) map[string]bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -76,13 +77,16 @@ func (k *knownGroups) changed(c *resource.Configuration, now time.Time) map[stri
 	return groups
 }
 
-// warnings are about routes whose only groups look misspelt. That cannot be proved, so they are not urgent.
+// warnings returns a warning for each route whose groups all look misspelled. This is a heuristic, so the
+// warnings are not urgent.
 func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv1.Warning) {
 	k.comparing.Lock()
 	defer k.comparing.Unlock()
+
 	if groups := k.changed(view.Config, now); groups != nil {
 		k.found = view.Config.Misspelt(groups)
 	}
+
 	for _, w := range k.found[:min(len(k.found), maxMisspeltWarnings)] {
 		out = append(out, &iapmeshv1.Warning{
 			Kind: iapmeshv1.WarningKind_WARNING_KIND_RULE, Subject: w.Resource.String(),
@@ -91,6 +95,7 @@ func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv
 			Text:    fmt.Sprintf("route %s admits no known user: %s", w.Resource.Name, w.Text),
 		})
 	}
+
 	if more := len(k.found) - maxMisspeltWarnings; more > 0 {
 		var routes []string
 		for _, w := range k.found[maxMisspeltWarnings:] {
@@ -105,7 +110,8 @@ func (k *knownGroups) warnings(view *state.View, now time.Time) (out []*iapmeshv
 	return out
 }
 
-// misspeltWarnings are none until this leader has read the sign-ins that are kept.
+// misspeltWarnings returns the warnings about misspelled groups, or nil until this leader has loaded the
+// stored sign-ins.
 func (s *SignIns) misspeltWarnings() []*iapmeshv1.Warning {
 	view := s.cfg.Views.Load()
 	if _, _, err := s.leading(); err != nil || view == nil || !s.counted() {

@@ -17,38 +17,39 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How many users in a row must sign in without groups before there is a warning. Some users are in no group.
+// The number of consecutive users who must sign in without groups to trigger a warning. A single user is not
+// enough, because some users belong to no group.
 const (
 	withoutGroupsAtFirst = 2 // if no sign-in has had groups
 	withoutGroupsLater   = 5
 )
 
-// groupWatch notices identity providers that send no groups. The zero value works. What it knows does not
-// depend on the order in which it sees the sign-ins, so a new leader learns it from those that are kept.
+// groupWatch detects identity providers that send no groups. Its state does not depend on the order in which
+// it sees sign-ins, so a new leader can rebuild it from the stored sign-ins. The zero value is ready to use.
 type groupWatch struct {
 	mu        sync.Mutex
 	providers map[string]*groupsSeen // guarded by mu
 }
 
-// groupsSeen is about the sign-ins with one version of an IdentityProvider.
+// groupsSeen tracks whether recent sign-ins included groups, for one version of an IdentityProvider.
 type groupsSeen struct {
 	version [32]byte
-	since   revision.Revision // at which it was in force for sure
-	with    *signInMark       // the last sign-in with groups; nil: there was none
-	without []signInMark      // the last ones without, one for each user, the newest first
+	since   revision.Revision // a revision at which this version is known to have been in force
+	with    *signInMark       // the last sign-in with groups, or nil
+	without []signInMark      // the latest sign-ins without groups, one per user, newest first
 
-	routesIn *resource.Configuration // of which routes is
+	routesIn *resource.Configuration // the configuration from which routes was computed
 	routes   []string
 }
 
-// signInMark says who signed in when.
+// signInMark records the user and time of a sign-in.
 type signInMark struct {
 	subject string
 	at      time.Time
 	cause   string // see identity.Identity.GroupsCause
 }
 
-// of returns nil if the mesh has no such provider.
+// forProvider returns the state for the provider's current version, or nil if the provider does not exist.
 func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
 	if view.Config.Providers[provider] == nil {
 		delete(g.providers, provider)
@@ -65,7 +66,7 @@ func (g *groupWatch) of(view *state.View, provider string) *groupsSeen {
 	return g.providers[provider]
 }
 
-// note takes a sign-in, and whether its provider has sent groups.
+// note records a sign-in and whether its provider sent groups.
 func (g *groupWatch) note(view *state.View, in *iapmeshv1.SignIn, hasGroups bool) {
 	who := identity.Identity{Subject: in.Identity.GetSubject(), GroupsCause: in.Identity.GetGroupsCause()}
 	g.mu.Lock()
@@ -137,7 +138,7 @@ func (s *groupsSeen) describe(p *resource.IdentityProvider) string {
 	}
 }
 
-// routesThatAsk are those whose rules name groups of the provider.
+// routesUsingGroups returns the routes whose rules refer to the provider's groups.
 func (s *groupsSeen) routesThatAsk(c *resource.Configuration, provider string) []string {
 	if s.routesIn == c {
 		return s.routes
@@ -155,19 +156,23 @@ func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
 	if view == nil {
 		return nil
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	for name := range g.providers {
 		seen := g.of(view, name)
 		if seen == nil || !seen.lacksGroups() {
 			continue
 		}
+
 		routes := seen.routesThatAsk(view.Config, name)
 		var neededFor string
 		switch {
 		case len(routes) > 0:
 			neededFor = phrase.Noun(len(routes), "route") + " " + health.Some(routes)
-		// It is normal for only the administrators to be in a group, so other causes say nothing about them.
+		// It is normal for only administrators to belong to a group, so the other causes do not indicate a
+		// problem with their roles.
 		case seen.cause() == identity.GroupsNeedScope && resource.AdminEntries(view.Config).HasGroupOf(name):
 			neededFor = "the console's roles"
 		default:
@@ -184,7 +189,7 @@ func (g *groupWatch) warnings(view *state.View) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// sourceOfGroups says where the mesh looks for the groups of a user, and which field sets that.
+// sourceOfGroups describes where the mesh reads a user's groups from, and which field configures that.
 func sourceOfGroups(p *resource.IdentityProvider) string {
 	switch {
 	case p.UsesSAML() && p.SAML.GroupsAttribute == "":

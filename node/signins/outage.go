@@ -9,22 +9,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// failure is a check to which the provider said neither yes nor no.
+// failure describes a check in which the provider neither confirmed nor rejected the sign-in.
 type failure struct {
 	err   error
-	until time.Time // then it is tried again
+	until time.Time // when the check may be retried
 	// answerLost is true if the provider may have rotated the refresh token without our knowledge.
 	answerLost bool
 }
 
-// outage is the last failure of a provider, if it has decided on nobody since.
+// outage is a provider's last failure. It is cleared when the provider confirms or rejects any sign-in.
 type outage struct {
 	failure
 	subject string
-	all     bool // nobody is checked until then
+	all     bool // whether all of the provider's checks are paused until failure.until
 }
 
-// paused returns why a sign-in is not to be checked now. The caller holds s.mu.
+// paused returns an error if the sign-in must not be checked right now. The caller holds s.mu.
 func (s *SignIns) paused(provider, id string) error {
 	if moving(s.cfg.Views.Load()) {
 		return errMoving
@@ -40,9 +40,9 @@ func (s *SignIns) paused(provider, id string) error {
 	return nil
 }
 
-// noteResult remembers how a check went, and returns the sign-in's previous failure, if any. An error
-// response pauses only the checks of its own sign-in: otherwise one user could keep the disabled accounts of
-// others from being found. Rate limits are left to the pacer.
+// noteResult records the result of a check, and returns the sign-in's previous failure, if any. An error
+// response pauses only that sign-in's checks; otherwise one user could prevent the detection of other users'
+// disabled accounts. Rate limits are handled by the pacer.
 func (s *SignIns) noteResult(provider string, in *iapmeshv1.SignIn, err error) (previous failure) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -86,7 +86,8 @@ func (s *SignIns) forgetFailure(id string) {
 	delete(s.failed, id)
 }
 
-// providerTrouble says why a provider's checks fail or are delayed, or is empty. The caller holds s.mu.
+// providerTrouble describes why a provider's checks are failing or delayed, or returns "" if they are not.
+// The caller holds s.mu.
 func (s *SignIns) providerTrouble(provider string) string {
 	const effect = "sessions continue for session.offline, and then users must sign in again"
 

@@ -22,7 +22,7 @@ const (
 // concurrencyLimit grows while calls are waiting, and shrinks when more calls only make the provider slower.
 type concurrencyLimit struct {
 	extra    int           // calls above minCallsAtOnce
-	baseline time.Duration // the latency of the last call that was not crowded
+	baseline time.Duration // latency of the last call made under low concurrency
 }
 
 func (l *concurrencyLimit) value() int { return minCallsAtOnce + l.extra }
@@ -51,17 +51,18 @@ const (
 	rateWindow = time.Minute
 	minSamples = 20
 
-	// After a pause, the rate doubles this often: slowly from half of the estimate, or quickly from probeRate.
+	// After a pause, the call rate doubles at one of these intervals: slowDoubling if it starts from half of
+	// the estimated limit, or fastDoubling if it starts from probeRate.
 	slowDoubling = 5 * time.Minute
 	fastDoubling = 5 * time.Second
-	probeRate    = 2    // calls a second
-	unpacedRate  = 1000 // calls a second at which pacing ends
+	probeRate    = 2    // calls per second
+	unpacedRate  = 1000 // calls per second at which pacing stops
 )
 
-// rateLimitError is an error of a Provider that was told to slow down.
+// rateLimitError is implemented by Provider errors that report a rate limit.
 type rateLimitError interface {
 	error
-	RetryAfter() time.Duration // 0 if the provider did not say
+	RetryAfter() time.Duration // 0 if the provider gave no delay
 }
 
 // retryAfter reports whether err is due to a rate limit, and how long to pause.
@@ -80,7 +81,7 @@ type pacer struct {
 
 	pausedBy    string        // the user whose check caused the last pause
 	resumeAt    time.Time     // when the last pause ends; zero if calls are not paced
-	startRate   float64       // calls a second at resumeAt; 0 until the first call after the pause
+	startRate   float64       // calls per second at resumeAt; 0 until the first call after the pause
 	doubling    time.Duration // slowDoubling or fastDoubling
 	clearWithin time.Duration // the rate is always high enough to clear the backlog in this time
 	next        time.Time     // when the next call may start
@@ -99,8 +100,8 @@ func (p *pacer) dropOldSamples(now time.Time) {
 	}
 }
 
-// rejected begins or extends a pause. Some providers have a limit for each user, so the same user cannot
-// cause two pauses in a row: that would keep the leader from finding the disabled accounts of other users.
+// rejected starts or extends a pause. Some providers have per-user limits, so the same user cannot cause two
+// pauses in a row. Otherwise one user could keep the leader from detecting other users' disabled accounts.
 func (p *pacer) rejected(now time.Time, subject string, pause, offline time.Duration) {
 	until := now.Add(pause)
 	if subject == p.pausedBy || until.Before(p.resumeAt) {
@@ -112,7 +113,7 @@ func (p *pacer) rejected(now time.Time, subject string, pause, offline time.Dura
 	p.clearWithin = max(offline/2, rateWindow)
 }
 
-// reserve counts a call that starts now and returns 0, or returns how long the call has to wait.
+// reserve returns how long the next call has to wait. If it returns 0, the call is counted as started.
 func (p *pacer) reserve(now time.Time, backlog int) time.Duration {
 	switch {
 	case !p.active():

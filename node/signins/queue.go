@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	maxQueued = 500_000     // calls that wait for one provider
-	warnFor   = time.Minute // how long status warns after the last delay
+	maxQueued = 500_000     // maximum number of queued calls per provider
+	warnFor   = time.Minute // how long the status warning remains after the last delay
 )
 
 var (
@@ -54,7 +54,7 @@ type queue struct {
 	limit     concurrencyLimit
 	pacer     pacer
 	timer     *time.Timer // fires when the pacer allows the next call
-	delayedAt time.Time   // when a renewal last went on without its check
+	delayedAt time.Time   // when a renewal last stopped waiting for its check
 	closed    bool
 }
 
@@ -66,7 +66,7 @@ func (s *SignIns) queueOf(provider string) *queue {
 	return s.queues[provider]
 }
 
-// drain drops the queued calls, and gives the running calls drainFor to finish and store their answers.
+// drain drops the queued calls, and waits up to drainFor for running calls to finish and store their results.
 func (s *SignIns) drain() {
 	s.mu.Lock()
 	s.stopping = true
@@ -139,7 +139,7 @@ func (q *queue) dispatchAfter(delay time.Duration) {
 	})
 }
 
-// callResult is what the queue learns from a check.
+// callResult is the outcome of a check, which the queue uses to adjust its limits.
 type callResult struct {
 	subject string
 	err     error
@@ -164,7 +164,8 @@ func (q *queue) observe(r callResult) {
 	}
 }
 
-// patience is how long a renewal should wait for its check: not at all if the provider has asked for a pause.
+// maxWait returns how long a renewal should wait for its check. It returns 0 if the provider has requested a
+// pause that outlasts answerWithin.
 func (q *queue) patience() time.Duration {
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -187,7 +188,7 @@ func (q *queue) noteDelay() {
 	q.delayedAt = q.now()
 }
 
-// delay says why checks are delayed, and how many calls are pending. The cause is empty if there is no delay.
+// delay returns why checks are delayed and how many calls are pending. cause is empty if there is no delay.
 func (q *queue) delay() (cause string, pending int) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -11,19 +11,21 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A tombstone takes effect when its sign-in arrives, which never happens if the proxy is lost. So the leader
-// also revokes a reported user who seems idle, if an earlier sign-in tells it the user's subject.
+// A tombstone takes effect when its sign-in reaches the leader, which never happens if the proxy is lost. So
+// the leader also revokes a reported user who has no known session, if it knows the user's subject from an
+// earlier sign-in.
 
 const (
-	// Limits the revocations of one provider's idle users, because every node stores them.
+	// These limit the rate at which a provider's idle users are revoked, because every node stores the
+	// revocations.
 	idleBurst = 1000
 	idleEvery = time.Second
 
 	reasonIdle = "disabled or signed out at the identity provider"
 )
 
-// findRecentUsers returns the provider's users whose last sign-in has one of the tombstone names, and whether
-// each of them has a known session.
+// findRecentUsers returns the provider's users whose last sign-in matches one of the tombstone names. The
+// result maps each subject to whether the user has a known session.
 func (s *SignIns) findRecentUsers(
 	ctx context.Context, provider string, names []string,
 ) (map[string]bool, error) {
@@ -56,9 +58,9 @@ func (s *SignIns) findRecentUsers(
 	return signedIn, nil
 }
 
-// revokeRecentUsers revokes the users whose last sign-in has one of the names, except for the subjects that
-// the caller revokes. Idle users over the limit have only their tombstones, so a bulk deactivation succeeds.
-// Administrators are exempt from the limit, because they may have a session at the console.
+// revokeRecentUsers revokes the users whose last sign-in matches one of the names. It skips the subjects in
+// except, which the caller revokes. Idle users over the rate limit get only a tombstone, so that a bulk
+// deactivation succeeds. Administrators are exempt from the limit, because they may have a console session.
 func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names, except []string) error {
 	users, err := s.findRecentUsers(ctx, provider, names)
 	if err != nil {
@@ -69,7 +71,7 @@ func (s *SignIns) revokeRecentUsers(ctx context.Context, provider string, names,
 		var err error
 		switch {
 		case slices.Contains(except, subject):
-		case signedIn: // with an earlier address
+		case signedIn: // signed in with a previous email address
 			err = s.EndSessions(ctx, provider, Who{Subject: subject}, reasonIdle)
 		case s.idleLimit.Allow(provider, s.cfg.Now()), s.isAdministrator(ctx, subject):
 			_, _, err = s.cfg.Revoke(ctx, "provider/"+provider, &iapmeshv1.RevokeRequest{Value: subject,

@@ -20,12 +20,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const prefix = "sign-in/" // of the records' keys; the session's id follows
+const prefix = "sign-in/" // key prefix of all records, followed by the session ID
 
-// keyLabel and a record's ID are the HKDF label of the record's encryption key.
+// keyLabel, followed by a record's ID, is the HKDF label of the record's encryption key.
 const keyLabel = "iapmesh/sign-in/v1 "
 
-// opened is the decrypted secret. It is kept because decryption takes longer than to read many records.
+// opened caches the decrypted secret, because decrypting it takes longer than reading many records.
 type opened struct {
 	from  *keyring.Secret
 	value []byte
@@ -45,7 +45,8 @@ func (s *SignIns) secret(view *state.View) ([]byte, error) {
 	return value, nil
 }
 
-// box encrypts the record of one session: by a key of its own, so that random nonces never run out.
+// box returns the cipher for one record. Each record has its own key, so that the limit on random nonces per
+// key is never reached.
 func (s *SignIns) box(view *state.View, id string) (cipher.AEAD, error) {
 	secret, err := s.secret(view)
 	if err != nil {
@@ -54,7 +55,7 @@ func (s *SignIns) box(view *state.View, id string) (cipher.AEAD, error) {
 	return derive.Cipher(secret, keyLabel+id)
 }
 
-// read returns NotFound for a session that is not kept.
+// read loads and decrypts a record. It returns NotFound if the record does not exist.
 func (s *SignIns) read(ctx context.Context, view *state.View, id string) (*iapmeshv1.SignIn, error) {
 	value, err := s.cfg.Records.Record(ctx, prefix+id)
 	if err != nil {
@@ -92,7 +93,7 @@ func decodeStored(e store.Entry) (id string, stored directory.Envelope, err erro
 	return id, stored, nil
 }
 
-// write stores a sign-in. was is who its user was until now; nil: it is new.
+// write stores a sign-in. was is the sign-in's previous identity, or nil if the sign-in is new.
 func (s *SignIns) write(
 	ctx context.Context, term store.Term, view *state.View, in *iapmeshv1.SignIn, was *iapmeshv1.UserIdentity,
 ) error {
@@ -104,6 +105,7 @@ func (s *SignIns) write(
 	if err != nil {
 		return err
 	}
+
 	user, err := s.lastOf(view, in)
 	if err != nil {
 		return err
@@ -112,11 +114,13 @@ func (s *SignIns) write(
 		Puts: []store.Entry{session, user}}); err != nil {
 		return err
 	}
+
 	s.names.note(in)
 	if !proto.Equal(was, in.Identity) {
 		s.recordGroups(in)
 		s.groups.note(view, in, directory.HasGroups(in.Identity))
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term == term {
@@ -137,7 +141,7 @@ func (s *SignIns) delete(ctx context.Context, term store.Term, ids ...string) er
 	}
 	s.mu.Unlock()
 	slices.Sort(t.Deletes)
-	t.Deletes = slices.Compact(t.Deletes) // ids may name the grants, too
+	t.Deletes = slices.Compact(t.Deletes) // ids may already include grants records
 	return s.cfg.Records.WriteRecords(ctx, t)
 }
 
@@ -157,7 +161,7 @@ func deviceProto(d *identity.Device) *iapmeshv1.Device {
 		Until: state.Stamp(d.Until)}
 }
 
-// DeviceOf converts the device of a sign-in. It is nil for nil.
+// DeviceOf decodes the device of a sign-in. It returns nil if d is nil.
 func DeviceOf(d *iapmeshv1.Device) *identity.Device {
 	if d == nil {
 		return nil
@@ -166,7 +170,7 @@ func DeviceOf(d *iapmeshv1.Device) *identity.Device {
 		Until: state.Time(d.Until)}
 }
 
-// IdentityOf is the inverse of IdentityProto. What a node sent must be validated.
+// IdentityOf is the inverse of IdentityProto. Callers must validate an identity received from another node.
 func IdentityOf(p *iapmeshv1.UserIdentity) identity.Identity {
 	i := identity.Identity{Subject: p.GetSubject(), Email: p.GetEmail(), Name: p.GetName(),
 		Groups: p.GetGroups(), UnverifiedEmail: p.GetUnverifiedEmail(), Claims: p.GetClaims(),

@@ -21,16 +21,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RenewalSecret is what the renewal cookie of a sign-in holds on a host. Each host has its own: a proxy that
-// serves few hosts and was taken over must not get sessions on others by it.
+// RenewalSecret returns the secret in a sign-in's renewal cookie for a host. Each host has its own secret, so
+// that a compromised proxy cannot obtain sessions on hosts that it does not serve.
 func RenewalSecret(key, host string) string {
 	mac := hmac.New(sha256.New, []byte(key))
 	mac.Write([]byte("iapmesh/renewal/v1 " + host))
 	return base64.RawURLEncoding.EncodeToString(mac.Sum(nil))
 }
 
-// Renew says for whom a new token may be made on a host, and asks the provider if that is due. Errors:
-// ErrOver; ErrAskBrowser; Unavailable: ask again. Beside ErrAskBrowser there may be a response with OpenOnly.
+// Renew returns the identity for which a new token may be issued on a host, first checking with the provider
+// if a check is due. It returns ErrOver, ErrAskBrowser, or Unavailable if the caller should retry.
+// ErrAskBrowser may be accompanied by a response with OpenOnly set.
 func (s *SignIns) Renew(ctx context.Context, id, host, secret string) (*iapmeshv1.RenewSessionResponse,
 	error) {
 	out, err := s.renew(ctx, id, host, secret)
@@ -38,21 +39,24 @@ func (s *SignIns) Renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	return out, err
 }
 
-// RenewOpen is Renew for a call that is open, and whose client has no renewal secret. The response has
-// OpenOnly: it is good for no token. Errors: ErrOver; ErrAskBrowser; Unavailable.
+// RenewOpen is like Renew, for an open call whose client has no renewal secret. The response has OpenOnly
+// set, so it cannot be used to issue a token. It returns ErrOver, ErrAskBrowser or Unavailable on failure.
 func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.RenewSessionResponse, error) {
 	_, settled, err := s.leading()
 	if err != nil {
 		return nil, err
 	}
+
 	view := s.cfg.Views.Load()
 	if view == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	in, err := s.readToRenew(ctx, view, id)
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := s.Renew(ctx, id, host, RenewalSecret(in.RenewalKey, host))
 	switch {
 	case err == nil || out.GetOpenOnly():
@@ -64,7 +68,7 @@ func (s *SignIns) RenewOpen(ctx context.Context, id, host string) (*iapmeshv1.Re
 	return nil, err
 }
 
-// readToRenew returns ErrOver for an id that names no sign-in.
+// readToRenew reads a sign-in. It returns ErrOver if id is invalid or unknown.
 func (s *SignIns) readToRenew(ctx context.Context, view *state.View, id string) (*iapmeshv1.SignIn, error) {
 	if keyring.ValidSessionID(id) != nil {
 		return nil, ErrOver
@@ -82,10 +86,12 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	if err != nil {
 		return nil, err
 	}
+
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	in, err := s.readToRenew(ctx, view, id)
 	if err != nil {
 		return nil, err
@@ -94,9 +100,12 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		[]byte(want)) != 1 {
 		return nil, ErrOver
 	}
-	if in.SignedInAt.AsTime().Sub(s.cfg.Now()) > keyring.Skew { // the clock is wrong, or was: the age is unknown
+
+	// A sign-in time in the future means that a clock is or was wrong, so the sign-in's age is unknown.
+	if in.SignedInAt.AsTime().Sub(s.cfg.Now()) > keyring.Skew {
 		return nil, ErrOver
 	}
+
 	if !holds(view, in, s.cfg.Now()) {
 		// Keep the record if the clock may be wrong, or if a sign-out may still have to find the session.
 		if !endedForGood(view, in, s.cfg.Clock.Confirmed()) {
@@ -107,17 +116,20 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		}
 		return nil, errors.Join(ErrOver, s.endSignIn(ctx, term, in))
 	}
+
 	for n := range view.RevokedAfter(state.RevisionOf(in.Revision), in.SignedInAt.AsTime()) {
 		if view.SpeaksFor(n, host) { // a private node has seen only the secrets of its own hosts
 			return nil, ErrOver
 		}
 	}
+
 	who := IdentityOf(in.Identity)
 	times := view.Config.SessionTimesOf(who.Provider())
 	recheck, age := time.Duration(times.Recheck), clock.Elapsed(s.checkedAt(in), s.cfg.Now())
 	if age < -keyring.Skew { // it was checked while the clock was ahead
 		age = recheck
 	}
+
 	switch {
 	case age < recheck/2 && (tokenOf(in) == "" || !stalegroups.Outdated(view, &who)):
 		return s.answer(ctx, view, in, false)
@@ -137,7 +149,7 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 		return s.answer(ctx, view, in, false)
 	case errors.Is(err, ErrOver), ctx.Err() != nil:
 		return nil, err
-	case errors.Is(err, errInterrupted): // the provider is there, so old values get no more time
+	case errors.Is(err, errInterrupted): // the provider is reachable, so session.offline does not apply
 		if age < recheck {
 			return s.answer(ctx, view, in, false)
 		}
@@ -149,16 +161,17 @@ func (s *SignIns) renew(ctx context.Context, id, host, secret string) (*iapmeshv
 	return nil, ErrAskBrowser
 }
 
-// holds reports whether a sign-in still counts by what the mesh knows.
+// isValid reports whether a sign-in is still valid according to view. It does not contact the provider.
 func holds(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
-	// Like the tokens of its node: a stolen proxy can have kept sign-ins of anybody.
+	// Trust a sign-in only as long as its node's tokens are trusted, because a compromised proxy could have
+	// stored a sign-in for any user.
 	node := view.Keyring.Nodes[in.NodeId]
 	return node != nil && node.TokensCount() && !endedForGood(view, in, now) && !seenByRevoked(view, in) &&
 		deviceHolds(view, IdentityOf(in.Identity).Device, now)
 }
 
-// endedForGood reports whether no token of a sign-in can work again. A sign-in that is merely no longer
-// renewed, as after the revocation of a proxy, still has valid tokens.
+// isTerminated reports whether all tokens of a sign-in are permanently invalid. In contrast, a sign-in that
+// merely cannot be renewed, for example after a proxy is revoked, still has valid tokens.
 func endedForGood(view *state.View, in *iapmeshv1.SignIn, now time.Time) bool {
 	return !now.Before(in.SignedInAt.AsTime().Add(time.Duration(view.Config.Settings.Session.Max))) ||
 		view.Keyring.Fenced(state.RevisionOf(in.Revision)) || revoked(view, in)
@@ -168,14 +181,15 @@ func deviceHolds(view *state.View, d *identity.Device, now time.Time) bool {
 	return d == nil || now.Before(d.Until) && view.DeviceHolds(d) == nil
 }
 
-// revoked reports whether somebody has ended the session or all sessions of its user.
+// revoked reports whether a revocation covers the session or its user.
 func revoked(view *state.View, in *iapmeshv1.SignIn) bool {
 	who := IdentityOf(in.Identity)
 	return view.Keyring.RevocationOf(&who, in.SessionId, state.RevisionOf(in.Revision)) != nil
 }
 
-// seenByRevoked reports whether a proxy that users reach was revoked or quarantined since a sign-in. All
-// users go through sign-in again, also those who never came to it: their provider knows them.
+// seenByRevoked reports whether a public proxy was revoked or quarantined after the sign-in. All users then
+// have to sign in again, even if they never used that proxy. This is cheap, since their provider remembers
+// them.
 func seenByRevoked(view *state.View, in *iapmeshv1.SignIn) bool {
 	for n := range view.RevokedAfter(state.RevisionOf(in.Revision), in.SignedInAt.AsTime()) {
 		if !n.Private {
@@ -200,7 +214,8 @@ func (s *SignIns) response(in *iapmeshv1.SignIn, unchecked bool) *iapmeshv1.Rene
 		ProofKey: offline.ProofKey(in.RenewalKey), NoRefreshToken: tokenOf(in) == ""}
 }
 
-// answer allows a new token, unless the provider has left out something that a sign-in would bring back.
+// answer returns a response that allows a new token. If the provider's refresh response omitted groups or an
+// email address that a new sign-in would restore, it returns the result of openOnly instead.
 func (s *SignIns) answer(
 	ctx context.Context, view *state.View, in *iapmeshv1.SignIn, unchecked bool,
 ) (*iapmeshv1.RenewSessionResponse, error) {
@@ -210,15 +225,16 @@ func (s *SignIns) answer(
 	return s.response(in, unchecked), nil
 }
 
-// openOnly sends the browser to the provider, and lets open connections go on, because they cannot go there.
-// Each such visit begins a new session, and a sign-out names only the last few. So the connections learn the
-// newest one.
+// openOnly returns ErrAskBrowser, which redirects the browser to the provider, with a response that lets open
+// connections continue because they cannot be redirected. Each visit to the provider starts a new session,
+// and a sign-out lists only the last few, so the response also gives the connections the newest session.
 func (s *SignIns) openOnly(
 	ctx context.Context, view *state.View, in *iapmeshv1.SignIn, unchecked bool,
 ) (*iapmeshv1.RenewSessionResponse, error) {
 	if s.count(ctx) != nil {
 		return nil, ErrAskBrowser
 	}
+
 	out, own := s.response(in, unchecked), knownOf(in)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -228,8 +244,9 @@ func (s *SignIns) openOnly(
 			newest, out.Successor = k, id
 		}
 	}
-	// A user can remove the wish for a refresh token from the provider's address. That must not exempt their
-	// connections from the checks, so only a provider counts that gives none to anybody.
+
+	// A user can remove the request for a refresh token from the authorization URL. That must not exempt their
+	// connections from checks, so set Uncheckable only if the provider issues no refresh tokens to any user.
 	spec := view.Config.Providers[own.provider()]
 	out.OpenOnly, out.Uncheckable = true, !own.checkable && s.known.checkable[own.provider()] == 0 &&
 		(spec == nil || spec.OIDC.AccessType != resource.AccessOffline)

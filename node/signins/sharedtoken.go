@@ -18,8 +18,9 @@ import (
 )
 
 const (
-	// sharedPrefix begins the ID of the record with a user's candidate tokens, which are the lines of its
-	// RefreshToken. Like all records below grantsPrefix, it is not a session, and is deleted when it expires.
+	// sharedPrefix is the ID prefix of the record that holds a user's candidate tokens, one per line in its
+	// RefreshToken field. Like all records under grantsPrefix, it is not a session and is deleted when it
+	// expires.
 	sharedPrefix  = grantsPrefix + "token/"
 	sharedLife    = keyring.MaxSession + 2*keyring.Skew
 	maxCandidates = 8
@@ -30,11 +31,11 @@ const (
 	maxReplacementRounds = 4
 )
 
-// errAwaitingToken is not a providerError, because a refusal must not give an overdue sign-in more time.
+// errAwaitingToken is not a providerError, because a rejected token must not extend an overdue sign-in.
 var errAwaitingToken = fault.New(fault.Unavailable,
 	"the user's newest refresh token may not have reached the new leader yet")
 
-// postponedError wraps the reason why a check has no result, although the provider has not failed.
+// postponedError wraps the reason why a check was postponed although the provider did not fail.
 type postponedError struct{ error }
 
 // sharedTokens checks sign-ins at a provider that keeps one refresh token per user, as Dex does: each code
@@ -45,18 +46,18 @@ type postponedError struct{ error }
 type sharedTokens struct {
 	s *SignIns
 
-	checking keyedMutex // by subject: held until the answer to a check is stored
+	checking keyedMutex // by subject; held until the result of a check is stored
 	writing  keyedMutex // by subject: held while the candidates are read and written
 }
 
-// sharesToken reports whether a sign-in that a node has handled uses its user's shared token. Private nodes
-// do not sign users in, so they can neither use nor displace the token.
+// sharesToken reports whether a sign-in handled by the given node uses its user's shared token. Private nodes
+// do not sign users in, so they can neither use nor replace the token.
 func sharesToken(view *state.View, in *iapmeshv1.SignIn, nodeID string) bool {
 	spec, node := view.Config.Providers[knownOf(in).provider()], view.Keyring.Nodes[nodeID]
 	return spec != nil && spec.Preset == resource.Dex && in.RefreshToken != "" && node != nil && !node.Private
 }
 
-// tokenOnly reports whether a message only delivers the refresh token of a sign-in that has failed.
+// tokenOnly reports whether a message carries only the refresh token of a failed sign-in.
 func tokenOnly(in *iapmeshv1.SignIn) bool {
 	return in.RenewalKey == "" && in.RefreshToken != "" && !in.Administrative
 }
@@ -116,7 +117,7 @@ func (t *sharedTokens) add(
 	return t.s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
-// load returns the ID of a user's record and its candidates, beginning with the last to arrive.
+// load returns the ID of a user's token record and its candidate tokens, most recently received first.
 func (t *sharedTokens) load(
 	ctx context.Context, view *state.View, subject string,
 ) (id string, tokens []string, err error) {
@@ -143,8 +144,8 @@ type tokenGroup struct {
 	answerLost bool // a check of any of the sign-ins may have rotated the token without our knowledge
 }
 
-// group reads the sign-ins before the candidates. They are written in the opposite order, so no sign-in in
-// the result has a newer token than the candidates.
+// group loads a user's sign-ins and candidate tokens. It reads the sign-ins first, and they are written last,
+// so no sign-in in the result has a newer token than the candidates.
 func (t *sharedTokens) group(ctx context.Context, term store.Term, subject string) (g tokenGroup, err error) {
 	s, view := t.s, t.s.cfg.Views.Load()
 	if current, _ := s.cfg.Leading(); current != term {
@@ -271,8 +272,7 @@ func (t *sharedTokens) endOthers(ctx context.Context, term store.Term, g tokenGr
 	}
 }
 
-// wouldRevive reports whether a node delivers a sign-in again that has ended, and that the shared token
-// would keep alive.
+// wouldRevive reports whether a node is redelivering an ended sign-in that the shared token would keep alive.
 func wouldRevive(view *state.View, in *iapmeshv1.SignIn, nodeID string) bool {
 	return sharesToken(view, in, nodeID) &&
 		offline.StatusOf(view, in.SessionId, in.CheckedAt.AsTime()) == offline.Ended

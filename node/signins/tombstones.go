@@ -23,15 +23,16 @@ import (
 // revision is revoked when it arrives. See docs/decisions/0097.
 
 const (
-	// tombstonePrefix begins the ID of a tombstone's record. It is below grantsPrefix because leaders of older
+	// tombstonePrefix is the ID prefix of tombstone records. It is under grantsPrefix because leaders of older
 	// releases ignore those records until they expire.
 	tombstonePrefix = grantsPrefix + "ended/"
 	tombstoneLife   = keyring.MaxSession + 2*keyring.Skew
 
-	// Limits the tombstones of one provider, and the late sign-ins of one node that are revoked.
+	// These limit the rate of tombstones per provider, and of revoked late sign-ins per node.
 	tombstoneBurst = 50_000
 	tombstoneEvery = 200 * time.Millisecond
-	// Anyone can send a front-channel logout with an invented session ID.
+	// Anonymous reports have a lower limit, because anyone can send a front-channel logout with a made-up
+	// session ID.
 	anonymousBurst = 100
 	anonymousEvery = 10 * time.Second
 
@@ -40,7 +41,7 @@ const (
 
 var errNoView = fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 
-// The names that tombstones can have.
+// The following functions build tombstone names.
 
 func browserName(sessionID string) string { return "browser:" + sessionid.Browser(sessionID) }
 
@@ -54,7 +55,8 @@ func providerSessionName(provider, session, subject string) string {
 	return fmt.Sprintf("session:%s %q %q", provider, session, subject)
 }
 
-// tombstoneNames returns the names by which a sign-in can be ended. They mirror known.isOf and Users.
+// tombstoneNames returns the names of all tombstones that would end a sign-in. The matching mirrors
+// known.matchedBy and Users.
 func tombstoneNames(in *iapmeshv1.SignIn) []string {
 	k := knownOf(in)
 	return []string{browserName(in.SessionId), subjectName(k.subject), emailName(k.provider(), k.email),
@@ -78,8 +80,8 @@ func (who Who) tombstoneNames(provider string) []string {
 }
 
 // EndLateSignIns ends a user's sign-ins that have not reached the leader yet. The names are the same as for
-// Users. Call it first, and then end the sessions of the users that Users finds. It revokes the other
-// users who had one of the names at their last sign-in.
+// Users. It also revokes users who are not signed in under one of the names, but had it at their last
+// sign-in. Call it first, and then end the sessions of the users that Users returns.
 func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...string) error {
 	signedIn, err := s.Users(ctx, provider, names...)
 	if err != nil {
@@ -98,7 +100,7 @@ func (s *SignIns) EndLateSignIns(ctx context.Context, provider string, names ...
 	return s.revokeRecentUsers(ctx, provider, all, signedIn)
 }
 
-// endLateSessions is EndLateSignIns for the report that EndSessions handles.
+// endLateSessions is like EndLateSignIns, for a report passed to EndSessions.
 func (s *SignIns) endLateSessions(ctx context.Context, provider string, who Who) error {
 	ids, revocations, _ := s.find(provider, who)
 	anonymous := len(ids) == 0 && who == Who{Session: who.Session}
@@ -209,7 +211,7 @@ func (s *SignIns) noteTombstone(id string, before revision.Revision) {
 	}
 }
 
-// loadTombstone reads a tombstone that an earlier leader has stored. A damaged record is skipped.
+// loadTombstone reads a tombstone stored by an earlier leader. A corrupt record is skipped.
 func (s *SignIns) loadTombstone(view *state.View, id string, stored directory.Envelope) error {
 	record, err := s.open(view, id, stored)
 	if fault.Is(err, fault.Unavailable) {

@@ -17,19 +17,19 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// KnownFor is how long the last sign-in of each user is known, so that administrators can ask who may open
-// what.
+// KnownFor is how long each user's last sign-in is retained, so that administrators can query who has access
+// to what.
 const KnownFor = 30 * 24 * time.Hour
 
-// userPrefix begins the id of a record with the last sign-in of a user. No session has such an id.
+// userPrefix is the ID prefix of the record that holds a user's last sign-in. No session ID has this prefix.
 const userPrefix = "user/"
 
-// lastID returns the id of the record of a user's last sign-in. It does not tell whose it is.
+// lastID returns the ID of the record that holds a user's last sign-in. The ID does not reveal the user.
 func (s *SignIns) lastID(view *state.View, subject string) (string, error) {
 	return s.hashedID(view, userPrefix, "iapmesh/user/v1 "+subject)
 }
 
-// hashedID returns a record ID that does not reveal the name that it stands for.
+// hashedID returns a record ID derived from name that does not reveal the name.
 func (s *SignIns) hashedID(view *state.View, idPrefix, name string) (string, error) {
 	secret, err := s.secret(view)
 	if err != nil {
@@ -40,7 +40,7 @@ func (s *SignIns) hashedID(view *state.View, idPrefix, name string) (string, err
 	return idPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)), nil
 }
 
-// lastOf returns the record of who the user of a sign-in is. It contains no secret of the sign-in.
+// lastRecord returns the record that stores in as its user's last sign-in. It contains no secrets.
 func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
 	id, err := s.lastID(view, in.GetIdentity().GetSubject())
 	if err != nil {
@@ -52,8 +52,8 @@ func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, e
 	return s.seal(view, last, KnownFor)
 }
 
-// setEnded notes in the last sign-in of a user when their provider has ended it. The zero time says that the
-// provider has confirmed one. Nothing is decided by this, so an error is only logged.
+// setEnded records, in a user's last sign-in, when the provider ended it. A zero time clears the mark after
+// the provider has confirmed a sign-in. No decision depends on the mark, so errors are only logged.
 func (s *SignIns) setEnded(ctx context.Context, term store.Term, subject string, at time.Time) {
 	if err := s.writeEnded(ctx, term, subject, at); err != nil && !fault.Is(err, fault.NotFound) {
 		s.cfg.Logger.Warn("cannot update the last sign-in of a user", "subject", subject, "error", err)
@@ -65,6 +65,7 @@ func (s *SignIns) writeEnded(ctx context.Context, term store.Term, subject strin
 	if view == nil {
 		return fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	id, err := s.lastID(view, subject)
 	if err != nil {
 		return err
@@ -73,9 +74,11 @@ func (s *SignIns) writeEnded(ctx context.Context, term store.Term, subject strin
 	if err != nil {
 		return err
 	}
+
 	if at.IsZero() == (last.ProviderEndedAt == nil) || !at.IsZero() && state.Time(last.CheckedAt).After(at) {
 		return nil
 	}
+
 	last.ProviderEndedAt = state.Stamp(at)
 	record, err := s.seal(view, last, KnownFor)
 	if err != nil {
@@ -84,7 +87,7 @@ func (s *SignIns) writeEnded(ctx context.Context, term store.Term, subject strin
 	return s.cfg.Records.WriteRecords(ctx, store.Txn{Term: term, Puts: []store.Entry{record}})
 }
 
-// seal encodes a record that may be deleted so long after its sign-in.
+// seal encrypts and encodes a record. keep is how long after the sign-in time the record expires.
 func (s *SignIns) seal(view *state.View, in *iapmeshv1.SignIn, keep time.Duration) (store.Entry, error) {
 	box, err := s.box(view, in.SessionId)
 	if err != nil {
@@ -102,9 +105,9 @@ func (s *SignIns) seal(view *state.View, in *iapmeshv1.SignIn, keep time.Duratio
 	return store.Entry{Key: prefix + in.SessionId, Value: value}, nil
 }
 
-// LastSignIns returns the last sign-in of everybody who has signed in within KnownFor, without its secrets.
-// Every control node can answer; only the leader knows the newest. What nodes said that are not trusted any
-// more is left out.
+// LastSignIns returns the last sign-in, without secrets, of every user who signed in within KnownFor. It
+// works on any control node, but only the leader is sure to be up to date. Sign-ins reported by nodes that
+// are no longer trusted are omitted.
 func (s *SignIns) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) {
 	users, err := s.Directory(ctx)
 	if err != nil {
@@ -118,8 +121,8 @@ func (s *SignIns) LastSignIns(ctx context.Context) ([]*iapmeshv1.SignIn, error) 
 	return out, nil
 }
 
-// Latest returns who a user was at their last sign-in, or when their provider was last asked about it. The
-// error is NotFound if that is not known.
+// Latest returns a user's identity as of their last sign-in or provider check. It returns NotFound if the
+// user is unknown.
 func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity, error) {
 	view := s.cfg.Views.Load()
 	if view == nil {
@@ -136,19 +139,21 @@ func (s *SignIns) Latest(ctx context.Context, subject string) (identity.Identity
 	return IdentityOf(last.Identity), nil
 }
 
-// Identities returns, for each subject, who they are in each of their sessions and were at their last
-// sign-in. Sessions can differ: each has the groups of its own last check. It decrypts all records, so
-// prefer IdentitiesOf.
+// Identities returns, for each subject, the identities in all of the user's sessions and in their last
+// sign-in. These can differ, because each session has the groups from its own last check. It decrypts all
+// records, so prefer IdentitiesOf.
 func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identity, error) {
 	view := s.cfg.Views.Load()
 	if view == nil || view.Config.Settings == nil {
 		return nil, fault.New(fault.Unavailable, "this node has no view of the mesh yet")
 	}
+
 	out := map[string][]identity.Identity{}
 	for e, err := range s.cfg.Records.Records(ctx) {
 		if err != nil {
 			return nil, err
 		}
+
 		id, stored, err := decodeStored(e)
 		if err != nil {
 			return nil, err
@@ -157,6 +162,7 @@ func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identit
 		if err != nil {
 			return nil, err
 		}
+
 		if strings.HasPrefix(e.Key, prefix+userPrefix) || holds(view, in, s.cfg.Now()) {
 			out[in.Identity.GetSubject()] = append(out[in.Identity.GetSubject()], IdentityOf(in.Identity))
 		}
@@ -164,7 +170,7 @@ func (s *SignIns) Identities(ctx context.Context) (map[string][]identity.Identit
 	return out, nil
 }
 
-// IdentitiesOf is Identities for one subject. Only the leader answers.
+// IdentitiesOf is like Identities, for one subject. It works only on the leader.
 func (s *SignIns) IdentitiesOf(ctx context.Context, subject string) ([]identity.Identity, error) {
 	_, sessions, err := s.signInsOf(ctx, subject)
 	if err != nil {

@@ -6,11 +6,11 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// AdoptRevocations enforces what a newer view of the same mesh revokes, until the store has caught up with
-// that view. The revision of this Source's views stays the store's, so the node does not acknowledge changes
-// that it would lose in a restart.
+// AdoptRevocations enforces the revocations in a newer view of the same mesh, until the store catches up with
+// that view. Published views keep the store's revision, so the node does not acknowledge changes that it
+// would lose in a restart.
 func (s *Source) AdoptRevocations(newer *View) {
-	if newer.Problem != nil { // a revocation may be missing from it
+	if newer.Problem != nil { // the view may be missing a revocation
 		return
 	}
 
@@ -22,7 +22,8 @@ func (s *Source) AdoptRevocations(newer *View) {
 	}
 }
 
-// withRevocationsOf returns v unchanged unless newer, which may be nil, is ahead of it in the same epoch.
+// withRevocationsOf returns v with the revocations of newer applied. It returns v unchanged unless newer,
+// which may be nil, is ahead of v in the same epoch.
 func (v *View) withRevocationsOf(newer *keyring.Snapshot) *View {
 	if newer == nil || newer.Revision.Epoch != v.Revision.Epoch || !v.Revision.Before(newer.Revision) {
 		return v

@@ -9,16 +9,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Who may read and answer a request for a temporary group, and who has approved it.
+// This file determines who may read and answer a request for a temporary group, and who has approved it.
 
-// maxNameLen bounds the characters of an e-mail address or a name in a request.
+// maxNameLen is the maximum length, in characters, of an email address or name in a request.
 const maxNameLen = 256
 
-// firstApprovalFor is how long the first of two approvals counts. A revocation of its approver is kept for
-// no longer.
+// firstApprovalFor is how long the first of two approvals stays valid. It is limited because a revocation of
+// the approver is not retained any longer than this.
 const firstApprovalFor = keyring.MaxSession
 
-// PersonOf is a user as a request stores them.
+// PersonOf converts a user's identity to the form stored in an access request.
 func PersonOf(who *identity.Identity) *iapmeshv1.AccessPerson {
 	cut := func(text string) string {
 		runes := []rune(text)
@@ -28,12 +28,12 @@ func PersonOf(who *identity.Identity) *iapmeshv1.AccessPerson {
 		UnverifiedEmail: cut(who.UnverifiedEmail)}
 }
 
-// SamePerson reports whether two accounts are one, or share an e-mail address: verified or not, in any letter
-// case, at any identity provider. It is only for refusing somebody.
+// SamePerson reports whether a and b are the same account or share an email address. The comparison ignores
+// letter case, the identity provider and whether the address is verified, so use it only to deny an action.
 func SamePerson(a, b *iapmeshv1.AccessPerson) bool {
 	for _, one := range []string{a.GetEmail(), a.GetUnverifiedEmail()} {
 		for _, other := range []string{b.GetEmail(), b.GetUnverifiedEmail()} {
-			// Blocks compare in lower case, which makes some letters equal that folding does not.
+			// Convert to lower case first, as blocks do. That equates some letters that case folding does not.
 			if one != "" && strings.EqualFold(strings.ToLower(one), strings.ToLower(other)) {
 				return true
 			}
@@ -42,8 +42,9 @@ func SamePerson(a, b *iapmeshv1.AccessPerson) bool {
 	return a.GetSubject() == b.GetSubject()
 }
 
-// Approvers lists all who have approved a request, in that order, whatever became of it. An open or refused
-// request can have the first of two. An emergency has its requester.
+// Approvers returns the users who approved a request, in order of approval, regardless of its outcome. An
+// open or refused request may have the first of two approvers. The approver of an emergency request is its
+// requester.
 func Approvers(r *iapmeshv1.AccessRequest) (all []*iapmeshv1.AccessPerson) {
 	if r.FirstApproval != nil {
 		all = append(all, r.FirstApproval.Approver)
@@ -54,7 +55,7 @@ func Approvers(r *iapmeshv1.AccessRequest) (all []*iapmeshv1.AccessPerson) {
 	return all
 }
 
-// AnsweredBy lists who has refused a request, or else its Approvers.
+// AnsweredBy returns the user who refused a request or, if it was not refused, its Approvers.
 func AnsweredBy(r *iapmeshv1.AccessRequest) []*iapmeshv1.AccessPerson {
 	if r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED {
 		return []*iapmeshv1.AccessPerson{r.Approver}
@@ -62,8 +63,8 @@ func AnsweredBy(r *iapmeshv1.AccessRequest) []*iapmeshv1.AccessPerson {
 	return Approvers(r)
 }
 
-// Granted is the time for which a request was approved; zero if it never was. The group's max can end an
-// extension sooner: only EndsAt says when a membership ends.
+// Granted returns the duration for which a request was approved, or zero if it was never approved. The
+// group's max can shorten an extension, so use EndsAt to find when a membership ends.
 func Granted(r *iapmeshv1.AccessRequest) time.Duration {
 	switch {
 	case r.Approver == nil || r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED:
@@ -79,20 +80,21 @@ func (v *View) MayEnd(who *identity.Identity, r *iapmeshv1.AccessRequest) bool {
 	return who.Subject == r.Requester.GetSubject() || v.Config.MayApprove(who, r.Group)
 }
 
-// MayRead reports whether a user may see a request with its reason. All of the group's requesters may see an
-// emergency, because its message alarms them.
+// MayRead reports whether a user may see a request, including its reason. All of the group's requesters may
+// see an emergency request, because they are alerted to it.
 func (v *View) MayRead(who *identity.Identity, r *iapmeshv1.AccessRequest) bool {
 	return v.MayEnd(who, r) || r.SelfApproved && v.Config.MayAsk(who, r.Group)
 }
 
-// MayAnswer reports whether a user may approve or refuse a request. Its requester may not, also not with
-// another account: see SamePerson.
+// MayAnswer reports whether a user may approve or refuse a request. Requesters may not answer their own
+// requests, even from another account (see SamePerson).
 func (v *View) MayAnswer(who *identity.Identity, r *iapmeshv1.AccessRequest) bool {
 	return v.Config.MayApprove(who, r.Group) && !SamePerson(PersonOf(who), r.Requester)
 }
 
-// FirstApproval returns the approval that an open request has already, if it still counts: its approver was
-// not revoked or blocked since, and the group as it is now would have accepted it. Otherwise it returns nil.
+// FirstApproval returns the existing approval of an open request, or nil if there is none or it is no longer
+// valid. It is valid if the approver has not been revoked or blocked since, and the group's current
+// configuration would have accepted it.
 func (v *View) FirstApproval(id string, now time.Time) *iapmeshv1.AccessApproval {
 	r := v.AccessRequest(id)
 	a := r.GetFirstApproval()
@@ -103,7 +105,7 @@ func (v *View) FirstApproval(id string, now time.Time) *iapmeshv1.AccessApproval
 	if a.FactorAt != nil {
 		who.AuthTime, who.AMR = Time(a.FactorAt), []string{"mfa"}
 	}
-	approvedAt := v.requests.byID[id].written // nothing else changes an open request
+	approvedAt := v.requests.byID[id].written // the approval is the only write to an open request
 	if !v.MayAnswer(&who, r) || v.Config.TemporaryGroups[r.Group].NeedsFactor(&who, Time(a.At)) ||
 		v.Keyring.RevocationOf(&who, "", approvedAt) != nil {
 		return nil
@@ -111,7 +113,7 @@ func (v *View) FirstApproval(id string, now time.Time) *iapmeshv1.AccessApproval
 	return a
 }
 
-// Extended returns the membership to whose end an approval of r would add its time; nil if none runs.
+// Extended returns the current membership that approving r would extend, or nil if there is none.
 //
 // An extension includes the original membership's time, so it also depends on that membership's proxies.
 func (v *View) Extended(r *iapmeshv1.AccessRequest, now time.Time) (last *iapmeshv1.AccessRequest) {

@@ -17,16 +17,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// builder makes each View from the one before it and a change. Maps of a published view are never written: a
-// kind that a change touches is cloned first, once.
+// builder builds each View from the previous View and a change. The maps of a published view are never
+// modified: each map that a change affects is first cloned, once per change.
 type builder struct {
 	contents    keyring.Contents
-	snapshot    *keyring.Snapshot // of the last view
+	snapshot    *keyring.Snapshot // keyring of the last view
 	manifest    *iapmeshv1.Manifest
 	manifestAt  store.Revision
-	manifestErr error                        // why the manifest is not understood
+	manifestErr error                        // error from decoding the manifest
 	blobs       map[string]resource.Document // by path
-	blobErrs    map[string]error             // why a blob is not understood, by path
+	blobErrs    map[string]error             // errors from decoding blobs, by path
 	config      *resource.Configuration
 	configErr   error // why the newest manifest is not in force
 	regions     []string
@@ -44,9 +44,9 @@ type builder struct {
 	expected *atomic.Pointer[resource.Configuration] // see Source.Expect; may be nil
 
 	format             *iapmeshv1.StateFormat
-	formatAt, meshAt   store.Revision    // of the last writes of meta/format and meta/mesh
-	formatErr          error             // why this program must not use the state at all
-	unknownRevocations map[string]string // their kinds, by path
+	formatAt, meshAt   store.Revision    // revisions of the last writes to meta/format and meta/mesh
+	formatErr          error             // if not nil, this binary must not use the state at all
+	unknownRevocations map[string]string // kinds of unrecognized revocations, by path
 }
 
 func (b *builder) takeProblems() []error {
@@ -55,16 +55,17 @@ func (b *builder) takeProblems() []error {
 	return p
 }
 
-// apply returns the next view.
+// apply applies a change and returns the resulting view.
 func (b *builder) apply(c store.Change) *View {
 	if c.Reset || b.blobs == nil {
 		*b = builder{config: b.config, expected: b.expected, blobs: map[string]resource.Document{},
 			blobErrs: map[string]error{}, unknownRevocations: map[string]string{}, snapshot: &keyring.Snapshot{}}
 	}
+
 	b.contents = cloneTouched(b.contents, c.Entries)
 	recompile := c.Reset || b.config == nil
 	for _, e := range c.Entries {
-		// A blob alone changes nothing: it is written before the manifest that names it.
+		// A new blob alone needs no recompilation, because it is written before the manifest that refers to it.
 		if e.Key == PathManifest || (strings.HasPrefix(e.Key, PrefixBlob) && b.configErr != nil) {
 			recompile = true
 		}
@@ -72,6 +73,7 @@ func (b *builder) apply(c store.Change) *View {
 			b.problems = append(b.problems, err)
 		}
 	}
+
 	b.applyWraps(c.Entries)
 	requests, problems := b.requests.after(c.Entries)
 	b.requests, b.problems = requests, append(b.problems, problems...)
@@ -83,6 +85,7 @@ func (b *builder) apply(c store.Change) *View {
 		(*iapmeshv1.AdminSession).GetId)
 	b.problems = append(b.problems, problems...)
 	b.applyCutoffs(c.Entries)
+
 	b.snapshot = b.snapshot.Next(c.Revision, b.contents)
 	if regions := b.snapshot.Regions(); !slices.Equal(regions, b.regions) {
 		b.regions, recompile = regions, true
@@ -90,6 +93,7 @@ func (b *builder) apply(c store.Change) *View {
 	if recompile {
 		b.recompile()
 	}
+
 	return &View{Revision: c.Revision, Keyring: b.snapshot,
 		Config: b.config, Problem: b.problem(), format: b.format, requests: b.requests, nameIDs: b.nameIDs,
 		webhooks: b.webhooks, createdWithFormat: b.format != nil && b.formatAt == b.meshAt,
@@ -97,14 +101,15 @@ func (b *builder) apply(c store.Change) *View {
 		adminSessions: new(b.adminSessions), cutoffs: new(b.cutoffs)}
 }
 
-// recompile puts the manifest in force, or says in configErr why it cannot. Then the configuration before it
-// stays in the view for the leader's schedules, and decides no request.
+// recompile compiles the manifest and makes it the current configuration. On failure it sets configErr, and
+// the previous configuration stays in the view for the leader's schedules but is not used to authorize
+// requests.
 func (b *builder) recompile() {
 	var config *resource.Configuration
 	if config, b.configErr = b.compile(); b.configErr == nil {
 		b.config = config
 	} else if b.config == nil {
-		b.config, _ = resource.Compile(nil, b.regions) // the empty configuration: every request is refused
+		b.config, _ = resource.Compile(nil, b.regions) // an empty configuration denies every request
 	}
 }
 
@@ -131,6 +136,7 @@ func (b *builder) documents() ([]resource.Document, error) {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its hash has %d bytes", e.Kind, e.Name,
 				len(e.Hash))
 		}
+
 		path := BlobPath([32]byte(e.Hash))
 		if err := b.blobErrs[path]; err != nil {
 			return nil, fault.New(fault.Internal, "%w (a newer iapmesh may have written it)", err)
@@ -140,9 +146,11 @@ func (b *builder) documents() ([]resource.Document, error) {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its blob is missing or damaged", e.Kind,
 				e.Name)
 		}
+
 		if ref := doc.Ref(); ref.Kind != e.Kind || ref.Name != e.Name {
 			return nil, fault.New(fault.Internal, "manifest: %s/%s: its blob is %s", e.Kind, e.Name, ref)
 		}
+
 		doc.ConventionalEndpoints = e.ConventionalEndpoints
 		docs = append(docs, doc)
 	}
@@ -156,6 +164,7 @@ func cloneTouched(c keyring.Contents, entries []store.Entry) keyring.Contents {
 		kind, _, _ := strings.Cut(e.Key, "/")
 		touched[kind+"/"] = true
 	}
+
 	c.Keys = cloneIf(touched[PrefixKey], c.Keys)
 	c.Nodes = cloneIf(touched[PrefixNode], c.Nodes)
 	c.Former = cloneIf(touched[PrefixFormer], c.Former)
@@ -165,6 +174,7 @@ func cloneTouched(c keyring.Contents, entries []store.Entry) keyring.Contents {
 	c.Groups = cloneIf(touched[PrefixRecipientGroup] || touched[PrefixWrap], c.Groups)
 	c.Secrets = cloneIf(touched[PrefixSecret], c.Secrets)
 	c.Lifted = cloneIf(touched[PrefixLifted], c.Lifted)
+
 	if touched[PrefixRevocation] {
 		revocations := keyring.NoRevocations()
 		for kind, values := range c.Revocations {
@@ -185,7 +195,8 @@ func cloneIf[V any](touched bool, m map[string]V) map[string]V {
 	return maps.Clone(m)
 }
 
-// record applies one entry. What is not understood is left out, which refuses what it would have allowed.
+// record applies one entry. An entry that cannot be decoded is omitted, so whatever it would have allowed is
+// denied.
 func (b *builder) record(e store.Entry) error {
 	if e.Key == PathManifest {
 		b.manifest, b.manifestErr, b.manifestAt = &iapmeshv1.Manifest{}, nil, e.Revision
@@ -194,6 +205,7 @@ func (b *builder) record(e store.Entry) error {
 		}
 		return b.manifestErr
 	}
+
 	kind, rest, nested := strings.Cut(e.Key, "/")
 	if !nested {
 		return nil
@@ -229,7 +241,8 @@ func (b *builder) record(e store.Entry) error {
 	case "meta/":
 		return b.meta(e)
 	}
-	return nil // of a newer release: meta/format names its feature, unless it is optional
+	// Ignore record kinds from newer releases. Unless such a kind is optional, meta/format lists its feature.
+	return nil
 }
 
 // message is a pointer to a protobuf struct.
@@ -243,10 +256,11 @@ func sure[P, D any](f func(P) D) func(P) (D, error) { return func(p P) (D, error
 func record[T any, P message[T], D any](
 	into map[string]D, id string, e store.Entry, convert func(P) (D, error), named func(P) string,
 ) error {
-	delete(into, id) // an entry that cannot be read refuses what it would have allowed
+	delete(into, id) // delete first, so that an undecodable entry fails closed
 	if e.Deleted {
 		return nil
 	}
+
 	p := P(new(T))
 	if err := decode(e, p); err != nil {
 		return err
@@ -254,10 +268,12 @@ func record[T any, P message[T], D any](
 	if name := named(p); name != id {
 		return fault.New(fault.Internal, "decode %s: the record belongs to %.80q", e.Key, name)
 	}
+
 	d, err := convert(p)
 	if err != nil {
 		return fmt.Errorf("decode %s: %w", e.Key, err)
 	}
+
 	into[id] = d
 	return nil
 }
@@ -273,19 +289,22 @@ func (b *builder) revocation(rest string, e store.Entry) error {
 		b.unknownRevocations[e.Key] = kind
 		return fault.New(fault.Internal, "revocation of unknown kind %q", kind)
 	}
+
 	if e.Deleted {
 		delete(values, value)
 		return nil
 	}
+
 	var p iapmeshv1.Revocation
 	if err := decode(e, &p); err != nil {
-		// A revocation that cannot be read still refuses: by its path, for every session.
+		// Fail closed: treat an undecodable revocation as a block on the value in its path, for every session.
 		values[value] = &keyring.Revocation{Kind: keyring.RevocationKind(kind), Value: value, Block: true,
 			Revision: e.Revision}
 		return err
 	}
+
 	r := RevocationOf(&p, e.Revision)
-	// What the path says counts: a record in disagreement still refuses.
+	// The path is authoritative, so the revocation applies even if the record disagrees with it.
 	r.Kind, r.Value = keyring.RevocationKind(kind), value
 	values[value] = r
 	return nil
@@ -310,15 +329,18 @@ func (b *builder) blob(e store.Entry) error {
 	if e.Deleted {
 		return nil
 	}
+
 	var p iapmeshv1.Resource
 	if err := decode(e, &p); err != nil {
 		return err
 	}
+
 	doc, err := resource.FromJSON(resource.Ref{Kind: p.Kind, Name: p.Name}, p.Spec, p.Source)
 	if err != nil {
 		b.blobErrs[e.Key] = err
 		return fmt.Errorf("decode %s: %w", e.Key, err)
 	}
+
 	if BlobPath(doc.Hash) != e.Key {
 		return fault.New(fault.Internal, "%s contains %s, whose hash is %x", e.Key, doc.Ref(), doc.Hash)
 	}
@@ -339,6 +361,7 @@ func (b *builder) meta(e store.Entry) error {
 		b.contents.GossipRing = GossipRingOf(&p, e.Revision)
 		return nil
 	}
+
 	if e.Key == PathRestoration {
 		return b.restoration(e)
 	}
@@ -351,6 +374,7 @@ func (b *builder) meta(e store.Entry) error {
 	if e.Key != PathMesh || e.Deleted {
 		return nil
 	}
+
 	b.meshAt = e.Revision
 	var p iapmeshv1.Mesh
 	err := decode(e, &p)

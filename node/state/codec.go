@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Stamp writes a time; the zero time is nil.
+// Stamp converts a time to a protobuf timestamp. It returns nil for the zero time.
 func Stamp(t time.Time) *timestamppb.Timestamp {
 	if t.IsZero() {
 		return nil
@@ -25,7 +25,7 @@ func Stamp(t time.Time) *timestamppb.Timestamp {
 	return timestamppb.New(t)
 }
 
-// Time reads what Stamp wrote.
+// Time is the inverse of Stamp.
 func Time(s *timestamppb.Timestamp) time.Time {
 	if s == nil {
 		return time.Time{}
@@ -33,7 +33,7 @@ func Time(s *timestamppb.Timestamp) time.Time {
 	return s.AsTime()
 }
 
-// span writes a time span; none is nil.
+// span converts a duration to its protobuf form. It returns nil for zero.
 func span(d time.Duration) *durationpb.Duration {
 	if d == 0 {
 		return nil
@@ -41,12 +41,12 @@ func span(d time.Duration) *durationpb.Duration {
 	return durationpb.New(d)
 }
 
-// RevisionProto writes a revision.
+// RevisionProto converts a revision to its protobuf form.
 func RevisionProto(r revision.Revision) *iapmeshv1.Revision {
 	return &iapmeshv1.Revision{Epoch: r.Epoch, Term: r.Term, Index: r.Index}
 }
 
-// optionalRevision writes a revision; the zero revision is nil.
+// optionalRevision is like RevisionProto, but returns nil for the zero revision.
 func optionalRevision(r revision.Revision) *iapmeshv1.Revision {
 	if r.IsZero() {
 		return nil
@@ -54,16 +54,16 @@ func optionalRevision(r revision.Revision) *iapmeshv1.Revision {
 	return RevisionProto(r)
 }
 
-// RevisionOf reads one; nil is the zero revision.
+// RevisionOf is the inverse of RevisionProto. It returns the zero revision if r is nil.
 func RevisionOf(r *iapmeshv1.Revision) revision.Revision {
 	return revision.Revision{Epoch: r.GetEpoch(), Term: r.GetTerm(), Index: r.GetIndex()}
 }
 
-// put encodes a record into the entry that a commit takes.
+// put encodes a record as a store entry that can be committed.
 func put(key string, m proto.Message) store.Entry {
 	value, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		// Our own messages always encode, but for invalid UTF-8, which is validated before.
+		// Marshaling our own messages fails only on invalid UTF-8, which earlier validation rejects.
 		panic(fmt.Sprintf("encode %s: %v", key, err))
 	}
 	return store.Entry{Key: key, Value: value}
@@ -79,7 +79,7 @@ func decode(e store.Entry, m proto.Message) error {
 // PutKey encodes a provisioning key.
 func PutKey(k *keyring.Key) store.Entry { return put(KeyPath(k.ID), KeyProto(k)) }
 
-// KeyProto writes a provisioning key as the API shows it.
+// KeyProto converts a provisioning key to its API form.
 func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 	p := &iapmeshv1.ProvisioningKey{
 		Id: k.ID, Name: k.Name, PublicKey: k.PublicKey, Grants: RolesProto(k.Grants), Regions: k.Regions,
@@ -98,6 +98,7 @@ func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 		TokenRule:       TokenRuleProto(k.Token),
 		CreatedRevision: optionalRevision(k.CreatedRevision), CascadeRevision: optionalRevision(k.CascadeRevision),
 	}
+
 	for _, c := range k.SourceCIDRs {
 		p.SourceCidrs = append(p.SourceCidrs, c.String())
 	}
@@ -107,7 +108,7 @@ func KeyProto(k *keyring.Key) *iapmeshv1.ProvisioningKey {
 	return p
 }
 
-// KeyOf reads what KeyProto wrote.
+// KeyOf is the inverse of KeyProto.
 func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 	k := &keyring.Key{
 		ID: p.Id, Name: p.Name, PublicKey: p.PublicKey, Grants: RolesOf(p.Grants), Regions: p.Regions,
@@ -127,10 +128,12 @@ func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 		LeaveAfter: p.LeaveAfter.AsDuration(), Token: TokenRuleOf(p.TokenRule),
 		CreatedRevision: RevisionOf(p.CreatedRevision), CascadeRevision: RevisionOf(p.CascadeRevision),
 	}
+
 	if len(k.PublicKey) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Internal, "provisioning key %s: its public key has %d bytes", k.ID,
 			len(k.PublicKey))
 	}
+
 	for _, c := range p.SourceCidrs {
 		prefix, err := netip.ParsePrefix(c)
 		if err != nil {
@@ -147,7 +150,7 @@ func KeyOf(p *iapmeshv1.ProvisioningKey) (*keyring.Key, error) {
 // PutNode encodes a node.
 func PutNode(n *keyring.Node) store.Entry { return put(NodePath(n.ID), NodeProto(n)) }
 
-// NodeProto writes a node as the API shows it.
+// NodeProto converts a node to its API form.
 func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 	return &iapmeshv1.Node{
 		Id: n.ID, Name: n.Name, Region: n.Region, Roles: RolesProto(n.Roles), RouteSelector: n.RouteSelector,
@@ -163,7 +166,7 @@ func NodeProto(n *keyring.Node) *iapmeshv1.Node {
 	}
 }
 
-// NodeOf reads what NodeProto wrote.
+// NodeOf is the inverse of NodeProto.
 func NodeOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 	if len(p.PublicKey) != ed25519.PublicKeySize {
 		return nil, fault.New(fault.Internal, "node %s: its public key has %d bytes", p.Id, len(p.PublicKey))
@@ -194,12 +197,12 @@ func auditLogEndOf(p *iapmeshv1.AuditLogEnd) keyring.AuditLogEnd {
 		At: Time(p.GetAt())}
 }
 
-// AddressesProto writes addresses.
+// AddressesProto converts a node's addresses to their protobuf form.
 func AddressesProto(a keyring.Addresses) *iapmeshv1.Addresses {
 	return &iapmeshv1.Addresses{Mesh: a.Mesh, Gossip: a.Gossip, Proxy: a.Proxy, DialOut: a.DialOut}
 }
 
-// AddressesOf reads them.
+// AddressesOf is the inverse of AddressesProto.
 func AddressesOf(a *iapmeshv1.Addresses) keyring.Addresses {
 	return keyring.Addresses{Mesh: a.GetMesh(), Gossip: a.GetGossip(), Proxy: a.GetProxy(),
 		DialOut: a.GetDialOut()}
@@ -208,7 +211,7 @@ func AddressesOf(a *iapmeshv1.Addresses) keyring.Addresses {
 // PutAdmin encodes an administrator.
 func PutAdmin(a *keyring.Admin) store.Entry { return put(AdminPath(a.ID), AdminProto(a)) }
 
-// AdminProto writes an administrator as the API shows it.
+// AdminProto converts an administrator to its API form.
 func AdminProto(a *keyring.Admin) *iapmeshv1.Admin {
 	return &iapmeshv1.Admin{
 		Id: a.ID, Name: a.Name, PublicKey: a.PublicKey, CreatedAt: Stamp(a.CreatedAt),
@@ -217,7 +220,7 @@ func AdminProto(a *keyring.Admin) *iapmeshv1.Admin {
 	}
 }
 
-// AdminOf reads what AdminProto wrote.
+// AdminOf is the inverse of AdminProto.
 func AdminOf(p *iapmeshv1.Admin) *keyring.Admin {
 	return &keyring.Admin{
 		ID: p.Id, Name: p.Name, PublicKey: p.PublicKey, CreatedAt: Time(p.CreatedAt), ExpiresAt: Time(p.ExpiresAt),
@@ -238,7 +241,7 @@ func PutSigningKey(k *keyring.SigningKey) store.Entry {
 	return put(SigningKeyPath(k.KID), SigningKeyProto(k))
 }
 
-// SigningKeyProto writes a signing key as the API shows it.
+// SigningKeyProto converts a signing key to its API form.
 func SigningKeyProto(k *keyring.SigningKey) *iapmeshv1.SigningKey {
 	return &iapmeshv1.SigningKey{
 		Kid: k.KID, Kind: signingKinds.proto(k.Kind), Node: k.Node, Region: k.Region,
@@ -250,7 +253,7 @@ func SigningKeyProto(k *keyring.SigningKey) *iapmeshv1.SigningKey {
 	}
 }
 
-// SigningKeyOf reads what SigningKeyProto wrote, last written at the revision.
+// SigningKeyOf is the inverse of SigningKeyProto. at is the revision of the record's last write.
 func SigningKeyOf(p *iapmeshv1.SigningKey, at revision.Revision) *keyring.SigningKey {
 	return &keyring.SigningKey{
 		KID: p.Kid, Kind: signingKinds.domain(p.Kind), Node: p.Node, Region: p.Region,
@@ -267,13 +270,13 @@ func PutRevocation(r *keyring.Revocation) store.Entry {
 	return put(RevocationPath(r.Kind, r.Value), RevocationProto(r))
 }
 
-// PutLifted encodes that a revocation was lifted by somebody.
+// PutLifted returns the store entry that records who lifted a revocation, and when.
 func PutLifted(r *keyring.Revocation, by string, at time.Time) store.Entry {
 	return put(LiftedPath(r.Kind, r.Value),
 		RevocationProto(&keyring.Revocation{Kind: r.Kind, Value: r.Value, By: by, At: at}))
 }
 
-// RevocationProto writes a revocation as the API shows it.
+// RevocationProto converts a revocation to its API form.
 func RevocationProto(r *keyring.Revocation) *iapmeshv1.Revocation {
 	return &iapmeshv1.Revocation{
 		Kind: revocationKinds.proto(r.Kind), Value: r.Value, Block: r.Block, Reason: r.Reason,
@@ -282,7 +285,7 @@ func RevocationProto(r *keyring.Revocation) *iapmeshv1.Revocation {
 	}
 }
 
-// RevocationOf reads what RevocationProto wrote, last written at the revision.
+// RevocationOf is the inverse of RevocationProto. at is the revision of the record's last write.
 func RevocationOf(p *iapmeshv1.Revocation, at revision.Revision) *keyring.Revocation {
 	return &keyring.Revocation{
 		Kind: revocationKinds.domain(p.Kind), Value: p.Value, Block: p.Block, Reason: p.Reason, By: p.By,
@@ -296,7 +299,8 @@ func PutRecipientGroup(a *keyring.RecipientGroup) store.Entry {
 	return put(RecipientGroupPath(a.Name), RecipientGroupProto(a))
 }
 
-// RecipientGroupProto writes a recipient group without the wraps that are stored apart.
+// RecipientGroupProto converts a recipient group to its protobuf form, omitting the wrapped keys that are
+// stored separately.
 func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
 	p := &iapmeshv1.RecipientGroup{Name: a.Name, Version: a.Version, RotatedAt: Stamp(a.RotatedAt),
 		KeyRevision: optionalRevision(a.KeyRevision)}
@@ -312,7 +316,7 @@ func RecipientGroupProto(a *keyring.RecipientGroup) *iapmeshv1.RecipientGroup {
 	return p
 }
 
-// RecipientGroupOf reads what RecipientGroupProto wrote.
+// RecipientGroupOf is the inverse of RecipientGroupProto.
 func RecipientGroupOf(p *iapmeshv1.RecipientGroup) *keyring.RecipientGroup {
 	a := &keyring.RecipientGroup{Name: p.Name, Version: p.Version, RotatedAt: Time(p.RotatedAt),
 		KeyRevision: RevisionOf(p.KeyRevision)}
@@ -327,7 +331,7 @@ func RecipientGroupOf(p *iapmeshv1.RecipientGroup) *keyring.RecipientGroup {
 	return a
 }
 
-// PutSecret encodes a secret, which is ciphertext already.
+// PutSecret returns the store entry for a secret, which is already encrypted.
 func PutSecret(s *keyring.Secret) store.Entry {
 	return put(SecretPath(s.RecipientGroup, s.Name), &iapmeshv1.Secret{
 		RecipientGroup: s.RecipientGroup, Name: s.Name, Version: s.Version, Ciphertext: s.Ciphertext,
@@ -335,13 +339,13 @@ func PutSecret(s *keyring.Secret) store.Entry {
 	})
 }
 
-// SecretOf reads what PutSecret wrote.
+// SecretOf decodes a secret encoded by PutSecret.
 func SecretOf(p *iapmeshv1.Secret) *keyring.Secret {
 	return &keyring.Secret{RecipientGroup: p.RecipientGroup, Name: p.Name, Version: p.Version,
 		Ciphertext: p.Ciphertext, At: Time(p.At)}
 }
 
-// PutMesh encodes what never changes.
+// PutMesh returns the store entry for the mesh's metadata, such as its ID and trust domain.
 func PutMesh(m keyring.Mesh) store.Entry {
 	return put(PathMesh, &iapmeshv1.Mesh{
 		Id: m.ID, TrustDomain: m.TrustDomain, CreatedAt: Stamp(m.CreatedAt), EngineEpoch: m.EngineEpoch,
@@ -349,7 +353,7 @@ func PutMesh(m keyring.Mesh) store.Entry {
 	})
 }
 
-// MeshOf decodes what PutMesh encodes.
+// MeshOf decodes the mesh metadata encoded by PutMesh.
 func MeshOf(p *iapmeshv1.Mesh) (keyring.Mesh, error) {
 	return keyring.Mesh{
 		ID: p.Id, TrustDomain: p.TrustDomain, CreatedAt: Time(p.CreatedAt), EngineEpoch: p.EngineEpoch,
@@ -360,5 +364,5 @@ func MeshOf(p *iapmeshv1.Mesh) (keyring.Mesh, error) {
 // PutManifest encodes the manifest.
 func PutManifest(m *iapmeshv1.Manifest) store.Entry { return put(PathManifest, m) }
 
-// PutBlob encodes a resource under its hash.
+// PutBlob returns the store entry for a resource, keyed by its hash.
 func PutBlob(hash [32]byte, r *iapmeshv1.Resource) store.Entry { return put(BlobPath(hash), r) }

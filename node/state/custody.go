@@ -16,12 +16,12 @@ var ringPhases = table[keyring.RingPhase, iapmeshv1.GossipRingPhase]{
 	keyring.RingUse:     iapmeshv1.GossipRingPhase_GOSSIP_RING_PHASE_USE,
 }
 
-// PutAuthority encodes an authority.
+// PutAuthority returns the store entry for a CA.
 func PutAuthority(a *keyring.Authority) store.Entry {
 	return put(AuthorityPath(a.Serial), AuthorityProto(a))
 }
 
-// AuthorityProto writes an authority as the API shows it.
+// AuthorityProto converts a CA to its API form.
 func AuthorityProto(a *keyring.Authority) *iapmeshv1.Authority {
 	p := &iapmeshv1.Authority{
 		Serial: a.Serial, Certificate: a.Certificate.Raw, State: authorityStates.proto(a.State),
@@ -35,18 +35,20 @@ func AuthorityProto(a *keyring.Authority) *iapmeshv1.Authority {
 	return p
 }
 
-// AuthorityOf reads what AuthorityProto wrote, last written at the revision.
+// AuthorityOf is the inverse of AuthorityProto. at is the revision of the record's last write.
 func AuthorityOf(p *iapmeshv1.Authority, at revision.Revision) (*keyring.Authority, error) {
 	cert, err := x509.ParseCertificate(p.Certificate)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "CA %s: %w", p.Serial, err)
 	}
+
 	a := &keyring.Authority{
 		Serial: p.Serial, Certificate: cert, State: authorityStates.domain(p.State),
 		CreatedAt: Time(p.CreatedAt), ActiveAt: Time(p.ActiveAt), RetiredAt: Time(p.RetiredAt), Revision: at,
 		Succession:      p.Succession,
 		CreatedRevision: RevisionOf(p.CreatedRevision),
 	}
+
 	for _, der := range p.CrossCertificates {
 		cross, err := x509.ParseCertificate(der)
 		if err != nil {
@@ -57,16 +59,16 @@ func AuthorityOf(p *iapmeshv1.Authority, at revision.Revision) (*keyring.Authori
 	return a, nil
 }
 
-// PutGossipRing encodes how far the ring of gossip keys is.
+// PutGossipRing returns the store entry for the rotation state of the gossip keys.
 func PutGossipRing(r keyring.GossipRing) store.Entry { return put(PathGossipRing, GossipRingProto(r)) }
 
-// GossipRingProto writes it as the API shows it.
+// GossipRingProto converts the rotation state of the gossip keys to its API form.
 func GossipRingProto(r keyring.GossipRing) *iapmeshv1.GossipRing {
 	return &iapmeshv1.GossipRing{Phase: ringPhases.proto(r.Phase), Since: Stamp(r.Since),
 		BegunAt: Stamp(r.BegunAt)}
 }
 
-// GossipRingOf reads what GossipRingProto wrote, last written at the revision.
+// GossipRingOf is the inverse of GossipRingProto. at is the revision of the record's last write.
 func GossipRingOf(p *iapmeshv1.GossipRing, at revision.Revision) keyring.GossipRing {
 	return keyring.GossipRing{Phase: ringPhases.domain(p.Phase), Since: Time(p.Since), BegunAt: Time(p.BegunAt),
 		Revision: at}

@@ -10,10 +10,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxSignedDenial bounds a signed denial, in bytes: what one gossip message holds.
+// MaxSignedDenial is the maximum size of a signed denial, in bytes. It must fit in one gossip message.
 const MaxSignedDenial = 1024
 
-// SignDenial signs a denial as an administrator and writes it as it travels: signature, then SignedDenial.
+// SignDenial signs a denial with an administrator's key and returns its wire format: the signature followed
+// by the encoded SignedDenial.
 func SignDenial(d keyring.SignedDenial, key ed25519.PrivateKey) ([]byte, error) {
 	body, err := proto.MarshalOptions{Deterministic: true}.Marshal(&iapmeshv1.SignedDenial{
 		MeshId: d.Mesh, Epoch: d.Epoch, Kind: string(d.Kind), Value: d.Value, Block: d.Block, Reason: d.Reason,
@@ -30,8 +31,8 @@ func SignDenial(d keyring.SignedDenial, key ed25519.PrivateKey) ([]byte, error) 
 	return out, nil
 }
 
-// ParseDenial reads what SignDenial wrote. It proves nothing: see keyring.Snapshot.CheckDenial. Errors are
-// Invalid.
+// ParseDenial parses the output of SignDenial. It does not verify the signature; use
+// keyring.Snapshot.CheckDenial for that. It returns Invalid if b is malformed.
 func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 	if len(b) <= ed25519.SignatureSize || len(b) > MaxSignedDenial {
 		return nil, fault.New(fault.Invalid,
@@ -39,6 +40,7 @@ func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 			ed25519.SignatureSize,
 			MaxSignedDenial)
 	}
+
 	signature, body := b[:ed25519.SignatureSize], b[ed25519.SignatureSize:]
 	var p iapmeshv1.SignedDenial
 	if err := proto.Unmarshal(body, &p); err != nil {
@@ -47,19 +49,21 @@ func ParseDenial(b []byte) (*keyring.SignedDenial, error) {
 	if !p.GetAt().IsValid() {
 		return nil, fault.New(fault.Invalid, "denial: the signing time is missing")
 	}
+
 	d := &keyring.SignedDenial{
 		Denial: keyring.Denial{Kind: keyring.DenialKind(p.Kind), Value: p.Value, Block: p.Block, Reason: p.Reason,
 			By: p.By, At: Time(p.At), Addresses: BlockedAddressesOf(p.Value, p.Addresses)},
 		Mesh: p.MeshId, Epoch: p.Epoch, Nonce: p.Nonce, Body: body, Signature: signature,
 		AccountOnly: p.AccountOnly,
 	}
+
 	if err := d.Validate(); err != nil {
 		return nil, err
 	}
 	return d, nil
 }
 
-// BlockedAddressesProto writes the addresses of a block.
+// BlockedAddressesProto converts the email addresses of a block to their protobuf form.
 func BlockedAddressesProto(as keyring.BlockedAddresses) (out []*iapmeshv1.BlockedAddress) {
 	for _, a := range as.List() {
 		out = append(out, &iapmeshv1.BlockedAddress{Email: a.Email, AllProviders: a.AllProviders, Spared: a.Spared})
@@ -67,7 +71,7 @@ func BlockedAddressesProto(as keyring.BlockedAddresses) (out []*iapmeshv1.Blocke
 	return out
 }
 
-// BlockedAddressesOf reads the addresses in the block of an account.
+// BlockedAddressesOf decodes the email addresses of a block on the given account.
 func BlockedAddressesOf(account string, ps []*iapmeshv1.BlockedAddress) (out keyring.BlockedAddresses) {
 	for _, p := range ps[:min(len(ps), keyring.MaxBlockedAddresses)] {
 		out = out.With(account,

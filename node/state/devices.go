@@ -17,7 +17,7 @@ import (
 // PutDeviceCRL encodes the revocation list of a CA.
 func PutDeviceCRL(l *iapmeshv1.DeviceCRL) store.Entry { return put(PrefixDeviceCRL+l.Ca, l) }
 
-// DeviceCRLs has the revocation lists, by the fingerprint of their CA. They are shared: read, never change.
+// DeviceCRLs returns the device CRLs, keyed by CA fingerprint. Callers must not modify the result.
 func (v *View) DeviceCRLs() map[string]*iapmeshv1.DeviceCRL {
 	if v.deviceCRLs == nil {
 		return nil
@@ -25,9 +25,9 @@ func (v *View) DeviceCRLs() map[string]*iapmeshv1.DeviceCRL {
 	return *v.deviceCRLs
 }
 
-// DeviceHolds says why the sessions with a device no longer count; nil if they do, or if d is nil. It does
-// not look at the time, nor at what administrators have revoked: that is keyring.Snapshot.RevocationOf. A
-// revocation list counts here also when it is out of date. The error is Denied.
+// DeviceHolds returns Denied if sessions bound to device d are no longer valid. It returns nil if they are
+// valid or d is nil. It applies a CRL even if the CRL is out of date. It checks neither expiry nor
+// revocations by administrators; see keyring.Snapshot.RevocationOf for those revocations.
 func (v *View) DeviceHolds(d *identity.Device) error {
 	if d == nil {
 		return nil
@@ -43,8 +43,8 @@ func (v *View) DeviceHolds(d *identity.Device) error {
 	return nil
 }
 
-// AdmitsDevice is DeviceHolds for a new check of a device. If its authority has crl_url, it also demands a
-// revocation list of its CA that is not out of date. Without one, the error is Unavailable.
+// AdmitsDevice is like DeviceHolds, for a new device check. If the device's authority has a crl_url, it also
+// requires an up-to-date CRL from the device's CA, and returns Unavailable if there is none.
 func (v *View) AdmitsDevice(d *identity.Device, now time.Time) error {
 	err := v.DeviceHolds(d)
 	if err != nil || d == nil {
@@ -56,8 +56,8 @@ func (v *View) AdmitsDevice(d *identity.Device, now time.Time) error {
 	return nil
 }
 
-// CheckDeviceCRL says why no device of a CA passes a new check; nil if its revocation list is up to date, or
-// if its authority has no crl_url. The error is Unavailable.
+// CheckDeviceCRL returns Unavailable if the CA's CRL is missing, partial or out of date, in which case none
+// of its devices pass a new check. It returns nil if the CA's authority has no crl_url.
 func (v *View) CheckDeviceCRL(ca *resource.DeviceCA, now time.Time) error {
 	switch l, name := v.DeviceCRLs()[ca.Fingerprint], &ca.Certificate.Subject; {
 	case len(ca.Authority.CRLURL) == 0:
@@ -73,8 +73,8 @@ func (v *View) CheckDeviceCRL(ca *resource.DeviceCA, now time.Time) error {
 	return nil
 }
 
-// listed reports whether a list, which may be nil, has a serial number. One that is no number counts as
-// listed.
+// listed reports whether a CRL, which may be nil, contains a serial number. A malformed serial number is
+// treated as listed.
 func listed(l *iapmeshv1.DeviceCRL, serial string) bool {
 	if len(l.GetSerials()) == 0 {
 		return false

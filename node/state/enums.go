@@ -5,8 +5,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// table maps a domain's words to a message's numbers, both ways. A number that is not in it becomes the empty
-// word, which no lifecycle accepts: an unknown state verifies nothing and admits nobody.
+// table maps between a domain's string constants and protobuf enum values. An unknown enum value maps to the
+// empty string, which no lifecycle accepts, so an unknown state fails closed.
 type table[D ~string, P ~int32] map[D]P
 
 func (t table[D, P]) proto(d D) P { return t[d] }
@@ -79,7 +79,7 @@ var (
 	}
 )
 
-// RolesProto writes roles.
+// RolesProto converts roles to their protobuf form.
 func RolesProto(rs []keyring.Role) []iapmeshv1.Role {
 	out := make([]iapmeshv1.Role, 0, len(rs))
 	for _, r := range rs {
@@ -88,7 +88,7 @@ func RolesProto(rs []keyring.Role) []iapmeshv1.Role {
 	return out
 }
 
-// RolesOf reads roles; unknown ones are left out.
+// RolesOf is the inverse of RolesProto. It omits unknown roles.
 func RolesOf(ps []iapmeshv1.Role) []keyring.Role {
 	out := make([]keyring.Role, 0, len(ps))
 	for _, p := range ps {
@@ -99,21 +99,22 @@ func RolesOf(ps []iapmeshv1.Role) []keyring.Role {
 	return out
 }
 
-// CascadeOf reads a cascade; empty if it is not set.
+// CascadeOf converts a cascade from its protobuf form. It returns "" if p is unspecified.
 func CascadeOf(p iapmeshv1.Cascade) keyring.Cascade { return cascades.domain(p) }
 
-// NodeStateOf reads a node's state.
+// NodeStateOf converts a node state from its protobuf form.
 func NodeStateOf(p iapmeshv1.NodeState) keyring.NodeState { return nodeStates.domain(p) }
 
-// SigningKindOf reads what a signing key signs.
+// SigningKindOf converts a signing key kind from its protobuf form.
 func SigningKindOf(p iapmeshv1.SigningKeyKind) keyring.SigningKind { return signingKinds.domain(p) }
 
-// RevocationKindOf reads what a revocation matches.
+// RevocationKindOf converts a revocation kind from its protobuf form.
 func RevocationKindOf(p iapmeshv1.RevocationKind) keyring.RevocationKind {
 	return revocationKinds.domain(p)
 }
 
-// AdminRoleOf reads an administrator's role. Without one they are an owner, as all were before roles existed.
+// AdminRoleOf converts an administrator's role from its protobuf form. An unspecified role means owner,
+// because all administrators were owners before roles existed.
 func AdminRoleOf(p iapmeshv1.AdminRole) keyring.AdminRole {
 	if p == iapmeshv1.AdminRole_ADMIN_ROLE_UNSPECIFIED {
 		return keyring.Owner

@@ -10,12 +10,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ForFollowers returns a record as a follower receives it, without the parts that only control nodes read.
-// It does not modify value. The result must never be written back to the state.
+// ForFollowers returns a record as a follower receives it, without the parts that only control nodes read. It
+// does not modify value. The result must never be written back to the state.
 //
-// A provisioning key loses its recent uses and the keys of its issuer. A node loses its join ID, its first
-// session key and most of its feature names. A session key loses its holder's region and provisioning key.
-// Unknown fields are kept, and a damaged record is returned as it is, so that the follower reports it.
+// It removes a provisioning key's recent uses and issuer keys; a node's join ID, first session key and most
+// of its feature names; and the region and provisioning key of a session key's holder. Unknown fields are
+// kept, and a corrupt record is returned unchanged, so that the follower reports it.
 func ForFollowers(key string, value []byte) []byte {
 	switch {
 	case strings.HasPrefix(key, PrefixKey):
@@ -65,7 +65,8 @@ func trimNode(value []byte) []byte {
 		kept = append(kept, field...)
 	}
 
-	// An empty list would mean that the node runs 0.2, which changes how SAML providers are asked.
+	// Keep one feature, because an empty list would mean that the node runs 0.2, which changes the requests
+	// sent to SAML providers.
 	if !hasFeature {
 		kept = append(kept, hidden...)
 	}
@@ -79,7 +80,8 @@ const (
 	signingKeyProvisioningKey = 14
 )
 
-// trimSessionKey returns other kinds of signing keys unchanged, because followers look them up by region.
+// trimSessionKey removes the region and provisioning key from an encoded session key. It returns other kinds
+// of signing keys unchanged, because followers look them up by region.
 func trimSessionKey(value []byte) []byte {
 	kept := make([]byte, 0, len(value))
 	var kind uint64
@@ -111,12 +113,14 @@ func trimSessionKey(value []byte) []byte {
 func trimKey(value []byte) []byte {
 	fields := (*iapmeshv1.ProvisioningKey)(nil).ProtoReflect().Descriptor().Fields()
 	uses, rule := fields.ByName("recent_uses").Number(), fields.ByName("token_rule").Number()
+
 	var kept []byte
 	for rest := value; len(rest) > 0; {
 		number, _, size := protowire.ConsumeField(rest)
 		if size < 0 {
 			return value
 		}
+
 		switch number {
 		case uses:
 		case rule:
@@ -129,7 +133,7 @@ func trimKey(value []byte) []byte {
 	return kept
 }
 
-// withoutIssuerKeys trims the encoded field token_rule of a provisioning key.
+// withoutIssuerKeys removes the issuer's keys and CA from the encoded token_rule field of a provisioning key.
 func withoutIssuerKeys(field []byte) []byte {
 	p := &iapmeshv1.ProvisioningKey{}
 	if proto.Unmarshal(field, p) != nil || p.TokenRule == nil {

@@ -14,15 +14,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// PutFormat encodes which features are in use. Do not write it while none is: 0.2 must stay able to run.
+// PutFormat returns the store entry that lists the features in use. Do not commit it while the list is empty,
+// so that release 0.2 can still run.
 func PutFormat(features []string) store.Entry {
 	return put(PathFormat, &iapmeshv1.StateFormat{Version: feature.Format, Features: features})
 }
 
-// FeaturesInUse lists the features that the mesh has ever used, sorted. Every trusted node must have them.
+// FeaturesInUse returns the sorted list of features that the mesh has ever used. Every trusted node must
+// support them.
 func (v *View) FeaturesInUse() []string { return v.format.GetFeatures() }
 
-// readFormat applies meta/format. After an error nothing of the state can be relied on.
+// readFormat applies the meta/format record. If it fails, no part of the state can be relied on.
 func (b *builder) readFormat(e store.Entry) error {
 	b.format, b.formatErr, b.formatAt = nil, nil, e.Revision
 	if e.Deleted {
@@ -38,7 +40,7 @@ func (b *builder) readFormat(e store.Entry) error {
 	return b.formatErr
 }
 
-// messageAt returns an empty message of the kind that lies at a key; nil if this program knows none.
+// messageAt returns an empty message of the type stored at key, or nil if the key is unknown to this binary.
 func messageAt(key string) proto.Message {
 	switch key {
 	case PathManifest:
@@ -56,9 +58,11 @@ func messageAt(key string) proto.Message {
 	case PathNameIDDefaults:
 		return &iapmeshv1.NameIDDefaults{}
 	}
+
 	if strings.HasPrefix(key, PathRestoration) {
 		return &iapmeshv1.Restoration{}
 	}
+
 	switch kind, _, _ := strings.Cut(key, "/"); kind + "/" {
 	case PrefixKey:
 		return &iapmeshv1.ProvisioningKey{}
@@ -104,7 +108,7 @@ func messageAt(key string) proto.Message {
 	return nil
 }
 
-// FeaturesOf lists the features of a table that a record uses.
+// FeaturesOf returns the features in the given table that a record uses.
 func FeaturesOf(e store.Entry, features feature.Table) []string {
 	m := messageAt(e.Key)
 	if m == nil || decode(e, m) != nil {
@@ -117,7 +121,7 @@ func FeaturesOf(e store.Entry, features feature.Table) []string {
 	return used
 }
 
-// WithFeatures returns the view with these features in use, for the first commit of a mesh.
+// WithFeatures returns a copy of the view with the given features in use, for the first commit of a mesh.
 func (v *View) WithFeatures(features []string) *View {
 	next := *v
 	next.format = &iapmeshv1.StateFormat{Version: feature.Format, Features: features}

@@ -10,13 +10,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// FormerPath is where a former node lies.
+// FormerPath returns the store key of a former node.
 func FormerPath(id string) string { return PrefixFormer + id }
 
 // PutFormer encodes a former node.
 func PutFormer(n *keyring.Node) store.Entry { return put(FormerPath(n.ID), NodeProto(n)) }
 
-// FormerOf reads a former node. It refuses a record that proxies would have to know.
+// FormerOf decodes a former node. It returns an error if the node is not a proxy that has left, because
+// proxies need the records of all other nodes.
 func FormerOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 	n, err := NodeOf(p)
 	if err == nil && !n.MayBeFormer() {
@@ -25,8 +26,8 @@ func FormerOf(p *iapmeshv1.Node) (*keyring.Node, error) {
 	return n, err
 }
 
-// ReplacedBy is the key of the record that must be deleted when this key is written: a node's record is
-// either among the nodes or among the former ones. It is empty for all other keys.
+// ReplacedBy returns the key that must be deleted when key is written, or "" if there is none. A node's
+// record is stored under either PrefixNode or PrefixFormer, never both.
 func ReplacedBy(key string) string {
 	if id, ok := strings.CutPrefix(key, PrefixNode); ok {
 		return FormerPath(id)
@@ -37,13 +38,13 @@ func ReplacedBy(key string) string {
 	return ""
 }
 
-// GetsFormer reports whether a node gets the records of former nodes. n may be nil.
+// GetsFormer reports whether node n receives the records of former nodes. n may be nil.
 func GetsFormer(n *keyring.Node) bool {
 	return n != nil && (n.HasRole(keyring.RoleControl) || n.HasRole(keyring.RoleAggregator))
 }
 
-// DueToMove returns the nodes whose records can move to PrefixFormer. One that a request for access went
-// through stays as long as the request: every proxy checks it.
+// DueToMove returns the nodes whose records can move to PrefixFormer. A node that handled an access request
+// stays until the request is deleted, because every proxy checks the request's nodes.
 func (v *View) DueToMove(now time.Time) []*keyring.Node {
 	named := map[string]bool{}
 	if v.requests != nil {

@@ -12,38 +12,38 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// Freshness knows how old the node's view is: the time since it asked a question whose answer it holds, and
-// the answerer's own age on top. It takes the longer of monotonic time and wall clock time, so a view also
-// ages while the machine sleeps. Across a restart it must believe the wall clock, and a clock that moved
-// backwards makes the view stale.
+// Freshness tracks the age of the node's view: the time since the node sent the last ping whose revision it
+// has reached, plus the age of the responder's own view. It uses the longer of monotonic time and wall clock
+// time, so a view also ages while the machine sleeps. Across a restart it has to trust the wall clock, and a
+// clock that moved backwards makes the view stale.
 type Freshness struct {
 	source *Source
 	now    func() time.Time
 
 	mu      sync.Mutex
-	asOf    time.Time // the view held all that was committed then; zero: unknown; guarded by mu
-	heard   time.Time // the same, by the answers that this process got; guarded by mu
-	pending []pending // answers that name a revision which the view has yet to reach; guarded by mu
+	asOf    time.Time // when the view was last known to be current, or zero; guarded by mu
+	heard   time.Time // like asOf, but only from responses since this process started; guarded by mu
+	pending []pending // responses whose revision the view has not reached yet; guarded by mu
 }
 
 type pending struct {
 	asOf time.Time
 	at   revision.Revision
 
-	restored bool // an earlier process got it
+	restored bool // whether the response was received before a restart
 }
 
-// maxPending bounds the answers that wait for the view. While they are full the newest gives way: the oldest
-// is the next that a view which lags will reach.
+// maxPending limits the responses waiting for the view to catch up. When the list is full, the newest entry
+// is replaced, because a lagging view will reach the oldest entry first.
 const maxPending = 64
 
-// NewFreshness makes a Freshness that knows nothing yet.
+// NewFreshness returns a Freshness whose age is initially unknown.
 func NewFreshness(source *Source, now func() time.Time) *Freshness {
 	return &Freshness{source: source, now: now}
 }
 
-// Answered takes the answer to a question that was asked at: the answerer's view, at revision r, was at most
-// age old when it answered.
+// Answered records the response to a ping sent at time asked. The responder's view was at revision r, and age
+// is an upper bound on how old that view was.
 func (f *Freshness) Answered(asked time.Time, r revision.Revision, age time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -55,7 +55,7 @@ func (f *Freshness) Answered(asked time.Time, r revision.Revision, age time.Dura
 	f.settle()
 }
 
-// settle moves asOf to the latest answer whose revision the view has reached; f.mu is held.
+// settle advances asOf to the latest response whose revision the view has reached. The caller holds f.mu.
 func (f *Freshness) settle() {
 	have := f.source.Revision()
 	kept := f.pending[:0]
@@ -74,7 +74,7 @@ func (f *Freshness) settle() {
 	f.pending = kept
 }
 
-// Age returns how old the view is at most; false if that is not known.
+// Age returns an upper bound on the age of the view, or false if the age is unknown.
 func (f *Freshness) Age() (time.Duration, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -82,7 +82,8 @@ func (f *Freshness) Age() (time.Duration, bool) {
 	return f.ageOf(f.asOf)
 }
 
-// AgeSinceStart is Age without what Restore has taken, so it does not depend on the clock across a restart.
+// AgeSinceStart is like Age, but ignores the state loaded by Restore, so it does not depend on the wall clock
+// across a restart.
 func (f *Freshness) AgeSinceStart() (time.Duration, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -98,16 +99,16 @@ func (f *Freshness) ageOf(asOf time.Time) (time.Duration, bool) {
 	return max(age, 0), age >= 0
 }
 
-// savedFreshness is the file: wall-clock times.
+// savedFreshness is the on-disk format of Freshness. It uses wall clock times.
 type savedFreshness struct {
 	AsOf time.Time `json:"as_of"`
-	// When it was written: a later start before this is a clock that moved backwards.
+	// Now is when the file was written. If a later start is before this time, the clock has moved backwards.
 	Now time.Time `json:"now"`
-	// The view's: one that is older after the restart is not as fresh.
+	// Revision is the view's revision. AsOf does not apply to a view that is older than this after the restart.
 	Revision revision.Revision `json:"revision"`
 }
 
-// Save returns what Restore needs after a restart; nil while the age is unknown.
+// Save returns the state that Restore needs after a restart, or nil if the age is unknown.
 func (f *Freshness) Save() []byte {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -125,8 +126,8 @@ func (f *Freshness) Save() []byte {
 	return data
 }
 
-// Restore takes what Save returned before the restart. It counts once the view is at least as new as the
-// saved one.
+// Restore loads the state that Save returned before a restart. The saved age takes effect once the view has
+// reached the saved revision.
 func (f *Freshness) Restore(data []byte) error {
 	var saved savedFreshness
 	if err := json.Unmarshal(data, &saved); err != nil {
@@ -135,14 +136,15 @@ func (f *Freshness) Restore(data []byte) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if now := f.now(); !now.Before(saved.Now) && !saved.AsOf.After(saved.Now) && !saved.Revision.IsZero() {
-		asOf := now.Add(saved.AsOf.Sub(now)) // with a monotonic part: later answers count if the clock is set back
+		// Give asOf a monotonic reading, so that later responses still take effect if the clock is set back.
+		asOf := now.Add(saved.AsOf.Sub(now))
 		f.pending = append(f.pending[:min(len(f.pending), maxPending-1)], pending{asOf, saved.Revision, true})
 		f.settle()
 	}
 	return nil
 }
 
-// RestoreFile restores from a file; that it is not there is no error.
+// RestoreFile calls Restore with the contents of a file. A missing file is not an error.
 func (f *Freshness) RestoreFile(path string) error {
 	data, err := os.ReadFile(path)
 	if os.IsNotExist(err) {

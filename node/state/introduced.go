@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Introduce adds control nodes to each view that has no record of them, in place of those that it was given
-// before. A node needs them after an absence or a restore. See docs/decisions/0098.
+// Introduce adds the given control nodes to each view that has no record of them, replacing the nodes from
+// any earlier call. A node needs them after a long absence or a restore. See docs/decisions/0098.
 func (s *Source) Introduce(nodes []*keyring.Node) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -18,8 +18,9 @@ func (s *Source) Introduce(nodes []*keyring.Node) {
 	}
 }
 
-// withIntroduced changes no record that the view has, so a node that it refuses stays refused. The
-// exception is the first node of an announced restore, because an owner has signed for it since.
+// withIntroduced returns v with the given nodes added. It does not replace existing records, so a node that
+// the view rejects stays rejected. The exception is the seed node of an announced restore, because an owner
+// has since signed for that node.
 func (v *View) withIntroduced(nodes []*keyring.Node, announced *keyring.Restoration) *View {
 	pending := announced != nil && v.Revision.Epoch < announced.Statement.NewEpoch
 	nodes = slices.DeleteFunc(slices.Clone(nodes), func(n *keyring.Node) bool {

@@ -9,9 +9,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// WhyInactive says why a membership gives no access although its time is not over; empty if it does. It
-// counts again if the reason goes away in time. member is the requester in each of their sessions: one that
-// is among the requesters is enough. Without any, they count as one.
+// WhyInactive returns the reason why an unexpired membership grants no access, or "" if it is active. The
+// membership becomes active again if the reason goes away before it expires. member holds the requester's
+// identity in each of their sessions, and at least one must be among the group's requesters. If member is
+// empty, that check is skipped.
 func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member ...identity.Identity) string {
 	mayAsk := func(who identity.Identity) bool { return v.Config.MayAsk(&who, r.Group) }
 	toldAll := func(route *resource.Route) bool { return route.Assertion.Groups == "all" }
@@ -24,13 +25,15 @@ func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member ...identity.Identi
 	return ""
 }
 
-// ApprovedBy finds the memberships in force that somebody has approved or extended for another user. A
-// membership ends as a whole, so each is given by the request that lasts longest, whoever approved that one.
+// ApprovedBy returns the active memberships that an approver matched by is has approved or extended for
+// another user. A membership ends as a whole, so each is represented by its longest-lasting request,
+// regardless of who approved that request.
 func ApprovedBy(
 	all []*iapmeshv1.AccessRequest, now time.Time, is func(approver *iapmeshv1.AccessPerson) bool,
 ) (found []*iapmeshv1.AccessRequest) {
 	longest, approved := map[[2]string]*iapmeshv1.AccessRequest{}, map[[2]string]bool{}
 	keyOf := func(r *iapmeshv1.AccessRequest) [2]string { return [2]string{r.Requester.GetSubject(), r.Group} }
+
 	for _, r := range all {
 		if !IsInForce(r, now) {
 			continue
@@ -41,6 +44,7 @@ func ApprovedBy(
 			longest[key] = r
 		}
 	}
+
 	for _, r := range all {
 		if approved[keyOf(r)] && longest[keyOf(r)] == r {
 			found = append(found, r)

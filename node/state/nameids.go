@@ -11,14 +11,14 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// 0.2 asked each SAML provider for the NameID format "unspecified". Later releases ask for none, and the
-// provider may then send another id. So a mesh keeps asking as the release before it did. Only a leader of
-// 0.3 or later records features, which tells the releases apart until meta/name-id-defaults is written. See
-// docs/decisions/0067-a-block-follows-the-person.md.
+// Release 0.2 requested the NameID format "unspecified" from every SAML provider. Later releases request no
+// format, and the provider may then send a different ID, so an upgraded mesh keeps the behavior of its
+// previous release. Until meta/name-id-defaults is written, the releases are distinguished by features, which
+// only a leader of 0.3 or later records. See docs/decisions/0067-a-block-follows-the-person.md.
 //
 // Setting name_id_format to preserve the default would enable a feature and be undone by the next apply.
 
-// PutNameIDDefaults encodes how SAML providers are asked.
+// PutNameIDDefaults returns the store entry for the default NameID formats requested from SAML providers.
 func PutNameIDDefaults(d *iapmeshv1.NameIDDefaults) store.Entry { return put(PathNameIDDefaults, d) }
 
 func (b *builder) readNameIDDefaults(e store.Entry) error {
@@ -30,15 +30,17 @@ func (b *builder) readNameIDDefaults(e store.Entry) error {
 	return decode(e, b.nameIDs)
 }
 
-// HasNameIDDefaults reports whether the state has the record.
+// HasNameIDDefaults reports whether the state contains the meta/name-id-defaults record.
 func (v *View) HasNameIDDefaults() bool { return v.nameIDs != nil }
 
-// NameIDDefaults returns a copy of the record. Without one, it returns what a leader has to write now.
+// NameIDDefaults returns a copy of the meta/name-id-defaults record. If there is none, it returns the record
+// that the leader should write.
 func (v *View) NameIDDefaults(now time.Time) *iapmeshv1.NameIDDefaults {
 	switch {
 	case v.nameIDs != nil:
 		return proto.CloneOf(v.nameIDs)
-	// A move to another engine and a restore into a new mesh write all records again.
+	// createdWithFormat is unreliable after an engine migration or a restore into a new mesh, because both
+	// rewrite all records.
 	case v.createdWithFormat && v.Keyring.Mesh.EngineEpoch == 0 && v.Keyring.Restoration == nil:
 		return &iapmeshv1.NameIDDefaults{}
 	case v.hasFeatures():
@@ -56,7 +58,8 @@ func (v *View) hasFeatures() bool {
 	return v.format != nil
 }
 
-// AsksUnspecified reports whether a SAML provider without saml.name_id_format is asked as 0.2 asked it.
+// AsksUnspecified reports whether the mesh requests the NameID format "unspecified", as release 0.2 did, from
+// a SAML provider that has no saml.name_id_format.
 func (v *View) AsksUnspecified(provider string) bool {
 	if v.nameIDs == nil {
 		return !v.hasFeatures()
@@ -64,7 +67,8 @@ func (v *View) AsksUnspecified(provider string) bool {
 	return v.nameIDs.Upgrading || slices.Contains(v.nameIDs.Unspecified, provider)
 }
 
-// WithNameIDFormat returns the settings of a SAML provider with the format that this mesh asks it for.
+// WithNameIDFormat returns a SAML provider's settings with NameIDFormat set to the format that this mesh
+// requests from it.
 func (v *View) WithNameIDFormat(provider string, s resource.SAML) resource.SAML {
 	if s.NameIDFormat == "" && v.AsksUnspecified(provider) {
 		s.NameIDFormat = "unspecified"

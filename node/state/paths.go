@@ -42,42 +42,42 @@ const (
 	PathNameIDDefaults   = "meta/name-id-defaults"
 )
 
-// KeyPath is where a provisioning key lies.
+// KeyPath returns the store key of a provisioning key.
 func KeyPath(id string) string { return PrefixKey + id }
 
-// NodePath is where a node lies.
+// NodePath returns the store key of a node.
 func NodePath(id string) string { return PrefixNode + id }
 
-// AdminPath is where an administrator lies.
+// AdminPath returns the store key of an administrator.
 func AdminPath(id string) string { return PrefixAdmin + id }
 
-// SigningKeyPath is where a signing key lies.
+// SigningKeyPath returns the store key of a signing key.
 func SigningKeyPath(kid string) string { return PrefixSigningKey + kid }
 
-// AuthorityPath is where an authority lies.
+// AuthorityPath returns the store key of a CA.
 func AuthorityPath(serial string) string { return PrefixAuthority + serial }
 
-// RevocationPath is where a revocation lies.
+// RevocationPath returns the store key of a revocation.
 func RevocationPath(kind keyring.RevocationKind, value string) string {
 	return PrefixRevocation + string(kind) + "/" + value
 }
 
-// LiftedPath is where it lies that a revocation was lifted.
+// LiftedPath returns the store key that records that a revocation was lifted.
 func LiftedPath(kind keyring.RevocationKind, value string) string {
 	return PrefixLifted + keyring.LiftedKey(kind, value)
 }
 
-// RecipientGroupPath is where a recipient group lies.
+// RecipientGroupPath returns the store key of a recipient group.
 func RecipientGroupPath(name string) string { return PrefixRecipientGroup + name }
 
-// SecretPath is where a secret lies.
+// SecretPath returns the store key of a secret.
 func SecretPath(group, name string) string { return PrefixSecret + group + "/" + name }
 
-// BlobPath is where a resource of that hash lies.
+// BlobPath returns the store key of the resource with the given hash.
 func BlobPath(hash [32]byte) string { return PrefixBlob + hex.EncodeToString(hash[:]) }
 
-// PastManifestPath is where the manifest that was written at a revision lies once it is replaced. The paths
-// sort by age.
+// PastManifestPath returns the store key of a replaced manifest, given the revision at which it was written.
+// The keys sort from oldest to newest.
 func PastManifestPath(written revision.Revision) string {
 	return fmt.Sprintf("%s%020d.%020d", PrefixPastManifest, written.Epoch, written.Index)
 }

@@ -12,24 +12,24 @@ import (
 // supportedFeatures is computed once, because every new view is checked against it.
 var supportedFeatures = sync.OnceValue(func() []string { return feature.All().Names() })
 
-// Cause is the kind of a Problem, as metrics name it.
+// Cause is the kind of a Problem, as reported in metrics.
 type Cause string
 
-// The causes.
+// The possible causes of a Problem.
 const (
-	CauseFeature       Cause = "feature"       // the mesh uses a feature that this program lacks
+	CauseFeature       Cause = "feature"       // the mesh uses a feature that this binary lacks
 	CauseRevocation    Cause = "revocation"    // there is a revocation of an unknown kind
 	CauseConfiguration Cause = "configuration" // the newest manifest does not compile
 	CauseDisk          Cause = "disk"          // the node's disk hangs: see Source.Suspend
 )
 
-// Problem is a part of the state that this program does not understand, and that may refuse somebody.
+// Problem describes a part of the state that this binary does not understand and that might deny access.
 type Problem struct {
 	Cause Cause
 	Err   error
 }
 
-// problem returns the first reason not to decide by the state; nil if there is none.
+// problem returns the first reason why the state must not be used to authorize requests, or nil.
 func (b *builder) problem() *Problem {
 	if lacks := feature.Missing(b.format.GetFeatures(), supportedFeatures()); len(lacks) > 0 {
 		return &Problem{CauseFeature, LacksInUse(lacks)}
@@ -46,7 +46,7 @@ func (b *builder) problem() *Problem {
 	return nil
 }
 
-// LacksInUse says of a node that its program lacks features that the mesh uses. Its kind is Denied.
+// LacksInUse returns the Denied error for a node whose binary lacks features that the mesh uses.
 func LacksInUse(features []string) error {
 	return fault.New(fault.Denied, "the mesh uses %s, which this node lacks: upgrade iapmesh on it",
 		feature.Text(features))

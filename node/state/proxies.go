@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// HasProxy reports whether requests for the applications of a region go over a proxy there, or nowhere.
+// HasProxy reports whether a region's applications can be reached only through a proxy in that region.
 func (v *View) HasProxy(region string) bool {
 	for r := range v.proxyRegions {
 		if r == region {
@@ -19,7 +19,7 @@ func (v *View) HasProxy(region string) bool {
 	return false
 }
 
-// ProxyRegions has the regions for which HasProxy is true.
+// ProxyRegions returns the set of regions for which HasProxy is true.
 func (v *View) ProxyRegions() map[string]bool {
 	out := map[string]bool{}
 	for region := range v.proxyRegions {
@@ -28,8 +28,8 @@ func (v *View) ProxyRegions() map[string]bool {
 	return out
 }
 
-// proxyRegions includes private regions and those behind NAT, also without a proxy: elsewhere, their
-// addresses belong to other machines.
+// proxyRegions yields the regions for which HasProxy is true. It includes private regions and regions behind
+// NAT even if they have no proxy, because their addresses refer to other machines outside the region.
 func (v *View) proxyRegions(yield func(region string) bool) {
 	for region := range v.Keyring.RelayedRegions {
 		if !yield(region) {
@@ -39,8 +39,8 @@ func (v *View) proxyRegions(yield func(region string) bool) {
 	v.Keyring.PrivateRegions(yield)
 }
 
-// SpeaksFor reports whether a node may sign and renew sessions of a host. A private node may only on the
-// hosts of its routes, and never on a host for sign-in, which a wildcard can cover.
+// SpeaksFor reports whether a node may sign and renew sessions for a host. A private node may do so only for
+// the hosts of its routes, and never for a sign-in host, even if a wildcard route covers it.
 func (v *View) SpeaksFor(n *keyring.Node, host string) bool {
 	return !n.Private || !v.Config.Settings.ForSignIn(host) && v.Config.HasRoute(host,
 		func(r *resource.Route) bool { return v.Selects(n, r) && v.Config.Reaches(host, r) })
@@ -53,9 +53,9 @@ func (v *View) RevokedSince(signedIn time.Time) iter.Seq[*keyring.Node] {
 	return v.RevokedAfter(revision.Revision{}, signedIn)
 }
 
-// RevokedAfter yields the proxies that were revoked or quarantined after a sign-in. Whoever took one over may
-// have the renewal cookies of all users who came to it. The time of the sign-in decides only if a revision is
-// missing, as in the records of older releases.
+// RevokedAfter yields the proxies that were revoked or quarantined after a sign-in. An attacker who
+// compromised such a proxy may have the renewal cookies of all of its users. The sign-in time is used only if
+// a revision is missing, as in records from older releases.
 func (v *View) RevokedAfter(at revision.Revision, signedIn time.Time) iter.Seq[*keyring.Node] {
 	after := func(n *keyring.Node) bool {
 		if at.IsZero() || n.StateRevision.IsZero() {

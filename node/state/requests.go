@@ -14,9 +14,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Requests for temporary groups. Each node decides by its own view and clock whether one counts, so a
-// membership also ends where the leader cannot be reached (docs/decisions/0065). Callers must not change the
-// requests that they get.
+// This file handles requests for temporary groups. Each node uses its own view and clock to decide whether a
+// request is valid, so a membership expires even where the leader is unreachable (docs/decisions/0065).
+// Callers must not modify the returned requests.
 
 // PutAccessRequest encodes a request.
 func PutAccessRequest(r *iapmeshv1.AccessRequest) store.Entry {
@@ -28,7 +28,7 @@ func IsOpen(r *iapmeshv1.AccessRequest, now time.Time) bool {
 	return r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN && now.Before(Time(r.EndsAt))
 }
 
-// IsInForce reports whether a request is approved, and its time is not over.
+// IsInForce reports whether a request is approved and has not expired.
 func IsInForce(r *iapmeshv1.AccessRequest, now time.Time) bool {
 	return r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_APPROVED && now.Before(Time(r.EndsAt))
 }
@@ -38,14 +38,14 @@ type storedRequest struct {
 	written revision.Revision
 }
 
-// accessRequests never changes once a view has it.
+// accessRequests indexes the stored access requests. It is immutable once it is part of a view.
 type accessRequests struct {
 	byID      map[string]storedRequest
 	bySubject map[string][]storedRequest
-	lostAt    revision.Revision // when the mesh noted that it has lost commits; zero: it has not
+	lostAt    revision.Revision // revision at which the mesh recorded a loss of commits, or zero
 }
 
-// after returns the requests after a commit, and the problems of its records. a may be nil.
+// after returns the requests that result from applying entries, and any decoding errors. a may be nil.
 func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, problems []error) {
 	var next *accessRequests
 	for _, e := range entries {
@@ -53,6 +53,7 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 		if !isRequest && e.Key != PathLostCommits {
 			continue
 		}
+
 		if next == nil {
 			next = &accessRequests{byID: map[string]storedRequest{}, bySubject: map[string][]storedRequest{}}
 			if a != nil {
@@ -60,6 +61,7 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 				next.lostAt = a.lostAt
 			}
 		}
+
 		stored := func(r *iapmeshv1.AccessRequest) storedRequest { return storedRequest{r, e.Revision} }
 		switch {
 		case isRequest:
@@ -72,9 +74,11 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 			next.lostAt = e.Revision
 		}
 	}
+
 	if next == nil {
 		return a, nil
 	}
+
 	for _, r := range next.byID {
 		subject := r.Requester.GetSubject()
 		next.bySubject[subject] = append(next.bySubject[subject], r)
@@ -85,13 +89,13 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 // RequesterRevoked is one of the reasons that VoidAccessRequests gives.
 const RequesterRevoked = "the user was revoked"
 
-// whyVoid says why a request no longer counts, whatever its state; empty if it does.
+// whyVoid returns the reason why a request is void regardless of its state, or "" if it is not void.
 func (v *View) whyVoid(r storedRequest) string {
 	requester := identity.Identity{Subject: r.Requester.GetSubject(), Email: r.Requester.GetEmail()}
 	switch {
 	case r.Epoch != v.Revision.Epoch || v.Keyring.Fenced(r.written):
 		return "the mesh was restored, recovered or moved to another engine"
-	case r.written.Before(v.requests.lostAt): // its withdrawal may be among them
+	case r.written.Before(v.requests.lostAt): // the lost commits may include its withdrawal
 		return "the mesh has lost changes"
 	case v.Config.TemporaryGroups[r.Group] == nil:
 		return "the temporary group was deleted"
@@ -99,6 +103,7 @@ func (v *View) whyVoid(r storedRequest) string {
 		v.Keyring.RevocationOf(&requester, "", r.written) != nil:
 		return RequesterRevoked
 	}
+
 	for _, id := range r.Nodes {
 		switch n := v.Keyring.Nodes[id]; {
 		case n == nil || !n.TokensCount():
@@ -116,8 +121,8 @@ func (v *View) quarantines(key string) bool {
 	return k != nil && k.State == keyring.KeyRevoked && k.Cascade == keyring.CascadeQuarantine
 }
 
-// VoidAccessRequests says of each stored request that no longer counts why not. The leader deletes them, so
-// that none can count again. No other method returns them.
+// VoidAccessRequests maps each stored request that is void to the reason. The leader deletes these requests
+// so that they cannot become valid again. No other method returns them.
 func (v *View) VoidAccessRequests() map[*iapmeshv1.AccessRequest]string {
 	if v.requests == nil {
 		return nil
@@ -134,7 +139,7 @@ func (v *View) VoidAccessRequests() map[*iapmeshv1.AccessRequest]string {
 // HasAccessRequests reports whether any request is stored.
 func (v *View) HasAccessRequests() bool { return v.requests != nil && len(v.requests.byID) > 0 }
 
-// AccessRequest returns the request with this id; nil if there is none.
+// AccessRequest returns the request with the given ID, or nil if there is none.
 func (v *View) AccessRequest(id string) *iapmeshv1.AccessRequest {
 	if v.requests != nil {
 		if r, ok := v.requests.byID[id]; ok && v.whyVoid(r) == "" {
@@ -172,12 +177,12 @@ func (v *View) listed(stored []storedRequest) (out []*iapmeshv1.AccessRequest) {
 	return out
 }
 
-// Memberships are the requests by which a user is in temporary groups: for each group the one that lasts
-// longest, sorted by group.
+// Memberships lists the requests that make a user a member of temporary groups. It holds the longest-lasting
+// request for each group, sorted by group.
 type Memberships []*iapmeshv1.AccessRequest
 
-// Memberships returns those of a user. One counts only while the user is among the requesters of its group.
-// For a user without any, it allocates nothing.
+// Memberships returns a user's current memberships. A membership is valid only while the user is among its
+// group's requesters. The method does not allocate if the user has no memberships.
 func (v *View) Memberships(who *identity.Identity, now time.Time) (held Memberships) {
 	if v.requests == nil {
 		return nil
@@ -194,7 +199,7 @@ func (v *View) Memberships(who *identity.Identity, now time.Time) (held Membersh
 	return slices.CompactFunc(held, func(a, b *iapmeshv1.AccessRequest) bool { return a.Group == b.Group })
 }
 
-// Groups returns their groups, each as temporary/NAME.
+// Groups returns the names of the groups, each in the form temporary/NAME.
 func (m Memberships) Groups() (groups []string) {
 	for _, r := range m {
 		groups = append(groups, identity.TemporaryPrefix+r.Group)

@@ -7,7 +7,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// PathRestoration is where the last restoration lies.
+// PathRestoration is the store key of the most recent restoration.
 const PathRestoration = "meta/restoration"
 
 var (
@@ -27,7 +27,7 @@ func PutRestoration(r *keyring.Restoration) store.Entry {
 	return put(PathRestoration, RestorationProto(r))
 }
 
-// RestorationProto writes a restoration as the API shows it.
+// RestorationProto converts a restoration to its API form.
 func RestorationProto(r *keyring.Restoration) *iapmeshv1.Restoration {
 	p := &iapmeshv1.Restoration{
 		Statement: StatementProto(&r.Statement), By: r.By, ByName: r.ByName, Signature: r.Signature,
@@ -35,12 +35,14 @@ func RestorationProto(r *keyring.Restoration) *iapmeshv1.Restoration {
 		SessionsFrom: RevisionProto(r.SessionsFrom), Kept: r.Kept, Confirmed: r.Confirmed,
 		ConfirmedBy: r.ConfirmedBy, Except: r.Except,
 	}
+
 	for _, k := range r.List.Keys {
 		p.Keys = append(p.Keys, &iapmeshv1.HeldKey{Id: k.ID, State: keyStates.proto(k.State)})
 	}
 	for _, n := range r.List.Nodes {
 		p.Nodes = append(p.Nodes, &iapmeshv1.HeldNode{Id: n.ID, State: nodeStates.proto(n.State)})
 	}
+
 	p.Refused = DenialsProto(r.Refused)
 	if f := r.Founding; f != nil {
 		p.Founding = &iapmeshv1.SignedRestoration{Statement: StatementProto(&f.Statement), By: f.By,
@@ -49,7 +51,7 @@ func RestorationProto(r *keyring.Restoration) *iapmeshv1.Restoration {
 	return p
 }
 
-// RestorationOf reads what RestorationProto wrote.
+// RestorationOf is the inverse of RestorationProto.
 func RestorationOf(p *iapmeshv1.Restoration) *keyring.Restoration {
 	r := &keyring.Restoration{
 		Statement: *StatementOf(p.Statement), By: p.By, ByName: p.ByName, Signature: p.Signature,
@@ -58,12 +60,14 @@ func RestorationOf(p *iapmeshv1.Restoration) *keyring.Restoration {
 		Except:  p.Except,
 		Refused: DenialsOf(p.Refused),
 	}
+
 	for _, k := range p.Keys {
 		r.List.Keys = append(r.List.Keys, keyring.HeldKey{ID: k.Id, State: keyStates.domain(k.State)})
 	}
 	for _, n := range p.Nodes {
 		r.List.Nodes = append(r.List.Nodes, keyring.HeldNode{ID: n.Id, State: nodeStates.domain(n.State)})
 	}
+
 	if f := p.Founding; f != nil {
 		r.Founding = &keyring.SignedRestoration{Statement: *StatementOf(f.Statement), By: f.By,
 			Signature: f.Signature}
@@ -71,7 +75,7 @@ func RestorationOf(p *iapmeshv1.Restoration) *keyring.Restoration {
 	return r
 }
 
-// StatementProto writes a statement.
+// StatementProto converts a restoration statement to its protobuf form.
 func StatementProto(s *keyring.RestorationStatement) *iapmeshv1.RestorationStatement {
 	return &iapmeshv1.RestorationStatement{
 		MeshId: s.Mesh, Kind: restorationKinds.proto(s.Kind), OldEpoch: s.OldEpoch, NewEpoch: s.NewEpoch,
@@ -81,7 +85,7 @@ func StatementProto(s *keyring.RestorationStatement) *iapmeshv1.RestorationState
 	}
 }
 
-// StatementOf reads one; nil is the zero statement.
+// StatementOf is the inverse of StatementProto. It returns the zero statement if p is nil.
 func StatementOf(p *iapmeshv1.RestorationStatement) *keyring.RestorationStatement {
 	if p == nil {
 		return &keyring.RestorationStatement{}
@@ -94,7 +98,7 @@ func StatementOf(p *iapmeshv1.RestorationStatement) *keyring.RestorationStatemen
 	}
 }
 
-// DenialsProto writes denials.
+// DenialsProto converts denials to their protobuf form.
 func DenialsProto(ds []keyring.Denial) []*iapmeshv1.Denial {
 	out := make([]*iapmeshv1.Denial, 0, len(ds))
 	for _, d := range ds {
@@ -106,7 +110,7 @@ func DenialsProto(ds []keyring.Denial) []*iapmeshv1.Denial {
 	return out
 }
 
-// DenialsOf reads denials.
+// DenialsOf is the inverse of DenialsProto.
 func DenialsOf(ps []*iapmeshv1.Denial) []keyring.Denial {
 	out := make([]keyring.Denial, 0, len(ps))
 	for _, p := range ps {
@@ -119,8 +123,8 @@ func DenialsOf(ps []*iapmeshv1.Denial) []keyring.Denial {
 	return out
 }
 
-// restoration applies the record. One that cannot be read holds the gate shut: as a restoration that never
-// ends.
+// restoration applies the meta/restoration record. An undecodable record fails closed: it is treated as a
+// restore that never finishes.
 func (b *builder) restoration(e store.Entry) error {
 	b.contents.Restoration = nil
 	if e.Deleted {
@@ -135,8 +139,8 @@ func (b *builder) restoration(e store.Entry) error {
 	return nil
 }
 
-// Build makes the view of a whole state, such as a snapshot's. Also with an error, Internal, the view is what
-// was understood: a record was not, or the manifest does not compile.
+// Build returns the view of a complete state, such as a snapshot. It returns Internal if a record is not
+// understood or the manifest does not compile, together with a view of the parts that it understood.
 func Build(entries []store.Entry, at store.Revision) (*View, error) {
 	var b builder
 	v := b.apply(store.Change{Revision: at, Reset: true, Entries: entries})
@@ -156,11 +160,11 @@ func Build(entries []store.Entry, at store.Revision) (*View, error) {
 	return v, nil
 }
 
-// maxPart is how many bytes of a snapshot go into one message, unless a single record is larger: less than
-// any limit on the way.
+// maxPart is the maximum number of snapshot bytes per message, unless a single record is larger. It is below
+// every message size limit along the path.
 const maxPart = 1 << 20
 
-// SendEntries gives send a snapshot's records, in messages of at most a mebibyte.
+// SendEntries passes a snapshot's records to send, in messages of at most 1 MiB.
 func SendEntries(entries []store.Entry, send func(*iapmeshv1.SnapshotEntries) error) error {
 	part, size := &iapmeshv1.SnapshotEntries{}, 0
 	for _, e := range entries {

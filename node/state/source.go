@@ -16,13 +16,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// watcher is what a Source needs of the store.
+// watcher is the part of the store that a Source uses.
 type watcher interface {
 	Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error]
 }
 
-// Source follows a store and publishes a View for each change. Run must run; Load, Wait and Changed are for
-// everybody.
+// Source watches a store and publishes a View for each change while Run is running. Load, Wait and Changed
+// may be called from any goroutine.
 type Source struct {
 	store     watcher
 	logger    *slog.Logger
@@ -31,53 +31,56 @@ type Source struct {
 	served    atomic.Pointer[revision.Revision]
 	inForce   atomic.Pointer[revision.Revision]
 	mu        sync.Mutex
-	changed   chan struct{} // closed and replaced at each view; guarded by mu
-	suspended *Problem      // nil: it is not; guarded by mu
+	changed   chan struct{} // closed and replaced for each new view; guarded by mu
+	suspended *Problem      // nil unless suspended; guarded by mu
 
 	retained []*[]keyring.Denial // see Retain; guarded by mu
 
 	expected atomic.Pointer[resource.Configuration]
 
 	publishing sync.Mutex // held while a view is published
-	followed   *View      // the newest, as the store has it; guarded by publishing
-	// Of a later epoch than the views that are followed; guarded by publishing.
+	followed   *View      // the newest view from the store, without local changes; guarded by publishing
+	// announced is a restoration to a later epoch than the store has reached. It is guarded by publishing.
 	announced *keyring.Restoration
-	override  *MembershipStatus // nil: every node has the status of its record; guarded by publishing
-	// What administrators refuse and the mesh has not committed; guarded by publishing.
+	override  *MembershipStatus // see OverrideStatus; may be nil; guarded by publishing
+	// denied holds administrators' denials that are not committed yet. It is guarded by publishing.
 	denied []*keyring.SignedDenial
 
 	introduced []*keyring.Node   // see Introduce; guarded by publishing
 	adopted    *keyring.Snapshot // see AdoptRevocations; guarded by publishing
 }
 
-// MembershipStatus is the status of a node as a control node has told it. A node that was evicted while it
-// was away can follow nobody, so that it cannot read this in its record. See docs/decisions/0021.
+// MembershipStatus is a node's status as reported to it by a control node. A node that was evicted while
+// offline can no longer replicate the state, so it cannot learn of the eviction from its own record. See
+// docs/decisions/0021.
 type MembershipStatus struct {
-	Node   string // its id
+	Node   string // node ID
 	State  keyring.NodeState
 	Reason string
 	Since  time.Time
-	Epoch  uint64 // of the node's view at that time: after a restore, the record counts. 0: it had no view
-	// Revision is the node's StateRevision; zero if it is not known.
+	// Epoch is the epoch of the node's view when it received the status, or 0 if it had no view. After a
+	// restore, the node's record takes precedence.
+	Epoch uint64
+	// Revision is the node's StateRevision, or zero if unknown.
 	Revision revision.Revision `json:",omitzero"`
-	// ReceivedAt is when this process learned it.
+	// ReceivedAt is when this process received the status.
 	ReceivedAt time.Time `json:"-"`
 }
 
-// NewSource makes a Source. onView are called in order, one at a time, with each view just after Load returns
-// it.
+// NewSource returns a Source for the given store. The onView callbacks are called in order, one at a time,
+// just after each view becomes visible to Load.
 func NewSource(s watcher, logger *slog.Logger, onView ...func(*View)) *Source {
 	return &Source{store: s, logger: logger, onView: onView, changed: make(chan struct{})}
 }
 
-// Expect hands over a configuration that is about to be committed, so that it need not be compiled again. The
-// store still decides what is in force: a configuration that does not come has no effect.
+// Expect provides a configuration that is about to be committed, so that it need not be compiled again. The
+// store remains authoritative: a configuration that is never committed has no effect.
 func (s *Source) Expect(c *resource.Configuration) { s.expected.Store(c) }
 
-// Load returns the newest view; nil before the first.
+// Load returns the newest view, or nil if there is none yet.
 func (s *Source) Load() *View { return s.view.Load() }
 
-// Revision is the newest view's; zero before the first.
+// Revision returns the revision of the newest view, or zero if there is no view yet.
 func (s *Source) Revision() revision.Revision {
 	if v := s.Load(); v != nil {
 		return v.Revision
@@ -85,8 +88,8 @@ func (s *Source) Revision() revision.Revision {
 	return revision.Revision{}
 }
 
-// Served is the revision of the newest view that was applied to everything, what is open included: onView has
-// returned for it.
+// Served returns the revision of the newest view that has been fully applied, including to open connections.
+// A view is fully applied once all onView callbacks have returned.
 func (s *Source) Served() revision.Revision {
 	if r := s.served.Load(); r != nil {
 		return *r
@@ -94,8 +97,8 @@ func (s *Source) Served() revision.Revision {
 	return revision.Revision{}
 }
 
-// InForce is the last served revision that this program understood: what a node acknowledges. It is zero if
-// there was none since the start.
+// InForce returns the last served revision that this binary understood, which is the revision that the node
+// acknowledges. It returns zero if there has been none since startup.
 func (s *Source) InForce() revision.Revision {
 	if r := s.inForce.Load(); r != nil {
 		return *r
@@ -103,14 +106,15 @@ func (s *Source) InForce() revision.Revision {
 	return revision.Revision{}
 }
 
-// Changed returns a channel that closes when the next view is served. Take it before Load.
+// Changed returns a channel that is closed when the next view is served. Call it before Load to avoid missing
+// a change.
 func (s *Source) Changed() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.changed
 }
 
-// Wait returns the first view for which ok holds.
+// Wait blocks until the current view satisfies ok, and returns that view.
 func (s *Source) Wait(ctx context.Context, ok func(*View) bool) (*View, error) {
 	for {
 		changed := s.Changed()
@@ -125,12 +129,13 @@ func (s *Source) Wait(ctx context.Context, ok func(*View) bool) (*View, error) {
 	}
 }
 
-// WaitRevision returns a view that includes at.
+// WaitRevision blocks until the view has reached revision at, and returns that view.
 func (s *Source) WaitRevision(ctx context.Context, at revision.Revision) (*View, error) {
 	return s.Wait(ctx, func(v *View) bool { return !v.Revision.Before(at) })
 }
 
-// Problem says why the newest view is not in force; empty while it is.
+// Problem returns the reason why the newest view is not in force, or "" if it is. Disk problems are not
+// reported.
 func (s *Source) Problem() string {
 	if v := s.Load(); v != nil && v.Problem != nil && v.Problem.Cause != CauseDisk {
 		return v.Problem.Err.Error()
@@ -138,7 +143,7 @@ func (s *Source) Problem() string {
 	return ""
 }
 
-// Run follows the store until ctx ends, the store closes, or the state has a newer format.
+// Run watches the store until ctx is done, the store closes, or the state has a newer format.
 func (s *Source) Run(ctx context.Context) error {
 	b := builder{expected: &s.expected}
 	for change, err := range s.store.Watch(ctx, store.Revision{}) {
@@ -148,27 +153,32 @@ func (s *Source) Run(ctx context.Context) error {
 			}
 			return fmt.Errorf("follow the state: %w", err)
 		}
+
 		v := b.apply(change)
 		if b.formatErr != nil {
 			return b.formatErr
 		}
+
 		for _, err := range b.takeProblems() {
 			s.logger.Error("cannot decode a record of the state", "revision", change.Revision.String(), "error", err)
 		}
 		if v.Keyring.Mesh.ID == "" {
-			continue // an engine that has just been opened and follows nobody yet: no view is not an empty mesh
+			continue // a newly opened engine has no state yet, which must not be published as an empty mesh
 		}
+
 		if p := v.Problem; p != nil && p.Err.Error() != s.Problem() {
 			s.logger.Error("cannot use the state: this node serves nobody", "revision", change.Revision.String(),
 				"error", p.Err)
 		}
+
 		s.publish(v)
 	}
 	return nil
 }
 
-// Announce takes a restoration that was proved to this node before it could follow it: until a view of its
-// epoch comes, every view is shut by it, the present one at once.
+// Announce records a restoration that this node has verified but not yet replicated. Until a view of the new
+// epoch arrives, every view denies access as during that restore. This applies to the current view
+// immediately.
 func (s *Source) Announce(r *keyring.Restoration) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -181,8 +191,8 @@ func (s *Source) Announce(r *keyring.Restoration) {
 	}
 }
 
-// OverrideStatus shows a node with the status that a control node told it, in the present view and in every
-// later one, until the node's record is as new. nil takes that back.
+// OverrideStatus replaces a node's status with the status reported by a control node, in the current view and
+// all later views, until the node's record catches up. Passing nil removes the override.
 func (s *Source) OverrideStatus(st *MembershipStatus) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -192,23 +202,24 @@ func (s *Source) OverrideStatus(st *MembershipStatus) {
 	}
 }
 
-// StatusOverride is what OverrideStatus was given last.
+// StatusOverride returns the value last passed to OverrideStatus.
 func (s *Source) StatusOverride() *MembershipStatus {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
 	return s.override
 }
 
-// Followed is the newest view as the store has it, without what this node knows better; nil before the first.
+// Followed returns the newest view from the store, without local changes such as denials and status
+// overrides. It returns nil if there is no view yet.
 func (s *Source) Followed() *View {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
 	return s.followed
 }
 
-// Deny takes what administrators have signed to be refused while no leader could be reached, in place of what
-// it was given before. The present view refuses it at once, and every later one until the state that is
-// followed has settled it.
+// Deny sets the denials that administrators signed while no leader was reachable, replacing those from any
+// earlier call. They are enforced immediately in the current view, and in all later views until the
+// replicated state has resolved them.
 func (s *Source) Deny(denials []*keyring.SignedDenial) {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -218,8 +229,9 @@ func (s *Source) Deny(denials []*keyring.SignedDenial) {
 	}
 }
 
-// Suspend gives the present view and every later one a problem, until Resume. It returns the present one, or
-// nil. It calls no onView and waits for none, because these may be waiting for a disk.
+// Suspend sets problem p on the current view and all later views, until Resume is called. It returns the
+// current view, or nil. It neither calls nor waits for the onView callbacks, because they may be blocked on
+// the disk.
 func (s *Source) Suspend(p *Problem) *View {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -229,7 +241,7 @@ func (s *Source) Suspend(p *Problem) *View {
 	return v
 }
 
-// Resume takes Suspend back.
+// Resume undoes Suspend.
 func (s *Source) Resume() {
 	s.publishing.Lock()
 	defer s.publishing.Unlock()
@@ -241,7 +253,7 @@ func (s *Source) Resume() {
 	}
 }
 
-// with is the view with a problem, unless it has one already. Both may be nil.
+// with returns a copy of v with problem p, or v itself if it already has a problem. Both v and p may be nil.
 func (v *View) with(p *Problem) *View {
 	if v == nil || p == nil || v.Problem != nil {
 		return v
@@ -273,12 +285,14 @@ func (s *Source) publish(v *View) {
 	s.show()
 }
 
-// show publishes the view that is followed, with what this node knows better; publishing is held.
+// republish applies this node's local changes, such as denials and status overrides, to the store's newest
+// view and publishes the result. The caller holds s.publishing.
 func (s *Source) show() {
 	v := s.followed.withRevocationsOf(s.adopted).withIntroduced(s.introduced, s.announced)
 	if r := s.announced; r != nil && v.Revision.Epoch < r.Statement.NewEpoch {
 		v = v.amended(func(c *keyring.Contents) { c.Restoration = r })
 	}
+
 	if st := s.override; st != nil && st.newerThan(v) {
 		v = v.amended(func(c *keyring.Contents) {
 			n := *c.Nodes[st.Node]
@@ -287,28 +301,33 @@ func (s *Source) show() {
 			c.Nodes[n.ID] = &n
 		})
 	}
+
 	if open := v.Keyring.OpenDenials(s.denied); len(open) > 0 {
 		v = v.amended(func(c *keyring.Contents) { c.Deny(open, v.Revision) })
 	}
 	v = s.withRetained(v)
+
 	s.mu.Lock()
 	v = v.with(s.suspended)
 	s.view.Store(v)
 	s.mu.Unlock()
+
 	for _, f := range s.onView {
 		f(v)
 	}
+
 	if v.Problem == nil {
 		s.inForce.Store(&v.Revision)
 	}
 	s.served.Store(&v.Revision)
+
 	s.mu.Lock()
 	close(s.changed)
 	s.changed = make(chan struct{})
 	s.mu.Unlock()
 }
 
-// amended is the view with contents that this node knows better.
+// amended returns a copy of v with change applied to its keyring contents.
 func (v *View) amended(change func(*keyring.Contents)) *View {
 	contents := v.Keyring.Contents
 	change(&contents)

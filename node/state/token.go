@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// TokenRuleProto writes the rule of a provisioning key; nil stays nil.
+// TokenRuleProto converts a provisioning key's token rule to its protobuf form. It returns nil if r is nil.
 func TokenRuleProto(r *keyring.TokenRule) *iapmeshv1.TokenRule {
 	if r == nil {
 		return nil
@@ -20,7 +20,7 @@ func TokenRuleProto(r *keyring.TokenRule) *iapmeshv1.TokenRule {
 	return p
 }
 
-// TokenRuleOf reads what TokenRuleProto wrote.
+// TokenRuleOf is the inverse of TokenRuleProto.
 func TokenRuleOf(p *iapmeshv1.TokenRule) *keyring.TokenRule {
 	if p == nil {
 		return nil

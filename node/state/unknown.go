@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// KeepUnknown returns next with the fields and enum values that a newer release wrote into the record that it
-// replaces. Records pass through the types of package keyring, which have no place for them.
+// KeepUnknown returns next with the unknown fields and enum values that a newer release wrote to old. They
+// would otherwise be lost, because records pass through the types of package keyring, which cannot hold them.
 func KeepUnknown(old, next store.Entry) store.Entry {
 	from, to := messageAt(next.Key), messageAt(next.Key)
 	if from == nil || decode(old, from) != nil || decode(next, to) != nil ||
@@ -21,7 +21,8 @@ func KeepUnknown(old, next store.Entry) store.Entry {
 	return put(next.Key, to)
 }
 
-// copyUnknown reports whether it has changed to. What to has of its own stays.
+// copyUnknown copies unknown fields and enum values between messages, without overwriting values that are
+// already set in to. It reports whether it changed to.
 func copyUnknown(from, to protoreflect.Message) (changed bool) {
 	if lacking := fieldsNotIn(from.GetUnknown(), to.GetUnknown()); len(lacking) > 0 {
 		to.SetUnknown(slices.Concat(to.GetUnknown(), lacking))
@@ -31,10 +32,11 @@ func copyUnknown(from, to protoreflect.Message) (changed bool) {
 		switch {
 		case field.IsList():
 			changed = copyUnknownOfList(field, v.List(), to) || changed
-		case field.IsMap(): // the state's maps hold numbers
+		case field.IsMap(): // maps in the state hold only numbers
 		case field.Message() != nil && to.Has(field):
 			changed = copyUnknown(v.Message(), to.Mutable(field).Message()) || changed
-		case unknownEnum(field, v) && !to.Has(field): // else an administrator of a new role would become an owner
+		// Dropping an unknown enum value would turn an administrator with a new role into an owner.
+		case unknownEnum(field, v) && !to.Has(field):
 			to.Set(field, v)
 			changed = true
 		}
@@ -42,8 +44,8 @@ func copyUnknown(from, to protoreflect.Message) (changed bool) {
 	return changed
 }
 
-// copyUnknownOfList appends unknown enum values, and gives each message that is still in the list its unknown
-// fields.
+// copyUnknownOfList appends unknown enum values to the list in to, and restores the unknown fields of each
+// message that is still in the list.
 func copyUnknownOfList(
 	field protoreflect.FieldDescriptor, from protoreflect.List, to protoreflect.Message,
 ) (changed bool) {
@@ -88,8 +90,8 @@ func unknownEnum(field protoreflect.FieldDescriptor, v protoreflect.Value) bool 
 	return field.Enum() != nil && field.Enum().Values().ByNumber(v.Enum()) == nil
 }
 
-// fieldsNotIn returns the encoded fields whose numbers are not among those of have. Both were decoded before,
-// so they are well-formed.
+// fieldsNotIn returns the encoded fields whose numbers do not appear in have. Both arguments have already
+// been decoded once, so they are well-formed.
 func fieldsNotIn(fields, have protoreflect.RawFields) (lacking protoreflect.RawFields) {
 	numbers := map[protowire.Number]bool{}
 	for len(have) > 0 {

@@ -1,11 +1,11 @@
-// Package state builds the View: all keys, nodes, revocations, routes and policies of one revision. Every
-// request reads one view and nothing else, so it never meets a new route with an old policy. The package
-// also converts between the entries of the store and the types of keyring, and has the Source, which
-// follows the store and publishes new views.
+// Package state builds the View, which holds all keys, nodes, revocations, routes and policies at one
+// revision. Each request reads exactly one view, so it never sees a new route with an old policy. The package
+// also converts between store entries and the types of package keyring, and provides Source, which watches
+// the store and publishes new views.
 //
-// Invariants. A View never changes after it is published, and each one has a higher revision than the one
-// before. If this node cannot compile a new configuration, it reports that and continues with the previous
-// one; changes of keys and revocations are still applied.
+// A View is immutable once published, and each view from the store has a higher revision than the previous
+// one. If this node cannot compile a new configuration, the view keeps the previous configuration and sets
+// Problem, so that it authorizes no requests. Changes to keys and revocations are still applied.
 package state
 
 import (
@@ -15,37 +15,39 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// View is the state of the mesh at one revision, compiled. A request loads it once.
+// View is the compiled state of the mesh at one revision. Each request loads the view once.
 type View struct {
 	Revision revision.Revision
 	Keyring  *keyring.Snapshot
 	Config   *resource.Configuration // never nil; empty before the first apply
-	// Problem is nil if this program understands the state. Otherwise the view must let nobody in: Config is an
-	// earlier configuration, or Keyring lacks a revocation.
+	// Problem is nil if this binary understands the state. Otherwise the view must not grant any access,
+	// because Config is outdated or Keyring lacks a revocation.
 	Problem *Problem
-	// ConfigRevision is that of the last apply that changed something.
+	// ConfigRevision is the revision of the last apply that changed the configuration.
 	ConfigRevision revision.Revision
 
-	format   *iapmeshv1.StateFormat // nil: no feature is in use
-	requests *accessRequests        // nil: none
-	webhooks *webhooks              // nil: none
+	format   *iapmeshv1.StateFormat // nil if no feature is in use
+	requests *accessRequests        // may be nil
+	webhooks *webhooks              // may be nil
 
-	unusedWraps *[]WrapPath                      // nil: none
-	deviceCRLs  *map[string]*iapmeshv1.DeviceCRL // nil: none
-	cutoffs     *cutoffShards                    // nil: none
+	unusedWraps *[]WrapPath                      // may be nil
+	deviceCRLs  *map[string]*iapmeshv1.DeviceCRL // may be nil
+	cutoffs     *cutoffShards                    // may be nil
 
-	adminSessions *map[string]*iapmeshv1.AdminSession // nil: none
+	adminSessions *map[string]*iapmeshv1.AdminSession // may be nil
 
-	nameIDs *iapmeshv1.NameIDDefaults // nil: no leader after 0.3 has written them yet
-	// createdWithFormat says that one commit wrote meta/format and meta/mesh, as init of 0.3 does.
+	nameIDs *iapmeshv1.NameIDDefaults // nil until a leader newer than 0.3 writes the record
+	// createdWithFormat is true if meta/format and meta/mesh were written in one commit, as init does in
+	// release 0.3.
 	createdWithFormat bool
 }
 
-// Programs that were written against a release may compare views, so no field can be a slice or a map.
+// View must stay comparable, because code written against earlier releases may compare views. No field can be
+// a slice or a map.
 var _ map[View]bool
 
-// Selects reports whether a node may handle identity for a route: it is trusted, a proxy, and its selector
-// covers the route.
+// Selects reports whether a node may handle identity for a route: it must be a proxy, and its route selector
+// must match the route.
 func (v *View) Selects(n *keyring.Node, r *resource.Route) bool {
 	return n != nil && n.HasRole(keyring.RoleProxy) && r.Selected(n.RouteSelector)
 }

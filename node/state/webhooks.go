@@ -10,27 +10,27 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What the leader has yet to tell the webhooks of temporary groups. A message is no field of its request: a
-// request counts from the revision of its last write, and is deleted as soon as it no longer counts. Callers
-// must not change the records that they get.
+// This file holds the messages that the leader has yet to send to the webhooks of temporary groups. A message
+// is stored separately from its request, because a request's validity depends on the revision of its last
+// write, and a void request is deleted immediately. Callers must not modify the returned records.
 
-// PutWebhookMessage encodes a message that waits.
+// PutWebhookMessage returns the store entry for a pending webhook message.
 func PutWebhookMessage(m *iapmeshv1.WebhookMessage) store.Entry {
 	return put(PrefixWebhookMessage+m.RequestId, m)
 }
 
-// PutWebhookFailure encodes why the webhook of a group fails.
+// PutWebhookFailure returns the store entry that records why a group's webhook is failing.
 func PutWebhookFailure(f *iapmeshv1.WebhookFailure) store.Entry {
 	return put(PrefixWebhookFailure+f.Group, f)
 }
 
-// webhooks never changes once a view has it.
+// webhooks holds pending messages and delivery failures. It is immutable once it is part of a view.
 type webhooks struct {
-	messages map[string]*iapmeshv1.WebhookMessage // by the id of the request
+	messages map[string]*iapmeshv1.WebhookMessage // by request ID
 	failures map[string]*iapmeshv1.WebhookFailure // by group
 }
 
-// orNone returns what w points to, which may be nothing.
+// orNone returns *w, or the zero value if w is nil.
 func (w *webhooks) orNone() webhooks {
 	if w == nil {
 		return webhooks{}
@@ -38,7 +38,7 @@ func (w *webhooks) orNone() webhooks {
 	return *w
 }
 
-// after returns the webhooks after a commit, and the problems of its records.
+// after returns the webhook records that result from applying entries, and any decoding errors.
 func (w webhooks) after(entries []store.Entry) (*webhooks, []error) {
 	var messageProblems, failureProblems []error
 	w.messages, messageProblems = recordsAfter(w.messages, entries, PrefixWebhookMessage,
@@ -48,7 +48,8 @@ func (w webhooks) after(entries []store.Entry) (*webhooks, []error) {
 	return &w, slices.Concat(messageProblems, failureProblems)
 }
 
-// recordsAfter applies the entries under a prefix to a copy of the records. Without any, it copies nothing.
+// recordsAfter applies the entries under prefix to a copy of records. If there are no such entries, it
+// returns records without copying.
 func recordsAfter[T any, P message[T]](
 	records map[string]P, entries []store.Entry, prefix string, named func(P) string,
 ) (_ map[string]P, problems []error) {
@@ -58,6 +59,7 @@ func recordsAfter[T any, P message[T]](
 		if !found {
 			continue
 		}
+
 		if next == nil {
 			next = map[string]P{}
 			maps.Copy(next, records)
@@ -66,13 +68,14 @@ func recordsAfter[T any, P message[T]](
 			problems = append(problems, err)
 		}
 	}
+
 	if next == nil {
 		return records, nil
 	}
 	return next, problems
 }
 
-// WebhookMessages lists the messages that wait, the oldest first.
+// WebhookMessages returns the pending webhook messages, oldest first.
 func (v *View) WebhookMessages() []*iapmeshv1.WebhookMessage {
 	messages := maps.Values(v.webhooks.orNone().messages)
 	return slices.SortedFunc(messages, func(a, b *iapmeshv1.WebhookMessage) int {
@@ -80,7 +83,7 @@ func (v *View) WebhookMessages() []*iapmeshv1.WebhookMessage {
 	})
 }
 
-// WebhookFailures has the webhooks whose last message has failed, by the name of their group.
+// WebhookFailures returns the webhooks whose last delivery failed, keyed by group name.
 func (v *View) WebhookFailures() map[string]*iapmeshv1.WebhookFailure {
 	return v.webhooks.orNone().failures
 }

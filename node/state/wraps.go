@@ -12,17 +12,18 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// PrefixWrap holds the keys of recipient groups, encrypted for their members, apart from the groups' records
-// (docs/decisions/0002). A view adds those of the present version to RecipientGroup.Wraps.
+// PrefixWrap is the key prefix of wrapped keys: a recipient group's key, encrypted for each of its members
+// (docs/decisions/0002). A view adds the wrapped keys of the current version to RecipientGroup.Wraps.
 //
-// Wrapped keys are stored apart from their group, because a single record would be resent to every member on
-// each join and would outgrow a commit. A rotation packs 64 wrapped keys into each record to save commits.
-// The new key stays in the leader's memory until one commit activates it, so an interrupted rotation simply
-// starts over.
+// Wrapped keys are stored separately from their group, because a single record would be resent to every
+// member on each join and would outgrow a commit. A rotation packs 64 wrapped keys into each record to save
+// commits. The new key stays in the leader's memory until one commit activates it, so an interrupted rotation
+// simply starts over.
 const PrefixWrap = "wrap/"
 
-// WrapPath names a record with the key of a recipient group for some of the nodes whose ids lie from First to
-// Last: wrap/<group>/<version>/<first>/<last>. So the path alone says who needs the record.
+// WrapPath identifies a record that holds a recipient group's wrapped keys for some of the nodes with IDs
+// from First to Last. Its format is wrap/<group>/<version>/<first>/<last>, so the path alone shows which
+// nodes need the record.
 type WrapPath struct {
 	Group       string
 	Version     uint32
@@ -33,16 +34,17 @@ func (p WrapPath) String() string {
 	return PrefixWrap + p.Group + "/" + strconv.FormatUint(uint64(p.Version), 10) + "/" + p.First + "/" + p.Last
 }
 
-// Covers reports whether the record can be for a node.
+// Covers reports whether a node ID is within the record's range.
 func (p WrapPath) Covers(node string) bool { return p.First <= node && node <= p.Last }
 
-// ParseWrapPath is the reverse of WrapPath.String; ok is false for any other key.
+// ParseWrapPath is the inverse of WrapPath.String. It returns false if key is not a wrap path.
 func ParseWrapPath(key string) (p WrapPath, ok bool) {
 	if p.Group, ok = strings.CutPrefix(key, PrefixWrap); !ok {
 		return WrapPath{}, false
 	}
 	var version string
-	for _, part := range []*string{&p.Last, &p.First, &version} { // a group's name holds slashes
+	// Parse from the right, because a group name can contain slashes.
+	for _, part := range []*string{&p.Last, &p.First, &version} {
 		i := strings.LastIndexByte(p.Group, '/')
 		if i <= 0 {
 			return WrapPath{}, false
@@ -54,7 +56,7 @@ func ParseWrapPath(key string) (p WrapPath, ok bool) {
 	return p, err == nil
 }
 
-// PutWraps encodes wraps of a recipient group as one record. There is at least one, and they are sorted by
+// PutWraps encodes a recipient group's wrapped keys as one record. wraps must be non-empty and sorted by
 // node.
 func PutWraps(group string, version uint32, wraps []keyring.Wrap) store.Entry {
 	p := &iapmeshv1.RecipientGroup{Name: group, Version: version}
@@ -68,7 +70,7 @@ func wrapProto(w keyring.Wrap) *iapmeshv1.Wrap {
 	return &iapmeshv1.Wrap{Node: w.Node, Encapsulated: w.Encapsulated, Ciphertext: w.Ciphertext}
 }
 
-// WrapsOf reads what PutWraps wrote.
+// WrapsOf decodes a record encoded by PutWraps.
 func WrapsOf(e store.Entry) ([]keyring.Wrap, error) {
 	var p iapmeshv1.RecipientGroup
 	if err := decode(e, &p); err != nil {
@@ -85,8 +87,8 @@ func WrapsOf(e store.Entry) ([]keyring.Wrap, error) {
 	return wraps, nil
 }
 
-// UnusedWraps lists the records of wraps that are not of their group's present version: those of earlier
-// keys, and those of a rotation that has not switched.
+// UnusedWraps returns the wrap records that do not belong to their group's current version. They are left
+// over from earlier keys, or belong to a rotation that has not activated its key.
 func (v *View) UnusedWraps() []WrapPath {
 	if v.unusedWraps == nil {
 		return nil
@@ -94,7 +96,7 @@ func (v *View) UnusedWraps() []WrapPath {
 	return *v.unusedWraps
 }
 
-// wrapRecords are the records under PrefixWrap, by group and sorted by path.
+// wrapRecords holds the records under PrefixWrap, keyed by group and sorted by path.
 type wrapRecords map[string][]wrapRecord
 
 type wrapRecord struct {
@@ -103,9 +105,10 @@ type wrapRecord struct {
 	wraps []keyring.Wrap
 }
 
-// applyWraps follows the records of a change, which b.contents has already.
+// applyWraps updates the groups' wrapped keys for a change. The entries must already have been applied to
+// b.contents.
 func (b *builder) applyWraps(entries []store.Entry) {
-	changed := map[string]bool{} // by group: whether its members can be others
+	changed := map[string]bool{} // by group: whether its members may have changed
 	for _, e := range entries {
 		if name, ok := strings.CutPrefix(e.Key, PrefixRecipientGroup); ok {
 			changed[name] = true
@@ -115,19 +118,23 @@ func (b *builder) applyWraps(entries []store.Entry) {
 			changed[path.Group] = changed[path.Group] || a != nil && a.Version == path.Version
 		}
 	}
+
 	if len(changed) == 0 || b.wraps == nil {
 		return
 	}
+
 	for name, members := range changed {
 		if a := b.contents.Groups[name]; a != nil && members {
 			b.contents.Groups[name] = withWraps(*a, b.wraps[name])
 		}
 	}
+
 	b.unusedWraps = nil
 	for name, records := range b.wraps {
 		a := b.contents.Groups[name]
 		for i := range records {
-			if a != nil && a.Version != records[i].path.Version { // without the record, nobody knows what is unused
+			// Without the group's record, it is unknown which version is in use.
+			if a != nil && a.Version != records[i].path.Version {
 				b.unusedWraps = append(b.unusedWraps, records[i].path)
 			}
 		}
@@ -154,7 +161,8 @@ func (b *builder) setWraps(path WrapPath, e store.Entry) {
 	b.wraps[path.Group] = records
 }
 
-// withWraps returns a group with the wraps of its own record, and those of its version.
+// withWraps returns a copy of group a that has both its inline wrapped keys and the separately stored keys of
+// its current version.
 func withWraps(a keyring.RecipientGroup, records []wrapRecord) *keyring.RecipientGroup {
 	wraps := make([]keyring.Wrap, 0, len(a.Wraps)+1)
 	for _, w := range a.Wraps {

@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	maxWaiting = 4096 // spans
+	maxWaiting = 4096 // maximum number of queued spans
 	maxBatch   = 512
 	sendEvery  = time.Second
-	sendWait   = 10 * time.Second // for one batch, with its retries
-	stopWait   = 2 * time.Second  // for all that waits when the node stops
+	sendWait   = 10 * time.Second // timeout for one batch, including retries
+	stopWait   = 2 * time.Second  // timeout for flushing the queue at shutdown
 )
 
-// queue holds spans until they are sent. It stands in for the SDK's BatchSpanProcessor, which does not tell
-// how many spans it has dropped, and writes its errors to the log of the whole process.
+// queue buffers spans until they are sent. It replaces the SDK's BatchSpanProcessor, which does not report
+// how many spans it drops and writes its errors to the process-wide log.
 type queue struct {
 	config                Config
 	logger                *slog.Logger
@@ -47,7 +47,7 @@ func newQueue(c Config, n Node) *queue {
 	}
 }
 
-// OnEnd is called for each sampled span, by the goroutine of its request.
+// OnEnd queues a sampled span. It runs on the request's goroutine, so it drops the span if the queue is full.
 func (q *queue) OnEnd(s sdk.ReadOnlySpan) {
 	select {
 	case q.waiting <- s:
@@ -64,17 +64,20 @@ func (q *queue) run(ctx context.Context) error {
 	sending, stop := context.WithCancel(context.WithoutCancel(ctx))
 	defer stop()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(stopWait, stop) })()
+
 	exporter, err := otlptracehttp.New(sending, otlptracehttp.WithEndpointURL(q.config.OTLP),
 		otlptracehttp.WithHTTPClient(&http.Client{Transport: withoutErrorText{q.config.transport()},
 			CheckRedirect: receiver.NoRedirect}),
-		otlptracehttp.WithTLSClientConfig(nil), // the transport has it; none from the environment
+		otlptracehttp.WithTLSClientConfig(nil), // ignore the environment; the transport configures TLS
 		otlptracehttp.WithRetry(otlptracehttp.RetryConfig{Enabled: true, InitialInterval: time.Second,
 			MaxInterval: sendWait, MaxElapsedTime: sendWait}))
 	if err != nil {
 		return fmt.Errorf("create the exporter: %w", err)
 	}
+
 	ticker := time.NewTicker(sendEvery)
 	defer ticker.Stop()
+
 	var batch []sdk.ReadOnlySpan
 	for ctx.Err() == nil || len(q.waiting)+len(batch) > 0 && sending.Err() == nil {
 		select {
@@ -109,8 +112,8 @@ func (q *queue) send(ctx context.Context, to sdk.SpanExporter, batch []sdk.ReadO
 	q.sent.Add(float64(len(batch)))
 }
 
-// withoutErrorText keeps the body of a refusal out of the exporter's error, and so out of the log: it may
-// repeat the token.
+// withoutErrorText drops the body of an error response, so that the exporter does not log it. The body may
+// echo the bearer token.
 type withoutErrorText struct{ http.RoundTripper }
 
 func (t withoutErrorText) RoundTrip(r *http.Request) (*http.Response, error) {

@@ -1,10 +1,11 @@
-// Package tracing makes OpenTelemetry spans of requests, and sends them to a collector by OTLP over HTTP.
+// Package tracing creates OpenTelemetry spans for requests and exports them to a collector using OTLP over
+// HTTP.
 //
-// Invariants. A request never waits for the collector: a span that finds no room is dropped and counted. The
-// trace context (https://www.w3.org/TR/trace-context/) of a request counts only as far as its Caller is
-// trusted, and no client can have more than a fixed number of requests sampled in a second.
+// A request never waits for the collector: if the queue is full, its span is dropped and counted. A request's
+// trace context (https://www.w3.org/TR/trace-context/) is honored only to the extent that its Caller is
+// trusted, and clients can force sampling of only a fixed number of requests per second.
 //
-// What a span says about its request is for package proxy.
+// Package proxy sets the attributes of the spans.
 package tracing
 
 import (
@@ -29,59 +30,60 @@ import (
 	"github.com/iapmesh/iapmesh/internal/receiver"
 )
 
-// Config is the part tracing of node.yaml.
+// Config is the tracing section of node.yaml.
 type Config struct {
-	OTLP        string                `yaml:"otlp"`         // URL, which mostly ends with /v1/traces; empty: off
-	SampleRatio float64               `yaml:"sample_ratio"` // of requests, 0 to 1
-	Token       credential.Credential `yaml:"token"`        // bearer token, read for each batch; default: none
+	// OTLP is the collector's URL, which usually ends in /v1/traces. If empty, tracing is disabled.
+	OTLP        string                `yaml:"otlp"`
+	SampleRatio float64               `yaml:"sample_ratio"` // fraction of requests to sample, from 0 to 1
+	Token       credential.Credential `yaml:"token"`        // optional bearer token, read for each batch
 	TLS         receiver.TLS          `yaml:"tls"`
 }
 
-// Validate reports all that is wrong, as of the field.
+// Validate reports all problems in the configuration. field is the path used as a prefix in errors.
 func (c *Config) Validate(field string) error {
 	errs := []error{receiver.ValidToken(field+".token", c.Token), c.TLS.Validate(field + ".tls")}
 	switch {
-	case strings.Contains(c.OTLP, "?"): // the exporter would leave it out
+	case strings.Contains(c.OTLP, "?"): // the exporter would drop the query
 		errs = append(errs, diag.FieldError(field+".otlp", ": must have no query; for a secret, use token"))
 	case c.OTLP != "":
 		errs = append(errs, receiver.ValidURL(field+".otlp", c.OTLP))
 	case c.transport() != receiver.Transport{}:
 		errs = append(errs, diag.FieldError(field+".otlp", ": is required with token or tls"))
 	}
-	if !(c.SampleRatio >= 0 && c.SampleRatio <= 1) { // NaN, too
+	if !(c.SampleRatio >= 0 && c.SampleRatio <= 1) { // also rejects NaN
 		errs = append(errs, diag.FieldError(field+".sample_ratio", " %v: must be from 0 to 1", c.SampleRatio))
 	}
 	return errors.Join(errs...)
 }
 
-// Check says what this machine lacks for a valid configuration to work, as far as that is seen offline.
+// Check reports what this machine lacks for a valid configuration to work. It does not use the network.
 func (c *Config) Check(field string) error { return c.transport().Check(field) }
 
 func (c *Config) transport() receiver.Transport {
 	return receiver.Transport{Token: c.Token, TLS: c.TLS}
 }
 
-// Node is the node that makes the spans.
+// Node describes the node that creates the spans.
 type Node struct {
 	Name, Region, Version string
-	Logger                *slog.Logger          // default: discards
-	Registerer            prometheus.Registerer // nil: no metrics
+	Logger                *slog.Logger          // if nil, logs are discarded
+	Registerer            prometheus.Registerer // if nil, no metrics are registered
 }
 
-// Tracer starts spans. Run sends them.
+// Tracer starts spans, and exports them while Run is running.
 type Tracer struct {
 	tracer trace.Tracer
 	ratio  float64
-	asked  *rate.Limiter // of requests that are sampled because their callers ask for it
+	asked  *rate.Limiter // limits sampling that callers request
 	queue  *queue
 }
 
 const (
 	askedPerSecond = 100
-	maxTraceState  = 512 // bytes; what W3C asks everybody to pass on
+	maxTraceState  = 512 // bytes; the size that W3C asks all systems to propagate
 )
 
-// New makes the Tracer of a valid configuration with a URL.
+// New returns a Tracer. c must be valid and have an OTLP URL.
 func New(c Config, n Node) *Tracer {
 	q := newQueue(c, n)
 	provider := sdk.NewTracerProvider(sdk.WithSampler(sampler{}), sdk.WithSpanProcessor(q),
@@ -93,29 +95,31 @@ func New(c Config, n Node) *Tracer {
 	}
 }
 
-// Run sends spans until ctx ends, and then for a moment those that still wait.
+// Run exports spans until ctx is done, and then briefly tries to flush the queue.
 func (t *Tracer) Run(ctx context.Context) error { return t.queue.run(ctx) }
 
-// Caller is who sends a request.
+// Caller classifies the sender of a request, which determines how far its trace context is trusted.
 type Caller int
 
 const (
-	// Anonymous is anybody. The request begins a new trace, which is sampled by the ratio. Its span has a link
-	// to the trace that the caller has named.
+	// Anonymous is an unauthenticated client. Its request starts a new trace, which is sampled according to
+	// SampleRatio. The span links to the trace that the caller specified.
 	Anonymous Caller = iota
-	// Authenticated is a user or a service. The request continues their trace. It is sampled by the ratio, and
-	// also if the caller asks for that, up to 100 times a second for all callers together.
+	// Authenticated is a user or a service. Its request continues the caller's trace. The request is sampled
+	// according to SampleRatio, and also on the caller's request, up to 100 times per second across all
+	// callers.
 	Authenticated
-	// OtherNode is a node of the mesh that has applied these rules. Its decision holds.
+	// OtherNode is another mesh node that has already applied these rules. Its sampling decision is honored.
 	OtherNode
 )
 
-// Start starts the server span of a request with these headers. If the request is not sampled, the span only
-// has the trace context.
+// Start starts the server span for a request with headers h. If the request is not sampled, the span only
+// carries the trace context.
 func (t *Tracer) Start(h http.Header, caller Caller, at time.Time) trace.Span {
 	ctx := propagation.TraceContext{}.Extract(context.Background(), bounded(h))
 	named := trace.SpanContextFromContext(ctx)
 	sampled := rand.Float64() < t.ratio //nolint:gosec // not by the trace id, which the client chooses
+
 	options := append(make([]trace.SpanStartOption, 0, 4), trace.WithSpanKind(trace.SpanKindServer),
 		trace.WithTimestamp(at))
 	switch {
@@ -129,6 +133,7 @@ func (t *Tracer) Start(h http.Header, caller Caller, at time.Time) trace.Span {
 		link := trace.Link{SpanContext: named.WithTraceState(trace.TraceState{})}
 		options = append(options, trace.WithLinks(link))
 	}
+
 	if sampled {
 		ctx = context.WithValue(ctx, sampledKey{}, true)
 	}
@@ -136,14 +141,14 @@ func (t *Tracer) Start(h http.Header, caller Caller, at time.Time) trace.Span {
 	return span
 }
 
-// Inject replaces the trace context in the headers of a request, so that the span is its parent.
+// Inject replaces the trace context in a request's headers, making span the request's parent.
 func Inject(span trace.Span, h http.Header) {
 	delete(h, "Tracestate")
 	propagation.TraceContext{}.Inject(trace.ContextWithSpan(context.Background(), span),
 		propagation.HeaderCarrier(h))
 }
 
-// bounded are the headers of a request, without those that are too long to be parsed.
+// bounded is a propagation carrier for request headers that ignores oversized values.
 type bounded http.Header
 
 func (h bounded) Get(key string) string {
@@ -153,7 +158,7 @@ func (h bounded) Get(key string) string {
 	} else if len(lines) > 1 {
 		return ""
 	}
-	size := len(lines) - 1 // the commas
+	size := len(lines) - 1 // count the separating commas
 	for _, line := range lines {
 		size += len(line)
 	}
@@ -168,7 +173,7 @@ func (bounded) Keys() []string     { return nil }
 
 type sampledKey struct{}
 
-// sampler tells the SDK what Start has decided.
+// sampler passes Start's sampling decision to the SDK.
 type sampler struct{}
 
 func (sampler) ShouldSample(p sdk.SamplingParameters) sdk.SamplingResult {

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
 )
 
-// Values of Config.Health that are no path.
+// Special values of Config.Health. Any other non-empty value is a URL path.
 const (
 	HealthTCP  = "tcp"  // the port accepts a TCP handshake
 	HealthGRPC = "grpc" // grpc.health.v1.Health/Check, for the whole server
@@ -26,15 +26,16 @@ const (
 
 const (
 	checkEvery = 5 * time.Second
-	checkWait  = 5 * time.Second // for the response
+	checkWait  = 5 * time.Second // response timeout
 	checkAgent = "iapmesh health check"
 )
 
-// ErrExpectsTLS is the error of an upstream whose URL lacks the TLS that its port speaks.
+// ErrExpectsTLS is returned if an upstream has a plaintext URL but its port expects TLS.
 var ErrExpectsTLS = errors.New("its port expects TLS: use https:// in its URL")
 
-// Check checks each upstream of the groups that has a Config.Health once, and looks up names, at random
-// moments of the next few seconds. It returns after these seconds, or when ctx ends.
+// Check runs one round of health checks for the groups' upstreams that have Config.Health set, and refreshes
+// their DNS names. The checks start at random times within the next p.Every. Check returns after that
+// interval, or when ctx is done.
 func (p *Pool) Check(ctx context.Context, groups []*Group) {
 	checks := map[*Upstream]healthcheck.Check{}
 	for _, g := range groups {
@@ -79,13 +80,13 @@ func (u *Upstream) checkAndRecord(parent context.Context) {
 		return
 	}
 
-	if err == nil && u.config.Health != HealthTCP { // a process that hangs accepts connections, too
+	if err == nil && u.config.Health != HealthTCP { // a hung process still passes a TCP check
 		u.health.Responded()
 	}
 	u.health.Checked(err)
 }
 
-// check runs the health check of the Config.
+// check runs the health check specified by Config.Health.
 func (u *Upstream) check(ctx context.Context) error {
 	switch u.config.Health {
 	case HealthTCP:
@@ -96,17 +97,17 @@ func (u *Upstream) check(ctx context.Context) error {
 	return u.checkCompatibly(ctx, u.checkPath)
 }
 
-// The forms of a health check, in the order in which they are tried.
+// The variants of a health check request, in the order in which they are tried.
 const (
 	formUser    int32 = iota // with the Host and the headers of a user's request
 	formNoPort               // the same, but Host has no port
-	formReduced              // also with reduced headers, as release 0.4 sent it
+	formReduced              // like formNoPort, with the reduced headers that release 0.4 sent
 	forms
 )
 
-// checkCompatibly runs a check like a user's request, and falls back to the forms that earlier releases sent.
-// A server may refuse its health path to clients behind a proxy, and an upgrade must not eject it for that.
-// The form that works is kept, so that each round still costs one request.
+// checkCompatibly sends a health check that looks like a user's request, and falls back to the forms that
+// earlier releases sent. A server may deny its health path to clients behind a proxy, and an upgrade must not
+// eject it for that. The working form is remembered, so that each round still costs one request.
 func (u *Upstream) checkCompatibly(
 	ctx context.Context, check func(ctx context.Context, form int32) (status int, err error),
 ) error {
@@ -135,8 +136,8 @@ func (u *Upstream) checkCompatibly(
 	return err
 }
 
-// noteCheckStatus has the route checked once when the health check begins to get a redirect or 400. Neither
-// need eject the upstream, but both may mean that no user is served.
+// noteCheckStatus schedules one HTTP check of the route when the health check starts to return a redirect or
+// 400. Neither status necessarily ejects the upstream, but both may mean that users cannot be served.
 func (u *Upstream) noteCheckStatus(status int) {
 	changed := u.checkStatus.Swap(int32(status)) != int32(status)
 	route := u.pool.httpHealth(u.config.HealthOf)
@@ -176,13 +177,13 @@ func (u *Upstream) checkGRPC(ctx context.Context, form int32) (int, error) {
 	case code != "0":
 		err = fmt.Errorf("grpc.health.v1.Health: %s, gRPC status %q", res.Status, code)
 	case !bytes.Equal(answer, []byte{0, 0, 0, 0, 2, 8, 1}):
-		// The server has understood the call, so this counts as an outage, not as a refusal of the headers.
+		// The server understood the call, so report an outage rather than a rejection of the headers.
 		return http.StatusServiceUnavailable, errors.New("grpc.health.v1.Health: it is not SERVING")
 	}
 	return res.StatusCode, err
 }
 
-// sendCheck sends GET, or a gRPC call if there is a body.
+// sendCheck sends a GET request, or a gRPC call if body is not nil.
 func (u *Upstream) sendCheck(
 	ctx context.Context, path string, body io.Reader, form int32,
 ) (*http.Response, error) {
@@ -210,7 +211,7 @@ func (u *Upstream) sendCheck(
 
 	res, err := u.roundTrip(r)
 	if err == nil {
-		u.health.SetLastResponse(time.Now().UnixNano()) // whatever its status
+		u.health.SetLastResponse(time.Now().UnixNano()) // regardless of the status code
 	}
 	return res, err
 }
@@ -226,14 +227,14 @@ func reduceHeaders(h http.Header) {
 	}
 }
 
-// visit is the active check of HTTP health at this address. See healthcheck.Route.Visit.
+// visit runs an active HTTP health check against this address. See healthcheck.Route.Visit.
 func (u *Upstream) visit(ctx context.Context, route *healthcheck.Route, v healthcheck.Visitor) (int, error) {
 	status, err := route.Visit(ctx, func(r *http.Request) (*http.Response, error) {
 		r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
 		return u.conns().usual.RoundTrip(r)
 	}, v)
 
-	// This is how TLS servers react to plain HTTP.
+	// A TLS server reacts to plain HTTP by dropping the connection or responding with 400.
 	brokenOff := status == 0 && err != nil && !isDialError(err) && !isTimeout(err)
 	refused := status == http.StatusBadRequest && err == nil
 	if (brokenOff || refused) && u.dialer.tls == nil && u.speaksTLS(ctx) {
@@ -242,7 +243,7 @@ func (u *Upstream) visit(ctx context.Context, route *healthcheck.Route, v health
 	return status, err
 }
 
-// speaksTLS reports whether the port answers the beginning of a handshake with a certificate.
+// speaksTLS reports whether the port responds to a TLS ClientHello with a certificate.
 func (u *Upstream) speaksTLS(ctx context.Context) (speaks bool) {
 	secure := *u.dialer
 	secure.tls = &tls.Config{ServerName: u.URL.Hostname(), MinVersion: tls.VersionTLS12,
@@ -255,13 +256,14 @@ func (u *Upstream) speaksTLS(ctx context.Context) (speaks bool) {
 	return speaks
 }
 
-// Try checks each address of an upstream once, over a new connection, and ejects nothing. It returns the
-// first error and the highest status. It runs the health check of the Config. Without one, it opens the
-// route's first page on a host; an empty host is the host of the URL. With both a health check and a host, it
-// also looks for faults that the health check tolerates, such as a redirect loop. To a node or a TCP
-// application it only connects. Without a connection, the error is a DialError.
+// Try checks each address of an upstream once, over a new connection, without ejecting it. It returns the
+// highest status and the first error, which is a DialError if no connection could be made.
 //
-// After a failure, a Prober goes on checking the upstream of the pool that has this Config.
+// Try runs the health check in c. If there is none, it requests the route's first page on host, which
+// defaults to the host of the URL. Given both a health check and a host, it also looks for faults that the
+// health check tolerates, such as a redirect loop. For a node or a TCP application, it only connects.
+//
+// After a failure, a Prober keeps checking the pool's upstream that has the same Config.
 func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err error) {
 	p.mu.Lock()
 	inUse := p.upstreams[c.shared()]
@@ -292,7 +294,7 @@ func (p *Pool) Try(ctx context.Context, c Config, host string) (status int, err 
 	return slices.Max(statuses), cmp.Or(append(failures, errs...)...)
 }
 
-// tryAddress is Try for one address. InUse gets the result, and may be nil.
+// tryAddress implements Try for one address. If inUse is not nil, the result is recorded on it.
 func (p *Pool) tryAddress(
 	ctx context.Context, c Config, host string, inUse *Upstream,
 ) (status int, err error) {
@@ -313,7 +315,7 @@ func (p *Pool) tryAddress(
 		return 0, err
 	}
 
-	if inUse != nil { // for a wildcard, it may know a name that has worked
+	if inUse != nil { // for a wildcard route, prefer a host name that is known to work
 		host = cmp.Or(route.Host(route.Subject(&(*inUse.addresses.Load())[0].health, host)), host)
 	}
 
@@ -329,17 +331,17 @@ func (p *Pool) tryAddress(
 		return 0, err
 	}
 	if route.Forwarder == nil && healthcheck.IsOutage(status) {
-		return status, nil // callers without a route judge the status themselves
+		return status, nil // callers without a route interpret the status themselves
 	}
 	return status, err
 }
 
-// recordTry makes the state that warnings come from follow the result of Try.
+// recordTry updates the HTTP health state, on which warnings are based, with the result of Try.
 func (u *Upstream) recordTry(route *healthcheck.Route, host string, err error) {
 	addresses := *u.addresses.Load()
 	if err != nil {
 		u.suspect(route, host)
-	} else if len(addresses) == 1 { // otherwise Try may have reached another one
+	} else if len(addresses) == 1 { // with several addresses, Try may have reached a different one
 		route.Subject(&addresses[0].health, host).Pass()
 	}
 }

@@ -18,29 +18,29 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-// unwatchedFor is how long a request may take at most before its context is watched. Most are over by then,
-// and need neither a timer nor a callback of their own.
+// unwatchedFor is the longest that a request runs before its context is watched for cancellation. Most
+// requests finish sooner, and so need no timer or callback of their own.
 const unwatchedFor = 25 * time.Millisecond
 
-// conn is a connection of plain.
+// conn is an HTTP/1.1 connection managed by plain.
 type conn struct {
 	net.Conn
 	raw   syscall.RawConn
 	r     *bufio.Reader
 	w     *bufio.Writer
-	since time.Time // idle; zero: it is new
-	soon  time.Time // the deadline at which watch is called; several requests share it
+	since time.Time // when the connection became idle; zero if it is new
+	soon  time.Time // deadline that triggers watch; shared by consecutive requests
 
 	onReadable func(fd uintptr) bool // sendOnce, bound once because a method value allocates
 
-	// Of the present request.
+	// State of the current request.
 	unsent  *http.Request // nil once sendOnce has taken it
 	sendErr error
 	ctx     context.Context
-	stop    func() bool // keeps the end of ctx from closing the connection; nil: ctx is not watched yet
-	headBy  time.Time   // when the head of the answer must be there; zero: it is
-	left    int64       // bytes that may be read
-	heard   bool        // something of the answer has come
+	stop    func() bool // unregisters the callback on ctx; nil until ctx is watched
+	headBy  time.Time   // deadline for the response headers; zero once they have arrived
+	left    int64       // remaining read limit, in bytes
+	heard   bool        // whether any response bytes have been read
 }
 
 var (
@@ -61,19 +61,20 @@ func newConn(to net.Conn) (*conn, error) {
 	return c, nil
 }
 
-// watch reports whether an error only says that the request is no short one. Then the connection is closed
-// when the request's context ends, and the caller tries again.
+// watch reports whether err only means that the request has outlasted unwatchedFor. If so, it arranges for
+// the connection to be closed when the request's context is done, and the caller must retry the I/O.
 func (c *conn) watch(err error) bool {
 	if err == nil || c.stop != nil || !errors.Is(err, os.ErrDeadlineExceeded) {
 		return false
 	}
 	c.soon, c.stop = time.Time{}, context.AfterFunc(c.ctx, func() { c.Close() })
-	_ = c.SetWriteDeadline(time.Time{}) // these fail only if it is closed, and then the next try does
+	// Setting a deadline fails only on a closed connection, which the retry will report.
+	_ = c.SetWriteDeadline(time.Time{})
 	_ = c.SetReadDeadline(c.headBy)
 	return true
 }
 
-// release ends the present request. It returns false if its context has closed the connection.
+// release finishes the current request. It returns false if the request's context has closed the connection.
 func (c *conn) release() bool {
 	stop := c.stop
 	c.ctx, c.stop = nil, nil
@@ -102,29 +103,32 @@ func (c *conn) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// quiet reports whether the upstream has neither closed the connection nor sent anything unasked.
+// quiet reports whether the upstream has neither closed the connection nor sent unsolicited data.
 func (c *conn) quiet(fd uintptr) bool { return system.NothingToRead(fd) && c.r.Buffered() == 0 }
 
 func (c *conn) isIdle() (idle bool) {
 	return c.raw.Control(func(fd uintptr) { idle = c.quiet(fd) }) == nil && idle
 }
 
-// exchange sends a request, and reads the head of its answer.
+// exchange sends a request and reads the response headers.
 func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, error) {
 	now := time.Now()
 	c.ctx, c.headBy, c.left, c.heard = r.Context(), now.Add(wait), maxHead, false
 	if err := c.ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	if c.soon.Sub(now) < unwatchedFor/2 {
 		c.soon = now.Add(unwatchedFor)
 		if err := c.SetDeadline(c.soon); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := c.ask(r); err != nil {
 		return nil, err
 	}
+
 	for {
 		res, err := http.ReadResponse(c.r, r)
 		if err != nil {
@@ -133,12 +137,14 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 			}
 			return nil, err
 		}
+
 		if res.StatusCode/100 != 1 || res.StatusCode == http.StatusSwitchingProtocols {
 			if c.left, c.headBy = math.MaxInt64, (time.Time{}); c.stop != nil {
 				err = c.SetReadDeadline(c.headBy)
 			}
 			return res, err
 		}
+
 		if t := httptrace.ContextClientTrace(r.Context()); t != nil && t.Got1xxResponse != nil {
 			if err := t.Got1xxResponse(res.StatusCode, textproto.MIMEHeader(res.Header)); err != nil {
 				return nil, err
@@ -148,8 +154,9 @@ func (c *conn) exchange(r *http.Request, wait time.Duration) (*http.Response, er
 	}
 }
 
-// ask sends a request, unless the connection was not idle, and waits until there is something to read. It
-// has just found nothing there, so it saves the read that Go tries before it waits.
+// sendAndWait sends a request, unless a reused connection turns out not to be idle, and waits until the
+// socket is readable. The idle check has just found the socket empty, so this avoids the read that Go
+// normally attempts before waiting.
 func (c *conn) ask(r *http.Request) error {
 	c.unsent, c.sendErr = r, nil
 	err := c.raw.Read(c.onReadable)

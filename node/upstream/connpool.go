@@ -13,14 +13,14 @@ import (
 // address, such as a Kubernetes ClusterIP, only a new connection reaches the current backends.
 const maxConnectionAge = time.Minute
 
-// connPool is one generation of connections to an application. net/http cannot take a single connection out
-// of use, so the whole pool is replaced when it gets old. Requests in progress finish on the old pool.
+// connPool is one generation of connections to an application. net/http cannot retire a single connection, so
+// the whole pool is replaced when it gets old. Requests in progress finish on the old pool.
 type connPool struct {
 	plain                *plain // only for HTTP/1.1 without TLS
 	usual, grpc, upgrade transport
 }
 
-// conns returns the pool for a new request. The first request after a retirement creates the pool.
+// conns returns the connection pool for a new request, creating it if the previous pool was retired.
 func (u *Upstream) conns() *connPool {
 	if p := u.currentConns.Load(); p != nil {
 		return p
@@ -42,8 +42,9 @@ func (u *Upstream) newConnPool() *connPool {
 	http1.SetHTTP1(true)
 
 	p := &connPool{
-		usual:   transport{base: newTransport(u.dialer, u.config.Answer, u.protocols)},
-		grpc:    transport{base: newTransport(u.dialer, 0, u.protocols)}, // headers may wait for the first event
+		usual: transport{base: newTransport(u.dialer, u.config.Answer, u.protocols)},
+		// gRPC calls have no header timeout, because a stream may send its headers only with the first event.
+		grpc:    transport{base: newTransport(u.dialer, 0, u.protocols)},
 		upgrade: transport{base: newTransport(u.dialer, u.config.Answer, http1)},
 	}
 	if u.protocols == http1 {

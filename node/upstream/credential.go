@@ -5,7 +5,8 @@ import (
 	"net/http"
 )
 
-// authorizer returns what makes the Authorization header for an upstream; nil if it has no Credential.
+// authorizer returns a function that produces an upstream's Authorization header, or nil if c has no
+// Credential.
 func (p *Pool) authorizer(c Config) *func(*http.Request) (string, error) {
 	if c.Credential == "" {
 		return nil
@@ -18,8 +19,8 @@ func (p *Pool) authorizer(c Config) *func(*http.Request) (string, error) {
 	})
 }
 
-// withCredential returns the request with the upstream's own credential. That is only in a copy, because
-// another upstream may get the request next. The error is a DialError.
+// withCredential returns r with the upstream's credential added. It modifies only a copy, because the request
+// may fail over to another upstream. Any error is a DialError.
 func (u *Upstream) withCredential(r *http.Request) (*http.Request, error) {
 	if u.authorize == nil {
 		return r, nil

@@ -17,10 +17,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
-// Do sends the request to u, and to others as try says. It sets the scheme and the host of r.URL, and leaves
-// it to the caller to close r.Body.
+// Do sends the request to u, failing over to other upstreams as described at Group.try. It sets the scheme
+// and host of r.URL. The caller must close r.Body.
 //
-// It returns the upstream that answered, or that was tried last. An error says which ones were tried.
+// It returns the upstream that responded or that was tried last. An error lists all upstreams that were
+// tried.
 func (g *Group) Do(r *http.Request, u *Upstream) (*http.Response, *Upstream, error) {
 	ctx := r.Context()
 	var sent body
@@ -52,7 +53,7 @@ func (g *Group) Do(r *http.Request, u *Upstream) (*http.Response, *Upstream, err
 		r.URL.Scheme, r.URL.Host = u.URL.Scheme, u.URL.Host
 		if res, err = u.roundTrip(r); err != nil { //nolint:bodyclose // the caller does it
 			at := *r.URL
-			r = r.WithContext(ctx) // the transport may still use the other one
+			r = r.WithContext(ctx) // copy the request, which the transport may still be using
 			r.URL = &at
 			if subject != nil && isDialError(err) {
 				subject.Abort()
@@ -69,9 +70,10 @@ func (g *Group) Do(r *http.Request, u *Upstream) (*http.Response, *Upstream, err
 	return res, u, err
 }
 
-// Dial connects to u, which is a TCP application, or to others as try says. It returns the upstream to which
-// it connected, or which it tried last. Call Done of that upstream when the connection is over. It returns no
-// connection to a node, which has to get the request by Do.
+// Dial connects to the TCP application u, failing over to other upstreams as described at Group.try. It
+// returns the upstream that it connected to or tried last. Call that upstream's Done method when the
+// connection is closed. If the upstream is a node, Dial returns no connection, and the request must be sent
+// with Do.
 func (g *Group) Dial(ctx context.Context, u *Upstream) (c net.Conn, _ *Upstream, err error) {
 	u, err = g.try(ctx, u, new(body), func(u *Upstream, _ []*Upstream, _ time.Time) (err error) {
 		if u.IsNode() {
@@ -83,20 +85,20 @@ func (g *Group) Dial(ctx context.Context, u *Upstream) (c net.Conn, _ *Upstream,
 	return c, u, err
 }
 
-// maxRepeats is how often a request is sent to one more upstream because the last one broke it off. If three
-// instances of an application end under the same request, it may be what makes them crash.
+// maxRepeats is how many times a request is retried on another upstream after an upstream aborts it. If three
+// instances fail on the same request, the request itself may be crashing them.
 const maxRepeats = 2
 
-// try calls send for u. If u cannot be reached, it tries the others, one after another. If u breaks off a
-// request that can be repeated, another one gets it. The same holds if u does not answer in time, and answers
-// nobody else either, nor a health check. Otherwise it is only slow, and to repeat the request would double
+// try calls send for u, and fails over to the other upstreams in turn if u is unreachable. A repeatable
+// request is also retried if u aborts it, or if it times out and u is not responding to other requests or
+// health checks either. An upstream that still responds to others is merely slow, and a retry would double
 // the work.
 func (g *Group) try(
 	ctx context.Context, u *Upstream, sent *body,
 	send func(u *Upstream, tried []*Upstream, since time.Time) error,
 ) (*Upstream, error) {
 	began := time.Now()
-	since := began // when u got the request
+	since := began // when the request was sent to u
 	var tried []*Upstream
 	var all failures
 	var err error
@@ -106,33 +108,40 @@ func (g *Group) try(
 		if err == nil {
 			err = send(u, tried, since)
 		}
+
 		if err == nil {
 			u.health.Responded()
 			return u, nil
 		}
+
 		u.Done()
 		all = append(all, fmt.Errorf("%s: %w", u.Name, err))
 		if ctx.Err() != nil || sent.broken.Load() {
-			return u, all // not the fault of the upstream
+			return u, all // the failure is not the upstream's fault
 		}
+
 		unreachable := isDialError(err)
 		switch {
-		case u.config.Node != "" && errors.As(err, new(nodeError)): // connectNode has noted it for all routes
+		// connectNode has already recorded this failure for all routes.
+		case u.config.Node != "" && errors.As(err, new(nodeError)):
 		case unreachable:
 			u.health.Unreachable(err)
 		default:
 			u.health.NoResponse(err)
 		}
+
 		if !unreachable {
 			if sent.repeats == 0 || errors.Is(err, peerpool.ErrUnconfirmed) || isTimeout(err) && !u.silent(since) {
 				return u, all
 			}
 			sent.repeats--
-			began = time.Now() // the work may have taken long
+			began = time.Now() // restart the retry window after a long request
 		}
+
 		if time.Since(began) > g.retryFor {
 			return u, all
 		}
+
 		var other *Upstream
 		other, tried = g.after(ctx, u, err, tried)
 		if other == nil {
@@ -142,12 +151,13 @@ func (g *Group) try(
 	}
 }
 
-// after returns the upstream to try after one has failed, and those that are not tried any more.
+// failoverTarget returns the upstream to try after a failure, and the updated list of upstreams to skip.
 func (g *Group) after(ctx context.Context, failed *Upstream, err error, tried []*Upstream) (*Upstream,
 	[]*Upstream,
 ) {
 	var other *Upstream
-	if overtaken, ok := errors.AsType[overtakenError](err); ok { // it may only be slow
+	// The node may only be slow, so do not exclude it.
+	if overtaken, ok := errors.AsType[overtakenError](err); ok {
 		other = overtaken.by
 	} else {
 		tried = append(tried, failed)
@@ -160,7 +170,7 @@ func (g *Group) after(ctx context.Context, failed *Upstream, err error, tried []
 	return other, tried
 }
 
-// repeatable reports whether a request can be sent twice without harm.
+// repeatable reports whether a request can safely be sent twice.
 func repeatable(r *http.Request) bool {
 	return r.Body == nil && (r.Method == http.MethodGet || r.Method == http.MethodHead ||
 		r.Method == http.MethodOptions)
@@ -171,7 +181,7 @@ func isTimeout(err error) bool {
 	return errors.As(err, &t) && t.Timeout()
 }
 
-// failures has one error for each upstream that was tried.
+// failures holds one error for each upstream that was tried.
 type failures []error
 
 func (f failures) Error() string {
@@ -184,18 +194,18 @@ func (f failures) Error() string {
 
 func (f failures) Unwrap() []error { return f }
 
-// Unreached reports whether an error of Do or Dial says that no upstream got anything of the request.
+// Unreached reports whether an error from Do or Dial means that no upstream received any part of the request.
 func Unreached(err error) bool {
 	all, ok := err.(failures) //nolint:errorlint // it is what they return
 	return ok && !slices.ContainsFunc(all, func(err error) bool { return !isDialError(err) })
 }
 
-// body is a request's body that the next upstream gets if this one could not be reached: transports close it
-// in any case.
+// body wraps a request body so that it can be reused if an upstream is unreachable. Its Close is a no-op,
+// because transports always close the body.
 type body struct {
 	io.ReadCloser
-	repeats int         // how often the request may still be sent after an upstream has got it
-	broken  atomic.Bool // it could not be read to its end
+	repeats int         // remaining retries after an upstream has received the request
+	broken  atomic.Bool // whether reading the body failed
 }
 
 func (b *body) Read(p []byte) (int, error) {

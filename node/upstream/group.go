@@ -15,17 +15,17 @@ import (
 // Member is an upstream of one route.
 type Member struct {
 	Config
-	Region string // empty: none
-	Weight int    // its share of the requests, compared with the others; default 1
+	Region string // empty if the upstream has no region
+	Weight int    // relative share of requests; default 1
 }
 
-// Group has the upstreams of one route.
+// Group holds the upstreams of one route.
 type Group struct {
-	byDistance [][]member // those of this region, those of no region, and those of other regions
+	byDistance [][]member // members indexed by thisRegion, noRegion and otherRegions
 	all        []*Upstream
-	relayed    *relayed // takes the place of the last of byDistance; nil: no proxies come and go
+	relayed    *relayed // replaces byDistance[otherRegions]; nil if the route has no Relay
 	retryFor   time.Duration
-	takes      func(*Upstream) bool // see WithFailoverIf; nil: all
+	takes      func(*Upstream) bool // see WithFailoverIf; nil allows all upstreams
 	pool       *Pool
 	route      string // Config.HealthOf of the members
 }
@@ -44,16 +44,19 @@ type member struct {
 	weight float64
 }
 
-// Group makes the group of a route for a node in region. It is nil without members that have a valid URL.
+// Group returns the upstream group of a route, as seen from a node in region. It returns nil if no member has
+// a valid URL.
 func (p *Pool) Group(region string, members []Member) *Group {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	g := &Group{byDistance: make([][]member, distances), pool: p}
 	for _, m := range members {
 		u, err := p.get(m.Config)
 		if err != nil {
-			continue // routes were validated
+			continue // cannot happen, because routes are validated
 		}
+
 		g.retryFor, g.route = max(g.retryFor, 2*m.Connect), cmp.Or(g.route, m.HealthOf)
 		distance := otherRegions
 		switch m.Region {
@@ -65,6 +68,7 @@ func (p *Pool) Group(region string, members []Member) *Group {
 		g.byDistance[distance] = append(g.byDistance[distance],
 			member{u, m.Region + " " + m.URL, float64(max(m.Weight, 1))})
 	}
+
 	for _, m := range slices.Concat(g.byDistance...) {
 		g.all = append(g.all, m.Upstream)
 	}
@@ -74,20 +78,20 @@ func (p *Pool) Group(region string, members []Member) *Group {
 	return g
 }
 
-// Alone makes a group for one connection to a TCP application. The pool does not keep its upstream, and
-// nobody checks it. It is nil if the URL is not valid.
+// Alone returns a single-upstream group for one connection to a TCP application. The upstream is neither kept
+// in the pool nor health checked. Alone returns nil if the URL is invalid.
 func (p *Pool) Alone(c Config) *Group {
 	u, err := p.newUpstream(c)
 	if err != nil {
 		return nil
 	}
-	u.name = nil // its dialer tries the addresses, without a connection to find them first
+	u.name = nil // let the dialer resolve the name, which avoids an extra probe connection
 	g := &Group{byDistance: make([][]member, distances), all: []*Upstream{u}}
 	g.byDistance[thisRegion] = []member{{u, " " + c.URL, 1}}
 	return g
 }
 
-// httpHealth returns the HTTP health of the group's route; nil if it has none.
+// httpHealth returns the HTTP health state of the group's route, or nil if there is none.
 func (g *Group) httpHealth() *healthcheck.Route {
 	if g == nil || g.pool == nil {
 		return nil
@@ -106,7 +110,7 @@ func (g *Group) Upstreams() (all []*Upstream) {
 	return all
 }
 
-// Fixed is Upstreams without those of a Relay, which may be thousands.
+// Fixed is like Upstreams, but omits the proxies of a Relay, of which there may be thousands.
 func (g *Group) Fixed() []*Upstream {
 	if g == nil {
 		return nil
@@ -121,7 +125,7 @@ func (g *Group) at(distance int) []member {
 	return g.byDistance[distance]
 }
 
-// members yields all, the nearest first.
+// members yields all members, nearest first.
 func (g *Group) members(yield func(member) bool) {
 	for distance := range distances {
 		for _, m := range g.at(distance) {
@@ -132,28 +136,28 @@ func (g *Group) members(yield func(member) bool) {
 	}
 }
 
-// regionOf returns the region in an ID.
+// regionOf returns the region part of an upstream ID (see Group.ID).
 func regionOf(id string) string {
 	region, _, _ := strings.Cut(id, " ")
 	return region
 }
 
-// WithoutFailover returns the same group, but one whose Do tries only the upstream that it is given.
+// WithoutFailover returns a copy of the group whose Do method tries only the upstream passed to it.
 func (g *Group) WithoutFailover() *Group {
 	only := *g
 	only.retryFor = -1
 	return &only
 }
 
-// WithFailoverIf returns a group that tries another upstream only if takes, which is called just before,
-// reports true.
+// WithFailoverIf returns a copy of the group that fails over to an upstream only if takes returns true for
+// it. takes is called just before each failover.
 func (g *Group) WithFailoverIf(takes func(*Upstream) bool) *Group {
 	only := *g
 	only.takes = takes
 	return &only
 }
 
-// ID names an upstream of the group. Its name is the same on all nodes.
+// ID returns an identifier for an upstream of the group. The identifier is the same on all nodes.
 func (g *Group) ID(u *Upstream) string {
 	for m := range g.members {
 		if slices.Contains(*m.addresses.Load(), u) {
@@ -163,8 +167,8 @@ func (g *Group) ID(u *Upstream) string {
 	return ""
 }
 
-// Find returns the upstream with this ID, or a node of its region. It returns nil if there is none, or if it
-// is left out.
+// Find returns the upstream with the given ID, or else a node in the ID's region. It returns nil if there is
+// no such upstream or it is ejected.
 func (g *Group) Find(ctx context.Context, id string) *Upstream {
 	now := time.Now().UnixNano()
 	region := regionOf(id)
@@ -173,6 +177,7 @@ func (g *Group) Find(ctx context.Context, id string) *Upstream {
 		if m.IsNode() && regionOf(m.id) == region {
 			nodes = append(nodes, m)
 		}
+
 		address, ok := strings.CutPrefix(id, m.id+" ")
 		if !ok || m.lookUp(ctx) != nil {
 			continue
@@ -183,6 +188,7 @@ func (g *Group) Find(ctx context.Context, id string) *Upstream {
 			}
 		}
 	}
+
 	for r := range ranks {
 		if u := choose(nodes, now, func(u *Upstream) bool {
 			return u.rank(now) <= r && u.health.Available(now) && u.connections.health.Healthy()
@@ -193,22 +199,26 @@ func (g *Group) Find(ctx context.Context, id string) *Upstream {
 	return nil
 }
 
-// Follow is Find, but if the name of the upstream no longer has the address in the ID, it returns one that
-// the name has now. All nodes with the same answer of DNS choose the same.
+// Follow is like Find, but if the upstream's host name no longer resolves to the address in the ID, it
+// returns one of the name's current addresses. All nodes that get the same DNS response choose the same
+// address.
 func (g *Group) Follow(ctx context.Context, id string) *Upstream {
 	if u := g.Find(ctx, id); u != nil {
 		return u
 	}
+
 	now := time.Now().UnixNano()
 	for m := range g.members {
 		address, ok := strings.CutPrefix(id, m.id+" ")
 		if !ok || m.name == nil || !m.resolved() {
 			continue
 		}
+
 		var chosen *Upstream
 		var highest uint32
 		for _, u := range *m.addresses.Load() {
-			if u.dialer.address == address { // it is down, and the others may be other instances
+			// The address still exists but is down, and the other addresses may be different instances.
+			if u.dialer.address == address {
 				return nil
 			}
 			rank := crc32.ChecksumIEEE([]byte(u.dialer.address + address))
@@ -221,16 +231,17 @@ func (g *Group) Follow(ctx context.Context, id string) *Upstream {
 	return nil
 }
 
-// Pick chooses an upstream. Healthy ones come first, then near ones; of the rest, it is the one with fewer
-// open requests of two that are drawn by weight.
+// Pick chooses an upstream, preferring healthy upstreams and then nearby ones. Among equal candidates, it
+// draws two at random by weight and takes the one with fewer open requests (power of two choices).
 func (g *Group) Pick() *Upstream { return g.next(nil) }
 
-// next is Pick without those that were tried; nil if there is no other.
+// next is like Pick, but skips the upstreams in tried. It returns nil if none is left.
 func (g *Group) next(tried []*Upstream) *Upstream {
 	now := time.Now().UnixNano()
 	for r := range ranks {
 		for distance := range distances {
-			// Not ==: the rank of an upstream may fall meanwhile, and the last round must find it.
+			// Compare with <=, because an upstream's rank may improve between rounds and the last round must still
+			// find it.
 			if u := choose(g.at(distance), now, func(u *Upstream) bool {
 				return u.rank(now) <= r && !slices.Contains(tried, u)
 			}); u != nil {
@@ -241,14 +252,14 @@ func (g *Group) next(tried []*Upstream) *Upstream {
 	return nil
 }
 
-// nextAfterLookup is next. Before it gives up, it looks up names again.
+// nextAfterLookup is like next, but resolves host names again before giving up.
 func (g *Group) nextAfterLookup(ctx context.Context, tried []*Upstream) *Upstream {
 	if u := g.next(tried); u != nil {
 		return u
 	}
 	for _, u := range g.all {
 		if u.name != nil && u.resolved() {
-			_ = u.find(ctx) // the request fails with the errors of its attempts
+			_ = u.find(ctx) // on failure, the request reports its earlier errors
 		}
 	}
 	return g.next(tried)

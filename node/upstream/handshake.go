@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// probe finds out whether a connection can be made, with TLS if the upstream has it, and sends nothing.
+// probe checks that a connection can be established, including the TLS handshake if the upstream uses TLS. It
+// sends no request.
 func (d *dialer) probe(ctx context.Context) error {
 	if d.tls == nil {
 		return d.probeTCP(ctx)
@@ -19,7 +20,7 @@ func (d *dialer) probe(ctx context.Context) error {
 	return err
 }
 
-// probeTCP is probe without TLS.
+// probeTCP is like probe, but skips the TLS handshake.
 func (d *dialer) probeTCP(ctx context.Context) error {
 	c, err := d.dialHalfOpen(ctx)
 	if err == nil {
@@ -28,8 +29,8 @@ func (d *dialer) probeTCP(ctx context.Context) error {
 	return err
 }
 
-// dialHalfOpen returns a connection that is only good for closing at once. If the system allows it, the TCP
-// handshake stays unfinished, so that the application sees no connection.
+// dialHalfOpen returns a connection that the caller must close immediately. Where the system supports it, the
+// TCP handshake is left incomplete, so that the application never sees the connection.
 func (d *dialer) dialHalfOpen(ctx context.Context) (net.Conn, error) {
 	unseen := *d
 	if d.network == "tcp" {
@@ -38,8 +39,8 @@ func (d *dialer) dialHalfOpen(ctx context.Context) (net.Conn, error) {
 	return unseen.dial(ctx)
 }
 
-// halfOpenWorks tries on loopback whether a server notices a handshake. Sandboxes with a network stack of
-// their own may take the socket options and ignore them.
+// halfOpenWorks tests on loopback whether half-open probes are invisible to a server. Sandboxes with their
+// own network stack may accept the socket options but ignore them.
 func halfOpenWorks(ctx context.Context) bool {
 	for range 3 { // on a busy machine, the delayed ACK may go out before the reset
 		if handshakeIsUnseen(ctx) {
@@ -56,16 +57,19 @@ func handshakeIsUnseen(ctx context.Context) bool {
 		return false
 	}
 	defer l.Close()
+
 	d := &dialer{network: "tcp", address: l.Addr().String(), wait: patience}
 	if d.probeTCP(ctx) != nil {
 		return false
 	}
+
 	second, err := d.dial(ctx)
 	if err != nil {
 		return false
 	}
 	defer second.Close()
-	_ = l.SetDeadline(time.Now().Add(patience)) // if it is closed, Accept says so
+
+	_ = l.SetDeadline(time.Now().Add(patience)) // Accept reports a closed listener
 	accepted, err := l.Accept()
 	if err != nil {
 		return false

@@ -4,5 +4,5 @@ package upstream
 
 import "syscall"
 
-// leaveHalfOpen does nothing: only Linux can hold back the last ACK of a handshake.
+// leaveHalfOpen does nothing, because only Linux can delay the final ACK of a TCP handshake.
 func leaveHalfOpen(string, string, syscall.RawConn) error { return nil }

@@ -9,8 +9,9 @@ import (
 	"golang.org/x/net/http/httpguts"
 )
 
-// appendHead appends a GET or HEAD request as Request.Write writes it, but does not sort its headers. It
-// returns nil if Request.Write would have to add, change or refuse anything; then that must write it.
+// appendHead appends the wire form of a GET or HEAD request to b. The output matches Request.Write, except
+// that the headers are unsorted. It returns nil if Request.Write would add, change or reject anything, in
+// which case the caller must use Request.Write.
 func appendHead(b []byte, r *http.Request) []byte {
 	host, uri := cmp.Or(r.Host, r.URL.Host), r.URL.RequestURI()
 	agent, hasAgent := r.Header["User-Agent"]
@@ -19,8 +20,10 @@ func appendHead(b []byte, r *http.Request) []byte {
 		!httpguts.ValidHostHeader(host) || strings.Contains(host, "%") || strings.ContainsFunc(uri, isControl) {
 		return nil
 	}
+
 	b = append(append(append(b, r.Method...), ' '), uri...)
 	b = append(append(b, " HTTP/1.1\r\nHost: "...), host...)
+
 	for name, lines := range r.Header {
 		switch name {
 		case "Host", "Content-Length", "Transfer-Encoding", "Trailer":
@@ -38,6 +41,7 @@ func appendHead(b []byte, r *http.Request) []byte {
 			}
 		}
 	}
+
 	return append(b, "\r\n\r\n"...)
 }
 

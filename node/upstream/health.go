@@ -9,17 +9,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
 )
 
-// Healthy reports whether the upstream gets its share of requests. If its URL has a name, one address is
-// enough.
+// Healthy reports whether the upstream is eligible for its share of requests. If its URL has a host name, one
+// healthy address is enough.
 func (u *Upstream) Healthy() bool {
-	if u.IsNode() && u.connections.config.Node != "" { // what fails behind it is known there
+	// The node itself tracks failures of the applications behind it.
+	if u.IsNode() && u.connections.config.Node != "" {
 		return u.connections.health.Healthy() && u.health.Available(time.Now().UnixNano())
 	}
 	return slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool { return at.health.Healthy() })
 }
 
-// Answering reports whether the upstream is Healthy, and has answered its last request or health check. One
-// that was never tried has not.
+// Answering reports whether the upstream is Healthy and responded to its last request or health check. It
+// returns false for an upstream that has never been tried.
 func (u *Upstream) Answering() bool {
 	if u.IsNode() && !u.connections.health.Healthy() || u.pool.unrouted.Failure(u.Name).Err != nil {
 		return false
@@ -27,14 +28,14 @@ func (u *Upstream) Answering() bool {
 	return slices.ContainsFunc(*u.addresses.Load(), func(at *Upstream) bool { return at.health.Proven() })
 }
 
-// Failure says why an upstream is ejected.
+// Failure describes why an upstream is ejected.
 type Failure struct {
 	Since time.Time
 	Err   error
 }
 
-// Failure returns why the upstream is ejected; zero: it is healthy. For a node, it returns why there is no
-// connection to it: what fails behind it is known there.
+// Failure returns why the upstream is ejected, or the zero value if it is healthy. For a node, it reports
+// only connection failures, because the node itself tracks failures of the applications behind it.
 func (u *Upstream) Failure() Failure {
 	if u.IsNode() {
 		return u.connections.Failure()
@@ -45,7 +46,7 @@ func (u *Upstream) Failure() Failure {
 	return Failure((*u.addresses.Load())[0].health.Failure().Reportable())
 }
 
-// httpHealth returns the HTTP health of a route. Groups without a route share one.
+// httpHealth returns the HTTP health state of a route. Groups without a route share a single state.
 func (p *Pool) httpHealth(route string) *healthcheck.Route {
 	if p.routes != nil && route != "" {
 		return p.routes.HTTPHealth(route)
@@ -58,7 +59,7 @@ func (u *Upstream) speaksHTTP() bool {
 	return !u.opaque && u.dialer.node == nil && u.config.Health != HealthGRPC
 }
 
-// userHost returns the host that the user has asked for, without its port.
+// userHost returns the host that the user requested, without its port.
 func userHost(forwardedHost []string) (host string, hasPort bool) {
 	if len(forwardedHost) > 0 {
 		host, _, hasPort = strings.Cut(forwardedHost[0], ":")
@@ -66,7 +67,7 @@ func userHost(forwardedHost []string) (host string, hasPort bool) {
 	return host, hasPort
 }
 
-// suspect makes a Prober check each address of the upstream for a host.
+// suspect marks each address of the upstream as suspect for host, so that a Prober checks it.
 func (u *Upstream) suspect(route *healthcheck.Route, host string) {
 	if route == nil || !u.speaksHTTP() {
 		return
@@ -78,7 +79,8 @@ func (u *Upstream) suspect(route *healthcheck.Route, host string) {
 
 func isDialError(err error) bool { return errors.As(err, new(*DialError)) }
 
-// Trouble is Failure, or else why the upstream fails the HTTP checks of groups without Config.HealthOf.
+// Trouble returns Failure if the upstream is ejected. Otherwise it returns why the upstream fails the HTTP
+// checks of groups without Config.HealthOf.
 //
 // Deprecated: HTTP health depends on the route. Use proxy.Proxy.FailingUpstreams.
 func (u *Upstream) Trouble() Failure {
@@ -88,7 +90,7 @@ func (u *Upstream) Trouble() Failure {
 	return Failure(u.pool.unrouted.Failure(u.Name).Reportable())
 }
 
-// Doubt makes a Prober send requests to the upstream until it responds well. See Trouble for the result.
+// Doubt makes a Prober send requests to the upstream until one succeeds. See Trouble for the result.
 //
 // Deprecated: HTTP health depends on the route. Use Pool.Try, which has the same effect after a failure.
 func (u *Upstream) Doubt() { u.suspect(u.pool.unrouted, "") }

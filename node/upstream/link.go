@@ -13,37 +13,39 @@ import (
 )
 
 const (
-	// A connection to a node is late after this time, or, if that is more, after half as long again as the last
-	// one took.
+	// A dial to a node is considered late after 1.5 times the duration of the previous dial, clamped to the
+	// range from minHedgeDelay to maxHedgeDelay.
 	minPatience = 250 * time.Millisecond
 	maxPatience = time.Second
-	spareFor    = 2 * time.Second // how long a connection waits for the request that it was made for
+	spareFor    = 2 * time.Second // how long an unclaimed spare connection stays open
 
-	// maxDials bounds the attempts to connect to one node at a time. Its port takes 64 handshakes from one
-	// address, and net/http dials for each request of a burst, also if one connection could carry them all.
+	// maxDials limits concurrent connection attempts to one node. The node's port accepts 64 handshakes from
+	// one address, and net/http dials for every request in a burst, even if one connection could carry them
+	// all.
 	maxDials = 32
 )
 
-// link is what is known about new connections to a node, for all routes.
+// link tracks connection attempts to a node. It is shared by all routes.
 type link struct {
 	selector string
 	silent   atomic.Bool
-	// When the first attempt began since one has ended, in Unix nanoseconds; zero: none has.
+	// asked is the start time, in Unix nanoseconds, of the first dial since a dial last finished. It is zero if
+	// no dial has started since then.
 	asked atomic.Int64
-	took  atomic.Int64             // the time of the last connection
-	spare atomic.Pointer[net.Conn] // made by an attempt whose request does not wait for it
+	took  atomic.Int64             // duration of the last successful dial
+	spare atomic.Pointer[net.Conn] // a connection whose request is no longer waiting for it
 
-	pool atomic.Pointer[peerpool.Pool] // for new requests
+	pool atomic.Pointer[peerpool.Pool] // the pool used for new requests
 
-	dials chan struct{} // has one value for each attempt that runs
+	dials chan struct{} // semaphore for in-flight dials
 
 	mu      sync.Mutex
-	waiting []func() // for the attempt that offer has begun; empty: none runs
+	waiting []func() // callbacks for the dial started by offer; empty if none is running
 }
 
 func newLink() *link { return &link{dials: make(chan struct{}, maxDials)} }
 
-// Silent reports whether the upstream is a node that the leader has not heard lately.
+// Silent reports whether the upstream is a node that the leader has not heard from recently.
 func (u *Upstream) Silent() bool {
 	if u.IsNode() {
 		u = u.connections
@@ -51,14 +53,16 @@ func (u *Upstream) Silent() bool {
 	return u.link != nil && u.link.silent.Load()
 }
 
-// setSilent forgets the answers of a node that falls silent: only a later one shows that it still runs.
+// setSilent records whether a node is silent. When the node becomes silent, its last response time is
+// cleared, because only a later response proves that it is still running.
 func (u *Upstream) setSilent(silent bool) {
 	if was := u.link.silent.Swap(silent); silent && !was {
 		u.health.SetLastResponse(0)
 	}
 }
 
-// Gone reports whether the upstream is a node that has answered neither the leader nor this node lately.
+// Gone reports whether the upstream is a node that has not responded recently to either the leader or this
+// node.
 func (u *Upstream) Gone() bool {
 	if u.IsNode() {
 		u = u.connections
@@ -70,27 +74,28 @@ func (l *link) patience() time.Duration {
 	return min(max(minPatience, time.Duration(l.took.Load())*3/2), maxPatience)
 }
 
-// late reports whether an attempt to connect takes longer than it should.
+// late reports whether a dial has been in flight for at least hedgeDelay.
 func (l *link) late(now int64) bool {
 	asked := l.asked.Load()
 	return asked != 0 && now-asked >= int64(l.patience())
 }
 
-// rank orders upstreams: a request goes to one of the lowest rank that there is.
+// rank orders upstreams by preference. A request goes to an upstream with the lowest available rank.
 type rank int
 
 const (
 	rankHealthy rank = iota
-	rankSilent       // a node that answers this one, but not the leader
-	rankFailing      // an application that is left out, or a node that cannot reach it
-	rankLate         // a node whose connection is late
-	rankFailed       // a node whose connection has failed, or a silent one that was not tried
-	rankDead         // a silent node whose connection is late or has failed
+	rankSilent       // a node that responds to this node, but not to the leader
+	rankFailing      // an ejected application, or a node that cannot reach the application
+	rankLate         // a node with a slow dial in flight
+	rankFailed       // a node whose dial failed, or a silent node that has not been tried
+	rankDead         // a silent node whose dial is slow or has failed
 	ranks
 )
 
-// rank does not let a node try again when a pause is over, as it does an application. A machine that has
-// vanished refuses nothing, so that request would wait. A probe finds out instead.
+// rank returns the upstream's current rank. Unlike an application, a failed node is not retried with a user's
+// request when its backoff ends, because a vanished machine drops packets and the request would hang. A probe
+// restores the node instead.
 func (u *Upstream) rank(now int64) rank {
 	if node := u.connections; node != nil {
 		failed, late, silent := !node.health.Healthy(), node.link.late(now), node.link.silent.Load()
@@ -111,7 +116,7 @@ func (u *Upstream) rank(now int64) rank {
 	return rankFailing
 }
 
-// connectNode makes one attempt to connect to the node, and notes how it ends.
+// connectNode makes one attempt to connect to the node, and records the outcome.
 func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 	select {
 	case u.link.dials <- struct{}{}:
@@ -119,18 +124,21 @@ func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 	case <-ctx.Done():
 		return nil, nodeError{fmt.Errorf("wait for %d other attempts to connect: %w", maxDials, ctx.Err())}
 	}
+
 	began := time.Now()
 	u.link.asked.CompareAndSwap(0, began.UnixNano())
 	defer u.link.asked.Store(0)
 	c, err := u.nodes.Dial(ctx, u.config.Node)
+
 	if err == nil {
-		if !IsProbe(ctx) || u.link.took.Load() == 0 { // a probe may end at a relay
+		if !IsProbe(ctx) || u.link.took.Load() == 0 { // a probe may connect only as far as a relay
 			u.link.took.Store(int64(time.Since(began)))
 		}
 		u.health.Responded()
 		return c, nil
 	}
-	if !errors.Is(ctx.Err(), context.Canceled) { // by the user
+
+	if !errors.Is(ctx.Err(), context.Canceled) { // a canceled request is not the node's fault
 		u.health.Unreachable(err)
 	}
 	return nil, nodeError{err}
@@ -139,7 +147,8 @@ func (u *Upstream) connectNode(ctx context.Context) (net.Conn, error) {
 // connectAhead opens a connection that no request needs yet. The outcome does not affect the node's health,
 // because a node that refuses further connections may still serve the open ones.
 func (u *Upstream) connectAhead(ctx context.Context) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(ctx, 2*u.dialer.wait) // a proxy behind NAT supplies a few at a time
+	// A proxy behind NAT supplies only a few connections at a time.
+	ctx, cancel := context.WithTimeout(ctx, 2*u.dialer.wait)
 	defer cancel()
 
 	select {
@@ -151,32 +160,36 @@ func (u *Upstream) connectAhead(ctx context.Context) (net.Conn, error) {
 	}
 }
 
-// connectDetached is connectNode for an attempt that goes on when its request has gone elsewhere.
+// connectDetached is like connectNode, but the attempt continues even if its request moves to another node.
 func (u *Upstream) connectDetached(ctx context.Context) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), u.dialer.wait)
 	defer cancel()
 	return u.connectNode(ctx)
 }
 
-// offer has a spare connection made, and calls ready when there is one. However many requests ask, one
-// attempt runs at a time. Ready must not block.
+// offer dials a spare connection in the background and calls ready once it is available. Concurrent callers
+// share one attempt. ready must not block.
 func (u *Upstream) offer(ctx context.Context, ready func()) {
 	l := u.link
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.spare.Load() != nil {
 		ready()
 		return
 	}
+
 	l.waiting = append(l.waiting, ready)
 	if len(l.waiting) > 1 {
 		return
 	}
+
 	go func() {
 		c, err := u.connectDetached(ctx)
 		if err == nil {
 			l.keep(c)
 		}
+
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		for _, ready := range l.waiting {
@@ -188,7 +201,8 @@ func (u *Upstream) offer(ctx context.Context, ready func()) {
 	}()
 }
 
-// keep holds a connection for the next request that needs one, or closes it.
+// keep saves c as the spare connection for the next request. It closes c if there is already a spare, or if c
+// is still unused after spareFor.
 func (l *link) keep(c net.Conn) {
 	if !l.spare.CompareAndSwap(nil, &c) {
 		c.Close()
@@ -201,7 +215,7 @@ func (l *link) keep(c net.Conn) {
 	})
 }
 
-// take returns the spare connection; nil if there is none.
+// take removes and returns the spare connection, or nil if there is none.
 func (l *link) take() net.Conn {
 	if c := l.spare.Swap(nil); c != nil {
 		return *c

@@ -12,29 +12,32 @@ import (
 	"time"
 )
 
-// name is the host name in an upstream's URL. Each of its addresses is an Upstream of its own, with its own
-// connections and health: one that fails is ejected, HTTP/2 uses all of them, and a browser can stay at one.
+// name is the host name in an upstream's URL. Each of its addresses is a separate Upstream with its own
+// connections and health. That way a failing address can be ejected, HTTP/2 uses all addresses, and a browser
+// can stick to one.
 //
-// The first request looks the addresses up. As long as there are requests, Check looks them up again, and so
-// does a request that reaches none of them. The addresses outlast a resolver's outage, but not the name
-// itself: they may be reassigned to another application, which must get no requests or secret headers.
+// The first request resolves the name. As long as there are requests, Check resolves it again, as does a
+// request that reaches none of the addresses. The addresses are kept during a resolver outage, but dropped
+// when the name is deleted, because they may be reassigned to another application that must not receive
+// requests or secret headers.
 type name struct {
 	host, port string
-	ip6        atomic.Bool // the application listens on IPv6, not on IPv4
+	ip6        atomic.Bool // whether the application listens on IPv6 instead of IPv4
 
-	mu           sync.Mutex // for changes of Upstream.addresses, and for missingSince
-	missingSince time.Time  // since when every lookup has returned "not found"; zero: the last one did not
+	mu           sync.Mutex // guards missingSince and writes to Upstream.addresses
+	missingSince time.Time  // start of the current run of "not found" results, or zero
 }
 
-// forgetAfter is how long the addresses of a name are looked up without requests.
+// forgetAfter is how long a name keeps being resolved after its last request.
 const forgetAfter = 10 * time.Minute
 
-// dropAfter is how long a name keeps its addresses while DNS says that the name does not exist.
+// dropAfter is how long a name keeps its addresses while DNS reports that the name does not exist.
 const dropAfter = 30 * time.Second
 
 var errAddressDropped = errors.New("its host name no longer exists in DNS")
 
-// resolve returns u, or an address of its name, and counts the request there. Its errors are DialErrors.
+// resolve returns u or, if u has a host name, one of its addresses, to which it moves the open request count.
+// Any error is a DialError.
 func (u *Upstream) resolve(ctx context.Context) (*Upstream, error) {
 	if u.name == nil {
 		return u, nil
@@ -50,8 +53,8 @@ func (u *Upstream) resolve(ctx context.Context) (*Upstream, error) {
 	return at, nil
 }
 
-// Addresses returns the values of Config.Address for all servers behind the upstream's name. It returns one
-// empty string unless the name has several addresses: a single address may change with each lookup.
+// Addresses returns the Config.Address values of all servers behind the upstream's name. Unless the name has
+// several addresses, it returns a single empty string, because a lone address may change with each lookup.
 func (u *Upstream) Addresses(ctx context.Context) (all []string) {
 	if u.name != nil && !u.resolved() && u.lookUp(ctx) == nil {
 		u.health.Connected()
@@ -63,8 +66,8 @@ func (u *Upstream) Addresses(ctx context.Context) (all []string) {
 	return all
 }
 
-// At returns the upstream for a result of Addresses; nil if that result is out of date. Each call keeps the
-// addresses of an unused name from being forgotten.
+// At returns the upstream for an address returned by Addresses, or nil if the address is out of date. Each
+// call keeps the addresses of an otherwise unused name from expiring.
 func (u *Upstream) At(address string) *Upstream {
 	for _, at := range *u.addresses.Load() {
 		if at.Config().Address != address {
@@ -79,7 +82,7 @@ func (u *Upstream) At(address string) *Upstream {
 	return nil
 }
 
-// lookUp finds the addresses of the upstream's name, unless they are known or there is no name.
+// lookUp resolves the upstream's host name, unless it is already resolved or there is no host name.
 func (u *Upstream) lookUp(ctx context.Context) error {
 	if u.name == nil || u.resolved() {
 		return nil
@@ -90,7 +93,8 @@ func (u *Upstream) lookUp(ctx context.Context) error {
 // resolved reports whether the addresses of the upstream's name are known.
 func (u *Upstream) resolved() bool { return (*u.addresses.Load())[0] != u }
 
-// lookUpAgain is called every few seconds.
+// lookUpAgain refreshes the addresses of a resolved name, or forgets them if they are unused. It is called
+// every few seconds.
 func (u *Upstream) lookUpAgain(ctx context.Context) {
 	if !u.resolved() {
 		return
@@ -112,30 +116,31 @@ func (u *Upstream) lookUpAgain(ctx context.Context) {
 	}
 }
 
-// forgetAddresses makes the next request look up the name; name.mu is held.
+// forgetAddresses makes the next request resolve the name again. The caller holds name.mu.
 func (u *Upstream) forgetAddresses() {
 	u.closeIdle()
 	u.addresses.Store(&[]*Upstream{u})
 }
 
-// detectNetwork finds out by a handshake if the application listens on IPv4 or IPv6, and looks up the name.
+// detectNetwork uses a TCP handshake to detect whether the application listens on IPv4 or IPv6, and then
+// resolves the name.
 func (u *Upstream) detectNetwork(ctx context.Context) error {
 	c, err := u.dialer.dialHalfOpen(ctx)
 	if err != nil {
 		return err
 	}
 	at, ok := c.RemoteAddr().(*net.TCPAddr)
-	c.Close() // before the lookup, or the handshake would complete meanwhile
+	c.Close() // close before the lookup, or the handshake would have time to complete
 
 	u.name.ip6.Store(ok && at.IP.To4() == nil)
 	return u.find(ctx)
 }
 
-// find looks up the name, and sends requests to the addresses that it has now.
+// updateAddresses resolves the name and replaces the upstream's addresses with the result.
 func (u *Upstream) find(ctx context.Context) error {
 	found, err := u.queryDNS(ctx)
 	if err != nil {
-		if ctx.Err() == nil { // a client that disconnects says nothing about the name
+		if ctx.Err() == nil { // a client disconnect is not a DNS failure
 			u.recordLookupFailure(err)
 		}
 		return &DialError{err}
@@ -217,7 +222,7 @@ func (u *Upstream) recordLookupFailure(err error) {
 	}
 }
 
-// at returns the upstream for an address of the name.
+// at returns the upstream for one address of the name, reusing an entry of have if possible.
 func (u *Upstream) at(have []*Upstream, address string) (*Upstream, error) {
 	for _, at := range have {
 		if at.dialer.address == address {
@@ -231,6 +236,6 @@ func (u *Upstream) at(have []*Upstream, address string) (*Upstream, error) {
 	at.name, at.dialer.address, at.dialer.tls = nil, address, u.dialer.tls
 	at.dialer.dropped = &at.dropped
 	at.health.Resolved = address
-	at.health.SetLastResponse(time.Now().UnixNano()) // it is needed now
+	at.health.SetLastResponse(time.Now().UnixNano()) // keep the new address from expiring as unused
 	return at, nil
 }

@@ -11,22 +11,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
-// Nodes reaches nodes of other regions, which forward requests to applications there.
+// Nodes connects to nodes in other regions, which forward requests to the applications there.
 type Nodes interface {
-	// Dial connects to the node with this id.
+	// Dial connects to the node with the given ID.
 	Dial(ctx context.Context, id string) (net.Conn, error)
-	// Send changes a request to the application into one to a node, and sends it over a connection to that
-	// node. A DialError says that the node could not reach the application.
+	// Send rewrites an application request as a request to a node, and sends it through over, a transport to
+	// that node. A DialError means that the node could not reach the application.
 	Send(r *http.Request, over http.RoundTripper) (*http.Response, error)
 }
 
-// NodeURL is the beginning of the Config.URL of a node; its name follows. Config.Node is empty if no node can
-// get the requests.
+// NodeURL is the prefix of a node's Config.URL, and is followed by the node's name. Config.Node is empty if
+// no node can take the requests.
 const NodeURL = schemeNode + "://"
 
 const (
-	// SmallBody is the length of a request's body up to which it goes over the connection that all requests to a
-	// node share. There, one application that reads a long body slowly would hold up the bodies of others.
+	// SmallBody is the maximum size of a request body that is sent over the shared connection to a node. On
+	// that connection, an application that reads a large body slowly would stall the bodies of other requests.
 	SmallBody = peerpool.SmallBody
 
 	schemeNode = "node"
@@ -37,9 +37,10 @@ var errNoNode = errors.New("no proxy that can reach the application serves this 
 // IsNode reports whether the upstream is a node of another region.
 func (u *Upstream) IsNode() bool { return u.connections != nil }
 
-// connectionsFor returns the connections to the node for a request.
+// connectionsFor returns the transport to use for sending r to the node.
 func (u *Upstream) connectionsFor(r *http.Request) http.RoundTripper {
-	if u.config.Answer > 0 && peerpool.IsGRPCStream(r) { // the pool applies the timeout to all requests
+	// The pool would apply the header timeout to streams too.
+	if u.config.Answer > 0 && peerpool.IsGRPCStream(r) {
 		return u.connections.grpc
 	}
 	return u.connections.link.pool.Load().For(u.config.Route)
@@ -74,13 +75,13 @@ func (u *Upstream) Config() Config {
 	return c
 }
 
-// nodeError says that there was no connection to a node.
+// nodeError reports a failure to connect to a node.
 type nodeError struct{ error }
 
 func (e nodeError) Unwrap() error { return e.error }
 
-// NoNode reports whether an error of Do says that only nodes of other regions can reach the application, and
-// that there was no connection to any of them.
+// NoNode reports whether an error from Do means that the application is reachable only through nodes in other
+// regions, and none of those nodes could be reached.
 func NoNode(err error) bool {
 	all, ok := err.(failures) //nolint:errorlint // it is what Do returns
 	return ok && !slices.ContainsFunc(all, func(err error) bool { return !errors.As(err, new(nodeError)) })

@@ -12,35 +12,35 @@ import (
 )
 
 const (
-	maxHead  = 256 << 10 // of an answer
-	maxBody  = 4 << 10   // of a request that plain takes
-	maxIdle  = 512       // connections to one upstream
+	maxHead  = 256 << 10 // maximum size of response headers
+	maxBody  = 4 << 10   // maximum size of a request body that plain sends
+	maxIdle  = 512       // maximum number of idle connections per upstream
 	idleWait = 90 * time.Second
 )
 
-// plain sends requests with a small body or none over HTTP/1.1 without TLS: most requests to most
-// applications. It does what http.Transport does, with the same functions of net/http for the request and
-// the answer, but in the goroutine of the caller. http.Transport has two more for each connection, which
-// have to be woken up for each request.
+// plain is a fast path for the most common requests: HTTP/1.1 without TLS, with a small body or none. It
+// works like http.Transport and uses the same net/http functions to write requests and read responses, but
+// runs on the caller's goroutine. http.Transport uses two extra goroutines per connection, which have to be
+// woken for each request.
 type plain struct {
 	dialer *dialer
-	answer time.Duration // to the head of an answer
+	answer time.Duration // response header timeout
 
 	mu     sync.Mutex
-	idle   []*conn     // the last one was used last
-	timer  *time.Timer // while there is one
-	closed bool        // no connection is kept any more
+	idle   []*conn     // most recently used last
+	timer  *time.Timer // runs prune; set while there are idle connections
+	closed bool        // if true, idle connections are no longer kept
 }
 
-// takes reports whether plain can send the request: its body must be small enough that the client has sent it
-// before it waits for anything.
+// takes reports whether plain can send the request. The body must be small enough for the client to send all
+// of it before waiting for a response.
 func (p *plain) takes(r *http.Request) bool {
 	return r.Body == nil || r.ContentLength > 0 && r.ContentLength <= maxBody && len(r.Header["Expect"]) == 0
 }
 
 func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 	var err error
-	if r.GetBody != nil { // it is in memory
+	if r.GetBody != nil { // the body is already in memory
 		r.Body, err = r.GetBody()
 	} else if r.Body != nil {
 		err = p.receive(r)
@@ -48,6 +48,7 @@ func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	for c := p.take(); c != nil; c = p.take() {
 		res, err := p.send(c, r)
 		if errors.Is(err, errNotIdle) {
@@ -56,8 +57,9 @@ func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 		if err == nil || !repeatable(r) || c.heard || isTimeout(err) || r.Context().Err() != nil {
 			return res, err
 		}
-		break // the upstream closed the connection at the same moment
+		break // the upstream closed the idle connection just as it was reused
 	}
+
 	c, err := p.dial(r.Context())
 	if err != nil {
 		return nil, err
@@ -65,8 +67,8 @@ func (p *plain) RoundTrip(r *http.Request) (*http.Response, error) {
 	return p.send(c, r)
 }
 
-// receive waits for the body of the request, once there is a connection for it. The upstream may close that
-// one meanwhile: send will notice.
+// receive makes sure that a connection is available, and then reads the request body into memory. If the
+// upstream closes the connection in the meantime, send detects that.
 func (p *plain) receive(r *http.Request) error {
 	c := p.take()
 	for ; c != nil && !c.isIdle(); c = p.take() {
@@ -95,8 +97,8 @@ func (p *plain) dial(ctx context.Context) (*conn, error) {
 	return newConn(to)
 }
 
-// send sends the request and reads the head of the answer. The connection is closed when the request's
-// context ends.
+// send sends the request and reads the response headers. The connection is closed if the request's context is
+// canceled.
 func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
 	res, err := c.exchange(r, p.answer)
 	if err != nil {
@@ -116,12 +118,12 @@ func (p *plain) send(c *conn, r *http.Request) (*http.Response, error) {
 	return res, nil
 }
 
-// answer is the body of an answer. When it has been read, its connection is free for the next request.
+// responseBody wraps a response body. Once it has been read to the end, its connection is released for reuse.
 type answer struct {
 	io.ReadCloser
 	p    *plain
 	c    *conn
-	last bool // on this connection
+	last bool // whether this is the last response on the connection
 	over bool
 }
 
@@ -136,10 +138,10 @@ func (a *answer) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// HasCome reports whether a part of the body is here already, so that Read does not wait for it.
+// HasCome reports whether part of the body is already buffered, so that Read will not block.
 func (a *answer) HasCome() bool { return a.c.r.Buffered() > 0 }
 
-// Close closes the connection if the answer has not been read to its end.
+// Close closes the connection unless the body has been read to the end.
 func (a *answer) Close() error {
 	if !a.over {
 		a.end(false)
@@ -154,7 +156,7 @@ func (a *answer) end(whole bool) {
 	}
 }
 
-// take returns the connection that was used last; nil if none is idle.
+// take removes and returns the most recently used idle connection, or nil if there is none.
 func (p *plain) take() *conn {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -196,7 +198,7 @@ func (p *plain) prune() {
 	}
 }
 
-// close closes connections that are idle, and those in use when they become idle.
+// close closes the idle connections. Connections in use are closed when they become idle.
 func (p *plain) close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

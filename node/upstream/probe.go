@@ -14,20 +14,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
 )
 
-const visitWait = 20 * time.Second // for an HTTP check, with its redirects
+const visitWait = 20 * time.Second // timeout for an HTTP check, including redirects
 
-// Prober runs the active checks that no route configures: a connection probe for each address, and an HTTP
-// check for each address and Host that is suspect or unhealthy (docs/decisions/0113-one-health-model.md).
+// Prober runs the active checks that routes do not need to configure: a connection probe for each address,
+// and an HTTP check for each address and Host that is suspect or unhealthy
+// (docs/decisions/0113-one-health-model.md).
 type Prober struct {
-	// Groups returns the groups of the routes that the node serves, and how many nodes of the region serve the
-	// same routes. The string is the Host for checks of a group without Config.HealthOf.
+	// Groups returns the groups of the routes that this node serves, and the number of nodes in the region that
+	// serve the same routes. Each group maps to the Host that its checks use if it has no Config.HealthOf.
 	Groups func() (hosts map[*Group]string, nodes int)
-	Every  time.Duration // between rounds; default 5 s
+	Every  time.Duration // interval between rounds; default 5s
 	// Passive treats each upstream as if it had Config.Passive.
 	Passive bool
 }
 
-// probeKey identifies either a connection probe, which upstreams that connect alike share, or an HTTP check.
+// probeKey identifies either an HTTP check or a connection probe. Upstreams with the same connection settings
+// share a connection probe.
 type probeKey struct {
 	connection Config
 	address    string
@@ -38,7 +40,7 @@ type probeKey struct {
 
 type probes map[probeKey]healthcheck.Check
 
-// Run probes until ctx ends.
+// Run runs the checks until ctx is done.
 func (p *Prober) Run(ctx context.Context) {
 	every := cmp.Or(p.Every, checkEvery)
 	scheduler := healthcheck.NewScheduler[probeKey](every)
@@ -87,16 +89,17 @@ func (all probes) addConnectionProbes(groups []*Group, passive bool) {
 
 func (u *Upstream) needsProbe(passive bool) bool {
 	switch {
-	case u.dialer.node != nil && u.config.Node == "": // the stand-in of a missing node
+	case u.dialer.node != nil && u.config.Node == "": // placeholder for a missing node
 		return false
-	case u.hasHTTPCheck(), u.health.Unresponsive(): // requests tell more
+	case u.hasHTTPCheck(), u.health.Unresponsive(): // HTTP checks are more informative than a probe
 		return false
 	}
 	return u.health.Failing() || !passive && !u.config.Passive && u.mayProbe()
 }
 
-// mayProbe reports whether a connection probe is harmless. MySQL and sshd count each connection without a
-// login against the node, so they must not see it. A server that is failing sees at most one.
+// mayProbe reports whether a connection probe is harmless. MySQL and sshd penalize a client for each
+// connection without a login, so the probe must be invisible to them. A failing server sees at most one
+// probe.
 func (u *Upstream) mayProbe() bool {
 	return !u.opaque || !u.Healthy() || u.pool.halfOpen()
 }
@@ -116,7 +119,7 @@ func probeConnection(ctx context.Context, same []*Upstream) {
 	first := same[0]
 	if len(same) == 1 && !first.health.Failing() && first.dialer.node == nil &&
 		time.Since(time.Unix(0, first.health.LastResponse())).Abs() < checkEvery {
-		return // users have just reached it
+		return // a recent response proves that the upstream is reachable
 	}
 
 	err := first.dialer.probe(context.WithValue(ctx, probeMark{}, true))
@@ -132,7 +135,7 @@ func probeConnection(ctx context.Context, same []*Upstream) {
 	}
 }
 
-// httpTarget is an address of a route, with the Host for checks if the route does not know it.
+// httpTarget is an upstream address of a route, with a fallback Host for checks in case the route has none.
 type httpTarget struct {
 	*Upstream
 	host string
@@ -156,8 +159,8 @@ func (all probes) addHTTPChecks(hosts map[*Group]string, patience time.Duration)
 				}
 				routes[route][&at.health] = httpTarget{at, host}
 
-				// A response for any route restores an unresponsive address. Hundreds of routes may share it,
-				// and their applications may have scaled to zero, so only one more is checked in each round.
+				// A response on any route restores an unresponsive address. Hundreds of routes may share the address,
+				// and their applications may have scaled to zero, so each round checks only one additional route.
 				if at.health.Unresponsive() && !at.hasHTTPCheck() && !rechecked[at] {
 					s := route.Subject(&at.health, route.DefaultHost)
 					rechecked[at] = !s.NeedsCheck()
@@ -175,9 +178,10 @@ func (all probes) addHTTPChecks(hosts map[*Group]string, patience time.Duration)
 				pace = healthcheck.PaceIdle
 			}
 
-			// Keep the address of a name, and its state, while it fails.
+			// Keep a resolved address and its health state from expiring while it is failing.
 			target.lastSuspect.Store(time.Now().UnixNano())
-			if target.health.Healthy() || target.health.Unresponsive() { // otherwise there is no connection
+			// Skip the HTTP check for an address that does not accept connections.
+			if target.health.Healthy() || target.health.Unresponsive() {
 				all[probeKey{subject: s}] = healthcheck.Check{Pace: pace, Cost: healthcheck.CostRequest,
 					Run: func(ctx context.Context) { target.followUp(ctx, route, s) }}
 			}
@@ -188,9 +192,9 @@ func (all probes) addHTTPChecks(hosts map[*Group]string, patience time.Duration)
 // hasHTTPCheck reports whether the route configures a health check that sends a request.
 func (u *Upstream) hasHTTPCheck() bool { return u.config.Health != "" && u.config.Health != HealthTCP }
 
-// followUp confirms or clears a subject that needs a check.
+// followUp runs an HTTP check to confirm or clear a subject's suspected failure.
 func (t httpTarget) followUp(parent context.Context, route *healthcheck.Route, s *healthcheck.Subject) {
-	if !s.NeedsCheck() { // a user was served meanwhile
+	if !s.NeedsCheck() { // a user's request has succeeded in the meantime
 		return
 	}
 
@@ -198,18 +202,19 @@ func (t httpTarget) followUp(parent context.Context, route *healthcheck.Route, s
 	defer cancel()
 	visitor := healthcheck.Visitor{Method: http.MethodHead, Host: cmp.Or(route.Host(s), t.host),
 		Agent: checkAgent}
-	if s.Status() == healthcheck.Unhealthy { // HEAD would only double the requests
+	if s.Status() == healthcheck.Unhealthy { // a failing HEAD would only add a second request
 		visitor.Method = http.MethodGet
 	}
 	status, err := t.visit(ctx, route, visitor)
 	if parent.Err() != nil {
 		return
 	}
-	if visitor.Host != cmp.Or(route.Host(s), t.host) { // a name below a wildcard has worked meanwhile
+	// A different host under the route's wildcard has worked in the meantime, so the result is stale.
+	if visitor.Host != cmp.Or(route.Host(s), t.host) {
 		return
 	}
 	if isDialError(err) && t.config.Passive && !t.health.Failing() && s.Status() == healthcheck.Suspect {
-		s.Reset() // it has been turned off since, and no user has missed it
+		s.Reset() // the application has since been turned off, and no user was affected
 		return
 	}
 	if err != nil && ctx.Err() != nil && !isDialError(err) {

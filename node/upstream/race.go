@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// If the connection to a node is late, other nodes are dialed, too, and the request goes to the first that
-// answers. Only connections race: the dial of the late node fails, so that node has got nothing of the
+// If a dial to a node is slow, other nodes are dialed too, and the request goes to the first node that
+// connects. Only the dials race: the slow dial is reported as failed, so its node receives no part of the
 // request. See docs/decisions/0041.
 //
 // Slow dials are hedged, because trying vanished proxies one by one takes too long. A failed proxy returns to
@@ -17,11 +17,11 @@ import (
 // because a region that has lost the leader is also silent.
 
 const (
-	firstRivals = 2   // nodes that are dialed when the first connection is late
-	moreRivals  = 128 // the same, each time that those are late, too
+	firstRivals = 2   // number of extra nodes dialed when the first dial is slow
+	moreRivals  = 128 // number of extra nodes dialed in each later round
 )
 
-// race is what a dial needs to know of its request.
+// race holds the request state that a hedged dial needs.
 type race struct {
 	group *Group
 	first *Upstream
@@ -30,12 +30,12 @@ type race struct {
 
 type raceKey struct{}
 
-// overtakenError ends a dial because another node has a connection ready.
+// overtakenError aborts a dial because a connection to another node became ready first.
 type overtakenError struct{ by *Upstream }
 
 func (e overtakenError) Error() string { return "the connection took longer than that to " + e.by.Name }
 
-// withRace lets the dial for a request to the first upstream race, if that is a node.
+// withRace returns a context that enables hedged dials, if the first upstream is a node.
 func (g *Group) withRace(ctx context.Context, first *Upstream, tried []*Upstream) context.Context {
 	if !first.IsNode() || g.retryFor < 0 {
 		return ctx
@@ -43,12 +43,13 @@ func (g *Group) withRace(ctx context.Context, first *Upstream, tried []*Upstream
 	return context.WithValue(ctx, raceKey{}, &race{g, first, tried})
 }
 
-// connect returns a connection to the first node, unless another one is faster.
+// connect dials the first node. It returns an overtakenError if another node connects sooner.
 func (r *race) connect(ctx context.Context) (net.Conn, error) {
 	node := r.first.connections
 	if c := node.link.take(); c != nil {
 		return c, nil
 	}
+
 	type result struct {
 		net.Conn
 		err error
@@ -65,18 +66,20 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 			}
 		}
 	}()
+
 	late := time.NewTicker(node.link.patience())
 	defer late.Stop()
 	var rivals []*Upstream
 	winner := make(chan *Upstream, 1)
 	for round := 0; ; round++ {
 		select {
-		case got := <-own: // at the latest when its time is over
+		case got := <-own: // always fires by the dial timeout
 			return got.Conn, got.err
 		case u := <-winner:
 			return nil, nodeError{overtakenError{u}}
 		case <-late.C:
 		}
+
 		count := moreRivals
 		if round == 0 {
 			rivals, count = r.rivals(), firstRivals
@@ -85,7 +88,7 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 	}
 }
 
-// enter dials the first of some nodes, and returns the others.
+// startHedges dials the first count nodes, and returns the remaining nodes.
 func enter(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Upstream) []*Upstream {
 	count = min(count, len(nodes))
 	for _, u := range nodes[:count] {
@@ -99,16 +102,17 @@ func enter(ctx context.Context, nodes []*Upstream, count int, winner chan<- *Ups
 	return nodes[count:]
 }
 
-// rivals lists the other nodes that can take the request, the most promising first.
+// hedgeTargets returns the other nodes that can take the request, most promising first.
 func (r *race) rivals() []*Upstream {
 	type rival struct {
 		*Upstream
 		rank      rank
-		elsewhere int // 1: it is of another region than the first
+		elsewhere int // 1 if in a different region than the first node
 		heard     int64
 	}
 	now, region := time.Now().UnixNano(), regionOf(r.group.ID(r.first))
 	stays := r.group.relayed != nil && r.group.relayed.Sticky && !r.first.Silent()
+
 	var all []rival
 	for m := range r.group.members {
 		if !m.IsNode() || m.Upstream == r.first || !m.health.Available(now) ||
@@ -123,10 +127,12 @@ func (r *race) rivals() []*Upstream {
 			all = append(all, next)
 		}
 	}
+
 	slices.SortFunc(all, func(a, b rival) int {
 		return cmp.Or(cmp.Compare(a.rank, b.rank), cmp.Compare(a.elsewhere, b.elsewhere),
 			cmp.Compare(b.heard, a.heard))
 	})
+
 	out := make([]*Upstream, len(all))
 	for i, next := range all {
 		out[i] = next.Upstream

@@ -8,36 +8,37 @@ import (
 	"time"
 )
 
-// Proxy is a node of another region that takes requests for the applications there.
+// Proxy is a node in another region that accepts requests for that region's applications.
 type Proxy struct {
 	ID, Name string
 	Selector string // see Relay.Selects
-	Silent   bool   // the leader has not heard it lately: it is used last
+	Silent   bool   // not recently seen by the leader, and therefore tried last
 }
 
-// Region has the proxies of another region, and the connections to them. All routes share it, so no group is
-// made anew when a proxy comes or goes.
+// Region holds the proxies of another region and the connections to them. All routes share it, so groups need
+// not be rebuilt when a proxy joins or leaves.
 type Region struct {
 	pool    *Pool
 	name    string
 	connect time.Duration
-	proxies atomic.Pointer[[]*Upstream] // each has a link; replaced only if others are in it
+	proxies atomic.Pointer[[]*Upstream] // each has a link; replaced only when the list changes
 }
 
-// NewRegion makes a region without proxies. Connect is the time for a connection to one.
+// NewRegion returns a Region with no proxies. connect is the timeout for connecting to a proxy.
 func (p *Pool) NewRegion(name string, connect time.Duration) *Region {
 	r := &Region{pool: p, name: name, connect: connect}
 	r.proxies.Store(new([]*Upstream))
 	return r
 }
 
-// Set says which proxies the region has now. Those that it had before keep their connections and their
-// health. It must not be called concurrently.
+// Set replaces the region's proxies. Proxies that remain keep their connections and health state. Set must
+// not be called concurrently.
 func (r *Region) Set(proxies []Proxy) {
 	before, gone := *r.proxies.Load(), map[Proxy]*Upstream{}
 	for _, u := range before {
 		gone[Proxy{ID: u.config.Node, Name: u.URL.Host, Selector: u.link.selector}] = u
 	}
+
 	var next []*Upstream
 	for _, p := range proxies {
 		key := Proxy{ID: p.ID, Name: p.Name, Selector: p.Selector}
@@ -46,13 +47,14 @@ func (r *Region) Set(proxies []Proxy) {
 		if u == nil {
 			var err error
 			if u, err = r.pool.newUpstream(Config{URL: NodeURL + p.Name, Node: p.ID, Connect: r.connect}); err != nil {
-				continue // names were validated
+				continue // cannot happen, because names are validated
 			}
 			u.link.selector = p.Selector
 		}
 		u.setSilent(p.Silent)
 		next = append(next, u)
 	}
+
 	if !slices.Equal(before, next) {
 		r.proxies.Store(&next)
 	}
@@ -61,29 +63,31 @@ func (r *Region) Set(proxies []Proxy) {
 	}
 }
 
-// CloseIdle ends the connections that no request uses. Call it when no route needs the region any more.
+// CloseIdle closes the idle connections to the region's proxies. Call it when no route needs the region
+// anymore.
 func (r *Region) CloseIdle() {
 	for _, u := range *r.proxies.Load() {
 		u.closeIdle()
 	}
 }
 
-// Relay says over which proxies of other regions a route reaches its applications there.
+// Relay specifies the proxies through which a route reaches its applications in other regions.
 type Relay struct {
 	Route   string
-	Weights map[*Region]int            // of each proxy of the region, as Member.Weight
+	Weights map[*Region]int            // weight of each proxy in the region; see Member.Weight
 	Selects func(selector string) bool // whether a proxy with this selector serves the route
-	// Sticky says that users must stay with their region: it is not left only because it is slow.
+	// Sticky keeps users in their region. A request does not move to another region just because a dial is
+	// slow.
 	Sticky bool
 }
 
-// relayed is the part of a group that changes with the proxies of other regions.
+// relayed is the part of a group that changes as proxies in other regions join and leave.
 type relayed struct {
 	Relay
-	direct  []member // the other upstreams of other regions
-	standIn []member // for the case that there are no proxies; may be empty
+	direct  []member // upstreams in other regions that are reached directly
+	standIn []member // placeholder used when there are no proxies; may be empty
 
-	mu   sync.Mutex // for changes of last
+	mu   sync.Mutex // serializes updates of last
 	last atomic.Pointer[relayedMembers]
 }
 
@@ -97,13 +101,14 @@ type regionAt struct {
 	list *[]*Upstream
 }
 
-// RelayedGroup is Group for a route that also leads over proxies of other regions. It is never nil: if there
-// is nothing else, it has an upstream whose error says so.
+// RelayedGroup is like Group, for a route that also uses proxies in other regions. It never returns nil: a
+// group without upstreams gets a placeholder whose error explains the problem.
 func (p *Pool) RelayedGroup(region string, members []Member, relay Relay) *Group {
 	g, r := p.Group(region, members), &relayed{Relay: relay}
 	if g == nil {
 		g = &Group{byDistance: make([][]member, distances)}
-		none, _ := p.newUpstream(Config{URL: NodeURL + "none", Connect: time.Second}) // its URL is valid
+		// Cannot fail, because the URL is valid.
+		none, _ := p.newUpstream(Config{URL: NodeURL + "none", Connect: time.Second})
 		r.standIn = []member{{none.forRoute(relay.Route), " " + none.Name, 1}}
 	}
 	for there := range relay.Weights {
@@ -113,7 +118,7 @@ func (p *Pool) RelayedGroup(region string, members []Member, relay Relay) *Group
 	return g
 }
 
-// forRoute makes the upstream that stands for a node in one route.
+// forRoute returns an upstream that represents node u in one route.
 func (u *Upstream) forRoute(route string) *Upstream {
 	own := &Upstream{Name: u.Name, URL: u.URL, config: u.config, dialer: u.dialer, pool: u.pool, nodes: u.nodes,
 		connections: u}
@@ -123,23 +128,27 @@ func (u *Upstream) forRoute(route string) *Upstream {
 	return own
 }
 
-// members are worked out when they are first needed after a change. That takes about as long as to draw one.
+// members returns the current members. The list is rebuilt lazily after a change, which costs about as much
+// as drawing one member.
 func (r *relayed) members() []member {
 	if last := r.last.Load(); last.holds() {
 		return last.members
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	last := r.last.Load()
 	if last.holds() {
 		return last.members
 	}
+
 	known := map[*Upstream]member{}
 	if last != nil {
 		for _, m := range last.members {
 			known[m.connections] = m
 		}
 	}
+
 	next := &relayedMembers{members: slices.Clone(r.direct)}
 	for region, weight := range r.Weights {
 		list := region.proxies.Load()
@@ -153,6 +162,7 @@ func (r *relayed) members() []member {
 			}
 		}
 	}
+
 	if len(next.members) == 0 {
 		next.members = r.standIn
 	}
@@ -160,26 +170,29 @@ func (r *relayed) members() []member {
 	return next.members
 }
 
-// holds reports whether all regions still have the same proxies.
+// isCurrent reports whether all regions still have the same proxies.
 func (m *relayedMembers) holds() bool {
 	return m != nil && !slices.ContainsFunc(m.of, func(r regionAt) bool { return r.proxies.Load() != r.list })
 }
 
-// Proxies yields each proxy of a Region over which some of the groups lead, with the first route that does.
-// What it yields stands for the connections of all routes. A silent proxy is left out while another one of
-// its region works. The time does not grow with routes times proxies.
+// Proxies yields each Region proxy that any of the groups use, with the first route that uses it. Each
+// yielded Upstream represents the connections shared by all routes. A silent proxy is omitted if another
+// proxy in its region is working. The running time does not grow with the number of routes times the number
+// of proxies.
 func Proxies(groups []*Group) iter.Seq2[string, *Upstream] {
 	return func(yield func(route string, u *Upstream) bool) {
-		rest := map[*Region][]*Upstream{} // that were not yielded yet
+		rest := map[*Region][]*Upstream{} // proxies that have not been yielded yet
 		for _, g := range groups {
 			if g == nil || g.relayed == nil {
 				continue
 			}
+
 			for region := range g.relayed.Weights {
 				all, begun := rest[region]
 				if !begun {
 					all = region.inUse()
 				}
+
 				others := all[:0]
 				for _, u := range all {
 					if !g.relayed.Selects(u.link.selector) {
@@ -194,7 +207,7 @@ func Proxies(groups []*Group) iter.Seq2[string, *Upstream] {
 	}
 }
 
-// inUse returns a new list of the proxies that may get requests.
+// inUse returns a new slice of the proxies that may receive requests.
 func (r *Region) inUse() []*Upstream {
 	all := slices.Clone(*r.proxies.Load())
 	if slices.ContainsFunc(all, func(u *Upstream) bool { return !u.Silent() && u.health.Healthy() }) {

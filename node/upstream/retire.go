@@ -10,16 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
-// A connection to a node may lead through a relay, which says when it is about to stop. net/http cannot take
-// one connection out of use. So new requests get a new pool, and the old pool closes each connection when
-// its requests have ended.
+// A connection to a node may go through a relay, which announces when it is about to shut down. net/http
+// cannot retire a single connection, so new requests get a new pool, and the old pool closes each connection
+// once its requests have finished.
 
 const (
-	retireFor  = 15 * time.Second // longer than a relay waits
+	retireFor  = 15 * time.Second // longer than a relay waits before shutting down
 	retireLook = 50 * time.Millisecond
 )
 
-// retiring is a connection that can ask for no new requests.
+// retiring is implemented by connections that can signal that they should not be used for new requests.
 type retiring interface{ OnRetire(func()) }
 
 type dialFunc = func(context.Context) (net.Conn, error)
@@ -47,7 +47,7 @@ func (u *Upstream) newPeerPool() (pool *peerpool.Pool) {
 
 func (u *Upstream) retire(pool *peerpool.Pool) {
 	if !u.link.pool.CompareAndSwap(pool, u.newPeerPool()) {
-		return // another of its connections was first
+		return // another connection has already retired the pool
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), retireFor)
 	defer cancel()
@@ -58,5 +58,6 @@ func (u *Upstream) retire(pool *peerpool.Pool) {
 
 type probeMark struct{}
 
-// IsProbe reports whether Nodes.Dial is called for a connection that is closed at once, without a request.
+// IsProbe reports whether Nodes.Dial is being called for a probe, whose connection is closed immediately
+// without a request.
 func IsProbe(ctx context.Context) bool { return ctx.Value(probeMark{}) != nil }

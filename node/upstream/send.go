@@ -2,8 +2,8 @@ package upstream
 
 import "net/http"
 
-// Send sends one request to an application, over a new connection that ends with the response. It changes
-// nothing that other requests use. It sets the scheme and the host of r.URL.
+// Send sends one request to an application over a new connection, which is closed after the response. It does
+// not affect any state shared with other requests. It sets the scheme and host of r.URL.
 func (p *Pool) Send(c Config, r *http.Request) (*http.Response, error) {
 	u, err := p.newUpstream(c)
 	if err != nil {

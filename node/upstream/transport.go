@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
-// DialError says that there was no connection to an upstream. It has got nothing of the request.
+// DialError reports a failure to connect to an upstream. The upstream has received no part of the request.
 type DialError struct{ Err error }
 
 func (e *DialError) Error() string { return e.Err.Error() }
@@ -37,21 +37,24 @@ func (u *Upstream) roundTrip(r *http.Request) (*http.Response, error) {
 	return u.conns().RoundTrip(r)
 }
 
-// connectBy prepares the connections to the upstream.
+// configure sets up the upstream's URL, dialer and protocols from c.
 func (u *Upstream) connectBy(c Config, p *Pool) error {
 	at, err := url.Parse(c.URL)
 	if err != nil {
 		return err
 	}
+
 	u.URL, u.Name = &url.URL{Scheme: "http", Host: at.Host}, at.Scheme+"://"+at.Host
 	u.dialer = &dialer{network: "tcp", wait: c.Connect, resolver: p.Resolver, authorize: u.authorize}
 	port := cmp.Or(at.Port(), "80")
 	var first http.Protocols
 	first.SetHTTP1(true)
+
 	u.opaque = scheme.Of(at.Scheme).Tunnel()
 	if scheme.Of(at.Scheme).StartsTLS {
 		u.startTLS = newTLS(c, at.Hostname(), p.certificate)
 	}
+
 	switch at.Scheme {
 	case "https":
 		u.URL.Scheme, port = "https", cmp.Or(at.Port(), "443")
@@ -68,9 +71,10 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 		u.dialer.node, u.link = u.dialNode, newLink()
 		u.link.pool.Store(u.newPeerPool())
 		first = http.Protocols{}
-		first.SetUnencryptedHTTP2(true) // the connection itself is encrypted
+		first.SetUnencryptedHTTP2(true) // the underlying connection is already encrypted
 		u.grpc = newTransport(u.dialer, 0, first)
 	}
+
 	u.dialer.address = at.Path
 	if u.dialer.network == "tcp" {
 		u.dialer.address = cmp.Or(c.Address, net.JoinHostPort(at.Hostname(), port))
@@ -78,6 +82,7 @@ func (u *Upstream) connectBy(c Config, p *Pool) error {
 			u.name = &name{host: at.Hostname(), port: port}
 		}
 	}
+
 	u.protocols = first
 	return nil
 }
@@ -87,6 +92,7 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 	if protocols.HTTP2() {
 		offer = []string{"h2", "http/1.1"}
 	}
+
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) { return d.dial(ctx) },
 		DialTLSContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
@@ -97,17 +103,17 @@ func newTransport(d *dialer, answer time.Duration, protocols http.Protocols) *ht
 		ResponseHeaderTimeout:  answer,
 		ExpectContinueTimeout:  time.Second,
 		MaxResponseHeaderBytes: maxHead,
-		DisableCompression:     true, // what the application sent is what the user gets
+		DisableCompression:     true, // pass response bodies through unchanged
 		Protocols:              &protocols,
 		HTTP2: &http.HTTP2Config{
-			// A connection with open streams may be silent for hours: this finds out if the upstream is still there.
+			// A connection with open streams may be quiet for hours, so use pings to detect a dead upstream.
 			SendPingTimeout: 30 * time.Second, PingTimeout: 15 * time.Second,
-			MaxReceiveBufferPerStream: 1 << 20, // what a user who does not read takes in memory
+			MaxReceiveBufferPerStream: 1 << 20, // limits the memory held for a user who stops reading
 		},
 	}
 }
 
-// Certificate returns the certificate and the private key of a client, by the name of their secret.
+// Certificate returns the client certificate and private key stored in the named secret.
 type Certificate func(secret string) (*tls.Certificate, error)
 
 func newTLS(c Config, host string, certificate Certificate) *tls.Config {
@@ -118,8 +124,8 @@ func newTLS(c Config, host string, certificate Certificate) *tls.Config {
 	}
 	if c.CA != "" {
 		t.RootCAs = x509.NewCertPool()
-		t.RootCAs.AppendCertsFromPEM([]byte(c.CA)) // one that holds none trusts nobody
-		// crypto/tls cannot leave out the name for one certificate alone.
+		t.RootCAs.AppendCertsFromPEM([]byte(c.CA)) // if c.CA has no certificates, no server is trusted
+		// Use custom verification, because crypto/tls cannot skip the host name check for specific certificates.
 		t.InsecureSkipVerify, t.VerifyConnection = true, verifyBy(t.RootCAs, t.ServerName, c.Verify == "ca")
 	}
 	if c.ClientCertificate != "" {
@@ -130,23 +136,26 @@ func newTLS(c Config, host string, certificate Certificate) *tls.Config {
 	return t
 }
 
-// verifyBy verifies a server as crypto/tls does, but skips the host name in two cases: if anyName is set, and
-// if the certificate names no host and is itself one of the roots. Many appliances have such a certificate.
+// verifyBy returns a function that verifies a server like crypto/tls does, but skips the host name check in
+// two cases: if anyName is set, or if the certificate names no host and is itself one of the roots. Many
+// appliances have such a certificate.
 func verifyBy(roots *x509.CertPool, host string, anyName bool) func(tls.ConnectionState) error {
 	return func(s tls.ConnectionState) error {
 		leaf, options := s.PeerCertificates[0], x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool()}
 		for _, c := range s.PeerCertificates[1:] {
 			options.Intermediates.AddCert(c)
 		}
+
 		chains, err := leaf.Verify(options)
 		switch {
 		case err != nil, anyName:
 		case len(leaf.DNSNames)+len(leaf.IPAddresses) > 0:
 			err = leaf.VerifyHostname(host)
-		case len(chains[0]) > 1: // otherwise it is the root
+		case len(chains[0]) > 1: // a chain of one means that the certificate is itself a root
 			err = errors.New("it names no host in its subjectAltName: to trust it, set verify: ca on the upstream, " +
 				"or put this certificate itself in ca")
 		}
+
 		if err != nil {
 			return &tls.CertificateVerificationError{UnverifiedCertificates: s.PeerCertificates, Err: err}
 		}
@@ -157,15 +166,16 @@ func verifyBy(roots *x509.CertPool, host string, anyName bool) func(tls.Connecti
 // dialer connects to an upstream. All its errors are DialErrors.
 type dialer struct {
 	network, address string
-	wait             time.Duration // for a connection, with TLS
+	wait             time.Duration // connect timeout, including the TLS handshake
 	tls              *tls.Config
 	resolver         *net.Resolver
-	node             func(context.Context) (net.Conn, error) // connects to a node; nil: it is none
-	// Sets options of the socket, as in net.Dialer; may be nil.
+	node             func(context.Context) (net.Conn, error) // connects to a node; nil for an application
+	// control sets socket options, as in net.Dialer. It may be nil.
 	control func(network, address string, c syscall.RawConn) error
-	// That of the Upstream. Where it refuses, nothing connects, so probes fail with the same error as requests.
+	// authorize is Upstream.authorize. If it fails, no connection is made, so probes fail with the same error
+	// as requests.
 	authorize *func(*http.Request) (string, error)
-	// Upstream.dropped, for an address of a name; otherwise nil.
+	// dropped points to Upstream.dropped if the address was resolved from a name. Otherwise it is nil.
 	dropped *atomic.Bool
 }
 
@@ -208,9 +218,11 @@ func (d *dialer) connect(ctx context.Context) (net.Conn, error) {
 			return nil, err
 		}
 	}
+
 	if d.node != nil {
 		return d.node(ctx)
 	}
+
 	to := net.Dialer{KeepAlive: 30 * time.Second, Resolver: d.resolver, Control: d.control}
 	if host, port, err := net.SplitHostPort(d.address); err == nil && isLocal(host) {
 		c, err := to.DialContext(ctx, d.network, net.JoinHostPort("127.0.0.1", port))
@@ -222,7 +234,7 @@ func (d *dialer) connect(ctx context.Context) (net.Conn, error) {
 	return to.DialContext(ctx, d.network, d.address)
 }
 
-// isLocal reports whether a name means this machine, whatever the resolver knows (RFC 6761).
+// isLocal reports whether a host name always refers to this machine, regardless of DNS (RFC 6761).
 func isLocal(host string) bool {
 	name := strings.TrimSuffix(strings.ToLower(host), ".")
 	return name == "localhost" || strings.HasSuffix(name, ".localhost")

@@ -1,14 +1,16 @@
-// Package upstream sends requests to the upstreams of routes. It chooses the upstream, tries another one if
-// the first cannot be reached, and ejects those that fail. It feeds the health model of
-// node/internal/healthcheck with what requests show, and with the active checks of Pool.Check and Prober.
+// Package upstream sends requests to the upstreams of routes. It chooses an upstream, fails over to another
+// if the first is unreachable, and ejects upstreams that fail. It feeds the health model in
+// node/internal/healthcheck with the outcomes of requests, and with the active checks of Pool.Check and
+// Prober.
 //
-// Invariants. A request is sent a second time only if the first upstream got nothing of it, or if nothing can
-// happen twice: GET, HEAD or OPTIONS without a body. An ejected upstream is still tried if no other
-// one can be reached. A node of another region that has failed gets no request while another one works.
-// Routes with equal Configs share the connections and the reachability of an upstream, but not its HTTP
-// health.
+// The package maintains these invariants:
+//   - A request is retried only if the first upstream received no part of it, or if it is safe to repeat:
+//     GET, HEAD or OPTIONS without a body.
+//   - An ejected upstream is still tried if no other upstream is reachable.
+//   - A failed node in another region receives no requests while another node works.
+//   - Routes with equal Configs share an upstream's connections and reachability, but not its HTTP health.
 //
-// It leaves to others which request may be sent, and what of an answer may be passed on (node/proxy).
+// Package node/proxy decides which requests may be sent and which parts of a response may be passed on.
 package upstream
 
 import (
@@ -25,27 +27,27 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/healthcheck"
 )
 
-// Config says where an upstream is and how to connect to it.
+// Config specifies an upstream's address and how to connect to it.
 type Config struct {
-	URL               string        // a scheme with host and port; unix:/path; or a NodeURL
-	CA                string        // PEM; empty: the system's CAs
-	ServerName        string        // in the certificate; empty: the host
-	Verify            string        // "ca": accept any certificate that CA issued; otherwise check the name, too
-	MinTLS            string        // "1.3"; empty: 1.2
-	ClientCertificate string        // name of the secret; empty: none
-	Credential        string        // a name for Pool.Authorize; empty: requests are sent as they are
-	Connect           time.Duration // for a connection, with TLS
-	Answer            time.Duration // from the end of the request to the head of the answer
-	Health            string        // how Check checks it: a path, HealthTCP or HealthGRPC; empty: it does not
-	HealthOf          string        // the route that checks are made for; empty: they have no headers of a route
-	Passive           bool          // a Prober tries it only while it fails
-	Node              string        // id of the node; empty: it is none
-	Route             string        // for a node: it may reach the application of one route and not of another
-	Address           string        // for Try and Send: connect to this address of the name; empty: to any
+	URL               string        // scheme://host:port, unix:/path, or NodeURL and a node name
+	CA                string        // trusted CAs in PEM format; defaults to the system's CAs
+	ServerName        string        // name expected in the certificate; defaults to the URL's host
+	Verify            string        // if "ca", accept any certificate from CA regardless of its name
+	MinTLS            string        // "1.3", or empty for TLS 1.2
+	ClientCertificate string        // name of the secret with the client certificate; optional
+	Credential        string        // credential name for Pool.Authorize; optional
+	Connect           time.Duration // connect timeout, including the TLS handshake
+	Answer            time.Duration // timeout from the end of the request to the response headers
+	Health            string        // health check: a path, HealthTCP, HealthGRPC, or empty for none
+	HealthOf          string        // route whose headers health checks use; optional
+	Passive           bool          // if true, a Prober checks the upstream only while it is failing
+	Node              string        // node ID; empty if the upstream is not a node
+	Route             string        // for a node, the route; its reachability can differ between routes
+	Address           string        // pins Try and Send to one address of the host name; optional
 }
 
-// shared returns the Config by which routes share an upstream. Only a health check with the route's headers
-// needs an upstream of its own.
+// shared returns the Config under which routes share an upstream. A route needs its own upstream only if its
+// health check uses the route's headers.
 func (c Config) shared() Config {
 	if c.Health == "" || c.Health == HealthTCP {
 		c.HealthOf = ""
@@ -53,71 +55,78 @@ func (c Config) shared() Config {
 	return c
 }
 
-// Upstream is an upstream of the configuration, or one address of its name.
+// Upstream is a configured upstream, or one of the addresses that its host name resolves to.
 type Upstream struct {
-	Name string   // as in the configuration, for logs and records
-	URL  *url.URL // http or https: the address by which the application knows itself
+	Name string   // as configured; used in logs and audit records
+	URL  *url.URL // the http or https base URL that the application expects
 
 	config       Config
-	opaque       bool // it does not speak HTTP
+	opaque       bool // whether the upstream uses a protocol other than HTTP
 	dialer       *dialer
 	startTLS     *tls.Config // see StartTLS
 	protocols    http.Protocols
-	currentConns atomic.Pointer[connPool]   // to an application; see conns
+	currentConns atomic.Pointer[connPool]   // connections to an application; see conns
 	grpc         *http.Transport            // for gRPC streams to a node
-	prepareCheck *func(*http.Request) error // nil: nothing to add. A pointer keeps Upstream comparable
-	name         *name                      // in the URL; nil: none that is looked up
-	// Nil without Config.Credential.
+	prepareCheck *func(*http.Request) error // may be nil; a pointer keeps Upstream comparable
+	name         *name                      // host name in the URL; nil if no lookup is needed
+	// authorize returns the Authorization header for a request. It is nil if Config.Credential is empty.
 	authorize *func(*http.Request) (string, error)
-	// Those that get the requests: the addresses of the name, or this one alone.
+	// addresses holds the upstreams that receive the requests: the resolved addresses of the host name, or only
+	// this upstream.
 	addresses atomic.Pointer[[]*Upstream]
-	// Of a node: all routes share its connections. Nil: it is an application.
+	// connections is the upstream that holds a node's connections, which all routes share. It is nil for an
+	// application.
 	connections *Upstream
-	link        *link // of the connections to a node
+	link        *link // dial state; set only for a node
 	nodes       Nodes
 
 	pool   *Pool
 	health healthcheck.Address
-	open   atomic.Int64 // requests
+	open   atomic.Int64 // number of open requests
 
-	lastSuspect  atomic.Int64 // when an HTTP check or a login probe last needed it, in Unix nanoseconds
-	checkStatus  atomic.Int32 // of the last health check with all headers
+	lastSuspect  atomic.Int64 // when an HTTP check or login probe last used it, in Unix nanoseconds
+	checkStatus  atomic.Int32 // status code of the last health check with full headers
 	checkForm    atomic.Int32 // see checkCompatibly
-	oneOfSeveral atomic.Bool  // its name has other addresses, too
-	dropped      atomic.Bool  // it was an address of a name that no longer exists
-	detached     bool         // it exists for one call of Pool.Try
+	oneOfSeveral atomic.Bool  // whether its host name resolves to several addresses
+	dropped      atomic.Bool  // whether its host name has been removed from DNS
+	detached     bool         // whether it exists only for one call to Pool.Try
 }
 
-// Dial makes one more connection to an application that Group.Dial has returned. It is not counted.
+// Dial opens an additional connection to an application returned by Group.Dial. The connection is not counted
+// as an open request.
 func (u *Upstream) Dial(ctx context.Context) (net.Conn, error) { return u.dialer.dial(ctx) }
 
-// StartTLS verifies an application whose own protocol says when TLS begins; nil for others. It is shared.
+// StartTLS returns the TLS configuration for an application that negotiates TLS within its own protocol, or
+// nil for other applications. The configuration is shared and must not be modified.
 func (u *Upstream) StartTLS() *tls.Config { return u.startTLS }
 
-// Done must be called once for each answer of Group.Do, when it has been read.
+// Done marks a request as finished. It must be called once for each response from Group.Do, after the
+// response has been read.
 func (u *Upstream) Done() { u.open.Add(-1) }
 
-// begin counts a request.
+// begin records the start of a request.
 func (u *Upstream) begin() {
 	u.open.Add(1)
 	u.health.Begin()
 }
 
-// silent reports whether the upstream has answered nobody in the second half of the time since then.
+// isHung reports whether the upstream has responded to no request during the second half of the interval from
+// since to now.
 func (u *Upstream) silent(since time.Time) bool {
 	now := time.Now()
 	return now.UnixNano()-u.health.LastResponse() > int64(now.Sub(since)/2)
 }
 
-// Pool has the upstreams of all routes.
+// Pool holds the upstreams of all routes.
 type Pool struct {
-	Resolver *net.Resolver // for names in URLs; default: the system's
-	Every    time.Duration // between health checks, and between lookups of a name; default 5 s
-	// PrepareCheck gives a health check the Host and the headers that requests of the route in Config.HealthOf
-	// have. An error fails the check. It may be nil.
+	Resolver *net.Resolver // resolves host names in URLs; defaults to the system resolver
+	Every    time.Duration // interval between health checks and DNS lookups; default 5s
+	// PrepareCheck sets a health check's Host and headers to match the requests of the route in
+	// Config.HealthOf. If it returns an error, the check fails. It may be nil.
 	PrepareCheck func(route string, r *http.Request) error
-	// Authorize returns the Authorization header of a request to an upstream with a Credential; empty: none.
-	// After an error, the upstream counts as not reached. It also gets an empty request before each connection.
+	// Authorize returns the Authorization header for a request to an upstream that has a Credential, or "" for
+	// no header. If it returns an error, the upstream is treated as unreachable. It is also called with an
+	// empty request before each new connection.
 	Authorize func(c Config, r *http.Request) (string, error)
 
 	log         *slog.Logger
@@ -134,7 +143,7 @@ type Pool struct {
 	upstreams map[Config]*Upstream
 }
 
-// NewPool makes a Pool. Nodes may be nil if no Config has a NodeURL.
+// NewPool returns an empty Pool. nodes may be nil if no Config has a NodeURL.
 func NewPool(log *slog.Logger, certificate Certificate, nodes Nodes) *Pool {
 	routes, _ := nodes.(healthcheck.Routes) // optional, because the released signature cannot change
 	return &Pool{log: log, certificate: certificate, nodes: nodes, routes: routes, Every: checkEvery,
@@ -143,7 +152,7 @@ func NewPool(log *slog.Logger, certificate Certificate, nodes Nodes) *Pool {
 		upstreams: map[Config]*Upstream{}, maxConnectionAge: maxConnectionAge, now: time.Now}
 }
 
-// get returns the upstream with this Config; p.mu is held.
+// get returns the upstream for c, creating it if necessary. The caller holds p.mu.
 func (p *Pool) get(c Config) (*Upstream, error) {
 	c = c.shared()
 	if have := p.upstreams[c]; have != nil {
@@ -156,7 +165,7 @@ func (p *Pool) get(c Config) (*Upstream, error) {
 	if c.Route != "" {
 		c := c
 		c.Route = ""
-		u.connections, _ = p.get(c) // its URL is valid, too
+		u.connections, _ = p.get(c) // cannot fail, because the same URL was just parsed
 	}
 	p.upstreams[c] = u
 	return u, nil
@@ -173,7 +182,8 @@ func (p *Pool) newUpstream(c Config) (*Upstream, error) {
 	return u, err
 }
 
-// Keep forgets all upstreams but those of the groups. Requests to them that have begun go on.
+// Keep removes all upstreams from the pool that the given groups do not use. In-flight requests to the
+// removed upstreams continue.
 func (p *Pool) Keep(groups ...*Group) {
 	used := map[*Upstream]bool{}
 	for _, g := range groups {
@@ -192,7 +202,7 @@ func (p *Pool) Keep(groups ...*Group) {
 }
 
 func (u *Upstream) closeIdle() {
-	u.retireConns(u.currentConns.Load()) // checks connect by name until the addresses are known
+	u.retireConns(u.currentConns.Load()) // health checks connect by name until the addresses are resolved
 	for _, at := range *u.addresses.Load() {
 		at.retireConns(at.currentConns.Load())
 		if at.link != nil {

@@ -16,22 +16,24 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// AdminLogin is a request for a short-lived administrator profile. Set either Service and Token, Ask or Show.
+// AdminLogin is a request for a short-lived administrator profile. Set exactly one of: Service with Token,
+// Ask, or Show.
 type AdminLogin struct {
 	Console string // host and port
-	CSR     []byte // for the profile's key
+	CSR     []byte // certificate signing request for the profile's key
 
 	Service, Token string
 
-	// Ask shows the user an address to open on any computer, and returns the code that they paste.
+	// Ask shows the user a URL to open on any computer, and returns the code that they paste.
 	Ask func(address string) (string, error)
-	// Show opens an address in a browser on this computer.
+	// Show opens a URL in a browser on this computer.
 	Show func(address string)
 }
 
 // SignInAdmin signs a person or a Service in at the console. It stores nothing.
 func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Grant, error) {
-	// Asking first keeps a mistaken host from receiving the token, and the user from signing in for nothing.
+	// Fetch the options first, so that a mistyped host does not receive the token and the user does not sign in
+	// for nothing.
 	options, err := c.adminOptions(ctx, l.Console)
 	if err != nil {
 		return nil, err
@@ -53,7 +55,8 @@ func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Gr
 	grant := new(adminsession.Grant)
 	err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
 	if fault.Is(err, fault.Unavailable) && ctx.Err() == nil {
-		// The leader may have changed. A new command could not use the token again, but the same key can.
+		// The leader may have changed, so retry once. A new command could not reuse the token, but a request with
+		// the same key can.
 		err = c.post(ctx, l.Console, adminsession.PathProfile, form, nil, grant)
 	}
 	if err != nil {
@@ -76,7 +79,8 @@ func (c Client) adminOptions(ctx context.Context, console string) (options admin
 	switch {
 	case err != nil && !responded.Load():
 		return options, err
-	case err != nil, options.Audience == "": // an application's refusal would advise a user's login
+	// Hide an application's error, which would wrongly advise a user login.
+	case err != nil, options.Audience == "":
 		return options, fault.New(fault.NotFound, "found no console with CLI login at %s", console)
 	case !options.Enabled:
 		return options, adminsession.ErrCommandLineOff

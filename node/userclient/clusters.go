@@ -14,6 +14,7 @@ func (c Client) Clusters(ctx context.Context) ([]string, error) {
 	if err := read(signInFile, &in); err != nil {
 		return nil, err
 	}
+
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+in.SignInHost+login.PathClusters,
 		http.NoBody)
 	if err != nil {
@@ -22,6 +23,7 @@ func (c Client) Clusters(ctx context.Context) ([]string, error) {
 	if r.Header, err = c.asBrowser(ctx, in, in.SignInHost, hostName(in.SignInHost)); err != nil {
 		return nil, err
 	}
+
 	var found login.Clusters
 	switch err := c.do(r, &found); {
 	case fault.Is(err, fault.NotFound):
@@ -31,6 +33,7 @@ func (c Client) Clusters(ctx context.Context) ([]string, error) {
 	case err != nil:
 		return nil, err
 	}
+
 	for i, host := range found.Hosts {
 		if found.Hosts[i], err = ParseHost(host); err != nil {
 			return nil, err

@@ -21,18 +21,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Application is a TCP application, and who connects to it.
+// Application identifies a TCP application and the credential used to connect to it.
 type Application struct {
-	Host, Port string // the name that its route gives it; the port is that of its upstreams
-	TokenFile  string // with the token of a service; empty: the user who has signed in connects
-	// Gateways lists the schemes, as in "ssh, postgres", for which the caller keeps other users of this computer
-	// out of the connection. Nodes refuse these routes otherwise, because their users need no password.
+	Host, Port string // the route's host name, and the port of its upstreams
+	TokenFile  string // file with a service's token; if empty, the signed-in user connects
+	// Gateways lists the schemes, such as "ssh, postgres", for which the caller prevents other users of this
+	// computer from using the connection. Nodes refuse such routes otherwise, because their users need no
+	// password.
 	Gateways string
 }
 
 func (a Application) String() string { return net.JoinHostPort(a.Host, a.Port) }
 
-// HasCredential fails if there is nothing to connect with: nobody has signed in, or the token cannot be read.
+// HasCredential returns an error if no user is signed in, or if TokenFile is set and cannot be read.
 func (a Application) HasCredential() error {
 	if a.TokenFile != "" {
 		_, err := fromFile(a.TokenFile)
@@ -41,23 +42,25 @@ func (a Application) HasCredential() error {
 	return read(signInFile, &signIn{})
 }
 
-// Connect connects conn to a TCP application, until both have sent everything, and closes it.
+// Connect tunnels conn to a TCP application until both sides have finished sending, and then closes conn.
 func (c Client) Connect(ctx context.Context, to Application, conn tunnel.Conn) error {
 	defer conn.Close()
 	if _, takes := conn.(tunnel.NoteTaker); takes && to.Gateways != "" {
 		to.Gateways += ", " + tunnel.TakesNotes
 	}
+
 	ws, err := c.openTunnel(ctx, to)
 	if err != nil {
 		return err
 	}
 	defer context.AfterFunc(ctx, func() { _ = ws.CloseNow() })()
+
 	t := tunnel.Tunnel{WebSocket: ws, Conn: conn}
 	err = t.Run()
 	switch conn.(type) {
 	case *net.TCPConn, tunnel.Guarded:
 		if !errors.Is(err, tunnel.ErrLost) {
-			return nil // a program may break its own connection
+			return nil // it is normal for a local client to drop its connection
 		}
 	}
 	if err == nil {
@@ -70,6 +73,7 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	var in signIn
 	signInErr := read(signInFile, &in)
 	at := in.address(to.Host)
+
 	var header http.Header
 	var err error
 	switch {
@@ -83,9 +87,11 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	if err != nil {
 		return nil, err
 	}
+
 	if to.Gateways != "" {
 		header.Set(tunnel.HeaderGateways, to.Gateways)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	client := httpClient()
@@ -96,6 +102,7 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	if err == nil {
 		return ws, nil
 	}
+
 	if resp != nil {
 		if code := resp.Header.Get(page.ResponseHeader); code == "" || code == "tcp_only" {
 			return nil, fault.New(fault.Unavailable, "%s: an intermediate proxy is blocking WebSockets (%s)", to,
@@ -106,7 +113,8 @@ func (c Client) openTunnel(ctx context.Context, to Application) (*websocket.Conn
 	return nil, fault.New(fault.Unavailable, "connect to %s: %w", at, fetch.WithoutAddress(err))
 }
 
-// fromFile is read for each connection, because platforms renew the tokens of services.
+// fromFile returns an Authorization header with the token in the named file. It is called for each
+// connection, because platforms rotate service tokens.
 func fromFile(name string) (http.Header, error) {
 	token, err := usertext.ReadFile(name)
 	if err != nil {
@@ -115,8 +123,8 @@ func fromFile(name string) (http.Header, error) {
 	return http.Header{"Authorization": {"Bearer " + strings.TrimSpace(string(token))}}, nil
 }
 
-// asBrowser shows the node what a browser would: a token, and the secret with which the node renews the
-// session as long as the connection is open.
+// asBrowser returns the cookies that a browser would send: a session token, and the secret that the node uses
+// to renew the session while the connection is open.
 func (c Client) asBrowser(ctx context.Context, in signIn, at, host string) (http.Header, error) {
 	token, err := c.Token(ctx, at)
 	if err != nil {
@@ -125,7 +133,7 @@ func (c Client) asBrowser(ctx context.Context, in signIn, at, host string) (http
 	return c.cookies(in, host, token)
 }
 
-// cookies are those of a session on a host. The token may be empty.
+// cookies returns a header with the session's cookies for a host. The token may be empty.
 func (c Client) cookies(in signIn, host, token string) (http.Header, error) {
 	secret, err := c.secret(in, host)
 	if err != nil {
@@ -139,7 +147,7 @@ func (c Client) cookies(in signIn, host, token string) (http.Header, error) {
 	return r.Header, nil
 }
 
-// refusal is the error in a node's answer, which is RFC 9457.
+// responseError converts a node's error response (RFC 9457 problem details) to an error.
 func refusal(name string, resp *http.Response) error {
 	var problem struct{ Title, Detail string }
 	body, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
@@ -168,7 +176,8 @@ func refusal(name string, resp *http.Response) error {
 	return withRetryAfter(err, resp)
 }
 
-// endOf says why a connection ended early. A node gives the reason in the Close frame.
+// closeError returns an error that explains why a connection ended early. A node sends the reason in the
+// WebSocket Close frame.
 func endOf(application Application, err error) error {
 	var end websocket.CloseError
 	switch {
@@ -178,6 +187,7 @@ func endOf(application Application, err error) error {
 	default:
 		return fault.New(fault.Unavailable, "%s: %w", application, err)
 	}
+
 	switch end.Reason {
 	case tunnel.Broken:
 		return fault.New(fault.Unavailable, "%s: the application dropped the connection", application)

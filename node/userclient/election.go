@@ -32,7 +32,7 @@ func withRetryAfter(err error, resp *http.Response) error {
 	return retryableError{err, time.Duration(seconds) * time.Second}
 }
 
-// awaitToken is newToken, but waits through a leader election. A login that has been idle for
+// awaitToken is like newToken, but retries during a leader election. A login that has been idle for
 // session.recheck gets no token until a leader has checked it with the identity provider.
 func (c Client) awaitToken(ctx context.Context, in signIn, host string) (login.HostToken, error) {
 	deadline := time.Now().Add(min(maxElectionWait, 2*c.Timeout))

@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// The files are beside the directory of the profiles. Only a sign-in writes signInFile, so a token that
-// arrives late cannot restore an old one.
+// These files are stored next to the profiles directory. Only a sign-in writes signInFile, so a token that
+// arrives late cannot restore an old sign-in.
 const (
 	signInFile = "login.json"
 	tokensFile = "tokens.json"
@@ -27,8 +27,8 @@ const (
 
 type signIn struct {
 	Version              int    `json:"version"`
-	SignInHost           string `json:"sign_in_host"` // with its port, if that is not 443
-	login.CommandLineKey        // in signInFile, Key is empty if the system's keyring has it
+	SignInHost           string `json:"sign_in_host"` // includes the port unless it is 443
+	login.CommandLineKey        // in signInFile, Key is empty if it is stored in the system keyring
 }
 
 type tokens struct {
@@ -42,8 +42,8 @@ func path(name string) (string, error) {
 	return filepath.Join(filepath.Dir(dir), name), err
 }
 
-// checkFormat fails if a newer iapmesh wrote one of the files. They belong together, so none is used,
-// replaced or deleted then.
+// checkFormat returns an error if any of the files was written by a newer iapmesh. The files belong together,
+// so in that case none of them is used, replaced or deleted.
 func checkFormat() error {
 	for _, name := range []string{signInFile, tokensFile, statementFile} {
 		path, err := path(name)
@@ -69,7 +69,7 @@ func write(name string, v any) error {
 	return err
 }
 
-// writeText returns the path of the file.
+// writeText atomically writes a file that only the user can read, and returns its path.
 func writeText(name string, text []byte) (string, error) {
 	path, err := path(name)
 	if err != nil {

@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Gateway asks a node for the scheme of an application, as resource.Route.Gateway has it: empty for tcp://.
-// It needs no sign-in.
+// Gateway asks a node for an application's scheme, in the form used by resource.Route.Gateway, which is empty
+// for tcp://. It does not require a sign-in.
 func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err error) {
 	err = c.get(ctx, to.Host, resource.TunnelPrefix+to.Port, func(resp *http.Response) error {
 		scheme = resp.Header.Get(tunnel.HeaderGateways)
 		if resp.StatusCode == http.StatusNoContent ||
-			resp.Header.Get(page.ResponseHeader) == "tcp_only" { // a node of 0.2, which has no gateways
+			resp.Header.Get(page.ResponseHeader) == "tcp_only" { // a 0.2 node, which has no gateways
 			return nil
 		}
 		return refusal(to.String(), resp)
@@ -33,9 +33,9 @@ func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err
 	return scheme, err
 }
 
-// KnownHosts fetches the key that all nodes show to SSH's clients, from a host of the mesh. If the host has
-// a *, it asks the one for signing in. It stores the key in a file for ssh's UserKnownHostsFile, which is
-// the same for all hosts of one mesh.
+// KnownHosts fetches the SSH host key that all nodes present from a host of the mesh. If host contains a
+// wildcard, it contacts the sign-in host instead. It writes the key to a file for ssh's UserKnownHostsFile
+// option. All hosts of a mesh share that file.
 func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, err error) {
 	if strings.Contains(host, "*") {
 		var in signIn
@@ -44,6 +44,7 @@ func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, 
 		}
 		host = hostName(in.SignInHost)
 	}
+
 	err = c.get(ctx, host, sshca.HostKeyPath, func(resp *http.Response) error {
 		text, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer))
 		if err != nil {
@@ -60,14 +61,15 @@ func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, 
 	if err != nil {
 		return "", "", err
 	}
+
 	file, err = writeText(fmt.Sprintf("known_hosts-%.8x", sha256.Sum256([]byte(key))), []byte("* "+key+"\n"))
 	return key, file, err
 }
 
-// get asks for one of the mesh's own paths, without a credential.
+// get sends an unauthenticated request for one of the mesh's own paths, and passes the response to take.
 func (c Client) get(ctx context.Context, host, path string, take func(*http.Response) error) error {
 	var in signIn
-	_ = read(signInFile, &in) // without it, the port is 443
+	_ = read(signInFile, &in) // without a sign-in, the port defaults to 443
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "https://"+in.address(host)+path, nil)
@@ -85,7 +87,8 @@ func (c Client) get(ctx context.Context, host, path string, take func(*http.Resp
 	return take(resp)
 }
 
-// address adds the port that all hosts of the mesh have, unless it is the usual one.
+// address returns host with the sign-in host's port, which all hosts of the mesh share. The default port is
+// omitted.
 func (in signIn) address(host string) string {
 	if _, port, err := net.SplitHostPort(in.SignInHost); err == nil {
 		return net.JoinHostPort(host, port)

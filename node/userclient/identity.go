@@ -36,7 +36,7 @@ func (c Client) Identity(ctx context.Context) (signInHost string, user identity.
 	}
 	token, err := jwt.ParseSigned(fresh.Token, []jose.SignatureAlgorithm{jose.EdDSA})
 	if err == nil {
-		// TLS has authenticated the issuer, from which the token came directly.
+		// The token came directly from the issuer over TLS, so its signature need not be verified.
 		err = token.UnsafeClaimsWithoutVerification(&claims)
 	}
 	if err != nil {
@@ -48,8 +48,8 @@ func (c Client) Identity(ctx context.Context) (signInHost string, user identity.
 	return in.SignInHost, user, nil
 }
 
-// checkToken makes a request that requires a session. Obtaining a token proves nothing: a proxy repeats its
-// last renewal for a minute, even if it has refused that token since a revocation.
+// checkToken verifies a token with a request that requires a session. Obtaining a token is not enough,
+// because a proxy caches its last renewal for a minute, even if a revocation has since invalidated the token.
 func (c Client) checkToken(ctx context.Context, in signIn, token string) error {
 	address := "https://" + in.SignInHost + login.PathClusters
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, address, http.NoBody)

@@ -16,10 +16,11 @@ import (
 
 const (
 	keyringService = "iapmesh"
-	storeFor       = 2 * time.Second // a locked keyring asks for a password, perhaps where nobody sees it
+	storeFor       = 2 * time.Second // a locked keyring may block on a password prompt that no one sees
 )
 
-// store writes a sign-in, its key into the system's keyring if that answers. It says where the key is.
+// store saves a sign-in, putting its key in the system keyring if the keyring responds. It returns a
+// description of where the key is stored.
 func store(in signIn) (at string, err error) {
 	if at, err = path(signInFile); err != nil {
 		return "", err
@@ -32,7 +33,7 @@ func store(in signIn) (at string, err error) {
 	return at, write(signInFile, in)
 }
 
-// secret proves to a host that it belongs to the sign-in.
+// secret returns the sign-in's renewal secret for a host.
 func (c Client) secret(in signIn, host string) (string, error) {
 	key, err := c.renewalKey(in)
 	if err != nil {
@@ -58,7 +59,8 @@ func (c Client) renewalKey(in signIn) (string, error) {
 	return key, nil
 }
 
-// askKeyring calls f with the name of this configuration's entry, and waits no longer than the time given.
+// askKeyring calls f with the keyring account name for this configuration directory, and gives up after the
+// given timeout.
 func askKeyring(patience time.Duration, f func(account string) (string, error)) (string, error) {
 	account, err := path(signInFile)
 	if err != nil {
@@ -67,15 +69,17 @@ func askKeyring(patience time.Duration, f func(account string) (string, error)) 
 	if !hasSessionBus() {
 		return "", errors.New("there is no session bus")
 	}
+
 	type result struct {
 		value string
 		err   error
 	}
 	done := make(chan result, 1)
-	go func() { // nothing can interrupt it; it ends with the process
+	go func() { // f cannot be canceled, so this may run until the process exits
 		value, err := f(account)
 		done <- result{value, err}
 	}()
+
 	select {
 	case r := <-done:
 		return r.value, r.err
@@ -84,8 +88,8 @@ func askKeyring(patience time.Duration, f func(account string) (string, error)) 
 	}
 }
 
-// hasSessionBus reports whether a keyring can be there. Without a bus, go-keyring would start one that nobody
-// ends.
+// hasSessionBus reports whether a keyring might be available. Without a D-Bus session bus, go-keyring would
+// start one and leave it running.
 func hasSessionBus() bool {
 	if runtime.GOOS == "darwin" || runtime.GOOS == "windows" || os.Getenv("DBUS_SESSION_BUS_ADDRESS") != "" {
 		return true

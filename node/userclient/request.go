@@ -23,12 +23,13 @@ func (c Client) RequestAccess(
 	return c.accessRequest(ctx, login.PathAccess+url.PathEscape(group), form)
 }
 
-// WithdrawAccess ends the user's open request for a temporary group, and their membership.
+// WithdrawAccess withdraws the user's open request for a temporary group, and ends their membership.
 func (c Client) WithdrawAccess(ctx context.Context, group string) (login.AccessRequest, error) {
 	return c.accessRequest(ctx, login.PathAccess+url.PathEscape(group), url.Values{"answer": {"withdraw"}})
 }
 
-// AwaitAnswer returns a request when it is no longer open. It goes on while the mesh cannot be reached.
+// AwaitAnswer polls a request until it is no longer open, and returns it. It keeps polling while the mesh is
+// unreachable.
 func (c Client) AwaitAnswer(ctx context.Context, r login.AccessRequest) (login.AccessRequest, error) {
 	began, pauses := time.Now(), wait.Backoff{First: 100 * time.Millisecond, Max: 2 * time.Second}
 	for r.State == login.RequestOpen {
@@ -38,7 +39,8 @@ func (c Client) AwaitAnswer(ctx context.Context, r login.AccessRequest) (login.A
 		switch now, err := c.accessRequest(ctx, login.PathRequests+url.PathEscape(r.ID), nil); {
 		case err == nil:
 			r = now
-		case fault.Is(err, fault.NotFound) && time.Since(began) < c.Timeout: // this node may not have it yet
+		// The request may not have replicated to this node yet.
+		case fault.Is(err, fault.NotFound) && time.Since(began) < c.Timeout:
 		case !fault.Is(err, fault.Unavailable):
 			return r, err
 		}
@@ -46,7 +48,7 @@ func (c Client) AwaitAnswer(ctx context.Context, r login.AccessRequest) (login.A
 	return r, nil
 }
 
-// WaitingRequests lists the requests that wait for the user's answer.
+// WaitingRequests lists the requests that are waiting for the user to approve or refuse them.
 func (c Client) WaitingRequests(ctx context.Context) (list login.WaitingRequests, err error) {
 	err = c.atSignInHost(ctx, login.PathRequests, nil, &list)
 	if fault.Is(err, fault.NotFound) {
@@ -55,7 +57,7 @@ func (c Client) WaitingRequests(ctx context.Context) (list login.WaitingRequests
 	return list, err
 }
 
-// RequestDetails returns a request that the user may read. Its id may be cut to eight digits.
+// RequestDetails returns a request that the user may read. id may be abbreviated to eight digits.
 func (c Client) RequestDetails(ctx context.Context, id string) (d login.RequestDetails, err error) {
 	if id == "" {
 		return d, fault.New(fault.Invalid, "the request ID is empty")
@@ -69,7 +71,7 @@ func (c Client) RequestDetails(ctx context.Context, id string) (d login.RequestD
 
 var errOlderProxy = fault.New(fault.Conflict, "the proxy is too old for this command: use the portal")
 
-// Approve approves a request for at most d. If d is zero, it grants the time that was asked for.
+// Approve approves a request for at most d. If d is zero, it grants the requested duration.
 func (c Client) Approve(ctx context.Context, id string, d time.Duration) (login.AccessRequest, error) {
 	answer := "approve"
 	if d != 0 {
@@ -91,10 +93,12 @@ func (c Client) accessRequest(
 	return a, err
 }
 
-// maxRequests bounds the bytes of a list of requests, and of what a group opens.
+// maxRequests is the maximum size, in bytes, of a response that lists requests or what a group grants access
+// to.
 const maxRequests = 8 << 20
 
-// atSignInHost sends a form to the sign-in host; without one, it only reads.
+// atSignInHost posts a form to the sign-in host and decodes the response. If form is nil, it sends a GET
+// request.
 func (c Client) atSignInHost(ctx context.Context, path string, form url.Values, into any) error {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {

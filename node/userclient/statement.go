@@ -14,8 +14,8 @@ import (
 // statementTimeout limits the extra request for a statement, which the user's command does not depend on.
 const statementTimeout = 3 * time.Second
 
-// storedStatement is the evidence with which proxies issue tokens without a leader. It is useless without the
-// key of the sign-in.
+// storedStatement holds the statement that lets proxies issue tokens without a leader. It is useless without
+// the sign-in's key.
 type storedStatement struct {
 	Version   int    `json:"version"`
 	Session   string `json:"session"`
@@ -58,11 +58,12 @@ func (c Client) requestToken(ctx context.Context, in signIn, host string) (resp 
 	return resp, err
 }
 
-// updateStatement stores the statement that a response has or points to, if there is one.
+// updateStatement stores the statement from a token response, if there is one. It fetches the statement from
+// the sign-in host if the response says to.
 func (c Client) updateStatement(ctx context.Context, in signIn, extras offline.Extras) error {
 	if extras.AskSignInHost {
 		c.Timeout = min(c.Timeout, statementTimeout)
-		resp, _ := c.requestToken(ctx, in, in.SignInHost) // the next token tries again
+		resp, _ := c.requestToken(ctx, in, in.SignInHost) // retried with the next token request
 		extras = resp.Extras
 	}
 

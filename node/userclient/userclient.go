@@ -1,11 +1,11 @@
-// Package userclient signs a user's command line in through their browser, and gets tokens with which
-// programs open applications (docs/decisions/0036).
+// Package userclient signs a user in to the CLI through their browser, and obtains the tokens that programs
+// use to access applications (docs/decisions/0036).
 //
-// Invariants. The key of the sign-in is in the system's keyring or, without one, in a file that only the user
-// can read, and is never sent. Each host gets a secret of its own. A code is sent only to the host that gave
+// The sign-in's key is never sent. It is stored in the system keyring or, if there is none, in a file that
+// only the user can read. Each host receives its own secret, and a code is sent only to the host that issued
 // it.
 //
-// Package node/login has the other end, and cmd/iapmesh the commands.
+// Package node/login implements the server side, and cmd/iapmesh implements the commands.
 package userclient
 
 import (
@@ -37,27 +37,29 @@ import (
 )
 
 const (
-	maxAnswer  = 64 << 10 // bytes
+	maxAnswer  = 64 << 10 // maximum response size, in bytes
 	confirmFor = 10 * time.Minute
-	minLeft    = time.Minute // that a token from the file must last
+	minLeft    = time.Minute // minimum remaining lifetime for reusing a cached token
 )
 
-// Client acts for the user whose files it finds. Errors of its methods are Unauthenticated if the user has to
-// sign in, NotFound for a host where nobody can, Unavailable if it may work later.
+// Client acts on behalf of the user whose sign-in is stored locally. Its methods return Unauthenticated if
+// the user has to sign in, NotFound if a host does not support sign-in, and Unavailable if a retry may
+// succeed.
 type Client struct {
-	Timeout time.Duration // of one call; required
-	// StepUp makes SignIn and SignInElsewhere ask for a new sign-in that brings something, such as "mfa". A
-	// refusal says what.
+	Timeout time.Duration // timeout for each call; required
+	// StepUp makes SignIn and SignInElsewhere request step-up authentication, such as "mfa". The error for a
+	// denied request names the value to use.
 	StepUp string
-	// Progress receives a line when the client begins to wait for a leader, and when a sign-out leaves the
-	// console open. It may be nil.
+	// Progress receives a message when the client starts waiting for a leader, and when a sign-out leaves a
+	// console session open. It may be nil.
 	Progress io.Writer
 	// Transport sends the requests of SignInAdmin and other short calls, but not tunnels. If it is nil, they use
 	// the system's CAs and proxy.
 	Transport http.RoundTripper
 }
 
-// ParseHost reads "HOST", "HOST:PORT" or an https URL without a path.
+// ParseHost parses "HOST", "HOST:PORT" or an https URL without a path, and returns the lowercase host and
+// port.
 func ParseHost(text string) (string, error) {
 	u, err := url.Parse("https://" + strings.TrimPrefix(text, "https://"))
 	if err != nil || u.Hostname() == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" {
@@ -67,18 +69,18 @@ func ParseHost(text string) (string, error) {
 	return strings.ToLower(u.Host), nil
 }
 
-// arrival is what the sign-in host says through the browser: a code, and where the program must send it. For
-// a sign-in with a device, the browser also brings a proof. An empty code means that the sign-in was refused.
+// callback holds what the sign-in host sends through the browser: a code, and the host at which to redeem it.
+// For a sign-in with a device, it also holds a proof. An empty code means that the sign-in was refused.
 type arrival struct{ code, host, proof string }
 
-// SignedIn says at which host the user has signed in, and where the key of the sign-in is.
+// SignedIn describes a completed sign-in: the sign-in host, and where the sign-in's key is stored.
 type SignedIn struct {
 	Host, StoredIn string
-	Expires        time.Time // when the login expires; zero if the proxy did not say
+	Expires        time.Time // when the login expires; zero if the proxy did not report it
 }
 
-// SignIn waits until the user has confirmed in the browser, at the address that it passes to show, and stores
-// the key of the browser's sign-in.
+// SignIn passes a URL to show, waits for the user to confirm at that URL in their browser, and stores the key
+// of the browser's sign-in.
 func (c Client) SignIn(ctx context.Context, host string, show func(address string)) (in SignedIn, err error) {
 	if err := checkFormat(); err != nil {
 		return in, err
@@ -108,11 +110,11 @@ func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, er
 	state := rand.Text()
 	arrived := make(chan arrival, 1)
 	server := &http.Server{ReadHeaderTimeout: 10 * time.Second, Handler: awaitBrowser(state, arrived)}
-	go func() { _ = server.Serve(listener) }() // until Shutdown
+	go func() { _ = server.Serve(listener) }() // returns on Shutdown
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
 		defer cancel()
-		_ = server.Shutdown(ctx) // an error changes nothing: the browser has its answer
+		_ = server.Shutdown(ctx) // errors do not matter, because the browser has its response
 	}()
 
 	show(url.Values{"port": {port}, "state": {state}})
@@ -129,8 +131,8 @@ func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, er
 	}
 }
 
-// SignInElsewhere is SignIn with a browser on any computer: ask shows the user the address, and returns the
-// code that the page there shows.
+// SignInElsewhere is like SignIn, but works with a browser on any computer. ask must show the URL to the
+// user, and return the code displayed on that page.
 func (c Client) SignInElsewhere(ctx context.Context, host string, ask func(address string) (string, error)) (
 	in SignedIn, err error,
 ) {
@@ -151,7 +153,7 @@ func (c Client) SignInElsewhere(ctx context.Context, host string, ask func(addre
 	return c.redeem(ctx, arrival{code: code, host: from}, verifier)
 }
 
-// addressFor is where the user confirms.
+// addressFor returns the URL at which the user confirms the sign-in.
 func (c Client) addressFor(host, verifier string, query url.Values) string {
 	if c.StepUp != "" {
 		query.Set(identity.StepUpParameter, c.StepUp)
@@ -183,13 +185,15 @@ func (c Client) redeem(ctx context.Context, from arrival, verifier string) (Sign
 	return SignedIn{from.host, at, resp.Expires}, c.updateStatement(ctx, in, resp.Extras)
 }
 
-// awaitBrowser takes the code, once, from the browser that was sent with this state.
+// awaitBrowser returns the handler for the browser's redirect. It checks the state parameter and delivers the
+// code once.
 func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		query := r.URL.Query()
 		host, err := ParseHost(query.Get("host"))
 		granted := query.Get("code") != "" && err == nil
 		refused := query.Get("code") == "" && query.Has("error") // RFC 6749 §4.1.2.1
+
 		w.Header().Set("Cache-Control", "no-store")
 		if r.URL.Path != "/" || subtle.ConstantTimeCompare([]byte(query.Get("state")), []byte(state)) != 1 ||
 			!granted && !refused {
@@ -197,17 +201,19 @@ func awaitBrowser(state string, arrived chan<- arrival) http.Handler {
 				http.StatusBadRequest)
 			return
 		}
+
 		r.Body = http.MaxBytesReader(w, r.Body, maxAnswer)
 		select {
 		case arrived <- arrival{query.Get("code"), host, r.PostFormValue(login.ParamProof)}:
-		default: // the browser has loaded the page again
+		default: // the browser has reloaded the page
 		}
+
 		w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 		_, _ = io.WriteString(w, "Return to your terminal. You can close this page.\n")
 	})
 }
 
-// Token returns a token for a host: the stored one, or a new one if that expires soon.
+// Token returns a token for a host. It reuses the cached token unless that token expires soon.
 func (c Client) Token(ctx context.Context, host string) (string, error) {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {
@@ -217,8 +223,8 @@ func (c Client) Token(ctx context.Context, host string) (string, error) {
 	return t.Token, err
 }
 
-// KubernetesToken is Token for a route with `kubernetes`. It also has the host's renewal secret, so that
-// streams last as long as the sign-in.
+// KubernetesToken is like Token, for a route with `kubernetes`. The token also contains the host's renewal
+// secret, so that streams last as long as the sign-in.
 func (c Client) KubernetesToken(ctx context.Context, host string) (t login.HostToken, err error) {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {
@@ -248,7 +254,7 @@ func (c Client) token(ctx context.Context, in signIn, host string) (login.HostTo
 	return t, write(tokensFile, have)
 }
 
-// hostName is a host without its port.
+// hostName returns host without its port.
 func hostName(host string) string {
 	if name, _, err := net.SplitHostPort(host); err == nil {
 		return name
@@ -262,22 +268,28 @@ func (c Client) SignOut(ctx context.Context) error {
 	if err := read(signInFile, &in); err != nil {
 		return err
 	}
+
 	t, err := c.newToken(ctx, in, in.SignInHost)
 	switch {
-	case err == nil, fault.Is(err, fault.Unauthenticated): // tunnels may outlast the last token
+	// Sign out even without a new token, because tunnels can outlive the last token.
+	case err == nil, fault.Is(err, fault.Unauthenticated):
 		err = c.postSignOut(ctx, in, in.SignInHost, t.Token)
 	case fault.Is(err, fault.Unavailable):
 		err = c.signOutWithoutLeader(ctx, in)
 	}
+
 	if errors.Is(err, errSignOutQueued) {
-		// Other proxies would still issue tokens. The key stays, so that the user can confirm the sign-out.
+		// Other proxies would still issue tokens. Keep the key, so that the user can run the sign-out again to
+		// confirm it.
 		return errors.Join(err, remove(tokensFile), remove(statementFile))
 	}
-	if err != nil && !fault.Is(err, fault.Unauthenticated) { // Unauthenticated: it has ended already
+	// Unauthenticated means that the session has already ended.
+	if err != nil && !fault.Is(err, fault.Unauthenticated) {
 		return err
 	}
+
 	if in.Key == "" {
-		// If this fails, nothing is lost: the key has no session any more.
+		// A failure is harmless, because the key's session has ended.
 		_, _ = askKeyring(c.Timeout, func(account string) (string, error) {
 			return "", keyring.Delete(keyringService, account)
 		})
@@ -285,14 +297,14 @@ func (c Client) SignOut(ctx context.Context) error {
 	return errors.Join(remove(tokensFile), remove(statementFile), remove(signInFile))
 }
 
-// signOutWithoutLeader has a proxy queue the sign-out. With a stored token, that token's host refuses the
-// session at once. Without one, the session ends when a leader has verified the renewal secret.
+// signOutWithoutLeader asks a proxy to queue the sign-out. If a valid token is cached, that token's host
+// rejects the session immediately. Otherwise, the session ends once a leader has verified the renewal secret.
 func (c Client) signOutWithoutLeader(ctx context.Context, in signIn) error {
 	var have tokens
 	if read(tokensFile, &have) == nil && have.Session == in.Session {
 		for host, t := range have.Hosts {
 			if time.Now().Before(t.Expires) {
-				_ = c.postSignOut(ctx, in, host, t.Token) // the sign-in host's answer decides
+				_ = c.postSignOut(ctx, in, host, t.Token) // only the sign-in host's response matters
 				break
 			}
 		}
@@ -308,8 +320,8 @@ func (c Client) postSignOut(ctx context.Context, in signIn, host, token string) 
 	return c.post(ctx, host, login.PathSignOut, nil, cookies, nil)
 }
 
-// post sends a form to one of the mesh's own addresses on a host, with the cookies of a session if there is
-// one, and decodes the answer.
+// post sends a form to one of the mesh's own paths on a host, with the session cookies if there are any, and
+// decodes the response.
 func (c Client) post(
 	ctx context.Context, host, path string, form url.Values, cookies http.Header, into any,
 ) error {
@@ -324,19 +336,21 @@ func (c Client) post(
 	return c.do(r, into)
 }
 
-// do sends a request, and decodes the answer.
+// do sends a request and decodes the JSON response.
 func (c Client) do(r *http.Request, into any) error { return c.doUpTo(maxAnswer, r, into) }
 
-// doUpTo is do for an answer of at most limit bytes.
+// doUpTo is like do, but reads at most limit bytes of the response.
 func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	ctx, cancel := context.WithTimeout(r.Context(), c.Timeout)
 	defer cancel()
+
 	host := r.URL.Host
 	client := httpClient()
 	if c.Transport != nil {
 		client.Transport = c.Transport
 	}
 	defer client.CloseIdleConnections()
+
 	resp, err := client.Do(r.WithContext(ctx))
 	if c.Transport == nil && errors.As(err, new(x509.UnknownAuthorityError)) {
 		return fault.New(fault.Unavailable, "connect to %s: this system does not trust the certificate's CA: "+
@@ -346,12 +360,14 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 		return fault.New(fault.Unavailable, "ask %s: %w", host, fetch.WithoutAddress(err))
 	}
 	defer resp.Body.Close()
+
 	if resp.StatusCode >= http.StatusBadRequest {
 		return refusal(host, resp)
 	}
 	if r.URL.Path == login.PathSignOut {
 		c.mentionConsole(resp)
 	}
+
 	body, err := io.ReadAll(io.LimitReader(resp.Body, limit))
 	switch {
 	case err != nil:
@@ -366,7 +382,8 @@ func (c Client) doUpTo(limit int64, r *http.Request, into any) error {
 	return nil
 }
 
-// mentionConsole prints the console's sign-out links, which the response to an administrator's sign-out has.
+// mentionConsole prints the console's sign-out links, which are included in the response to an
+// administrator's sign-out.
 func (c Client) mentionConsole(resp *http.Response) {
 	to, err := resp.Location()
 	if err != nil || c.Progress == nil {
@@ -391,7 +408,8 @@ func incompleteSignOut(resp *http.Response) error {
 	return fault.New(fault.Unavailable, notSignedOutEverywhere+"try again later")
 }
 
-// httpClient connects as browsers do: *.localhost is this computer (RFC 6761 §6.3). It follows no redirect.
+// httpClient returns a client that resolves *.localhost to this computer, as browsers do (RFC 6761 §6.3). It
+// does not follow redirects.
 func httpClient() *http.Client {
 	transport := &http.Transport{Proxy: http.ProxyFromEnvironment, ForceAttemptHTTP2: true}
 	transport.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
