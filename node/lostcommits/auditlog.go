@@ -26,38 +26,43 @@ import (
 )
 
 const (
-	// How often a node looks whether it leads, and asks who has not answered.
+	// restoreDenialsEvery is how often a node checks whether it is the leader, and retries aggregators that
+	// have not responded.
 	restoreDenialsEvery = 2 * time.Second
-	// One aggregator: where denials are missing, whole audit logs are read.
+	// restoreDenialsWithin is the timeout for one aggregator. It is long because entire audit logs are read if
+	// denials are missing.
 	restoreDenialsWithin = 10 * time.Minute
-	restoreDenialsFor    = 10 * time.Minute // after that, an aggregator that has not answered is asked no more
-	// How far a leader looks back from the last change that it knows: clocks differ, and the leaders before it
-	// may have reached no aggregator.
+	restoreDenialsFor    = 10 * time.Minute // how long after an election aggregators are retried
+	// restoreDenialsBack is how far a leader searches back from its last known change. It allows for clock
+	// skew, and for earlier leaders that could not reach an aggregator.
 	restoreDenialsBack = 24 * time.Hour
 )
 
-// restoreForgottenDenials reads the audit logs whenever this node begins to lead. Control nodes record
-// there what they have committed, so the audit logs also know what control nodes forgot afterwards. A leader
-// whose history lacks a recorded denial puts it in force again, also where no control node that remembers it
-// ever comes back.
+// restoreForgottenDenials searches the audit logs whenever this node becomes the leader. Control nodes record
+// their commits there, so the logs include commits that the control nodes later lost. If the leader's history
+// lacks a recorded denial, the leader reapplies it, even if no control node that still has the denial ever
+// returns.
 func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	var term uint64
-	answered := map[string]bool{} // aggregators, in that term; false: it did not answer
-	var restored denialSet        // in that term
+	answered := map[string]bool{} // by aggregator: whether it responded in this term
+	var restored denialSet        // denials reapplied in this term
 	for range wait.Ticks(ctx, restoreDenialsEvery) {
 		if leads, _ := r.Control.Leading(); leads == 0 {
 			continue
 		}
+
 		began, err := r.Control.Inherited(ctx)
 		if err != nil {
-			continue // it leads no more, or not yet
+			continue // this node is no longer the leader, or not yet
 		}
+
 		if term != uint64(began.Term) {
 			term, answered, restored = uint64(began.Term), map[string]bool{}, denialSet{}
 		}
 		if r.Now().Sub(began.Since) > restoreDenialsFor {
 			continue
 		}
+
 		for _, aggregator := range r.Aggregators(r.Source.Load()) {
 			if answered[aggregator.ID] {
 				continue
@@ -73,24 +78,27 @@ func (r *Restorer) restoreForgottenDenials(ctx context.Context) error {
 	return nil
 }
 
-// restoreDenialsFrom puts the denials in force that one aggregator has in its audit logs and this leader's
-// history lacks.
+// restoreDenialsFrom reapplies the denials that are in one aggregator's audit logs but missing from this
+// leader's history.
 func (r *Restorer) restoreDenialsFrom(
 	ctx context.Context, aggregator *keyring.Node, began txn.Inherited, restored denialSet,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, restoreDenialsWithin)
 	defer cancel()
+
 	conn, err := grpc.NewClient("passthrough:///"+aggregator.Addresses.Mesh,
 		r.Dialer.DialOptions(peer.ProtoAudit, aggregator.ID)...)
 	if err != nil {
 		return fault.New(fault.Internal, "connect to aggregator %s: %w", aggregator.ID, err)
 	}
 	defer conn.Close()
+
 	client := iapmeshv1.NewAuditServiceClient(conn)
 	said := r.newForgottenRecords(began, func(at revision.Revision) bool { return r.isAhead(ctx, began, at) })
+
 	for id := range r.Source.Load().Keyring.Nodes {
 		if r.Writer(id) == nil {
-			continue // nobody else is believed; and the audit logs of proxies are long
+			continue // only control nodes are trusted here, and proxy logs are long
 		}
 		for _, kind := range []audit.Kind{audit.KindRevocation, audit.KindAdmin} {
 			if err := said.query(ctx, client, id, kind); err != nil {
@@ -98,20 +106,24 @@ func (r *Restorer) restoreDenialsFrom(
 			}
 		}
 	}
+
 	lost := said.unsettled()
 	if lost.Until.IsZero() {
-		return nil // as after every ordinary election
+		return nil // nothing was lost, as after any normal election
 	}
+
 	proved, err := said.prove(ctx, client, r.NodeKey)
 	if err != nil {
 		return err
 	}
+
 	denials := restored.others(said.denials(proved))
-	// A membership whose end was lost needs no denial: the record of the loss ends all of them.
+	// A membership whose termination was lost needs no denial, because recording the loss ends all memberships.
 	ended := restored.others(endedMemberships(proved))
 	if len(denials)+len(ended) == 0 {
 		return nil
 	}
+
 	r.Logger.Warn("control nodes forgot commits that are in the audit log: reapplying their denials",
 		"after", lost.After.String(), "until", lost.Until.String(), "denials", len(denials),
 		"aggregator", aggregator.ID)
@@ -123,20 +135,22 @@ func (r *Restorer) restoreDenialsFrom(
 	return err
 }
 
-// isAhead reports whether a revision is beyond the store's, while this node still leads. No other leader can
-// have committed it then.
+// isAhead reports whether a revision is beyond the store's revision while this node is still the leader. If
+// so, no newer leader can have committed it.
 func (r *Restorer) isAhead(ctx context.Context, began txn.Inherited, at revision.Revision) bool {
 	ahead := func(reached revision.Revision, err error) bool {
 		term, _ := r.Control.Leading()
 		return err == nil && term == began.Term && at.Epoch == reached.Epoch && at.Index > reached.Index
 	}
 
-	// Only a quorum proves that this node has not been replaced, but the local state settles the usual case.
+	// Only a quorum read proves that this node is still the leader, but the local state is enough to rule out
+	// the usual case.
 	_, local, err := r.Store.List(ctx, state.PathRestoration)
 	return ahead(local, err) && ahead(r.Control.Store.Sync(ctx))
 }
 
-// endedMemberships names the requests for access that the records end, in the form of a denialSet.
+// endedMemberships returns the IDs of the access requests that the records end, wrapped as denials so that
+// they fit in a denialSet.
 func endedMemberships(records []audit.Record) (ids []keyring.Denial) {
 	for _, r := range records {
 		if slices.Contains([]string{"access.withdraw", "access.refuse", "access.end"}, r.Detail["action"]) {
@@ -146,8 +160,8 @@ func endedMemberships(records []audit.Record) (ids []keyring.Denial) {
 	return ids
 }
 
-// denialSet is what a leader has put in force again. An aggregator that answers later has copies of the same
-// records, and must not bring back what an administrator has lifted meanwhile.
+// denialSet holds the denials that a leader has already reapplied. An aggregator that responds later has
+// copies of the same records, which must not restore a denial that an administrator has since lifted.
 type denialSet map[keyring.Denial]bool
 
 func (s denialSet) add(denials []keyring.Denial) {
@@ -165,8 +179,8 @@ func (s denialSet) others(denials []keyring.Denial) []keyring.Denial {
 	})
 }
 
-// forgottenRecords are those of control nodes that tell of commits which the leader's history lacks, and
-// those that take denials back.
+// forgottenRecords collects the control nodes' audit records of commits that are missing from the leader's
+// history, and the records that lift denials.
 type forgottenRecords struct {
 	began   txn.Inherited
 	cfg     *Config
@@ -176,11 +190,11 @@ type forgottenRecords struct {
 	settled []settlement
 }
 
-// lostCommit is a commit that the leader lacks, and the last one before it that the leader has.
+// lostCommit identifies a commit that the leader lacks, and the last earlier commit that the leader has.
 type lostCommit struct{ at, after revision.Revision }
 
-// settlement says that lost commits were found, and that an administrator has read them. It needs no proof:
-// an aggregator that makes one up could as well leave their records out.
+// settlement records that an administrator has reviewed a range of lost commits. It needs no verification,
+// because an aggregator that forges a settlement could just as well omit the commits' records.
 type settlement struct {
 	until revision.Revision
 	time  time.Time
@@ -228,15 +242,17 @@ func (f *forgottenRecords) take(id audit.ID, r audit.Record) {
 	}
 }
 
-// lacks reports whether a record tells of a commit that is not in the leader's history. The first leader
-// after a loss knows that by the index. It then uses the same indexes, so later ones must ask the engine.
+// lacks reports whether a record describes a commit that is missing from the leader's history. The first
+// leader after a loss can tell from the index. That leader then reuses the same indexes, so later leaders
+// must ask the storage engine.
 func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	at, err := revision.Parse(r.Detail["revision"])
 	if err != nil {
 		return lostCommit{}, false
 	}
 
-	// This comes first: once the log has reached the index, the engine knows whether the commit is lost.
+	// Check the index first, because once the log has reached the index, the engine knows whether the commit is
+	// lost.
 	last := f.began.Revision
 	beyond := at.Epoch == last.Epoch && at.Index > last.Index &&
 		(r.Time.Before(f.began.Since) || f.cfg.Overwritten != nil && f.isAhead(at))
@@ -249,8 +265,8 @@ func (f *forgottenRecords) lacks(r audit.Record) (lostCommit, bool) {
 	return lostCommit{at, last}, beyond || f.cfg.EtcdLacks != nil && f.cfg.EtcdLacks(at)
 }
 
-// unsettled drops the records of settled commits, and returns the range of the others. Its Until is zero if
-// there are none.
+// unsettled drops the records of settled commits, and returns the revision range of the remaining lost
+// commits. Until is zero in the result if there are none.
 func (f *forgottenRecords) unsettled() *control.Forgotten {
 	lost := &control.Forgotten{After: f.began.Revision}
 	for id, commit := range f.lacking {
@@ -269,8 +285,8 @@ func (f *forgottenRecords) unsettled() *control.Forgotten {
 	return lost
 }
 
-// prove returns those of the records that their nodes have signed: a compromised aggregator must not lock
-// anybody out.
+// verified returns only the records that their nodes have signed, so that a compromised aggregator cannot
+// lock users out.
 func (f *forgottenRecords) prove(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, key func(string) (ed25519.PublicKey, error),
 ) ([]audit.Record, error) {
@@ -278,20 +294,23 @@ func (f *forgottenRecords) prove(
 	for id := range f.records {
 		nodes[id.Node] = true
 	}
+
 	var out []audit.Record
 	for node := range nodes {
 		stream, err := client.Fetch(ctx, &iapmeshv1.FetchRequest{Node: node})
 		if err != nil {
 			return nil, fault.FromStatus(err)
 		}
+
 		verifier := &audit.Verifier{NodeKey: key, Writer: f.cfg.Writer}
 		found := fetched{wanted: f.records, there: map[audit.ID]audit.Record{}}
 		if err := verify.ReadFetch(stream.Recv, verify.Both{verifier, found}); err != nil {
 			return nil, fault.FromStatus(err)
 		}
+
 		report := verifier.Report()
 		for id, r := range found.there {
-			// The search may have shown another revision than the signed record has.
+			// The query result is unverified, so check that it matches the signed record.
 			same := r.Detail["revision"] == f.records[id].Detail["revision"] &&
 				r.Detail["action"] == f.records[id].Detail["action"] && r.Revision == f.records[id].Revision
 			if id.Node == node && same && proves(report, id) {
@@ -303,7 +322,7 @@ func (f *forgottenRecords) prove(
 	return out, nil
 }
 
-// fetched keeps the wanted records of an audit log that is read, as they are there.
+// fetched is a verify.Reader that collects the wanted records as they appear in the fetched audit log.
 type fetched struct {
 	wanted, there map[audit.ID]audit.Record
 }
@@ -322,7 +341,8 @@ func (f fetched) Add(node string, frame audit.Frame) {
 // Damaged implements verify.Reader.
 func (fetched) Damaged(string, audit.Run, string) {}
 
-// proves reports whether a verified checkpoint covers a record, and nothing is wrong with it.
+// proves reports whether a verified checkpoint covers a record, and verification found no problem with the
+// record.
 func proves(report audit.Report, id audit.ID) bool {
 	for _, run := range report.Runs {
 		if run.Node != id.Node || run.Run != id.Run {
@@ -335,17 +355,21 @@ func proves(report audit.Report, id audit.ID) bool {
 	return false
 }
 
-// denials are what the records, in their order, leave refused.
+// denials returns the denials that remain in effect after replaying the records in order.
 func (f *forgottenRecords) denials(records []audit.Record) []keyring.Denial {
 	writers := backup.Writers{}
 	for _, r := range records {
 		writers[r.Node] = true
 	}
+
 	out := backup.FromRecords(slices.DeleteFunc(slices.Clone(records), func(r audit.Record) bool {
-		// A successor is lost with the rotation, and the key that it was to replace is needed.
+		// Skip key rotations: the successor key was lost with the rotation, so the old key is still needed.
 		return slices.Contains([]string{"key.rotate", "key.approve", "key.close-proposal"}, r.Detail["action"])
 	}), writers)
-	for _, r := range records { // which a restoration needs not: it refuses all sessions
+
+	// Add session revocations, which backup.FromRecords omits because a restore invalidates all sessions
+	// anyway.
+	for _, r := range records {
 		d := keyring.Denial{Value: r.Detail["value"], Reason: r.Detail["reason"], By: r.Actor.Subject, At: r.Time}
 		switch {
 		case r.Detail["action"] == "revoke.session":

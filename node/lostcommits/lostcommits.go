@@ -1,6 +1,6 @@
-// Package lostcommits puts denials in force again that control nodes had committed and then forgot, because a
-// disk, a virtual machine or etcd was put back to an earlier state. It finds them in the states that this
-// node set aside and, while the node leads, in the audit log.
+// Package lostcommits reapplies denials that control nodes committed and then lost because a disk, a virtual
+// machine or etcd was rolled back. It finds them in the states that this node has set aside and, while the
+// node is the leader, in the audit log.
 package lostcommits
 
 import (
@@ -29,15 +29,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// handedInFile marks a directory that was set aside, once the leader has all of its lost commits.
+// handedInFile is created in a set-aside state directory once the leader has received all of its lost
+// commits.
 const handedInFile = "handed-in"
 
 const (
-	forgottenEvery  = 5 * time.Second // until the leader has all
-	forgottenWithin = time.Minute     // one call
+	forgottenEvery  = 5 * time.Second // retry interval for sending lost commits to the leader
+	forgottenWithin = time.Minute     // timeout for one call
 )
 
-// Config is what a control node needs for that. All is required but where it says otherwise.
+// Config configures a Restorer. All fields are required unless their comment says otherwise.
 type Config struct {
 	Identity *identity.Identity
 	Dialer   *peer.Dialer
@@ -45,31 +46,32 @@ type Config struct {
 	Source   *state.Source
 	Store    store.Reader
 	Control  *control.Controller
-	// Aggregators are those to ask in a view, the nearest first.
+	// Aggregators returns the aggregators in a view that should be queried, nearest first.
 	Aggregators func(*state.View) []*keyring.Node
-	// Writer is what the mesh knows of a control node that it trusts; nil for any other node.
+	// Writer returns the audit writer information for a trusted control node, or nil for any other node.
 	Writer    func(node string) *audit.Writer
 	NodeKey   func(node string) (ed25519.PublicKey, error)
-	EngineDir string // of the embedded engine
+	EngineDir string // data directory of the embedded storage engine
 	Logger    *slog.Logger
 	Now       func() time.Time
 
-	// Lost brings the states that etcd had and forgot; EtcdLacks reports whether it lacks a commit. Nil: the
-	// engine is embedded.
+	// Lost delivers the states that etcd has lost, and EtcdLacks reports whether etcd is missing a commit. Both
+	// are nil with the embedded engine.
 	Lost      <-chan []store.Entry
 	EtcdLacks func(revision.Revision) bool
-	// LostUntil gives the last revision of a state that etcd lost while this node was stopped. It may be nil.
+	// LostUntil delivers the last revision of a state that etcd lost while this node was stopped. It may be
+	// nil.
 	LostUntil <-chan revision.Revision
 	// Recovered is called for each state from Lost, once this node's view has its denials again. It may be nil.
 	Recovered func()
-	// Overwritten is raftstore.Store.Overwritten. Nil: the engine is etcd.
+	// Overwritten is raftstore.Store.Overwritten. It is nil if the engine is etcd.
 	Overwritten func(revision.Revision) (shared revision.Revision, lost bool)
 }
 
-// Restorer belongs to one control node.
+// Restorer recovers lost denials on one control node.
 type Restorer struct{ Config }
 
-// Run works until ctx ends.
+// Run recovers lost denials until ctx is done.
 func (r *Restorer) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return r.handInForgotten(ctx) })
@@ -77,8 +79,8 @@ func (r *Restorer) Run(ctx context.Context) error {
 	return g.Wait()
 }
 
-// handInForgotten gives the leader what this control node had committed and the mesh forgot, so that denials
-// are in force again.
+// handInForgotten sends the leader the commits that this control node has but the mesh has lost, so that
+// their denials are enforced again.
 func (r *Restorer) handInForgotten(ctx context.Context) error {
 	r.insist(ctx, r.handInOnce)
 	for {
@@ -99,7 +101,7 @@ func (r *Restorer) handInForgotten(ctx context.Context) error {
 	}
 }
 
-// insist tries until the leader has taken what this node gives it.
+// retry calls handIn until it succeeds or ctx is done.
 func (r *Restorer) insist(ctx context.Context, handIn func(context.Context) error) {
 	for {
 		err := handIn(ctx)
@@ -121,12 +123,14 @@ func (r *Restorer) handInOnce(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var errs []error
 	for _, dir := range dirs {
 		done := filepath.Join(dir, handedInFile)
 		if _, err := os.Stat(done); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
+
 		lost, _, err := raftstore.Read(ctx, raftstore.Config{Dir: dir, NodeID: r.Identity.NodeID,
 			Seal: r.Identity.Sealer, Logger: r.Logger})
 		if err == nil {
@@ -135,15 +139,14 @@ func (r *Restorer) handInOnce(ctx context.Context) error {
 		if err == nil {
 			err = identity.WriteFile(done, nil)
 		}
-		errs = append(errs, err) // one that cannot be read keeps no other back
+		errs = append(errs, err) // one unreadable directory must not block the others
 	}
 	return errors.Join(errs...)
 }
 
-// handInState compares a state with the one that the mesh has now, and gives the leader the denials that the
-// mesh lacks.
+// handInState compares a lost state with the mesh's current state, and sends the leader the missing denials.
 func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Entry) error {
-	if err := r.catchUp(ctx); err != nil { // this node may have begun with nothing just now
+	if err := r.catchUp(ctx); err != nil { // this node may have just started with an empty state
 		return err
 	}
 	present, _, err := r.Store.List(ctx, "")
@@ -159,7 +162,7 @@ func (r *Restorer) handInState(ctx context.Context, dir string, lost []store.Ent
 	return r.catchUp(ctx)
 }
 
-// catchUp waits until this node's view has all that the leader has committed.
+// catchUp waits until this node's view includes everything that the leader has committed.
 func (r *Restorer) catchUp(ctx context.Context) error {
 	now, err := r.callHandIn(ctx, &iapmeshv1.HandInRequest{})
 	if err == nil {
@@ -168,8 +171,8 @@ func (r *Restorer) catchUp(ctx context.Context) error {
 	return err
 }
 
-// handInDenials has the leader put denials in force again. It also notes that commits were lost, if there are
-// no denials among them.
+// handInDenials asks the leader to reapply denials, in batches. It calls the leader even if there are no
+// denials, so that the loss of commits is recorded.
 func (r *Restorer) handInDenials(ctx context.Context, f *control.Forgotten) error {
 	for denials := state.DenialsProto(f.Denials); ; {
 		n := min(len(denials), control.MaxHandIn)

@@ -18,22 +18,23 @@ import (
 )
 
 const (
-	// lastReportWithin bounds how much longer a node takes to stop if no leader answers.
+	// lastReportWithin limits how long the final report delays a shutdown if no leader responds.
 	lastReportWithin = 2 * time.Second
-	// lastReportRounds is how often a control node asks the others: it may just have transferred leadership.
+	// lastReportRounds is how many times a control node tries the other control nodes. It retries because it
+	// may have just transferred leadership.
 	lastReportRounds = 3
 
-	// A deleted node never runs again, so it retries, for example during an election.
+	// A deleted node never runs again, so it retries closing its audit log, for example during an election.
 	closeDeletedWithin = 5 * time.Second
 	closeDeletedEvery  = time.Second
 )
 
-// ReportClosed tells the leader where the audit log ends, after Run has returned and the spool is closed. If
-// that fails, the mesh does not know the end until the node runs again or leaves.
+// ReportClosed tells the leader where the audit log ends. Call it after Run has returned and the spool is
+// closed. If it fails, the mesh does not learn the end until the node runs again or leaves.
 func (m *Membership) ReportClosed(ctx context.Context, end *iapmeshv1.AuditLogEnd) {
 	last := m.lastReportWithExports()
 	if last == nil || m.Duplicate() != nil {
-		return // no leader has accepted this process, so it must not speak for the node
+		return // no leader has accepted this process, so it must not report for the node
 	}
 
 	if !m.deletedInView() {
@@ -51,14 +52,14 @@ func (m *Membership) ReportClosed(ctx context.Context, end *iapmeshv1.AuditLogEn
 		}
 	}
 
-	// Nothing depends on the end of a node that is only an aggregator.
+	// The end of the log does not matter for a node that is only an aggregator.
 	if (m.isControl() || m.Identity.HasRole(keyring.RoleProxy)) && !m.closeDeletedLog(ctx, end) {
 		m.Logger.Warn("the mesh has not confirmed where the audit log of this node ends: run iapmesh leave " +
 			"before you delete its data directory")
 	}
 }
 
-// sendFinalReport reports whether a leader has accepted the last report of a trusted node.
+// sendFinalReport sends a trusted node's final report, and reports whether a leader accepted it.
 func (m *Membership) sendFinalReport(ctx context.Context, final *iapmeshv1.NodeReport) bool {
 	others := m.otherControlNodes()
 	for round := 1; ; round++ {
@@ -104,8 +105,8 @@ func (m *Membership) deletedInView() bool {
 }
 
 func (m *Membership) askIfDeleted(ctx context.Context) bool {
-	// The request does not say that this node has stopped serving, so it would withdraw the confirmation of a
-	// quarantine or revocation.
+	// Skip the request for a quarantined or revoked node. It does not state that the node has stopped serving,
+	// so it would withdraw the node's earlier confirmation.
 	if v := m.Source.Load(); v != nil {
 		if own := v.Keyring.Node(m.Identity.NodeID); own != nil && !own.Trusted() {
 			return false
@@ -118,8 +119,8 @@ func (m *Membership) askIfDeleted(ctx context.Context) bool {
 	})
 }
 
-// closeDeletedLog reports whether the mesh has recorded the end of a deleted node's log. The leader refuses
-// such a node's reports, so the node sends the same request as "iapmesh leave".
+// closeDeletedLog sends the end of a deleted node's audit log, and reports whether the mesh has recorded it.
+// The leader rejects a deleted node's reports, so this uses the same request as "iapmesh leave".
 func (m *Membership) closeDeletedLog(ctx context.Context, end *iapmeshv1.AuditLogEnd) bool {
 	ctx, cancel := context.WithTimeout(ctx, closeDeletedWithin)
 	defer cancel()

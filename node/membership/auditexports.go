@@ -6,8 +6,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// lastReportWithExports returns the last report that a leader answered, or nil, with the current state of the
-// audit exports. An aggregator that has stopped has since delivered its last records, or failed to.
+// lastReportWithExports returns the last report that a leader acknowledged, or nil if there is none. It
+// refreshes the state of the audit exports, because a stopped aggregator has since delivered, or failed to
+// deliver, its last records.
 func (m *Membership) lastReportWithExports() *iapmeshv1.NodeReport {
 	last := m.lastReport.Load()
 	if len(last.GetAuditExports().GetExports()) == 0 {

@@ -18,7 +18,7 @@ import (
 // works like a quarantine and survives a restart. But no administrator has ordered it, so it is not reported
 // as a revocation, and does not prevent a rejoin.
 
-// fence stops this node from serving by a view, unless it has stopped already.
+// fence stops this node from serving requests with view v, unless it has already stopped.
 func (m *Membership) fence(v *state.View, reason string) {
 	if v == nil {
 		return
@@ -34,7 +34,7 @@ func (m *Membership) fence(v *state.View, reason string) {
 	m.Logger.Warn("this node stops serving", "reason", reason)
 	m.writeStatus(state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined, Reason: reason,
 		Epoch: v.Revision.Epoch,
-		Since: own.StateSince.Add(time.Nanosecond)}) // newer than the record, whatever the clocks say
+		Since: own.StateSince.Add(time.Nanosecond)}) // newer than the record, regardless of the clocks
 }
 
 // stopped reports whether the node refuses all requests because of its status.
@@ -62,7 +62,7 @@ func (m *Membership) requestStatus(
 			req.Succession = active.Succession
 		}
 	} else {
-		req.Stopped = m.search.handedOver.Load() // until then, the view may still be loading
+		req.Stopped = m.search.handedOver.Load() // before that, the view may still be loading
 	}
 
 	resp, err := iapmeshv1.NewEnrollServiceClient(s.client).MembershipStatus(ctx, req)
@@ -78,13 +78,14 @@ func (m *Membership) confirmStop(ctx context.Context) {
 	var asking sync.WaitGroup
 	for _, control := range m.Leader.Candidates() {
 		if control.NodeID != m.Identity.NodeID {
-			asking.Go(func() { _, _ = m.askControlNode(ctx, control) }) // on failure, rollouts keep naming it
+			// If this fails, rollouts keep listing the node as unconfirmed.
+			asking.Go(func() { _, _ = m.askControlNode(ctx, control) })
 		}
 	}
 	asking.Wait()
 }
 
-// statusOf converts the answer of a trusted control node. A proxy that may rejoin counts as having left.
+// statusOf converts a trusted control node's response. A proxy that may rejoin is treated as having left.
 func (m *Membership) statusOf(resp *iapmeshv1.MembershipStatusResponse) state.MembershipStatus {
 	st := state.MembershipStatus{Node: m.Identity.NodeID, State: state.NodeStateOf(resp.GetState()),
 		Reason: resp.GetReason(), Since: state.Time(resp.GetSince()),

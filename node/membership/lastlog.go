@@ -21,39 +21,43 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The sizes with which Leave opens a spool. It writes only the record that begins a run, and must find room
-// for it whatever audit.max_bytes was.
+// These are the size limits with which Leave opens a spool. Opening writes only the record that starts a run,
+// which must fit regardless of the configured audit.max_bytes.
 const (
 	lastSegmentBytes = 1 << 20
 	lastMaxBytes     = 1 << 60
 )
 
-// lastLog is the audit log of a stopped node that has left. Such a node cannot use the mesh's own protocol,
-// so it asks by the one for joins. Aggregators still take its records.
+// lastLog is the audit log of a stopped node that has left the mesh. Such a node cannot use the mesh
+// protocol, so it contacts control nodes over the join protocol. Aggregators still accept its records.
 type lastLog struct {
 	id     *identity.Identity
 	dialer *peer.Dialer // for control nodes
 	dial   peer.DialConfig
-	end    *iapmeshv1.AuditLogEnd // nil: the spool cannot be read
-	unlock func()                 // releases the lock of the spool, which spool.Open takes again
+	end    *iapmeshv1.AuditLogEnd // nil if the spool cannot be read
+	unlock func()                 // releases the spool's lock, so that spool.Open can take it
 
 	aggregators []*iapmeshv1.AggregatorAddress
 }
 
-// settle tells the mesh where the log ends, uploads the rest, and notes in left what remains open.
+// finish tells the mesh where the log ends and uploads the remaining records. It records anything that failed
+// in left.
 func (l *lastLog) settle(ctx context.Context, left *Left) {
 	fallback.Logger(&l.dial.Logger)
 	earlier, err := l.id.FormerDirs()
 	if err != nil {
 		l.dial.Logger.Error("earlier audit logs are not uploaded", "error", err)
 	}
-	known := !left.Revision.IsZero() && l.end != nil // it came with the request to leave
+
+	known := !left.Revision.IsZero() && l.end != nil // the end was sent with the leave request
 	if known && l.end.Stored == l.end.Size && len(earlier) == 0 {
 		return
 	}
+
 	known = l.close(ctx) || known
-	// Nothing depends on the end of a node that is only an aggregator.
+	// The end of the log does not matter for a node that is only an aggregator.
 	left.EndUnknown = !known && (l.id.HasRole(keyring.RoleProxy) || l.id.HasRole(keyring.RoleControl))
+
 	l.unlock()
 	for _, dir := range append(earlier, l.id.Path(identity.SpoolDir)) {
 		unsent, err := l.upload(ctx, dir)
@@ -64,7 +68,8 @@ func (l *lastLog) settle(ctx context.Context, left *Left) {
 	}
 }
 
-// close asks the control nodes until one has the end in the node's record, and reports whether one has.
+// close sends the end of the log to each control node in turn, until one confirms that it is stored in the
+// node's record. It reports whether a control node confirmed it.
 func (l *lastLog) close(ctx context.Context) bool {
 	for _, control := range l.id.ControlNodes() {
 		if control.NodeID == l.id.NodeID {
@@ -103,54 +108,64 @@ func (l *lastLog) closeAt(
 	return enroll.CloseLog(ctx, conn, l.id.NodeID, l.id.NodeKey(), cmp.Or(l.end, &iapmeshv1.AuditLogEnd{}))
 }
 
-// upload sends the spool in dir, and returns how many of its records remain at least.
+// upload sends the spool in dir to the aggregators, and returns a lower bound on the number of unsent
+// records.
 func (l *lastLog) upload(ctx context.Context, dir string) (unsent uint64, err error) {
 	end, err := spool.ReadEnd(dir)
 	unsent = end.Size - end.Stored
 	if err != nil || unsent == 0 || len(l.aggregators) == 0 {
 		return unsent, err
 	}
+
 	writer := l.id
 	if dir != l.id.Path(identity.SpoolDir) {
 		if writer, err = l.id.ReadOther(dir); err != nil {
 			return unsent, err
 		}
 	}
+
 	shipping, err := l.shipping(writer)
 	if err != nil {
 		return unsent, err
 	}
+
 	shipping.Spool, err = spool.Open(spool.Config{Dir: dir, Node: writer.NodeID, Region: writer.Region,
 		Mesh: writer.MeshID, Signer: audit.SignWith(writer.NodeKey()), SegmentBytes: lastSegmentBytes,
 		MaxBytes: lastMaxBytes, Logger: l.dial.Logger, Now: l.dial.Clock})
 	if err != nil {
 		return unsent, err
 	}
+
 	err = drain(ctx, shipping)
 	return shipping.Spool.Depth(), err
 }
 
-// shipping connects to the aggregators as writer: they take a log only from its node.
+// shipping returns a configuration that connects to the aggregators as writer, because they accept a log only
+// from the node that wrote it.
 func (l *lastLog) shipping(writer *identity.Identity) (c ship.Config, err error) {
 	bundle, err := l.id.Bundle()
 	if err != nil {
 		return c, err
 	}
-	bundle.AnyNode = true // but each connection names the one that must answer
+
+	bundle.AnyNode = true // each connection still specifies the node that it expects
 	dial := l.dial
 	dial.Bundle = func() *peer.Bundle { return bundle }
 	if dial.Identity, err = writer.Present(); err != nil {
 		return c, err
 	}
+
 	dialer, err := peer.NewDialer(dial)
 	if err != nil {
 		return c, err
 	}
+
 	var ids []string
 	addresses := map[string]string{}
 	for _, a := range l.aggregators {
 		ids, addresses[a.NodeId] = append(ids, a.NodeId), a.Address
 	}
+
 	return ship.Config{Logger: dial.Logger, Now: dial.Clock,
 		Aggregators: func(context.Context) ([]string, error) { return ids, nil },
 		Connect: func(_ context.Context, id string) (iapmeshv1.AuditIngestServiceClient, func(), error) {
@@ -162,7 +177,7 @@ func (l *lastLog) shipping(writer *identity.Identity) (c ship.Config, err error)
 		}}, nil
 }
 
-// drain ships a spool for as long as aggregators take records, and closes it.
+// drain ships a spool for as long as the upload makes progress, and then closes the spool.
 func drain(ctx context.Context, c ship.Config) (err error) {
 	shipper := ship.New(c)
 	running, stop := context.WithCancel(ctx)

@@ -1,8 +1,8 @@
-// Package membership keeps a node a member of its mesh. It confirms the join, renews the certificate, reports
-// to the leader, and ends the node once the mesh has removed it. A node that was removed or
-// quarantined while it was away learns it here, and a node that follows finds its mesh again after a restore.
+// Package membership maintains a node's membership in its mesh. It confirms the join, renews the certificate,
+// reports to the leader, and shuts the node down once the mesh has removed it. It also detects that the node
+// was removed or quarantined while offline, and reconnects a follower to its mesh after a restore.
 //
-// The node serves nobody before Await returns: its view may be older than its removal.
+// The node must not serve requests before Await returns, because its view may predate its removal.
 package membership
 
 import (
@@ -24,68 +24,72 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The files of a data directory.
+// The names of this package's files in the data directory.
 const (
 	freshnessFile = "freshness.json"
 	statusFile    = "membership.json"
 )
 
-// Files lists what this package keeps in a data directory.
+// Files returns the names of the files that this package stores in a data directory.
 func Files() []string { return []string{freshnessFile, statusFile} }
 
-// Config is what a node's membership needs. All is required but where it says otherwise.
+// Config configures a Membership. All fields are required unless their comment says otherwise.
 type Config struct {
 	Identity  *identity.Identity
-	Presented *peer.Identity // the certificate that others see: a renewal replaces it
+	Presented *peer.Identity // the certificate presented to peers; replaced on renewal
 	Dialer    *peer.Dialer
 	Leader    *leaderclient.Client
 	Source    *state.Source
-	Freshness *state.Freshness // of the source's views
-	// Describe returns what the node reports of itself.
+	Freshness *state.Freshness // tracks the age of Source's views
+	// Describe returns the node's report about itself.
 	Describe func() *iapmeshv1.NodeReport
-	// UploadLog returns once an aggregator has the audit log, or if the mesh has no aggregator.
+	// UploadLog blocks until an aggregator has the audit log. It returns immediately if the mesh has no
+	// aggregator.
 	UploadLog func(context.Context) error
-	// JoinAddresses are where control nodes may be after a restore; may be empty.
+	// JoinAddresses lists where to look for control nodes after a restore. It may be empty.
 	JoinAddresses []string
-	NetDial       func(ctx context.Context, network, addr string) (net.Conn, error) // nil: the network
-	Via           peer.Via                                                          // nil: NetDial
-	Logger        *slog.Logger
-	Quiet         *slog.Logger // for what repeats itself
-	Now           func() time.Time
+	NetDial       func(ctx context.Context, network, addr string) (net.Conn, error) // optional custom dialer
+	// If nil, the node connects directly with NetDial.
+	Via    peer.Via
+	Logger *slog.Logger
+	Quiet  *slog.Logger // logger for messages that repeat
+	Now    func() time.Time
 
-	// Leads says whether a control node leads now. Nil on other nodes.
+	// Leads reports whether this control node is the leader. It is nil on other nodes.
 	Leads func() bool
-	// Votes says whether a control node takes part in elections. Nil if its engine has none.
+	// Votes reports whether this control node votes in elections. It is nil if the storage engine has no
+	// elections.
 	Votes func() bool
-	// Ending is told why Run will return, before Run waits for writes to the disk. It may be nil.
+	// Ending is called with the error that Run will return, before Run waits for disk writes. It may be nil.
 	Ending func(cause error)
 }
 
-// Membership is that of one node. Run must run.
+// Membership manages one node's membership in the mesh. The caller must call Run.
 type Membership struct {
 	Config
 
-	answered    atomic.Pointer[time.Time] // when the leader last answered a report; nil: never
-	streams     atomic.Uint64             // how many report streams a leader has answered
-	leaderClock atomic.Pointer[txn.Clock] // nil: not known
-	expired     chan struct{}             // has room for one: the leader says that this node has expired
+	answered    atomic.Pointer[time.Time] // when the leader last acknowledged a report, or nil
+	streams     atomic.Uint64             // number of report streams that a leader has responded on
+	leaderClock atomic.Pointer[txn.Clock] // nil if unknown
+	expired     chan struct{}             // signaled when the leader reports that this node has expired
 
-	fresh chan struct{} // has room for one: the age of the view is to be saved
+	fresh chan struct{} // signaled when the age of the view should be saved
 
-	lastReport atomic.Pointer[iapmeshv1.NodeReport] // the last one that a leader answered; nil: none
+	lastReport atomic.Pointer[iapmeshv1.NodeReport] // the last acknowledged report, or nil
 
-	duplicate        atomic.Pointer[state.MembershipStatus] // see Duplicate; nil: it is not
-	duplicateChanged chan struct{}                          // has room for one
+	duplicate        atomic.Pointer[state.MembershipStatus] // see Duplicate; nil if not a duplicate
+	duplicateChanged chan struct{}                          // signaled when duplicate changes
 
-	known chan struct{} // closed once the node knows its status, or that nobody says it in time
+	known chan struct{} // closed once the node has learned its status or given up waiting
 
-	statusMu sync.Mutex // held while the status override and its file change
+	statusMu sync.Mutex // held while updating the status override and its file
 
 	search search
-	next   atomic.Uint64 // the control node to follow next
+	next   atomic.Uint64 // index of the next control node to follow
 }
 
-// New reads what the node stored about its membership. Source must not run yet.
+// New returns a Membership, loading its stored state from the data directory. Call it before Source starts
+// running.
 func New(c Config) (*Membership, error) {
 	m := &Membership{Config: c, expired: make(chan struct{}, 1), duplicateChanged: make(chan struct{}, 1),
 		known: make(chan struct{}), fresh: make(chan struct{}, 1)}
@@ -98,7 +102,7 @@ func New(c Config) (*Membership, error) {
 	return m, m.loadStatus()
 }
 
-// Run works until ctx ends. It returns a RemovedError once the mesh has removed the node.
+// Run maintains the membership until ctx is done. It returns a RemovedError if the mesh removes the node.
 func (m *Membership) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	tasks := []func(context.Context) error{m.report, m.keepCertificate, m.watchStatus, m.keepFreshness,
@@ -117,7 +121,8 @@ func (m *Membership) Run(ctx context.Context) error {
 
 func (m *Membership) isControl() bool { return m.Identity.HasRole(keyring.RoleControl) }
 
-// own is this node's record in a view that the node already decides by; nil: there is none.
+// own returns this node's record in the current view. It returns nil if there is no record, or if the view
+// has not been fully applied yet.
 func (m *Membership) own() *keyring.Node {
 	v := m.Source.Load()
 	if v == nil || m.Source.Served().Before(v.Revision) {

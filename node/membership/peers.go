@@ -11,28 +11,33 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// peersAsked is how many nodes of its region a node asks in one round, and how many of other regions.
+// peersAsked is the number of peers queried per round in the node's own region. The same number is queried in
+// other regions.
 const peersAsked = 2
 
-// askPeers asks a few nodes that are no control nodes whether this one has left by its key's rule; nil: none
-// says so. It asks only if that can be, because its view is as old as the rule says.
+// askPeers asks a few non-control nodes whether this node has left because of its key's leave_after rule. It
+// returns nil if none says so. It asks only if the view is old enough for the rule to apply.
 //
-// Such a node may be stolen, so its word does nothing for good: the status is that of a quarantine. This node
-// serves nobody, until a leader answers it or a control node says that it has left.
+// A peer may be compromised, so its response has no permanent effect: the returned status is a quarantine.
+// This node then serves no requests until a leader responds to it or a control node confirms that it has
+// left.
 func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
 	v := m.Source.Followed()
 	if v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
 		return nil
 	}
+
 	own := v.Keyring.Nodes[m.Identity.NodeID]
 	after := v.Keyring.LeaveAfter(own)
 	if age, known := m.Freshness.Age(); after == 0 || known && age < after {
 		return nil
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	peers := choosePeers(v.Keyring, own)
 	tellers := make(chan *keyring.Node, len(peers))
+
 	for _, p := range peers {
 		go func() {
 			resp, err := askStatusOf(ctx, m.Identity, m.Dialer,
@@ -45,18 +50,19 @@ func (m *Membership) askPeers(ctx context.Context) *state.MembershipStatus {
 			tellers <- p
 		}()
 	}
+
 	for range peers {
 		if p := <-tellers; p != nil {
 			return &state.MembershipStatus{Node: own.ID, State: keyring.NodeQuarantined,
 				Reason: "node " + p.Name + " says that this node has left: " + keyring.ReasonLeaveAfter,
-				Since:  own.StateSince.Add(time.Nanosecond)} // only a status that is newer than the record counts
+				Since:  own.StateSince.Add(time.Nanosecond)} // The override applies only if it is newer than the record.
 		}
 	}
 	return nil
 }
 
-// choosePeers picks others in each round, so that in time it finds any node that can be reached. Private
-// nodes are trusted less, and are not asked.
+// choosePeers picks random peers in each round, so that any reachable node is eventually found. It skips
+// private nodes, which are less trusted.
 func choosePeers(s *keyring.Snapshot, own *keyring.Node) []*keyring.Node {
 	all := s.TrustedNodes()
 	//nolint:gosec // it only spreads the questions

@@ -14,18 +14,19 @@ import (
 )
 
 const (
-	renewRetry   = 30 * time.Second // after a renewal that was not answered; others trust the record meanwhile
-	renewLook    = 2 * time.Second  // a clock goes on while the machine sleeps, and a timer does not
+	renewRetry   = 30 * time.Second // delay after a failed renewal; peers trust the node's record meanwhile
+	renewLook    = 2 * time.Second  // polling interval, because timers stop while the machine sleeps
 	confirmRetry = 5 * time.Second
 )
 
-// keepCertificate confirms the join and then renews the certificate until ctx ends. After a refusal it asks
-// again: a quarantined node may be released.
+// keepCertificate confirms the join and then keeps renewing the certificate until ctx is done. It retries
+// after a refusal, because a quarantined node may be released.
 func (m *Membership) keepCertificate(ctx context.Context) error {
 	return m.keepRenewing(ctx, m.confirm(ctx))
 }
 
-// confirm tells the mesh that this node has its certificate. It returns before when not to renew.
+// confirm tells the mesh that this node has received its certificate. It returns the earliest time for the
+// next renewal.
 func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 	for ctx.Err() == nil {
 		if m.hasState(keyring.NodeActive) {
@@ -35,7 +36,7 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 		if err == nil || ctx.Err() != nil {
 			return time.Time{}
 		}
-		if fault.Is(err, fault.Conflict) { // the node has expired: a renewal makes it active again
+		if fault.Is(err, fault.Conflict) { // the node has expired, and a renewal reactivates it
 			return m.Now().Add(m.tryRenew(ctx))
 		}
 		m.Logger.Warn("join not confirmed", "error", err)
@@ -44,17 +45,18 @@ func (m *Membership) confirm(ctx context.Context) (notBefore time.Time) {
 	return time.Time{}
 }
 
-// keepRenewing renews whenever that is due, but not before a moment. Pauses are measured by the monotonic
-// clock, and the life of the certificate by the wall clock.
+// keepRenewing renews the certificate whenever it is due, but not before notBefore. Retry delays use the
+// monotonic clock, and the certificate's lifetime uses the wall clock.
 func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) error {
 	plan, expired, quiet := planRenewal(m.Presented.Certificate().Leaf), false, time.Time{}
-	var renewBy time.Time // when to renew because the authority has retired; zero: it has not
-	// The active authority of the view before the last renewal. A certificate of another one is then newer than
-	// the view, and must not be renewed again and again.
+	var renewBy time.Time // when to renew because the issuing CA was retired, or zero
+	// renewedUnder is the view's active CA just before the last renewal. If that renewal returned a certificate
+	// from another CA, the certificate is newer than the view and must not be renewed in a loop.
 	renewedUnder := ""
-	// A leader of 0.5 issues certificates without the shared name. Upgrading or replacing the leader starts a
-	// new report stream, so it is enough to ask for the name once for each stream.
+	// A 0.5 leader issues certificates without the shared control node name. Upgrading or replacing the leader
+	// starts a new report stream, so it is enough to request the name once per stream.
 	var renewedInStream uint64
+
 	for {
 		changed := m.Source.Changed()
 		active, outdated := m.outdated()
@@ -64,10 +66,11 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		case renewBy.IsZero():
 			renewBy = m.Now().Add(m.soon())
 		}
+
 		now := m.Now()
 		left := plan.left(m.leaderTime())
 		if expired || m.hasState(keyring.NodeExpired) {
-			left = 0 // its key makes it active again
+			left = 0 // renewing with its key reactivates the node
 		}
 		if plan.fits(m.leaderTime()) {
 			left = max(left, quiet.Sub(now))
@@ -80,12 +83,14 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 			left = 0
 		}
 		left = max(left, notBefore.Sub(now))
+
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-changed:
 			continue
-		case <-m.expired: // the view may not say so: an expired node cannot follow before it has renewed
+		// The view may not show the expiry, because an expired node cannot replicate until it has renewed.
+		case <-m.expired:
 			expired = true
 			continue
 		case <-time.After(min(left, renewLook)):
@@ -93,6 +98,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		if left > renewLook {
 			continue
 		}
+
 		pause := m.tryRenew(ctx)
 		plan, expired = planRenewal(m.Presented.Certificate().Leaf), false
 		if pause == 0 {
@@ -102,6 +108,7 @@ func (m *Membership) keepRenewing(ctx context.Context, notBefore time.Time) erro
 		if !plan.fits(m.leaderTime()) {
 			pause = max(pause, renewRetry)
 		}
+
 		notBefore, quiet = m.Now().Add(pause), m.Now().Add(renewRetry)
 	}
 }
@@ -112,18 +119,18 @@ func lacksControlName(leaf *x509.Certificate) bool {
 	return err == nil && id.Kind == keyring.KindControl && !slices.Contains(leaf.DNSNames, keyring.ControlName)
 }
 
-// leaderTime is what the clock shows by which certificates are issued.
+// leaderTime returns the current time on the leader's clock, which is the clock used to issue certificates.
 func (m *Membership) leaderTime() time.Time { return m.Now().Round(0).Add(-m.ClockOffset()) }
 
-// renewal says when a certificate is renewed. Its times are the wall clock's.
+// renewal is the renewal schedule of a certificate. It uses wall clock times.
 type renewal struct {
-	from, until time.Time // the certificate is valid
+	from, until time.Time // validity period of the certificate
 	due         time.Time
-	issued      time.Time // by a clock that says less, the certificate lasts too long
+	issued      time.Time // before this time, the certificate's remaining lifetime is too long
 }
 
-// planRenewal renews at two thirds of a certificate's life, with a tenth of jitter, so that nodes that joined
-// together do not ask together.
+// planRenewal schedules a renewal at two thirds of a certificate's lifetime, with up to 10% jitter so that
+// nodes that joined together do not renew together.
 func planRenewal(leaf *x509.Certificate) renewal {
 	life := min(leaf.NotAfter.Sub(leaf.NotBefore), keyring.NodeCertLife+keyring.BackDate)
 	jitter := time.Duration((rand.Float64() - 0.5) * 0.2 * float64(life)) //nolint:gosec // no secret
@@ -131,18 +138,18 @@ func planRenewal(leaf *x509.Certificate) renewal {
 		issued: leaf.NotAfter.Add(-life)}
 }
 
-// accept keeps for a while a new certificate that lasts too long. The leader's clock was set back, and it
-// would issue the same again.
+// accept postpones the renewal of a new certificate whose lifetime is too long. That happens if the leader's
+// clock was set back, and the leader would only issue another such certificate.
 func (r *renewal) accept(now time.Time) {
 	if now.Before(r.issued) {
 		r.issued, r.due = r.from, now.Add(time.Hour)
 	}
 }
 
-// fits reports whether the certificate is valid, and not for too long.
+// fits reports whether the certificate is unexpired and its remaining lifetime is not too long.
 func (r *renewal) fits(now time.Time) bool { return !now.Before(r.issued) && !now.After(r.until) }
 
-// left is the time until the renewal. A certificate that was issued in the future is replaced at once.
+// left returns the time until the renewal is due. A certificate issued in the future is due immediately.
 func (r *renewal) left(now time.Time) time.Duration {
 	if now.Before(r.issued) {
 		return 0
@@ -159,8 +166,8 @@ func (m *Membership) hasState(s keyring.NodeState) bool {
 	return n != nil && n.State == s
 }
 
-// outdated returns the serial of the view's active authority, and reports whether another one has issued this
-// node's certificate.
+// outdated returns the serial of the view's active CA, and reports whether this node's certificate was issued
+// by a different CA.
 func (m *Membership) outdated() (serial string, outdated bool) {
 	v := m.Source.Load()
 	if v == nil || v.Keyring.ActiveAuthority() == nil {
@@ -170,7 +177,8 @@ func (m *Membership) outdated() (serial string, outdated bool) {
 	return active.Serial, !active.Signed(m.Presented.Certificate().Leaf)
 }
 
-// soon is when to renew after the authority has retired. All nodes together ask about twenty times a second.
+// renewalDelay returns a random delay for renewing after the CA was retired. It spreads the mesh's renewals
+// to about 20 per second.
 func (m *Membership) soon() time.Duration {
 	spread := time.Second
 	if v := m.Source.Load(); v != nil {
@@ -179,7 +187,7 @@ func (m *Membership) soon() time.Duration {
 	return time.Duration(rand.Float64() * float64(spread)) //nolint:gosec // jitter, no secret
 }
 
-// tryRenew renews, and returns for how long not to ask again if that failed.
+// tryRenew renews the certificate. It returns how long to wait before retrying, or 0 on success.
 func (m *Membership) tryRenew(ctx context.Context) time.Duration {
 	err := m.renew(ctx)
 	if err == nil || ctx.Err() != nil {
@@ -194,12 +202,14 @@ func (m *Membership) renew(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, renewRetry)
 	defer cancel()
 	answer, err := m.Leader.Mesh("renew the certificate").Renew(ctx, &iapmeshv1.RenewRequest{Csr: csr})
 	if err != nil {
 		return err
 	}
+
 	leaf, err := x509.ParseCertificate(answer.Certificate)
 	if err != nil {
 		return fault.New(fault.Internal, "renew the certificate: the leader's response: %w", err)
@@ -207,14 +217,16 @@ func (m *Membership) renew(ctx context.Context) error {
 	if !leaf.NotAfter.After(m.leaderTime()) {
 		return fault.New(fault.Internal, "renew the certificate: the new certificate expired at %s", leaf.NotAfter)
 	}
+
 	if err := m.Identity.Renewed(m.Presented, answer.Certificate, answer.Bundle); err != nil {
 		return err
 	}
-	if v := m.Source.Load(); v != nil { // it may have brought other authorities before the answer came
+	if v := m.Source.Load(); v != nil { // the view may have brought newer CAs before the response arrived
 		if err := m.Identity.FollowAuthorities(m.Presented, v.Keyring); err != nil {
 			return err
 		}
 	}
+
 	m.Logger.Info("certificate renewed", "expires", leaf.NotAfter)
 	return nil
 }

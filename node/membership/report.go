@@ -22,11 +22,11 @@ const (
 	saveFreshEvery = report.IdleEvery - report.LookEvery
 	awaitAgeEvery  = 100 * time.Millisecond
 	duplicateRetry = 5 * time.Second
-	// AnswerWithin is how long a node waits for an answer of another one before it counts as silent.
+	// AnswerWithin is how long a node waits for another node's response before considering it unresponsive.
 	AnswerWithin = 5 * time.Second
 )
 
-// ClockOffset is how far this node's clock is ahead of the leader's; 0 if that is not known.
+// ClockOffset returns how far this node's clock is ahead of the leader's, or 0 if that is unknown.
 func (m *Membership) ClockOffset() time.Duration {
 	if clock := m.leaderClock.Load(); clock != nil {
 		return -clock.Ahead(m.Now())
@@ -34,7 +34,7 @@ func (m *Membership) ClockOffset() time.Duration {
 	return 0
 }
 
-// LastAnswer is when a leader last answered a report; zero: never.
+// LastAnswer returns when a leader last acknowledged a report, or the zero time if none has.
 func (m *Membership) LastAnswer() time.Time {
 	if at := m.answered.Load(); at != nil {
 		return *at
@@ -42,22 +42,23 @@ func (m *Membership) LastAnswer() time.Time {
 	return time.Time{}
 }
 
-// report tells the leader what this node serves, to one leader after another. On control nodes, the answers
-// say how old the view is; other nodes ask the node that they follow. This is also the node's shared search
-// for the leader.
+// report streams this node's reports to the current leader, reconnecting when the leader changes. On control
+// nodes, the responses also determine the age of the view; other nodes get it from the node that they follow.
+// This loop also drives leader discovery for the rest of the node.
 func (m *Membership) report(ctx context.Context) error {
 	for ctx.Err() == nil {
 		err := m.Leader.Track(ctx, m.reportTo)
 		if ctx.Err() != nil {
 			break
 		}
+
 		m.Quiet.Debug("report stream ended", "error", err)
 		pause := leaderclient.RetryEvery
 		if fault.Is(err, fault.Conflict) {
 			m.setDuplicate(err)
 			if m.Votes != nil && m.Votes() {
-				// A virtual machine was resumed with its memory. The process that starts next does not vote before the
-				// leader accepts its reports.
+				// A virtual machine was resumed from a memory snapshot. Exit, because the next process does not vote
+				// until the leader accepts its reports.
 				return err
 			}
 			pause = duplicateRetry
@@ -67,12 +68,13 @@ func (m *Membership) report(ctx context.Context) error {
 	return nil
 }
 
-// reportTo reports to one leader until the stream breaks, which it always returns as an error.
+// reportTo sends reports to one leader until the stream breaks. It always returns an error.
 func (m *Membership) reportTo(
 	ctx context.Context, c iapmeshv1.MeshServiceClient, found func(), o ...grpc.CallOption,
 ) error {
 	var saved time.Time
 	countStream := sync.OnceFunc(func() { m.streams.Add(1) })
+
 	return report.Reporter{
 		Describe: m.Describe, Changed: m.Source.Changed, Leader: m.knownLeader, Nodes: m.meshSize, Now: m.Now,
 		Control: m.isControl(), Patience: m.Leader.Patience,
@@ -119,7 +121,8 @@ func (m *Membership) accept(asked time.Time, resp *iapmeshv1.ReportResponse) {
 	}
 }
 
-// keepFreshness is a task of its own, so that reports go on while the disk hangs, and say so.
+// keepFreshness saves the age of the view when signaled. It is a separate task so that reports continue, and
+// can mention the problem, while the disk hangs.
 func (m *Membership) keepFreshness(ctx context.Context) error {
 	for {
 		select {
@@ -131,8 +134,8 @@ func (m *Membership) keepFreshness(ctx context.Context) error {
 	}
 }
 
-// saveFreshness waits until the age of the view is known, which on a new node can be after its first report.
-// A node that restarts without the file cannot tell when it lost the leader.
+// saveFreshness writes the age of the view to disk. It waits until the age is known, which on a new node can
+// be after the first report. A node that restarts without the file cannot tell when it lost the leader.
 func (m *Membership) saveFreshness(ctx context.Context) {
 	data := m.Freshness.Save()
 	for data == nil {
@@ -147,9 +150,10 @@ func (m *Membership) saveFreshness(ctx context.Context) {
 	}
 }
 
-// Duplicate says that another process runs as this node, because its data directory or its virtual
-// machine was copied. The leader accepts the reports of the first one only. The second one serves nobody,
-// uploads its audit log, and asks again. Nil: the leader has not refused this process.
+// Duplicate returns Conflict if the leader has rejected this process because another process is running as
+// the same node. That happens if the data directory or virtual machine was copied. The leader accepts reports
+// only from the first process. The second process serves no requests, uploads its audit log, and keeps
+// retrying.
 func (m *Membership) Duplicate() error {
 	if st := m.duplicate.Load(); st != nil {
 		return fault.New(fault.Conflict, "%s", st.Reason)
@@ -157,7 +161,8 @@ func (m *Membership) Duplicate() error {
 	return nil
 }
 
-// setDuplicate takes the leader's answer: refused is nil if it accepts the reports of this process.
+// setDuplicate records whether the leader considers this process a duplicate. refused is nil if the leader
+// accepts its reports.
 func (m *Membership) setDuplicate(refused error) {
 	before := m.duplicate.Load()
 	switch {

@@ -20,11 +20,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// After a restore, a node's view may trust none of the new control nodes. But an owner has signed for the
-// first of them, the seed. Once the node has verified that, it stops serving by its old view. It reports the
-// revocations in that view, because the snapshot may be older, and follows the seed when it is released.
+// After a restore, a node's view may trust none of the new control nodes. However, an owner has signed for
+// the first of them, the seed. Once the node has verified that signature, it stops serving from its old view.
+// It reports the revocations in that view, because the snapshot may be older, and follows the seed once it is
+// released.
 //
-// A control node cannot come back, because its log belongs to another history. It only reports, and ends.
+// A control node cannot return, because its log belongs to another history. It only reports its revocations
+// and exits.
 
 // reportDenialsWithin limits one attempt to report revocations.
 const reportDenialsWithin = 20 * time.Second
@@ -32,7 +34,7 @@ const reportDenialsWithin = 20 * time.Second
 // checkRestoreEvery is how often a control node checks whether a restore has replaced one of its peers.
 const checkRestoreEvery = 10 * time.Second
 
-// reportProgress is how many denials of a view a restored mesh has taken.
+// reportProgress tracks how many of a view's denials a restored mesh has accepted.
 type reportProgress struct {
 	of   string // identifies the restore and the list of denials
 	sent int
@@ -44,14 +46,14 @@ func awaitsNewEngine(v *state.View) bool {
 	return r != nil && r.Statement.SeedNode != "" && v.Revision.Epoch < r.Statement.NewEpoch
 }
 
-// signedRestore is a statement with an owner's signature.
+// signedRestore is a restoration statement with an owner's signature.
 type signedRestore interface {
 	GetStatement() *iapmeshv1.RestorationStatement
 	GetBy() string
 	GetSignature() []byte
 }
 
-// founding returns the server's last restore into a new engine. Later restores name no control node.
+// founding returns the server's last restore into a new engine. Later restores do not name a seed node.
 func (s *server) founding() signedRestore {
 	if f := s.restore.GetFounding(); f != nil {
 		return f
@@ -59,8 +61,8 @@ func (s *server) founding() signedRestore {
 	return s.restore
 }
 
-// isSeedOf reports whether the server holds the key that a restore names. A node's id is a hash of its key,
-// so not even the holder of a CA key can pose as the seed.
+// isSeedOf reports whether the server holds the key that a restore names. A node's ID is a hash of its key,
+// so not even the holder of a CA key can impersonate the seed.
 func (s *server) isSeedOf(r signedRestore) bool {
 	return s.id == r.GetStatement().GetCarrier() && s.id == keyring.NodeID(s.key)
 }
@@ -70,7 +72,7 @@ func (m *Membership) isNewSeed(v *state.View, s *server) bool {
 	return s.isSeedOf(s.founding()) && m.verifyRestore(v, s.founding(), false) == nil
 }
 
-// announcesRestore reports whether the server claims a restore that a view has not followed.
+// announcesRestore reports whether the server claims a restore that view v does not include.
 func (s *server) announcesRestore(v *state.View) bool {
 	if s.restore == nil {
 		return false
@@ -91,8 +93,8 @@ func (m *Membership) verifyRestore(v *state.View, r signedRestore, trusted bool)
 	return m.verifySigner(v, r, trusted)
 }
 
-// verifySigner checks the owner's signature by the view. An old view may lack the owner or the owner's last
-// renewal; a server that is trusted for another reason vouches for those.
+// verifySigner verifies the owner's signature against the view. An old view may lack the owner or the owner's
+// last renewal; if trusted is true, the server is already trusted for another reason and vouches for both.
 func (m *Membership) verifySigner(v *state.View, r signedRestore, trusted bool) error {
 	statement, admin := state.StatementOf(r.GetStatement()), v.Keyring.Admins[r.GetBy()]
 	switch {
@@ -114,18 +116,18 @@ func (m *Membership) verifySigner(v *state.View, r signedRestore, trusted bool) 
 	return statement.VerifySignature(admin.PublicKey, r.GetSignature())
 }
 
-// superseded reports whether the view has followed a restore that was signed after the server's. Two
+// superseded reports whether the view includes a restore that was signed after the server's restore. Two
 // histories share no revisions, so only the signed times can order them.
 func (s *server) superseded(v *state.View) bool {
 	known := v.Keyring.Restoration
 	return known != nil && state.Time(s.restore.Statement.GetTime()).Before(known.Statement.Time)
 }
 
-// acceptRestore stops this node from serving by a view that a restore has replaced. It returns why the node
-// will not follow the restore.
+// acceptRestore stops this node from serving from a view that a restore has replaced. It returns an error if
+// the node will not follow the restore.
 func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error {
 	if err := m.verifyRestore(v, s.restore, trusted); err != nil {
-		// A genuine restore with too low an epoch cannot be followed, but it has replaced the view all the same.
+		// A genuine restore whose epoch is too low cannot be followed, but it has still replaced the view.
 		if s.isSeedOf(s.restore) && v.Keyring.Node(s.id) == nil && !s.superseded(v) &&
 			m.verifySigner(v, s.restore, false) == nil {
 			m.fence(v, report.ReasonRestored)
@@ -143,7 +145,7 @@ func (m *Membership) acceptRestore(v *state.View, s *server, trusted bool) error
 		statement.SeedNode = f.GetCarrier() // for this node, the engine is new even if a later restore kept it
 	}
 	if m.isControl() && statement.SeedNode == "" {
-		return nil // it gets the restore from its engine
+		return nil // a control node learns of the restore through its storage engine
 	}
 	m.Source.Announce(&keyring.Restoration{
 		Statement: *statement, By: s.restore.By, Signature: s.restore.Signature,
@@ -166,9 +168,9 @@ func (m *Membership) watchForRestore(ctx context.Context) error {
 	return nil
 }
 
-// checkForRestore fences this control node if a restored mesh answers at the address of a peer. The fence
+// checkForRestore fences this control node if a restored mesh responds at the address of a peer. The fence
 // starts the search, which does the rest. Unlike the search, the check ignores join.addresses and former
-// control nodes: a restore drill at such an address must not stop a working mesh.
+// control nodes, because a restore drill at such an address must not stop a working mesh.
 func (m *Membership) checkForRestore(ctx context.Context, timeout time.Duration) {
 	v := m.Source.Load()
 	if v == nil || m.stopped() {
@@ -189,8 +191,8 @@ func (m *Membership) checkForRestore(ctx context.Context, timeout time.Duration)
 	closeAll()
 }
 
-// reportToRestoredMesh reports the revocations of a control node that the mesh has removed. If a restore was
-// the reason, it may be the only node that knows some of them.
+// reportToRestoredMesh reports the revocations known to this control node after the mesh has removed it. If a
+// restore removed the node, it may be the only node that knows some of them.
 func (m *Membership) reportToRestoredMesh(ctx context.Context) {
 	if m.Source.Load() == nil {
 		return
@@ -224,7 +226,7 @@ func (m *Membership) reportRefusal(ctx context.Context, v *state.View, s *server
 	return m.sendReport(ctx, s, refusal)
 }
 
-// sendReport completes a report, signs it for this connection, and sends it.
+// sendReport fills in a report's node and epoch, signs the report for this connection, and sends it.
 func (m *Membership) sendReport(ctx context.Context, s *server, d *iapmeshv1.DenialReport) error {
 	d.NodeId, d.NodeName, d.Epoch = m.Identity.NodeID, m.Identity.Name, s.restore.Statement.GetNewEpoch()
 	body, err := proto.Marshal(d)
@@ -241,12 +243,13 @@ func (m *Membership) sendReport(ctx context.Context, s *server, d *iapmeshv1.Den
 	return fault.FromStatus(err)
 }
 
-// reportDenials reports the revocations in the view, continuing where an earlier attempt ended. It always
-// repeats that this was all, because a leader keeps that only in memory.
+// reportDenials reports the revocations in the view, continuing where an earlier attempt stopped. It always
+// resends the final marker, because a leader tracks completion only in memory.
 func (m *Membership) reportDenials(
 	ctx context.Context, r *round, s *server, status *iapmeshv1.MembershipStatusResponse,
 ) error {
-	// The owner has knowingly confirmed without a listed node, but could not know of an unlisted one.
+	// An owner who confirmed the restore without a listed node did so knowingly, but could not have known about
+	// an unlisted node.
 	confirmed := s.restore.Phase == iapmeshv1.RestorationPhase_RESTORATION_PHASE_CONFIRMED
 	if r.reportedAll || confirmed && status.Reason != report.ReasonUnknownNode {
 		return nil
@@ -283,7 +286,7 @@ func (m *Membership) denialsOf(v *state.View) []keyring.Denial {
 		return d.Value == m.Identity.NodeID && report.IsFence(d.Reason)
 	})
 
-	earlier := m.Source.Followed().Keyring.Unconfirmed() // it suspends all keys by itself
+	earlier := m.Source.Followed().Keyring.Unconfirmed() // an unconfirmed restore suspends all keys itself
 	for _, id := range slices.Sorted(maps.Keys(v.Keyring.Keys)) {
 		k := v.Keyring.Keys[id]
 		if k.State == keyring.KeySuspended && (earlier == nil || k.Reason != earlier.Reason()) {
@@ -294,13 +297,13 @@ func (m *Membership) denialsOf(v *state.View) []keyring.Denial {
 	return denials
 }
 
-// What one call reports at most, well below keyring.MaxReportedDenials.
+// Limits for one call that reports denials. They are well below keyring.MaxReportedDenials.
 const (
 	callDenials = 40
 	callBytes   = 12 << 10
 )
 
-// oneCall is how many of the denials fit in one call.
+// batchSize returns how many of the denials fit in one call.
 func oneCall(denials []*iapmeshv1.Denial) int {
 	size := 0
 	for n, d := range denials {

@@ -18,41 +18,43 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// search is how a node that gets no updates finds its mesh again. The mesh may have been restored, may have
-// lost the node's record, or may have replaced all control nodes. The node contacts every address that it
-// knows, and trusts a server for one of three reasons (docs/decisions/0098):
+// search holds the state that a disconnected node uses to find its mesh again. The mesh may have been
+// restored, may have lost the node's record, or may have replaced all control nodes. The node contacts every
+// address that it knows, and trusts a server for one of three reasons (docs/decisions/0098):
 //
 //   - The view has the server's key as a trusted control node.
 //   - An owner has signed a restore that names the server's key.
-//   - No known control node answers, and a current or later CA certifies the server: see mayTrustCA.
+//   - No known control node responds, and a current or later CA certifies the server: see mayTrustCA.
 //
 // Only a leader with a quorum can declare a record missing, since other nodes may lag. A forgotten proxy must
 // rejoin with a provisioning key, because its certificate says nothing about roles or revocation. Unverified
-// reports stay out of the restore's digest, or a stranger could block confirmation.
+// reports are excluded from the restore's digest, or an unauthenticated client could block confirmation.
 type search struct {
-	// introduced are the control nodes that trusted servers have named. Views include them.
+	// introduced holds the control nodes that trusted servers have reported. They are added to this node's
+	// views.
 	introduced atomic.Pointer[[]*keyring.Node]
-	// handedOver is set once no restore needs the revocations in the view, so that a rejoin may discard it.
+	// handedOver is set once no restore needs the revocations in the view, so that a rejoin may discard the
+	// view.
 	handedOver atomic.Bool
 
 	mu       sync.Mutex // held during a round
-	rounds   int        // since the node last got updates
+	rounds   int        // rounds since the node last received updates
 	progress reportProgress
 }
 
 const (
-	searchAfter  = 4 * time.Second // the age of the view at which the search begins
+	searchAfter  = 4 * time.Second // age of the view at which the search starts
 	searchEvery  = 2 * time.Second
-	locateEvery  = 8 // rounds; how often a known control node is asked for the others
+	locateEvery  = 8 // a known control node is asked for the others once in this many rounds
 	maxAddresses = 32
-	// noViewAfter is how long after its start a node without a view assumes that it has none on disk.
+	// noViewAfter is how long after startup a node without a view assumes that none is stored on disk.
 	noViewAfter = 30 * time.Second
 )
 
-// Follow connects to the control node to follow: one of this region if there is one, and the next one after
-// each break. After a restore into a new engine, only the control nodes of that engine are candidates.
+// Follow connects to a control node to replicate from. It prefers this region, and moves on to the next node
+// after each disconnect. After a restore into a new engine, only that engine's control nodes are candidates.
 func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nodeID string, err error) {
-	if err := m.Duplicate(); err != nil { // the leader would end the other process's stream for this one
+	if err := m.Duplicate(); err != nil { // the leader would drop the other process's stream for this one
 		return nil, "", fault.Wrap(fault.Unavailable, err)
 	}
 
@@ -75,7 +77,7 @@ func (m *Membership) Follow(context.Context) (c iapmeshv1.MeshServiceClient, nod
 	return c, pick.NodeID, err
 }
 
-// nextToFollow goes through the control nodes in the order in which this node prefers them.
+// nextToFollow cycles through the control nodes in this node's order of preference.
 func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient.ControlNode {
 	known = slices.Clone(known)
 	rendezvous.Sort(known, rendezvous.Node{ID: m.Identity.NodeID, Region: m.Identity.Region},
@@ -85,8 +87,8 @@ func (m *Membership) nextToFollow(known []leaderclient.ControlNode) leaderclient
 	return known[(m.next.Add(1)-1)%uint64(len(known))]
 }
 
-// keepSearching runs a round whenever the node is disconnected. It returns a RemovedError if a trusted server
-// says that the node must end.
+// keepSearching runs search rounds while the node is disconnected. It returns a RemovedError if a trusted
+// server reports that the node was removed.
 func (m *Membership) keepSearching(ctx context.Context) error {
 	var turn spread
 	started := time.Now()
@@ -107,7 +109,7 @@ func (m *Membership) keepSearching(ctx context.Context) error {
 	return nil
 }
 
-// connected reports whether the node gets updates from its mesh.
+// connected reports whether the node is receiving updates from its mesh.
 func (m *Membership) connected(v *state.View) bool {
 	if m.stopped() || awaitsNewEngine(v) {
 		return false
@@ -120,7 +122,7 @@ func (m *Membership) connected(v *state.View) bool {
 	return known && age < searchAfter
 }
 
-// endSearch goes back to trusting only the records of the view.
+// endSearch resets the search, so that only the control nodes in the view are trusted again.
 func (m *Membership) endSearch() {
 	m.search.mu.Lock()
 	defer m.search.mu.Unlock()
@@ -135,12 +137,12 @@ func (m *Membership) endSearch() {
 // round is the outcome of contacting all addresses once.
 type round struct {
 	foundTrusted bool
-	reportedAll  bool                    // a restored mesh has all revocations of the view
-	reportedMore bool                    // it has taken some in this round
-	removal      *state.MembershipStatus // why the node must end; nil if it need not
+	reportedAll  bool                    // whether a restored mesh has received all of the view's revocations
+	reportedMore bool                    // whether it accepted any revocations in this round
+	removal      *state.MembershipStatus // set if the node was removed and must exit
 }
 
-// searchOnce runs one round. The node must have a view.
+// searchOnce runs one search round. The node must have a view.
 func (m *Membership) searchOnce(ctx context.Context) round {
 	m.search.mu.Lock()
 	defer m.search.mu.Unlock()
@@ -172,9 +174,9 @@ func (m *Membership) searchOnce(ctx context.Context) round {
 	return r
 }
 
-// mayTrustCA reports whether a certificate is enough to trust an unknown control node. A stolen snapshot has
-// the CA key, so the node needs a reason to expect new control nodes: it was off, it has been cut off for a
-// day, or an owner has signed a restore.
+// mayTrustCA reports whether a certificate is enough to trust an unknown control node. A stolen snapshot
+// contains the CA key, so the node needs a reason to expect new control nodes: it was shut down, it has been
+// disconnected for a day, or an owner has signed a restore.
 func (m *Membership) mayTrustCA(s *server) bool {
 	if m.isControl() || time.Since(m.LastAnswer()) < searchAfter {
 		return false
@@ -185,8 +187,8 @@ func (m *Membership) mayTrustCA(s *server) bool {
 		s.restore != nil && m.verifyRestore(m.Source.Load(), s.restore, false) == nil
 }
 
-// certifiedByCA reports whether a current or later CA certifies a server. A certificate does not make up for
-// a restore that this node refuses.
+// certifiedByCA reports whether a current or later CA certifies a server. It returns false if the server
+// announces a restore that this node rejects.
 func (m *Membership) certifiedByCA(s *server) bool {
 	v := m.Source.Load()
 	err := v.Keyring.VerifyLaterControlNode(s.chain[0], s.located.GetSuccession(), m.Now())
@@ -199,8 +201,9 @@ func (m *Membership) certifiedByCA(s *server) bool {
 	return err == nil
 }
 
-// visit tells a control node about this node and, if the server is trusted, acts on its answers. An untrusted
-// server only learns that this node runs, so that its administrator does not wait for the node in vain.
+// visit tells a control node about this node and, if the server is trusted, acts on its responses. An
+// untrusted server only learns that this node is running, so that its administrator does not wait for the
+// node in vain.
 func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted bool) error {
 	ctx, cancel := context.WithTimeout(ctx, reportDenialsWithin)
 	defer cancel()
@@ -216,7 +219,8 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 	}
 	r.foundTrusted = r.foundTrusted || trusted
 
-	// The status request comes before any report: it carries the certificate of a node that has no record.
+	// Request the status before sending any report, because that request carries the certificate of a node that
+	// has no record.
 	resp, err := m.requestStatus(ctx, s)
 	switch {
 	case refusal != nil:
@@ -225,12 +229,14 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 		return fault.New(fault.Denied, "this node does not know control node %s. If all control nodes were "+
 			"replaced, restart this node", s.id)
 	case fault.Is(err, fault.Unauthenticated), err == nil && m.stopped():
-		// The node cannot follow, so it would never learn of a leader that joined after its view.
+		// The node cannot replicate, so it would otherwise never learn of a leader that joined after its view.
 		if m.search.rounds%locateEvery == 0 && s.located == nil && s.locate(ctx) == nil {
 			m.introduce(s)
 		}
 	}
-	if !restored || m.Via != nil { // the entrance picks a control node itself, and may never pick the leader
+
+	// The tunnel endpoint chooses the control node itself, and may never choose the leader.
+	if !restored || m.Via != nil {
 		m.search.handedOver.Store(true)
 	}
 	if err != nil {
@@ -252,8 +258,8 @@ func (m *Membership) visit(ctx context.Context, r *round, s *server, trusted boo
 	return err
 }
 
-// introduce adds a trusted server, and the control nodes that it names, to this node's views. A control node
-// adds none: its log may belong to another history, so it must not replicate with them.
+// introduce adds a trusted server, and the control nodes that it reports, to this node's views. It does
+// nothing on a control node, whose log may belong to another history and must not be replicated with them.
 func (m *Membership) introduce(s *server) {
 	if m.isControl() {
 		return

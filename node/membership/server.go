@@ -20,22 +20,23 @@ import (
 // maxAnswer limits the size of a response from a server that may not be verified yet.
 const maxAnswer = 64 << 10
 
-// server is an open connection under the join protocol. The peer has only proved that it holds key.
+// server is an open connection over the join protocol. The peer has proved only that it holds the private key
+// for key.
 type server struct {
 	address    string
-	id, region string // as its certificate claims
-	control    bool   // the same
+	id, region string // as claimed by its certificate
+	control    bool   // whether its certificate claims that it is a control node
 	key        ed25519.PublicKey
 	chain      []*x509.Certificate
 	ekm        [32]byte
 	conn       *peer.Conn
 	client     *grpc.ClientConn
 
-	located *iapmeshv1.LocateResponse          // nil if it was not asked
+	located *iapmeshv1.LocateResponse          // nil until locate has been called
 	restore *iapmeshv1.AnnounceRestoreResponse // nil if its mesh was never restored
 }
 
-// newServer takes over conn, and closes it on error.
+// newServer takes ownership of conn, and closes it on error.
 func newServer(conn *peer.Conn, address string) (_ *server, err error) {
 	defer func() {
 		if err != nil {
@@ -85,7 +86,7 @@ func (s *server) locate(ctx context.Context) error {
 	return nil
 }
 
-// controlNodes returns minimal records of the control nodes that the server has named. The server itself
+// controlNodes returns minimal records of the control nodes that the server has reported. The server itself
 // comes last, with the address that is known to work.
 func (s *server) controlNodes() (out []*keyring.Node) {
 	self := &iapmeshv1.ControlNode{NodeId: s.id, Region: s.region, Address: s.address, PublicKey: s.key}
@@ -109,9 +110,9 @@ func (m *Membership) otherAddresses(nodes []leaderclient.ControlNode) (out []str
 	return out
 }
 
-// contactAll connects concurrently to the given addresses, and to the addresses that servers name. It calls
-// found for each control node that may belong to this mesh, one at a time. The connections stay open until
-// closeAll.
+// contactAll connects concurrently to the given addresses, and to any further addresses that those servers
+// report. It calls found for each control node that may belong to this mesh, one at a time. The connections
+// stay open until closeAll is called.
 func (m *Membership) contactAll(
 	ctx context.Context, addresses []string, found func(*server),
 ) (closeAll func()) {
@@ -120,6 +121,7 @@ func (m *Membership) contactAll(
 		server  *server
 		err     error
 	}
+
 	results, asked := make(chan result, maxAddresses), map[string]bool{}
 	ask := func(address string) {
 		if asked[address] || len(asked) == maxAddresses {
@@ -131,6 +133,7 @@ func (m *Membership) contactAll(
 			results <- result{address, s, err}
 		}()
 	}
+
 	for _, address := range addresses {
 		ask(address)
 	}
@@ -187,7 +190,7 @@ func (m *Membership) contact(ctx context.Context, address string) (_ *server, er
 			return nil, err
 		}
 		if !s.control {
-			return s, nil // it only gives hints
+			return s, nil // a non-control node only provides address hints
 		}
 		if err := v.Keyring.VerifyRelatedControlNode(s.chain, s.located.Succession, m.Now()); err != nil {
 			return nil, err

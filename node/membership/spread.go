@@ -7,22 +7,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// A node that nobody answers asks each control node whether it was removed, and whether the mesh was
-// restored. Each question takes a TLS handshake. After an election all nodes are in this state, and their
-// questions could keep the control nodes from answering any of them.
+// A node that gets no responses asks each control node whether it was removed, and whether the mesh was
+// restored. Each query costs a TLS handshake. After an election all nodes are in this state, and their
+// queries could overload the control nodes so that none gets a response.
 
-// askPerNode is the time that the questions of one node get: 5,000 nodes take 30 seconds for a round.
+// askPerNode is each node's share of a query round. A round for 5,000 nodes takes 30 seconds.
 const askPerNode = 6 * time.Millisecond
 
-// spread paces the questions of one node. The zero value is that of a node that gets answers.
+// queryPacer paces one node's status queries. The zero value is the state of a connected node.
 type spread struct {
 	next time.Time
 
-	served   revision.Revision // at the last call of observe
+	served   revision.Revision // the revision at the last call to observe
 	advanced time.Time         // when observe last saw a new revision
 }
 
-// observe notes the revision that the node serves now.
+// observe records the revision that the node is currently serving.
 func (s *spread) observe(served revision.Revision, now time.Time) {
 	if !s.served.IsZero() && s.served.Before(served) {
 		s.next, s.advanced = time.Time{}, now
@@ -37,11 +37,11 @@ func (m *Membership) mayAsk(turn *spread) bool {
 	return turn.due(m.meshSize(), now)
 }
 
-// due reports whether the node may ask now. In a small mesh it always may. In a large one its first question
-// comes at a random time of the round, and then one in each round.
+// due reports whether the node may send a query now. In a small mesh, it always may. In a large mesh, its
+// first query is at a random point in the round, followed by one query per round.
 //
-// A node of a large mesh does not ask while it still receives commits. Its mesh has a leader and trusts the
-// node, so the answers are late because of overload, which the questions would make worse.
+// A node in a large mesh sends no queries while it is still receiving commits. Its mesh has a leader and
+// trusts the node, so responses are late because of overload, which the queries would make worse.
 func (s *spread) due(nodes int, now time.Time) bool {
 	round := time.Duration(nodes) * askPerNode
 	if round <= searchEvery {

@@ -22,16 +22,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RemovedError is why a node ends by itself: the mesh will never trust it again.
+// RemovedError is returned when a node shuts itself down because the mesh will never trust it again.
 type RemovedError struct {
 	NodeID string
 	State  keyring.NodeState // revoked or left
 	Reason string
 	Since  time.Time
-	// LogUploaded says that an aggregator has the node's whole audit log, or that the mesh has no aggregator.
-	// Then nobody needs to start the node again.
+	// LogUploaded is true if an aggregator has the node's complete audit log, or if the mesh has no aggregator.
+	// In that case, the node does not need to be started again.
 	LogUploaded bool
-	// Aggregator says that its data directory has the audit logs of other nodes.
+	// Aggregator is true if the node's data directory holds the audit logs of other nodes.
 	Aggregator bool
 }
 
@@ -54,6 +54,7 @@ func (e *RemovedError) Error() string {
 		rest += ". To keep the audit log that it stored, copy its audit directory into the new data_dir before " +
 			"the first start (docs/runbooks/lost-aggregator.md)"
 	}
+
 	next := "this is permanent: join again with a new data_dir and a key"
 	if e.ByRule() {
 		next = "it joins again when you start it with a valid key"
@@ -67,33 +68,35 @@ func (e *RemovedError) ByRule() bool {
 	return (&keyring.Node{State: e.State, Reason: e.Reason}).LeftByRule()
 }
 
-// Unwrap gives the kind.
+// Unwrap returns an error of kind Denied.
 func (e *RemovedError) Unwrap() error {
 	return fault.New(fault.Denied, "the mesh does not trust this node")
 }
 
-// How a node learns its status when it starts, and while no leader answers it. It asks less and less often:
-// the mesh may only lack a leader, and a quarantine can take long.
+// Timing of the status queries that a node makes at startup and while no leader responds. The queries back
+// off, because the mesh may merely lack a leader, and a quarantine can last a long time.
 const (
-	startWithin    = 3 * time.Second // the node serves nobody meanwhile
+	startWithin    = 3 * time.Second // startup timeout, during which the node serves no requests
 	startLook      = 10 * time.Millisecond
 	firstSearch    = time.Second
 	firstStatus    = time.Second
 	statusEvery    = 5 * time.Second
 	maxStatusEvery = time.Minute
-	uploadWithin   = 15 * time.Second // a removed node ends after that
-	// trustedFor is how long after an answer a node does not ask. An idle node gets one only each IdleEvery, and
-	// an election must not make all nodes ask at once.
+	uploadWithin   = 15 * time.Second // how long a removed node tries to upload its log before exiting
+	// trustedFor is how long a node refrains from querying its status after a response from the leader. An idle
+	// node gets a response only once per report.IdleEvery, and an election must not make all nodes query at
+	// once.
 	trustedFor = report.IdleEvery + statusEvery
 )
 
-// watchStatus returns a RemovedError once the mesh has removed this node: by its own view or, if it was away,
-// by what a control node says. See docs/decisions/0021.
+// watchStatus returns a RemovedError once the mesh has removed this node. It detects that from the node's own
+// view or, if the node was offline, by querying the control nodes. See docs/decisions/0021.
 func (m *Membership) watchStatus(ctx context.Context) error {
 	if err := m.learnStatus(ctx); err != nil {
-		return err // it has served nobody
+		return err // the node has not served any requests
 	}
 	close(m.known)
+
 	backoff := wait.Backoff{First: statusEvery, Max: maxStatusEvery}
 	timer := time.NewTimer(firstStatus)
 	defer timer.Stop()
@@ -105,6 +108,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 				return err
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return nil
@@ -119,6 +123,7 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 			continue
 		case <-timer.C:
 		}
+
 		trusted, st := m.lastTrusted(), m.Source.StatusOverride()
 		switch {
 		case time.Since(trusted) < trustedFor && (st == nil || trusted.After(st.ReceivedAt)):
@@ -137,11 +142,11 @@ func (m *Membership) watchStatus(ctx context.Context) error {
 	}
 }
 
-// learnStatus waits until a leader has answered this node, or all control nodes have said its status. If none
-// of them answers in time, the node decides by its view, like a node that is cut off while it runs.
+// learnStatus waits until a leader has responded to this node, or all control nodes have reported its status.
+// If none responds in time, the node relies on its view, like a running node that becomes disconnected.
 func (m *Membership) learnStatus(ctx context.Context) error {
 	loading, cancel := context.WithTimeout(ctx, startWithin)
-	// Without a view, it serves nobody and could not say what it served.
+	// Wait for a view first. Without one, the node serves no requests and cannot report what it has served.
 	_, _ = m.Source.Wait(loading, func(*state.View) bool { return m.own() != nil })
 	cancel()
 	asking, cancel := context.WithTimeout(ctx, startWithin)
@@ -154,7 +159,7 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 		}
 	}()
 
-	if m.isControl() { // the leader that answers may belong to a history that a restore has replaced
+	if m.isControl() { // the current leader may belong to a history that a restore has replaced
 		m.checkForRestore(ctx, firstSearch)
 	}
 
@@ -173,8 +178,9 @@ func (m *Membership) learnStatus(ctx context.Context) error {
 	return nil
 }
 
-// statusAtStart asks the known control nodes for the status of a starting node. Unless one answers quickly,
-// it also searches: the mesh may have been restored while the node was off. It returns nil without an answer.
+// statusAtStart asks the known control nodes for the status of a starting node. Unless one responds quickly,
+// it also searches for the mesh, which may have been restored while the node was down. It returns nil if
+// there is no response.
 func (m *Membership) statusAtStart(ctx context.Context) *state.MembershipStatus {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -209,7 +215,8 @@ func (m *Membership) Known() bool {
 	}
 }
 
-// lastTrusted is when the mesh last showed that it trusts this node: its leader has answered it, or it leads.
+// lastTrusted returns when the mesh last showed that it trusts this node: the time of the leader's last
+// response, or now if this node is the leader.
 func (m *Membership) lastTrusted() time.Time {
 	if m.Leads != nil && m.Leads() {
 		return time.Now()
@@ -217,7 +224,8 @@ func (m *Membership) lastTrusted() time.Time {
 	return m.LastAnswer()
 }
 
-// askStatus asks the control nodes and, if this node may have left by its key's rule, a few others.
+// askStatus requests this node's status from the control nodes. If the node may have left because of its
+// key's leave_after rule, it also asks a few peers.
 func (m *Membership) askStatus(ctx context.Context) (state.MembershipStatus, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -233,9 +241,9 @@ func (m *Membership) askStatus(ctx context.Context) (state.MembershipStatus, err
 	return st, err
 }
 
-// askControlNodes asks all control nodes until one says that this node was removed or quarantined. It
-// believes any of them: its own view, by which it verifies them, may be old. It believes no single one that
-// says otherwise, because that one may be behind.
+// askControlNodes queries all control nodes until one reports that this node was removed or quarantined. One
+// such response is enough, because the view used to verify the control nodes may be old. A single response to
+// the contrary is not enough, because that control node may be behind.
 func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatus, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -243,6 +251,7 @@ func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatu
 		status state.MembershipStatus
 		err    error
 	}
+
 	others := m.otherControlNodes()
 	answers := make(chan answer, len(others))
 	for _, other := range others {
@@ -251,6 +260,7 @@ func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatu
 			answers <- answer{m.statusOf(resp), err}
 		}()
 	}
+
 	out := answer{err: fault.New(fault.Unavailable, "no control node is known")}
 	for range others {
 		switch got := <-answers; {
@@ -263,7 +273,7 @@ func (m *Membership) askControlNodes(ctx context.Context) (state.MembershipStatu
 	return out.status, out.err
 }
 
-// askControlNode sends requestStatus to a control node of the view.
+// askControlNode connects to a control node from the view and calls requestStatus.
 func (m *Membership) askControlNode(
 	ctx context.Context, control leaderclient.ControlNode,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
@@ -283,7 +293,7 @@ func (m *Membership) askControlNode(
 	return m.requestStatus(ctx, s)
 }
 
-// askStatusOf asks any node for the recorded status of the node with an identity.
+// askStatusOf asks a node of any role for the recorded status of the node identified by id.
 func askStatusOf(
 	ctx context.Context, id *identity.Identity, dialer *peer.Dialer, control leaderclient.ControlNode,
 ) (*iapmeshv1.MembershipStatusResponse, error) {
@@ -297,20 +307,22 @@ func askStatusOf(
 	return enroll.MembershipStatus(ctx, conn, id.NodeID, id.NodeKey())
 }
 
-// override takes the status that a control node says, if it is a removal or a quarantine. Views show it
-// instead of the record's until the record is as new, or a leader trusts the node; also after a restart.
+// override applies a status reported by a control node, if it is a removal or a quarantine. Views show that
+// status instead of the record's, even after a restart, until the record catches up or a leader trusts the
+// node.
 func (m *Membership) override(ctx context.Context, st state.MembershipStatus) error {
 	if !st.Evicted() {
 		return nil
 	}
 	if st.State.Final() && st.Reason == report.ReasonUnknownNode {
-		// Only the fence is saved, and aggregators refuse the audit log until the node has rejoined.
+		// Do not save this status or upload the audit log. Only the fence is saved, and aggregators reject the
+		// log until the node has rejoined.
 		return &RemovedError{NodeID: m.Identity.NodeID, State: st.State, Reason: st.Reason, Since: st.Since}
 	}
 	if st.State == keyring.NodeLeft && m.isControl() {
 		m.reportToRestoredMesh(ctx)
 	}
-	if st.State.Final() { // the node must end, also if what follows waits for the disk
+	if st.State.Final() { // the node must exit even if the steps below block on the disk
 		removed := &RemovedError{NodeID: m.Identity.NodeID, State: st.State, Reason: st.Reason, Since: st.Since}
 		defer time.AfterFunc(uploadWithin+time.Second, func() { m.Ending(removed) }).Stop()
 	}
@@ -318,7 +330,7 @@ func (m *Membership) override(ctx context.Context, st state.MembershipStatus) er
 	return m.checkRemoved(ctx, st.State, st.Reason, st.Since)
 }
 
-// saveStatus makes a status the override, unless the node has a newer one.
+// saveStatus stores st as the status override, unless the node already has a newer override.
 func (m *Membership) saveStatus(st state.MembershipStatus) {
 	if !st.State.Final() && report.IsFence(st.Reason) {
 		m.fence(m.Source.Load(), st.Reason)
@@ -331,7 +343,8 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 	st.Epoch = m.Source.Revision().Epoch
 	if old := m.Source.StatusOverride(); old != nil && old.Epoch == st.Epoch {
 		newer := old.Revision.Before(st.Revision) || st.Since.After(old.Since)
-		// If the restore's own quarantine replaced the fence, a repeated restore would take it for a revocation.
+		// Keep a restore's fence. If the restore's own quarantine replaced it, a repeated restore would mistake
+		// the quarantine for a revocation.
 		if !newer || old.Reason == report.ReasonRestored && !st.State.Final() {
 			return
 		}
@@ -339,7 +352,7 @@ func (m *Membership) saveStatus(st state.MembershipStatus) {
 	m.writeStatus(st)
 }
 
-// writeStatus sets the override, and stores it. statusMu is held.
+// writeStatus sets the status override and saves it to disk. The caller holds m.statusMu.
 func (m *Membership) writeStatus(st state.MembershipStatus) {
 	st.ReceivedAt = time.Now()
 	m.Source.OverrideStatus(&st)
@@ -353,7 +366,7 @@ func (m *Membership) writeStatus(st state.MembershipStatus) {
 	}
 }
 
-// loadStatus reads the status that override saved.
+// loadStatus loads the status override from disk.
 func (m *Membership) loadStatus() error {
 	path := m.Identity.Path(statusFile)
 	data, err := os.ReadFile(path)
@@ -373,8 +386,9 @@ func (m *Membership) loadStatus() error {
 	return nil
 }
 
-// clearStatus ends an override because a leader trusts this node, unless another one has replaced it. After a
-// restore into a new engine, the override stays until the node has the new state.
+// clearStatus removes the override st after a leader has shown that it trusts this node, unless another
+// override has replaced st. After a restore into a new engine, the override stays until the node has the new
+// state.
 func (m *Membership) clearStatus(st *state.MembershipStatus) {
 	m.statusMu.Lock()
 	defer m.statusMu.Unlock()
@@ -384,7 +398,7 @@ func (m *Membership) clearStatus(st *state.MembershipStatus) {
 		return
 	}
 	if m.isControl() && st.Reason == report.ReasonRestored && st.Epoch >= m.Source.Revision().Epoch {
-		return // only a leader of the replaced history can have answered
+		return // the response can only have come from a leader of the replaced history
 	}
 
 	m.Source.OverrideStatus(nil)
@@ -395,27 +409,31 @@ func (m *Membership) clearStatus(st *state.MembershipStatus) {
 	}
 }
 
-// checkRemoved returns why the node has to end, after it has uploaded its audit log: nobody asks it for that
-// later. A quarantined node goes on, because it may be released.
+// checkRemoved returns a RemovedError if the given state is final. It first uploads the audit log, which
+// would not be collected later. A quarantined node keeps running, because it may be released.
 func (m *Membership) checkRemoved(
 	ctx context.Context, to keyring.NodeState, reason string, since time.Time,
 ) error {
 	if !to.Final() {
 		return nil
 	}
+
 	ended := &RemovedError{NodeID: m.Identity.NodeID, State: to, Reason: reason, Since: since,
 		Aggregator: m.Identity.HasRole(keyring.RoleAggregator)}
-	// Not own, which is nil for a moment after each change: also after the one that removes this node.
+	// Do not use m.own, which is briefly nil after each change, including the change that removes this node.
 	v := m.Source.Load()
 	if v == nil || v.Keyring.Nodes[m.Identity.NodeID] == nil {
-		return ended // without a view it knows no aggregator
+		return ended // without a view, the node knows no aggregator to upload to
 	}
-	ended.Aggregator = v.Keyring.Nodes[m.Identity.NodeID].HasRole(keyring.RoleAggregator) // also an added role
+	// The view also includes roles added after the join.
+	ended.Aggregator = v.Keyring.Nodes[m.Identity.NodeID].HasRole(keyring.RoleAggregator)
+
 	ctx, cancel := context.WithTimeout(ctx, uploadWithin)
 	defer cancel()
 	if to == keyring.NodeRevoked {
 		m.confirmStop(ctx)
 	}
+
 	err := m.UploadLog(ctx)
 	if ended.LogUploaded = err == nil; err != nil {
 		m.Logger.Warn("could not upload the remaining audit log", "error", err)

@@ -6,7 +6,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RenewProfile gives the administrator a certificate of the active authority.
+// RenewProfile renews the administrator's certificate under the active CA.
 func (m *Mesh) RenewProfile() {
 	m.t.Helper()
 	p := &m.created.Profile
@@ -19,7 +19,7 @@ func (m *Mesh) RenewProfile() {
 	p.Certificate, p.Roots = profile.CertificatePEM(resp.Certificate), profile.CertificatePEM(resp.Bundle...)
 }
 
-// RotateGroup gives a recipient group a new key.
+// RotateGroup rotates the key of a recipient group.
 func (m *Mesh) RotateGroup(name string) {
 	m.t.Helper()
 	call(m, "rotate group "+name, iapmeshv1.InternalKeyServiceClient.RotateRecipientGroup,

@@ -19,13 +19,13 @@ import (
 // method is a unary method of a service, such as iapmeshv1.KeyServiceClient.GetKey.
 type method[S, Req, Resp any] = func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error)
 
-// try is Mesh.Try of one method.
+// try calls one unary method on the leader through Mesh.Try.
 func try[S, Req, Resp any](m *Mesh, f method[S, Req, Resp], req *Req) (Resp, error) {
 	leader := rpc.Conn(func(_ context.Context, f rpc.Func) error { return m.Try(f) })
 	return f(profile.ServiceClient[S](leader), context.Background(), req)
 }
 
-// call is try of a call that must succeed.
+// call is like try, but fails the test on error.
 func call[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) Resp {
 	m.t.Helper()
 	resp, err := try(m, f, req)
@@ -33,7 +33,7 @@ func call[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *R
 	return resp
 }
 
-// Try makes one administrator's call of the leader and returns how it ended.
+// Try calls f on the leader as the administrator, and returns its error.
 func (m *Mesh) Try(f profile.Func) error {
 	client, err := m.Profile().Dial()
 	if err != nil {
@@ -46,8 +46,8 @@ func (m *Mesh) Try(f profile.Func) error {
 	return client.Call(ctx, f)
 }
 
-// callNode makes one administrator's call of the node at a mesh address, again while it does not answer.
-// Without an id, it must be a control node.
+// callNode calls f as the administrator on the node at a mesh address, retrying while the node is
+// unavailable. If id is empty, the node must be a control node.
 func (m *Mesh) callNode(what, id, address string, f profile.Func) {
 	m.t.Helper()
 	client, err := m.Profile().Dial()
@@ -62,8 +62,8 @@ func (m *Mesh) callNode(what, id, address string, f profile.Func) {
 	m.must(what, err)
 }
 
-// configure applies the mesh's first configuration, waits until every node that has reported serves by it,
-// and returns its rollout.
+// configure applies the mesh's initial configuration, waits until it is in force on every node that has
+// reported, and returns its rollout.
 func (m *Mesh) configure() *iapmeshv1.Rollout {
 	call(m, "set the client secret", iapmeshv1.ConfigServiceClient.SetSecret,
 		&iapmeshv1.SetSecretRequest{Name: "dev-client", Value: []byte(clientSeed)})
@@ -78,7 +78,7 @@ func (m *Mesh) Apply(yaml string) *iapmeshv1.Rollout {
 	return rollout
 }
 
-// ApplyWithoutWaiting returns once the change is committed.
+// ApplyWithoutWaiting is like Apply, but returns as soon as the change is committed.
 func (m *Mesh) ApplyWithoutWaiting(yaml string) *iapmeshv1.Rollout {
 	m.t.Helper()
 	docs, err := resource.Parse("mesh.yaml", []byte(yaml))
@@ -97,8 +97,8 @@ func (m *Mesh) AwaitRollout(rollout *iapmeshv1.Rollout) {
 	m.must("await the rollout", m.WatchRollout(rollout, false))
 }
 
-// WatchRollout waits until a change is in force on every node that reports; with everywhere, on every node
-// that may serve.
+// WatchRollout waits until a change is in force on every node that reports. If everywhere is true, it waits
+// for every node that may serve requests.
 func (m *Mesh) WatchRollout(rollout *iapmeshv1.Rollout, everywhere bool) error {
 	req := &iapmeshv1.WatchRolloutRequest{Revision: rollout.GetRevision(), AllNodes: everywhere}
 	return m.Try(func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {
@@ -110,7 +110,7 @@ func (m *Mesh) WatchRollout(rollout *iapmeshv1.Rollout, everywhere bool) error {
 	})
 }
 
-// Status is the mesh as its leader sees it.
+// Status returns the mesh's status as seen by the leader.
 func (m *Mesh) Status() *iapmeshv1.Status {
 	m.t.Helper()
 	status, err := m.TryStatus()
@@ -118,15 +118,16 @@ func (m *Mesh) Status() *iapmeshv1.Status {
 	return status
 }
 
-// TryStatus is Status where the mesh may not answer yet.
+// TryStatus is like Status, but returns an error instead of failing the test.
 func (m *Mesh) TryStatus() (status *iapmeshv1.Status, err error) {
 	resp, err := try(m, iapmeshv1.ClusterServiceClient.GetStatus,
 		&iapmeshv1.GetStatusRequest{})
 	return resp.GetStatus(), err
 }
 
-// AwaitVoters waits until every node has confirmed its join and reports, and as many control nodes vote as
-// can; those that were removed are left out. A node that is ready may not have confirmed yet.
+// AwaitVoters waits until every node has confirmed its join and is reporting, and the maximum number of
+// control nodes are voters. It ignores removed nodes. Note that a node can be ready before it has confirmed
+// its join.
 func (m *Mesh) AwaitVoters() {
 	m.t.Helper()
 	m.Eventually("all control nodes vote", func() bool {
@@ -134,6 +135,7 @@ func (m *Mesh) AwaitVoters() {
 		if len(nodes) < len(m.order) {
 			return false
 		}
+
 		controls, voters := 0, 0
 		for _, n := range nodes {
 			switch n.Node.State {
@@ -151,13 +153,14 @@ func (m *Mesh) AwaitVoters() {
 				}
 			}
 		}
+
 		// With etcd, control nodes do not vote.
 		return m.In(m.order[0]).config.Store.IsEtcd() || voters == controls-1+controls%2
 	})
 }
 
-// Leader returns the region whose node is the leader now. If the machine pauses for half a second, another
-// node takes over, so a test must not rely on who leads later.
+// Leader returns the region whose node is currently the leader. If the machine pauses for half a second,
+// another node takes over, so a test must not assume that the leader stays the same.
 func (m *Mesh) Leader() *Region {
 	m.t.Helper()
 	status := m.Status()
@@ -170,8 +173,8 @@ func (m *Mesh) Leader() *Region {
 	return nil
 }
 
-// Follower returns a control node that is not the leader now. It never returns the first, which is the
-// aggregator, nor those in without.
+// Follower returns a control node that is not currently the leader. It never returns a region in without, or
+// the first region, which is the aggregator.
 func (m *Mesh) Follower(without ...*Region) *Region {
 	m.t.Helper()
 	leader := m.Leader()
@@ -201,7 +204,7 @@ func (m *Mesh) WithFollower(do func(*Region) error) *Region {
 	return r
 }
 
-// RefusedAsLeader reports whether an error says that the call is not allowed for the leader.
+// RefusedAsLeader reports whether err means that the operation is not allowed on the leader.
 func RefusedAsLeader(err error) bool {
 	return fault.CodeOf(err) == diag.ErrorNodeIsLeader
 }
@@ -212,7 +215,7 @@ func (m *Mesh) Revoke(s *Session) {
 	m.AwaitRollout(m.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, s.Subject))
 }
 
-// RevokeWithoutWaiting revokes a user's sessions, and returns the rollout as it was then.
+// RevokeWithoutWaiting revokes a user's sessions, and returns the rollout without waiting for it to finish.
 func (m *Mesh) RevokeWithoutWaiting(s *Session) *iapmeshv1.Rollout {
 	m.t.Helper()
 	return m.revoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_USER, s.Subject)
@@ -224,7 +227,7 @@ func (m *Mesh) RevokeNode(name string) {
 	m.must("revoke "+name, m.TryRevokeNode(name))
 }
 
-// TryRevokeNode is RevokeNode where it may be refused.
+// TryRevokeNode is like RevokeNode, but returns an error if the revocation is refused.
 func (m *Mesh) TryRevokeNode(name string) error {
 	m.t.Helper()
 	rollout, err := m.tryRevoke(iapmeshv1.RevokeTarget_REVOKE_TARGET_NODE, name)
@@ -255,14 +258,15 @@ func (m *Mesh) tryRevoke(
 	return resp.GetRollout(), err
 }
 
-// RotateSigningKeys asks for successors of all signing keys and returns the kids that they replace.
+// RotateSigningKeys starts rotating all signing keys, and returns the IDs of the keys being replaced.
 func (m *Mesh) RotateSigningKeys() []string {
 	m.t.Helper()
 	return call(m, "rotate signing keys", iapmeshv1.KeyServiceClient.RotateSigningKeys,
 		&iapmeshv1.RotateSigningKeysRequest{}).GetRotating()
 }
 
-// SSHCA returns the file for the servers of an ssh:// route, and the host key, once all nodes have the keys.
+// SSHCA returns the CA file for the servers of an ssh:// route, and the host key. It waits until all nodes
+// have the keys.
 func (m *Mesh) SSHCA(route string) *iapmeshv1.GetSSHCAResponse {
 	m.t.Helper()
 	resp := call(m, "get the SSH CA", iapmeshv1.SSHServiceClient.GetSSHCA,
@@ -284,7 +288,7 @@ func (m *Mesh) Records(query *iapmeshv1.QueryRequest) []*iapmeshv1.QueryResponse
 	return m.In(m.order[0]).records("", query)
 }
 
-// Records is Mesh.Records for the aggregator that this node is.
+// Records is like Mesh.Records, but queries this node, which must be an aggregator.
 func (r *Region) Records(query *iapmeshv1.QueryRequest) []*iapmeshv1.QueryResponse {
 	r.mesh.t.Helper()
 	return r.records(r.NodeID(), query)
@@ -302,7 +306,8 @@ func (r *Region) records(id string, query *iapmeshv1.QueryRequest) []*iapmeshv1.
 	return out
 }
 
-// NewSecret makes a provisioning key that pins the mesh's root. The mesh does not know it until it is issued.
+// NewSecret generates a provisioning key that pins the mesh's root CA. The mesh does not accept the key until
+// it is issued.
 func (m *Mesh) NewSecret() keyring.ProvisioningSecret {
 	m.t.Helper()
 	secret, err := keyring.GenerateKey(m.created.Bootstrap.Pin(), nil)
@@ -310,7 +315,7 @@ func (m *Mesh) NewSecret() keyring.ProvisioningSecret {
 	return secret
 }
 
-// SignedIn lists the e-mail addresses of who is signed in, sorted.
+// SignedIn returns the sorted email addresses of the signed-in users.
 func (m *Mesh) SignedIn() []string {
 	m.t.Helper()
 	resp := call(m, "list sessions", iapmeshv1.SessionServiceClient.ListSessions,

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev"
 )
 
-// StartWithConsole is Start with a console on each node. ana is an owner there, bob a viewer, and mallory
-// nothing.
+// StartWithConsole is like Start, but enables the console on each node. In the console, ana is an owner, bob
+// is a viewer, and mallory has no role.
 func StartWithConsole(t testing.TB, regions ...string) *Mesh {
 	t.Helper()
 	m := start(t, "127.0.0.1", regions, func(r *Region) { r.config.Listen.Console = r.mesh.ports.next() })
@@ -17,21 +17,21 @@ func StartWithConsole(t testing.TB, regions ...string) *Mesh {
 	return m
 }
 
-// SetConsoleRoles applies the first configuration with these fields of console.
+// SetConsoleRoles applies the initial configuration, with roles added to its console section.
 func (m *Mesh) SetConsoleRoles(roles string) {
 	m.t.Helper()
 	m.Apply(strings.Replace(m.services.yaml(), "name: mesh\n",
 		"name: mesh\nconsole: {hosts: ["+ConsoleHost+"], "+roles+"}\n", 1))
 }
 
-// Console is the address of a page of this node's console.
+// Console returns the URL of a page of this node's console.
 func (r *Region) Console(path string) string {
 	_, port, err := net.SplitHostPort(r.config.Listen.Console)
 	r.mesh.must("address of the console", err)
 	return "https://" + ConsoleHost + ":" + port + path
 }
 
-// Browser is a new one, without cookies.
+// Browser returns a new browser without cookies.
 func (m *Mesh) Browser() *dev.Browser {
 	b := m.services.browser()
 	m.t.Cleanup(b.Client.CloseIdleConnections)

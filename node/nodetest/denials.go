@@ -28,7 +28,7 @@ func (m *Mesh) SignDenial(d keyring.Denial) []byte {
 	return raw
 }
 
-// Deny hands a signed denial to this node. The node may have any role.
+// Deny sends a signed denial to this node, which may have any role.
 func (r *Region) Deny(denial []byte) (resp *iapmeshv1.DenyResponse, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
@@ -45,8 +45,8 @@ func (r *Region) Deny(denial []byte) (resp *iapmeshv1.DenyResponse, err error) {
 	return resp, err
 }
 
-// Revocations lists the revoked sessions and users that a control node knows. One that is not committed yet
-// has no revision.
+// Revocations returns the session and user revocations known to a control node. Uncommitted revocations have
+// no revision.
 func (m *Mesh) Revocations() []*iapmeshv1.RevocationStatus {
 	m.t.Helper()
 	return call(m, "list revocations", iapmeshv1.RevocationServiceClient.ListRevocations,
@@ -60,7 +60,7 @@ func (m *Mesh) Unblock(subject string) {
 		&iapmeshv1.LiftRevocationRequest{
 			Kind: iapmeshv1.RevocationKind_REVOCATION_KIND_SUBJECT, Value: subject,
 		})
-	if !fault.Is(err, fault.NotFound) { // else the answer was lost, and the client has asked again
+	if !fault.Is(err, fault.NotFound) { // NotFound means that the client retried after a lost response
 		m.must("lift the revocation of "+subject, err)
 	}
 }

@@ -7,8 +7,8 @@ import (
 	"slices"
 )
 
-// CopyDisk copies all that a stopped node has on disk, as a snapshot of its machine does, and returns what
-// puts it back.
+// CopyDisk copies a stopped node's data directory, like a machine snapshot. It returns a function that rolls
+// the directory back to that copy.
 func (r *Region) CopyDisk() (putBack func()) {
 	m := r.mesh
 	m.t.Helper()
@@ -22,15 +22,15 @@ func (r *Region) CopyDisk() (putBack func()) {
 	}
 }
 
-// hang is a disk that holds writes.
+// hang simulates a disk on which writes block.
 type hang struct {
 	dirs     []string
 	repaired chan struct{}
 }
 
-// HangDisk holds the writes of a node that runs: in these folders of its data directory or, without any, in
-// all. It holds those that the node watches: its probes, the Raft log, the copy of the state, and the spool.
-// Call repair or StopWithHangingDisk before the test ends.
+// HangDisk blocks a running node's writes to the given subdirectories of its data directory, or to all of
+// them if none is given. It affects only the writes that the node monitors: its disk probes, the Raft log,
+// the copy of the state, and the spool. Call repair or StopWithHangingDisk before the test ends.
 func (r *Region) HangDisk(folders ...string) (repair func()) {
 	h := &hang{repaired: make(chan struct{})}
 	for _, folder := range folders {
@@ -46,16 +46,16 @@ func (r *Region) beforeWrite(dir string) {
 	}
 }
 
-// StopWithHangingDisk stops the node, unless it has ended by itself, and returns its error.
+// StopWithHangingDisk stops the node, unless it has already exited, and returns its error.
 func (r *Region) StopWithHangingDisk() error {
 	r.mesh.t.Helper()
 	return r.TryStop()
 }
 
-// ShowDiskAsFilled sets how full the node finds its disk, in percent. It can write to it all the same.
+// ShowDiskAsFilled sets the disk usage that the node measures, in percent. Writes still succeed.
 func (r *Region) ShowDiskAsFilled(percent uint64) { r.filled.Store(percent) }
 
-// diskSpace keeps the disk of the machine that runs the test out of the warnings.
+// diskSpace reports a fake disk size, so that the test machine's real disk usage causes no warnings.
 func (r *Region) diskSpace(string) (free, total uint64, err error) {
 	const onePercent = 100 << 20
 	return (100 - r.filled.Load()) * onePercent, 100 * onePercent, nil

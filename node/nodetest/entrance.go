@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// dialer is how the node connects to others. One with an entrance is behind a firewall that lets it reach
-// only that, or its HTTP proxy.
+// dialer returns the dial function for the node. A node with a tunnel endpoint is behind a simulated
+// firewall, which lets it reach only that endpoint or its HTTP proxy.
 func (r *Region) dialer() func(context.Context, string, string) (net.Conn, error) {
 	dial, open := r.mesh.network.dialFrom(r.config.Listen.Mesh, r.from), r.config.Entrance
 	if r.httpsProxy != "" {
@@ -23,7 +23,7 @@ func (r *Region) dialer() func(context.Context, string, string) (net.Conn, error
 	}
 }
 
-// getenv keeps the environment of the test from the node.
+// getenv hides the test's real environment variables from the node.
 func (r *Region) getenv(name string) string {
 	return map[string]string{"HTTPS_PROXY": r.httpsProxy}[name]
 }

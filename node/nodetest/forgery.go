@@ -7,8 +7,8 @@ import (
 	"testing"
 )
 
-// forgeryCheck is a log handler. It fails the test if an aggregator reports a record of an honest node as
-// forged. So every test with a mesh also checks that audit.WhoWrites allows what nodes write.
+// forgeryCheck is a log handler that fails the test if an aggregator reports an honest node's record as
+// forged. Every mesh test thereby also checks that audit.WhoWrites allows what nodes actually write.
 type forgeryCheck struct {
 	slog.Handler
 	t testing.TB

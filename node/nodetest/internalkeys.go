@@ -14,7 +14,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RotateAuthority makes the next authority, and returns its serial.
+// RotateAuthority creates the next CA and returns its serial.
 func (m *Mesh) RotateAuthority() string {
 	m.t.Helper()
 	newest := func() string {
@@ -25,7 +25,7 @@ func (m *Mesh) RotateAuthority() string {
 	resp, err := try(m, iapmeshv1.InternalKeyServiceClient.RotateAuthority,
 		&iapmeshv1.RotateAuthorityRequest{})
 	serial := resp.GetAuthority().GetAuthority().GetSerial()
-	if fault.Is(err, fault.Conflict) { // the answer was lost, and the client has asked again
+	if fault.Is(err, fault.Conflict) { // the client retried after a lost response
 		serial = newest()
 	}
 	if err != nil && (serial == "" || serial == before) {
@@ -34,17 +34,17 @@ func (m *Mesh) RotateAuthority() string {
 	return serial
 }
 
-// Authorities lists all authorities, the oldest first.
+// Authorities returns all CAs, oldest first.
 func (m *Mesh) Authorities() []*iapmeshv1.AuthorityStatus {
 	m.t.Helper()
 	return call(m, "list the authorities", iapmeshv1.InternalKeyServiceClient.ListAuthorities,
 		&iapmeshv1.ListAuthoritiesRequest{}).GetAuthorities()
 }
 
-// BootstrapPin is the root that the mesh was created with, as its first key pins it.
+// BootstrapPin returns the pin of the mesh's original root CA, as contained in the bootstrap key.
 func (m *Mesh) BootstrapPin() [32]byte { return m.created.Bootstrap.Pin() }
 
-// AddNodeWithKeyText is AddNode with a key of its own, as it is written.
+// AddNodeWithKeyText is like AddNode, but joins with the given provisioning key in text form.
 func (m *Mesh) AddNodeWithKeyText(key, name string, roles ...string) *Region {
 	m.t.Helper()
 	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order))}
@@ -61,28 +61,27 @@ func (m *Mesh) AddNodeWithKeyText(key, name string, roles ...string) *Region {
 	return r
 }
 
-// RotateGossipKey begins to replace the gossip key, and returns since when nothing of the kind had been
-// begun.
+// RotateGossipKey starts a gossip key rotation, and returns the start time of the previous rotation.
 func (m *Mesh) RotateGossipKey() (before time.Time) {
 	m.t.Helper()
 	before = m.GossipRing().BegunAt.AsTime()
 	_, err := try(m, iapmeshv1.InternalKeyServiceClient.RotateGossipKey,
 		&iapmeshv1.RotateGossipKeyRequest{})
-	// Else the answer was lost, and the client has asked again.
+	// Ignore a Conflict if a rotation has started, because the client retried after a lost response.
 	if !fault.Is(err, fault.Conflict) || !m.GossipRing().BegunAt.AsTime().After(before) {
 		m.must("rotate the gossip key", err)
 	}
 	return before
 }
 
-// GossipRing is how far the ring of gossip keys is.
+// GossipRing returns the rotation state of the gossip keys.
 func (m *Mesh) GossipRing() *iapmeshv1.GossipRing {
 	m.t.Helper()
 	return call(m, "show the gossip ring", iapmeshv1.InternalKeyServiceClient.GetGossipRing,
 		&iapmeshv1.GetGossipRingRequest{}).GetRing()
 }
 
-// Members are those that the node hears of by gossip, as "pool/name state".
+// Members returns the gossip members that the node knows, each as "pool/name state".
 func (r *Region) Members() []string {
 	r.mesh.t.Helper()
 	var out []string

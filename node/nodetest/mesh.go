@@ -1,6 +1,6 @@
-// Package nodetest runs a whole mesh in one process, so that a test reads as its scenario. Nodes, TLS, Raft,
-// disks, the OpenID provider and the application are real; only the network between regions is the test's,
-// which cuts and heals it.
+// Package nodetest runs a whole mesh in one process, so that a test reads like its scenario. The nodes, TLS,
+// Raft, disks, OpenID provider and application are real. Only the network between regions is simulated, so
+// that a test can partition and heal it.
 //
 //	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 //	ana := mesh.In("eu-west").SignIn("ana@example.com")
@@ -10,8 +10,8 @@
 //	mesh.Heal("us-east")
 //	mesh.In("us-east").EventuallyRefuses(ana)
 //
-// Set IAPMESH_TEST_LOG=1 to print the nodes' logs. To capture them, pass a testing.TB with a method
-// NodeLog() io.Writer. The writer must be nil or safe for concurrent use.
+// Set IAPMESH_TEST_LOG=1 to print the nodes' logs. To capture them, pass a testing.TB with a method NodeLog()
+// io.Writer. The writer must be nil or safe for concurrent use.
 package nodetest
 
 import (
@@ -38,71 +38,72 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Patience limits every wait. A mesh that works never reaches it, even if the machine pauses for seconds, a
-// new leader is elected, and that leader waits 15 s until it knows which nodes are alive.
+// Patience is the timeout for every wait. A working mesh never reaches it, even if the machine pauses for
+// seconds, a new leader is elected, and that leader waits 15s to learn which nodes are alive.
 const Patience = 2 * time.Minute
 
-// How often to ask: at first, and where each question costs something.
+// Polling intervals. fastPoll is the initial interval, and slowPoll is for checks that are expensive.
 const (
 	fastPoll = 20 * time.Millisecond
 	slowPoll = 250 * time.Millisecond
 )
 
-// Mesh is a mesh under test. Its nodes end with the test.
+// Mesh is a mesh under test. Its nodes are stopped when the test ends.
 type Mesh struct {
 	t        testing.TB
 	dir      string
 	network  *network
 	ports    *ports
 	services *services
-	offset   atomic.Int64 // of every node's clock from the real one
-	drift    atomic.Int64 // the same, of those that run already, too
+	offset   atomic.Int64 // clock offset for nodes started from now on; see Advance
+	drift    atomic.Int64 // clock offset for all nodes, including running ones; see Drift
 	created  *bootstrap.Created
 	keyFile  string
 	regions  map[string]*Region
 	order    []string
-	joiners  map[string]node.Config // TryJoin's, by name
+	joiners  map[string]node.Config // configurations used by TryJoin, by node name
 	patience time.Duration          // see StartPatient
 
 	onCommit atomic.Pointer[func(context.Context, *Region, store.Txn)] // see OnCommit
 }
 
-// Region is one node, and the user's way in there.
+// Region is one node of a test mesh, and the point at which users in that region connect.
 type Region struct {
 	mesh   *Mesh
 	Name   string
 	config node.Config
 	stop   func()
-	signal func() // stop without waiting
+	signal func() // stops the node without waiting
 	hang   atomic.Pointer[hang]
-	starts int           // how often it was started
-	since  time.Time     // its last start, by its own clock
-	drift  atomic.Int64  // of its clock from the others', also while it runs
-	jumped atomic.Int64  // its wall clock alone
-	filled atomic.Uint64 // percent of its disk, as it measures it
-	from   string        // the loopback address that it comes from; empty: any
+	starts int           // number of times the node was started
+	since  time.Time     // time of the last start, on the node's clock
+	drift  atomic.Int64  // clock offset from the other nodes; see Drift
+	jumped atomic.Int64  // offset of the wall clock only; see Jump
+	filled atomic.Uint64 // simulated disk usage, in percent
+	from   string        // loopback source address; empty for any
 	probes bool          // see NodeOptions.Probes
-	over   chan struct{} // closed when the node has ended
+	over   chan struct{} // closed when the node has exited
 	sweeps chan chan struct{}
-	ended  error // why; set before over closes
+	ended  error // the node's exit error; set before over is closed
 
 	httpsProxy string // see NodeOptions.HTTPSProxy
 }
 
-// Start creates a mesh with a node of roles control and proxy in each region, the first an aggregator as
-// well, and waits until all serve one configuration and vote.
+// Start creates a mesh with one node per region. Each node has the control and proxy roles, and the first is
+// also an aggregator. Start waits until all nodes serve the same configuration and the voters are
+// established.
 func Start(t testing.TB, regions ...string) *Mesh {
 	t.Helper()
 	return StartOn(t, "127.0.0.1", regions...)
 }
 
-// StartOn is Start with nodes that listen on this address.
+// StartOn is like Start, but the nodes listen on the given IP address.
 func StartOn(t testing.TB, ip string, regions ...string) *Mesh {
 	t.Helper()
 	return start(t, ip, regions, func(*Region) {})
 }
 
-// StartWith is Start with a function that adjusts each node's configuration before the mesh is created.
+// StartWith is like Start, but calls adjust on each node's configuration before the mesh is created.
 func StartWith(t testing.TB, adjust func(*node.Config), regions ...string) *Mesh {
 	t.Helper()
 	return start(t, "127.0.0.1", regions, func(r *Region) { adjust(&r.config) })
@@ -113,6 +114,7 @@ func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mes
 	m := &Mesh{t: t, dir: t.TempDir(), network: newNetwork(), ports: reservePorts(t, ip),
 		regions: map[string]*Region{}, order: regions, joiners: map[string]node.Config{}}
 	m.services = newServices(m)
+
 	for i, name := range regions {
 		m.regions[name] = &Region{mesh: m, Name: name, config: m.config(name, i)}
 		m.services.addRegion(m.regions[name])
@@ -122,12 +124,14 @@ func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mes
 		}
 	}
 	m.services.startApplication()
+
 	first := m.regions[regions[0]]
 	created, err := bootstrap.Init(t.Context(), bootstrap.InitConfig{Config: first.config,
 		TrustDomain: "mesh.test", Admin: "root", Logger: m.logger()})
 	m.must("create the mesh", err)
 	m.created = created
 	m.useKey("bootstrap", created.Bootstrap)
+
 	for _, name := range regions[1:] {
 		m.regions[name].joinBy(first)
 	}
@@ -137,15 +141,16 @@ func start(t testing.TB, ip string, regions []string, adjust func(*Region)) *Mes
 	for _, name := range regions {
 		m.regions[name].AwaitReady()
 	}
+
 	applied := m.configure()
 	m.AwaitVoters()
-	// The leader waits only for nodes that have reported. Now all have, so wait again for all.
+	// The leader waits only for nodes that have reported. All nodes have reported by now, so wait again.
 	m.AwaitRollout(applied)
 	return m
 }
 
-// StartPatient is Start for a test that allows no request between nodes to fail. Its nodes wait much longer
-// for each other (see node.Env.Patience), so a busy machine does not look like an outage.
+// StartPatient is like Start, for a test in which no request between nodes may fail. Its nodes use much
+// longer timeouts (see node.Env.Patience), so that a busy machine does not look like an outage.
 func StartPatient(t testing.TB, regions ...string) *Mesh {
 	t.Helper()
 	return start(t, "127.0.0.1", regions, func(r *Region) {
@@ -154,14 +159,14 @@ func StartPatient(t testing.TB, regions ...string) *Mesh {
 	})
 }
 
-// useKey writes a key's file. Nodes that are added from now on join with it.
+// useKey writes a provisioning key to a file. Nodes added afterwards join with that key.
 func (m *Mesh) useKey(name string, secret keyring.ProvisioningSecret) {
 	m.t.Helper()
 	m.keyFile = filepath.Join(m.dir, name+".key")
 	m.must("write the key", os.WriteFile(m.keyFile, []byte(secret.String()), 0o600))
 }
 
-// In returns a region.
+// In returns the region with the given name, and fails the test if there is none.
 func (m *Mesh) In(region string) *Region {
 	r := m.regions[region]
 	if r == nil {
@@ -170,7 +175,7 @@ func (m *Mesh) In(region string) *Region {
 	return r
 }
 
-// Regions lists all, in the order in which they were started.
+// Regions returns all regions, in the order in which they were started.
 func (m *Mesh) Regions() []*Region {
 	var out []*Region
 	for _, name := range m.order {
@@ -179,17 +184,17 @@ func (m *Mesh) Regions() []*Region {
 	return out
 }
 
-// AddNode joins a node with the bootstrap key, and returns it as a region of its own.
+// AddNode starts a node that joins with the bootstrap key, and returns it as a new region.
 func (m *Mesh) AddNode(name string, roles ...string) *Region {
 	return m.AddNodeBy(m.regions[m.order[0]], name, roles...)
 }
 
-// AddNodeBy is AddNode that joins through the given node.
+// AddNodeBy is like AddNode, but joins through the given node.
 func (m *Mesh) AddNodeBy(known *Region, name string, roles ...string) *Region {
 	return m.addNode(known, m.keyFile, name, roles)
 }
 
-// AddNodeWithKey is AddNode with the provisioning key in a file.
+// AddNodeWithKey is like AddNode, but joins with the provisioning key in keyFile.
 func (m *Mesh) AddNodeWithKey(keyFile, name string, roles ...string) *Region {
 	return m.addNode(m.regions[m.order[0]], keyFile, name, roles)
 }
@@ -221,18 +226,18 @@ func (m *Mesh) NewNode(name string, roles ...string) *Region {
 	return r
 }
 
-// AwaitReady waits until the node says that it is ready to serve.
+// AwaitReady waits until the node reports that it is ready.
 func (r *Region) AwaitReady() {
 	r.mesh.t.Helper()
 	r.mesh.Eventually(r.Name+" is ready", r.ready)
 }
 
-// AwaitReport waits until the leader has a report of the node since its last start. A node can be ready
-// before that, and a rollout does not wait for a node that has not reported.
+// AwaitReport waits until the leader has received a report from the node since its last start. A node can be
+// ready before that, and a rollout does not wait for a node that has not reported.
 func (r *Region) AwaitReport() {
 	r.mesh.t.Helper()
 	r.mesh.Eventually(r.Name+" has reported", func() bool {
-		status, _ := r.mesh.TryStatus() // it fails while nobody leads
+		status, _ := r.mesh.TryStatus() // fails while there is no leader
 		return slices.ContainsFunc(status.GetNodes(), func(n *iapmeshv1.NodeStatus) bool {
 			return n.Node.Name == r.config.Name && !n.Report.GetStartedAt().AsTime().Before(r.since)
 		})
@@ -248,7 +253,7 @@ func (r *Region) ready() bool {
 	return resp.StatusCode == http.StatusOK
 }
 
-// Cut separates a region's node from all others, in both directions; its users still reach it.
+// Cut partitions a region's node from all other nodes, in both directions. Users can still reach it.
 func (m *Mesh) Cut(region string) { m.network.cut(m.In(region).config.Listen.Mesh) }
 
 // Heal undoes Cut and BlockInbound.
@@ -257,32 +262,33 @@ func (m *Mesh) Heal(region string) { m.network.heal(m.In(region).config.Listen.M
 // SlowDown delays each new connection between a region and the others.
 func (m *Mesh) SlowDown(region string) { m.network.moveAway(m.In(region).config.Listen.Mesh) }
 
-// Advance moves the clock of nodes that are started from now on.
+// Advance moves the clock forward for nodes that are started afterwards.
 func (m *Mesh) Advance(d time.Duration) { m.offset.Add(int64(d)) }
 
-// Drift moves the clock of every node, also of those that run.
+// Drift moves the clock of every node, including running nodes.
 func (m *Mesh) Drift(d time.Duration) { m.drift.Add(int64(d)) }
 
-// Drift moves the clock of one node, also while it runs.
+// Drift moves this node's clock, even while the node is running.
 func (r *Region) Drift(d time.Duration) { r.drift.Add(int64(d)) }
 
-// Jump moves the wall clock of one node, but not its monotonic clock: as if the clock was set, or the machine
-// has slept. For Drift, the time has passed while the node ran.
+// Jump moves this node's wall clock but not its monotonic clock, as if the clock was set or the machine
+// slept. In contrast, Drift simulates time that passed while the node was running.
 func (r *Region) Jump(d time.Duration) { r.jumped.Add(int64(d)) }
 
-// Sweep has the node renew or end its open connections now, after its clock has moved, and waits for that.
+// Sweep makes the node renew or close its open connections immediately, and waits until it has. Call it after
+// moving the node's clock.
 func (r *Region) Sweep() {
 	done := make(chan struct{})
 	r.sweeps <- done
 	<-done
 }
 
-// Now is the time by the clock of the nodes.
+// Now returns the current time on the nodes' simulated clock.
 func (m *Mesh) Now() time.Time { return m.now() }
 
-// OutlastSilence moves the clock of every node until those that are stopped or cut off no longer count as
-// live, and waits until all others do again. Without it, whoever waits for all live nodes waits 15 s for a
-// silent one.
+// OutlastSilence advances every node's clock until stopped and partitioned nodes no longer count as live, and
+// waits until all other nodes are live again. Without it, any wait for all live nodes takes 15s if one is
+// silent.
 func (m *Mesh) OutlastSilence() {
 	m.t.Helper()
 	m.Drift(keyring.LiveWithin)
@@ -344,10 +350,10 @@ func (r *Region) joinBy(first *Region) {
 		Key: node.Credential{File: r.mesh.keyFile}}
 }
 
-// Start runs the node; it ends with the test, or by Stop.
+// Start runs the node until Stop is called or the test ends.
 func (r *Region) Start() { r.mesh.must("open node "+r.Name, r.start()) }
 
-// TryStart runs the node until it is ready, or returns why it ended before that.
+// TryStart starts the node and waits until it is ready. If the node exits first, TryStart returns its error.
 func (r *Region) TryStart() error {
 	r.mesh.t.Helper()
 	if err := r.start(); err != nil {
@@ -358,7 +364,7 @@ func (r *Region) TryStart() error {
 		return nil
 	}
 	err := r.ended
-	r.ended = nil // as the test expects
+	r.ended = nil // the test expects this error, so do not report it at cleanup
 	return err
 }
 
@@ -370,6 +376,7 @@ func (r *Region) start() error {
 		return clocktest.Jump(time.Now().Add(ran), time.Duration(r.jumped.Load()))
 	}
 	r.sweeps, r.since = make(chan chan struct{}), now()
+
 	n, err := node.NewIn(context.WithoutCancel(m.t.Context()), r.config, node.Env{
 		Sweeps: r.sweeps, Logger: m.logger(), NetDial: r.dialer(),
 		Now: now, BeforeWrite: r.beforeWrite, ProbeEvery: time.Second, PassiveProbes: !r.probes,
@@ -378,6 +385,7 @@ func (r *Region) start() error {
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	over := make(chan struct{})
 	r.starts++
@@ -386,6 +394,7 @@ func (r *Region) start() error {
 		r.ended = n.Run(ctx)
 		close(over)
 	}()
+
 	stopped := false
 	r.stop = func() {
 		if stopped {
@@ -394,7 +403,7 @@ func (r *Region) start() error {
 		stopped = true
 		cancel()
 		<-over
-		var removed *membership.RemovedError // as it should, once a test has seen to that
+		var removed *membership.RemovedError // expected if the test removed the node
 		if err := r.ended; err != nil && !errors.Is(err, context.Canceled) && !errors.As(err, &removed) {
 			m.t.Errorf("node %s ended: %v", r.Name, err)
 		}
@@ -403,13 +412,13 @@ func (r *Region) start() error {
 	return nil
 }
 
-// API is where the node takes calls of administrators.
+// API returns the address at which the node serves the admin API.
 func (r *Region) API() string { return r.config.Listen.Mesh }
 
-// Config is the node's node.yaml.
+// Config returns the node's configuration.
 func (r *Region) Config() node.Config { return r.config }
 
-// BootstrapKey is the provisioning key that the mesh was created with.
+// BootstrapKey returns the provisioning key that the mesh was created with.
 func (m *Mesh) BootstrapKey() string {
 	m.t.Helper()
 	text, err := os.ReadFile(m.keyFile)
@@ -417,7 +426,7 @@ func (m *Mesh) BootstrapKey() string {
 	return string(text)
 }
 
-// Stop ends the node, in order.
+// Stop shuts the node down gracefully.
 func (r *Region) Stop() { r.stop() }
 
 // TryStop stops the node, unless it has already exited, and returns its error instead of failing the test.
@@ -430,14 +439,14 @@ func (r *Region) TryStop() error {
 	return err
 }
 
-// Leave lets the node, which is stopped, leave the mesh.
+// Leave makes the node, which must be stopped, leave the mesh.
 func (r *Region) Leave(ctx context.Context) error {
 	_, err := node.Leave(ctx, r.config, node.Env{Logger: r.mesh.logger(),
 		NetDial: r.dialer(), Now: r.mesh.now, Getenv: r.getenv})
 	return err
 }
 
-// Profile is the administrator's way into the mesh.
+// Profile returns the administrator's profile for the mesh.
 func (m *Mesh) Profile() *profile.Profile {
 	p := m.created.Profile
 	p.ControlNodes, p.Clock = nil, m.now
@@ -449,8 +458,8 @@ func (m *Mesh) Profile() *profile.Profile {
 	return &p
 }
 
-// Eventually waits until ok returns true. The state may change again right after: assert on what ok read, and
-// do not read it again.
+// Eventually waits until ok returns true, and fails the test on timeout. The state may change again
+// immediately afterwards, so assert on the values that ok read instead of reading them again.
 func (m *Mesh) Eventually(what string, ok func() bool) {
 	m.t.Helper()
 	slowest := slowPoll
@@ -462,11 +471,11 @@ func (m *Mesh) Eventually(what string, ok func() bool) {
 	}
 }
 
-// await asks at a pace until ok holds, and reports whether it does.
+// await polls ok at a fixed interval until it returns true. It returns false on timeout.
 func await(pace time.Duration, ok func() bool) bool { return poll(pace, pace, ok) }
 
-// poll is await with pauses of a tenth of the time that it has waited, within limits. A question often costs
-// a TLS handshake, and takes processor time from the nodes that it waits for.
+// poll is like await, but its interval is a tenth of the elapsed time, clamped between shortest and longest.
+// It backs off because a check often costs a TLS handshake, which takes CPU time from the nodes.
 func poll(shortest, longest time.Duration, ok func() bool) bool {
 	for began := time.Now(); !ok(); {
 		waited := time.Since(began)

@@ -5,8 +5,8 @@ import (
 	"net/http"
 )
 
-// Move gives a node, which is stopped, another address to listen on, as a machine has that is rebuilt
-// elsewhere with its disk. A name that the node advertises leads there from now on.
+// Move gives a stopped node new listen addresses, as if its machine was rebuilt elsewhere with the same disk.
+// If the node advertises a name, the name resolves to the new address.
 func (r *Region) Move() {
 	m := r.mesh
 	r.config.Listen.Mesh, r.config.Listen.Gossip = m.ports.next(), m.ports.next()
@@ -15,7 +15,7 @@ func (r *Region) Move() {
 	}
 }
 
-// Advertise gives a node, which is stopped, a name as its mesh address.
+// Advertise makes a stopped node advertise a name as its mesh address.
 func (r *Region) Advertise(name string) {
 	r.config.Advertise.Mesh = name
 	r.mesh.network.name(name, r.config.Listen.Mesh)
@@ -24,8 +24,8 @@ func (r *Region) Advertise(name string) {
 // AdvertiseUnusedAddress makes a stopped node advertise an address on which nothing listens.
 func (r *Region) AdvertiseUnusedAddress() { r.config.Advertise.Mesh = r.mesh.ports.next() }
 
-// JoinAddresses sets which node a node, which is stopped, has in its join.addresses: the address of now. nil:
-// none.
+// JoinAddresses sets a stopped node's join.addresses to the current address of other, or clears it if other
+// is nil.
 func (r *Region) JoinAddresses(other *Region) {
 	r.config.Join.Addresses = nil
 	if other != nil {
@@ -39,7 +39,7 @@ func (n *network) name(name, addr string) {
 	n.names[name] = addr
 }
 
-// Health is what the node answers at /readyz; 0 while it does not answer.
+// Health returns the node's response to /readyz. The status is 0 if the node does not respond.
 func (r *Region) Health() (status int, body string) {
 	resp, err := http.Get("http://" + r.config.Listen.Ops + "/readyz")
 	if err != nil {

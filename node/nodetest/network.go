@@ -11,17 +11,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// network carries what nodes say to each other over TCP, told apart by mesh address, and loses what crosses a
-// cut. What is not a mesh address (gossip) passes: gossip is never trusted for anything that a test asserts.
+// network simulates the TCP network between nodes. It identifies nodes by mesh address, and drops connections
+// that cross a partition. Traffic to other addresses, such as gossip, always passes, because no test
+// assertion depends on gossip.
 type network struct {
 	mu    sync.Mutex
 	away  map[string]bool // mesh addresses that are cut off; guarded by mu
-	far   map[string]bool // mesh addresses to which and from which a connection takes its time; guarded by mu
+	far   map[string]bool // mesh addresses whose connections are delayed; guarded by mu
 	conns map[*link]bool  // open connections; guarded by mu
 
 	names map[string]string // host:port → mesh address, for nodes that advertise a name; guarded by mu
 
-	// blocked has the mesh addresses that accept no new connection from other nodes; guarded by mu.
+	// blocked holds the mesh addresses that reject new connections from other nodes. It is guarded by mu.
 	blocked map[string]bool
 
 	noSpares sync.Map // by mesh address: see CutSpares
@@ -35,7 +36,7 @@ type link struct {
 	begun, spare atomic.Bool // see Write
 }
 
-// farAway is how long it takes to connect to a node that is far away.
+// farAway is the connection delay for a node affected by SlowDown.
 const farAway = 300 * time.Millisecond
 
 func newNetwork() *network {
@@ -47,7 +48,8 @@ func (n *network) severed(from, to string) bool {
 	return from != to && (n.away[from] || n.away[to] || n.blocked[to])
 }
 
-// dialFrom dials for the node with that mesh address, from a loopback address where one is given.
+// dialFrom returns the dial function for the node whose mesh address is from. If source is not empty,
+// connections originate from that loopback address.
 func (n *network) dialFrom(from, source string) func(context.Context, string, string) (net.Conn, error) {
 	return func(ctx context.Context, kind, to string) (net.Conn, error) {
 		n.mu.Lock()
@@ -56,12 +58,14 @@ func (n *network) dialFrom(from, source string) func(context.Context, string, st
 		}
 		severed, far := n.severed(from, to), n.far[from] || n.far[to]
 		n.mu.Unlock()
+
 		if far {
 			_ = wait.Sleep(ctx, farAway)
 		}
 		if severed {
 			return nil, fault.New(fault.Unavailable, "dial %s: the test has cut the network", to)
 		}
+
 		var d net.Dialer
 		if source != "" {
 			d.LocalAddr = &net.TCPAddr{IP: net.ParseIP(source)}
@@ -70,6 +74,7 @@ func (n *network) dialFrom(from, source string) func(context.Context, string, st
 		if err != nil {
 			return nil, err
 		}
+
 		l := &link{Conn: c, network: n, from: from, to: to}
 		n.mu.Lock()
 		defer n.mu.Unlock()

@@ -25,7 +25,7 @@ type Key struct {
 	ID, File string
 }
 
-// IssueKey issues a key for any number of proxies, by default.
+// IssueKey issues a provisioning key. By default, the key admits any number of proxies.
 func (m *Mesh) IssueKey(name string, adjust func(*iapmeshv1.IssueKeyRequest)) Key {
 	m.t.Helper()
 	secret := m.NewSecret()
@@ -41,7 +41,7 @@ func (m *Mesh) IssuePrivateKey(region, routes string) Key {
 	})
 }
 
-// Issue is IssueKey for a public half of the caller's.
+// Issue is like IssueKey, but uses the caller's public key.
 func (m *Mesh) Issue(
 	name string, public ed25519.PublicKey, adjust func(*iapmeshv1.IssueKeyRequest),
 ) *iapmeshv1.ProvisioningKey {
@@ -54,21 +54,22 @@ func (m *Mesh) Issue(
 	resp, err := try(m, iapmeshv1.KeyServiceClient.IssueKey, req)
 	key := resp.GetKey()
 	if id := keyring.KeyID(public); fault.CodeOf(err) == diag.ErrorAlreadyExists && diag.Key.In(err) == id {
-		// The answer was lost, and the client has asked again: nobody else has this key.
+		// The client must have retried after a lost response, because only this caller has the key.
 		key, err = m.Key(id).Key, nil
 	}
 	m.must("issue key "+name, err)
 	return key
 }
 
-// Key is a provisioning key as the leader has it, and the nodes under it.
+// Key returns the leader's record of a provisioning key, and the nodes under that key.
 func (m *Mesh) Key(id string) *iapmeshv1.GetKeyResponse {
 	m.t.Helper()
 	return look(m, "show key "+id, iapmeshv1.KeyServiceClient.GetKey,
 		&iapmeshv1.GetKeyRequest{Key: id})
 }
 
-// look asks the leader about something that exists. A new leader may not know it yet, so look asks again.
+// lookup is like call, for an object that is known to exist. It retries on NotFound, because a new leader may
+// not have the object yet.
 func look[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *Req) (resp Resp) {
 	m.t.Helper()
 	var err error
@@ -80,13 +81,14 @@ func look[S, Req, Resp any](m *Mesh, what string, f method[S, Req, Resp], req *R
 	return resp
 }
 
-// RotateKey gives a key a successor, and returns it.
+// RotateKey rotates a provisioning key and returns its successor.
 func (m *Mesh) RotateKey(id string) Key {
 	m.t.Helper()
 	return m.keep(m.RotateKeyWithGrace(id, 0))
 }
 
-// RotateKeyWithGrace gives a key a successor, and returns the successor's secret.
+// RotateKeyWithGrace rotates a provisioning key with the given grace period, and returns the successor's
+// secret.
 func (m *Mesh) RotateKeyWithGrace(id string, grace time.Duration) keyring.ProvisioningSecret {
 	m.t.Helper()
 	secret := m.NewSecret()
@@ -96,7 +98,7 @@ func (m *Mesh) RotateKeyWithGrace(id string, grace time.Duration) keyring.Provis
 	return secret
 }
 
-// RevokeKey revokes a key, and waits until every live node knows.
+// RevokeKey revokes a key, and waits until the revocation is in force on every live node.
 func (m *Mesh) RevokeKey(id string, cascade iapmeshv1.Cascade) {
 	m.t.Helper()
 	rollout := call(m, "revoke key "+id, iapmeshv1.KeyServiceClient.RevokeKey,
@@ -110,39 +112,43 @@ func (m *Mesh) keep(secret keyring.ProvisioningSecret) Key {
 	return k
 }
 
-// NodeOptions are how a node is added that is not like the others.
+// NodeOptions customizes a node added with AddNodeWith.
 type NodeOptions struct {
-	Key     Key // the bootstrap key if empty
+	Key     Key // defaults to the bootstrap key
 	Roles   []string
-	Region  string // its name if empty
-	From    string // the loopback address that it comes from; empty: any
+	Region  string // defaults to the name passed to AddNodeWith
+	From    string // loopback source address; empty for any
 	Tracing tracing.Config
-	DialOut bool // it listens only for /readyz
-	// Entrance is the one address to which a node with DialOut connects; may be empty.
+	DialOut bool // if true, the node listens only for /readyz
+	// Entrance is the tunnel endpoint, the only address to which a node with DialOut connects. It may be empty.
 	Entrance   string
-	HTTPSProxy string // its HTTPS_PROXY
-	// Probes has it probe upstreams that no request has tried, as real nodes do. Others do not, because the
-	// routes of many tests name addresses of other machines.
+	HTTPSProxy string // value of the node's HTTPS_PROXY variable
+	// Probes makes the node probe idle upstreams, as real nodes do. It is off by default, because the routes in
+	// many tests contain the addresses of other machines.
 	Probes bool
-	Token  node.JoinToken // for a key that demands one
+	Token  node.JoinToken // for a key that requires a token
 }
 
-// AddNodeWith joins a node, and returns it as a region of its own name.
+// AddNodeWith starts a node with the given options, waits until it has joined, and returns it as a new
+// region.
 func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	m.t.Helper()
 	r := &Region{mesh: m, Name: name, config: m.config(name, len(m.order)), from: o.From, probes: o.Probes}
 	if r.config.Roles = o.Roles; len(o.Roles) == 0 {
 		r.config.Roles = []string{"proxy"}
 	}
+
 	r.config.Tracing = o.Tracing
 	if o.Region != "" {
 		r.config.Region = o.Region
 	}
+
 	r.joinBy(m.regions[m.order[0]])
 	r.config.Join.Token = o.Token
 	if o.Key.File != "" {
 		r.config.Join.Key = node.Credential{File: o.Key.File}
 	}
+
 	m.regions[name] = r
 	m.order = append(m.order, name)
 	if o.DialOut {
@@ -151,26 +157,27 @@ func (m *Mesh) AddNodeWith(name string, o NodeOptions) *Region {
 	} else {
 		m.services.addRegion(r)
 	}
+
 	r.Start()
 	r.AwaitReady()
 	r.AwaitReport()
 	return r
 }
 
-// Node is a node's record, as the leader has it.
+// Node returns the leader's record of the node.
 func (r *Region) Node() *iapmeshv1.Node {
 	r.mesh.t.Helper()
 	return look(r.mesh, "show node "+r.config.Name, iapmeshv1.NodeServiceClient.GetNode,
 		&iapmeshv1.GetNodeRequest{Node: r.config.Name}).GetNode().GetNode()
 }
 
-// NodeID is the node's id.
+// NodeID returns the node's ID.
 func (r *Region) NodeID() string { return r.Node().Id }
 
-// DataDir is the node's data directory.
+// DataDir returns the node's data directory.
 func (r *Region) DataDir() string { return r.config.DataDir }
 
-// Quarantine cuts the node off, and waits until every live node knows.
+// Quarantine quarantines the node, and waits until that is in force on every live node.
 func (r *Region) Quarantine() {
 	r.mesh.t.Helper()
 	rollout, err := r.TryQuarantine()
@@ -178,24 +185,25 @@ func (r *Region) Quarantine() {
 	r.mesh.AwaitRollout(rollout)
 }
 
-// TryQuarantine is Quarantine where it may be refused.
+// TryQuarantine is like Quarantine, but returns any error and does not wait for the rollout.
 func (r *Region) TryQuarantine() (rollout *iapmeshv1.Rollout, err error) {
 	resp, err := try(r.mesh, iapmeshv1.NodeServiceClient.QuarantineNode,
 		&iapmeshv1.QuarantineNodeRequest{Node: r.config.Name, Reason: "test"})
 	return resp.GetRollout(), err
 }
 
-// Release lets the node, which runs, come back, and waits until it serves by that: one that has not heard yet
-// that it was removed would say that it is ready.
+// Release lifts the quarantine of a running node, and waits until the node has applied the release. Readiness
+// is not enough, because a node that has not yet learned of its quarantine also reports that it is ready.
 func (r *Region) Release() {
 	m := r.mesh
 	m.t.Helper()
 	resp, err := try(m, iapmeshv1.NodeServiceClient.ReleaseNode,
 		&iapmeshv1.ReleaseNodeRequest{Node: r.config.Name, Reason: "test"})
 	at := resp.GetRollout().GetRevision()
-	if !fault.Is(err, fault.Conflict) { // else the answer was lost, and the client has asked again
+	if !fault.Is(err, fault.Conflict) { // Conflict means that the client retried after a lost response
 		m.must("release "+r.Name, err)
 	}
+
 	m.Eventually(r.Name+" serves by its release", func() bool {
 		status := m.Status()
 		for _, n := range status.Nodes {
@@ -217,7 +225,7 @@ func (r *Region) Remove() {
 	r.mesh.must("remove "+r.Name, r.TryRemove())
 }
 
-// TryRemove is Remove where it may be refused.
+// TryRemove is like Remove, but returns an error instead of failing the test.
 func (r *Region) TryRemove() error {
 	_, err := try(r.mesh, iapmeshv1.NodeServiceClient.RemoveNode,
 		&iapmeshv1.RemoveNodeRequest{Node: r.config.Name, Reason: "test"})
@@ -231,10 +239,10 @@ func (r *Region) Rebind(key Key) error {
 	return err
 }
 
-// DialFrom sets the loopback address from which the node connects to others, from its next start.
+// DialFrom sets the loopback source address of the node's connections. It takes effect at the next start.
 func (r *Region) DialFrom(address string) { r.from = address }
 
-// AwaitEnd waits until the node ends by itself, and returns its error.
+// AwaitEnd waits until the node exits on its own, and returns its error.
 func (r *Region) AwaitEnd() error {
 	r.mesh.t.Helper()
 	select {
@@ -246,7 +254,7 @@ func (r *Region) AwaitEnd() error {
 	}
 }
 
-// Running reports whether the node has not ended.
+// Running reports whether the node is still running.
 func (r *Region) Running() bool {
 	select {
 	case <-r.over:
@@ -256,9 +264,9 @@ func (r *Region) Running() bool {
 	}
 }
 
-// Status makes a program's request with a session token of the caller's making, and returns the answer's
-// status: again while the node says that it cannot answer now, as where billing is asked for and the last
-// answer of the leader is 3 s old.
+// Status sends a non-browser request with the given session token, and returns the response's status code. It
+// retries while the node is temporarily unavailable, as happens on the billing route if the leader's last
+// response is more than 3s old.
 func (r *Region) Status(token, host, path string) (status int) {
 	r.mesh.t.Helper()
 	await(slowPoll, func() bool {
@@ -275,6 +283,7 @@ func (r *Region) Status(token, host, path string) (status int) {
 			}
 			return resp, err
 		})
+
 		status = resp.StatusCode
 		return status != http.StatusServiceUnavailable && !late(resp)
 	})

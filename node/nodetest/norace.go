@@ -2,5 +2,5 @@
 
 package nodetest
 
-// RaceDetector reports whether the race detector runs; see race.go.
+// RaceDetector reports whether the race detector is enabled. See race.go.
 const RaceDetector = false

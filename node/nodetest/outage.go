@@ -12,17 +12,17 @@ import (
 	"time"
 )
 
-// ProviderDown has the identity provider answer each request with 503, or work again.
+// ProviderDown sets whether the identity provider responds to every request with 503.
 func (m *Mesh) ProviderDown(down bool) { m.services.transmitter.down.Store(down) }
 
-// CertifyHosts replaces the certificate that the proxies show by one for these hosts.
+// CertifyHosts replaces the proxies' TLS certificate with a certificate for the given hosts.
 func (m *Mesh) CertifyHosts(hosts ...string) {
 	m.t.Helper()
 	_, _, err := m.services.root.WriteLeaf(filepath.Join(m.dir, "ca"), "mesh", hosts...)
 	m.must("issue the mesh's certificate", err)
 }
 
-// Admits reports whether a user with a new browser signs in, and gets a page. It tries once.
+// Admits reports whether a user can sign in with a new browser and load a page. It tries once.
 func (r *Region) Admits(user, host, path string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
@@ -34,7 +34,7 @@ func (r *Region) Admits(user, host, path string) bool {
 	return resp.StatusCode == http.StatusOK && resp.Request.URL.Hostname() == host
 }
 
-// Shows reports whether a new browser gets a page without signing in. It tries once.
+// Shows reports whether a new browser can load a page without signing in. It tries once.
 func (r *Region) Shows(host, path string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
@@ -46,7 +46,7 @@ func (r *Region) Shows(host, path string) bool {
 	return resp.StatusCode == http.StatusOK && resp.Request.URL.Hostname() == host
 }
 
-// ExpireCertificate replaces the certificate that the proxies show by one that has ended an hour ago.
+// ExpireCertificate replaces the proxies' TLS certificate with a certificate that expired an hour ago.
 func (m *Mesh) ExpireCertificate() {
 	m.t.Helper()
 	files := m.services.certificate
@@ -60,7 +60,8 @@ func (m *Mesh) ExpireCertificate() {
 		os.WriteFile(files.CertFile, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
 }
 
-// RestartWithProbes has the node probe upstreams and identity providers from now on, as real nodes do.
+// RestartWithProbes restarts the node with probes of upstreams and identity providers enabled, as on real
+// nodes.
 func (r *Region) RestartWithProbes() {
 	r.mesh.t.Helper()
 	r.Stop()

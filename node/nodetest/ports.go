@@ -8,10 +8,12 @@ import (
 	"testing"
 )
 
-// ports are a mesh's own: below those that systems give to outgoing connections, so that a node which is
-// stopped finds its ports free when it starts again, and held against other meshes, in other processes too,
-// by listening on the first of each block. From 18000 on are those of cmd/iapmesh's scripts, and from 26000
-// on those of internal/dev/mesh, whose tests run at the same time; e2e takes its own below 10000.
+// ports is a block of ports reserved for one mesh. The blocks are below the ephemeral port range, so that a
+// restarted node finds its ports still free. Listening on a block's first port reserves it against other
+// meshes, including those in other processes.
+//
+// Other tests run concurrently and use other ranges: cmd/iapmesh's scripts from 18000, internal/dev/mesh from
+// 26000, and e2e below 10000.
 type ports struct {
 	t        testing.TB
 	ip       string
@@ -21,7 +23,7 @@ type ports struct {
 const (
 	portsFrom  = 10000
 	portBlocks = 100
-	blockSize  = 80 // 19 nodes
+	blockSize  = 80 // enough for 19 nodes
 )
 
 func reservePorts(t testing.TB, ip string) *ports {
@@ -40,14 +42,14 @@ func reservePorts(t testing.TB, ip string) *ports {
 	return nil
 }
 
-// Addresses reserves a block of ports for a test that runs nodes without a mesh, and returns what gives one
-// address of it after the other.
+// Addresses reserves a block of ports for a test that runs nodes without a Mesh. It returns a function that
+// hands out the block's addresses one at a time.
 func Addresses(t testing.TB) (next func() string) {
 	t.Helper()
 	return reservePorts(t, "127.0.0.1").next
 }
 
-// next returns an address of the block on which nothing listens, for TCP nor for UDP.
+// next returns the next address in the block that is free for both TCP and UDP.
 func (p *ports) next() string {
 	p.t.Helper()
 	for p.at < blockSize-1 {
@@ -55,7 +57,7 @@ func (p *ports) next() string {
 		addr := net.JoinHostPort(p.ip, strconv.Itoa(p.base+p.at))
 		l, err := net.Listen("tcp", addr)
 		if err != nil {
-			continue // a server of somebody else's
+			continue // the port is used by another program
 		}
 		l.Close()
 		packets, err := net.ListenPacket("udp", addr)
@@ -66,6 +68,6 @@ func (p *ports) next() string {
 		return addr
 	}
 
-	*p = *reservePorts(p.t, p.ip) // a large mesh takes several blocks
+	*p = *reservePorts(p.t, p.ip) // a large mesh needs several blocks
 	return p.next()
 }

@@ -11,14 +11,14 @@ import (
 	"time"
 )
 
-// ProviderSessions are the ids that the identity provider gave to a user's sessions there, the newest first.
+// ProviderSessions returns the IDs of a user's sessions at the identity provider, newest first.
 func (m *Mesh) ProviderSessions(user string) []string { return m.services.provider.SessionIDs(user) }
 
-// ProviderIssuer is the issuer of the identity provider.
+// ProviderIssuer returns the identity provider's issuer URL.
 func (m *Mesh) ProviderIssuer() string { return m.services.issuer }
 
-// LogoutToken returns a logout token of the identity provider for the user sub and the session sid; empty
-// ones are left out. change, if not nil, changes its claims.
+// LogoutToken returns a logout token from the identity provider for user sub and session sid. An empty sub or
+// sid is omitted. If change is not nil, it can modify the claims before they are signed.
 func (m *Mesh) LogoutToken(sub, sid string, change func(claims map[string]any)) string {
 	m.t.Helper()
 	claims := map[string]any{"iss": m.services.issuer, "aud": clientID, "jti": rand.Text(),
@@ -38,14 +38,16 @@ func (m *Mesh) LogoutToken(sub, sid string, change func(claims map[string]any)) 
 	return token
 }
 
-// ReportLogout has the identity provider send a logout token to a region, and returns the answer's status.
+// ReportLogout sends a logout token to the region on behalf of the identity provider, and returns the
+// response's status and body.
 func (r *Region) ReportLogout(token string) (status int, body string) {
 	r.mesh.t.Helper()
 	return r.report(http.MethodPost, "backchannel_logout", "application/x-www-form-urlencoded", "",
 		url.Values{"logout_token": {token}}.Encode())
 }
 
-// SCIM has the identity provider send a SCIM request to a region, and returns the answer's status.
+// SCIM sends a SCIM request to the region on behalf of the identity provider, and returns the response's
+// status and body.
 func (r *Region) SCIM(method, path, request string) (status int, body string) {
 	r.mesh.t.Helper()
 	return r.report(method, "scim/v2/"+path, "application/scim+json", clientSeed, request)
@@ -66,15 +68,15 @@ func (r *Region) report(method, path, contentType, bearer, content string) (stat
 	return resp.StatusCode, string(answer)
 }
 
-// transmitter makes the identity provider a transmitter of shared signals: it says where its keys are, and
-// the leader polls it for events.
+// transmitter adds a Shared Signals transmitter to the identity provider. It publishes the location of the
+// provider's keys, and serves events when the leader polls for them.
 type transmitter struct {
 	http.Handler // the provider
 	issuer       string
-	events       chan string            // tokens to be fetched
-	unacked      atomic.Pointer[string] // the last one: it is sent until it is acknowledged (RFC 8936)
-	acked        chan string            // their ids
-	down         atomic.Bool            // the provider answers 503
+	events       chan string            // event tokens waiting to be polled
+	unacked      atomic.Pointer[string] // the last event, resent until it is acknowledged (RFC 8936)
+	acked        chan string            // IDs of acknowledged events
+	down         atomic.Bool            // if true, the provider responds with 503
 }
 
 func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -82,6 +84,7 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "down for maintenance", http.StatusServiceUnavailable)
 		return
 	}
+
 	switch r.URL.Path {
 	case "/.well-known/ssf-configuration":
 		_ = json.NewEncoder(w).Encode(map[string]string{"issuer": t.issuer, "jwks_uri": t.issuer + "/keys"})
@@ -91,11 +94,13 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			w.WriteHeader(http.StatusUnauthorized)
 			return
 		}
+
 		for _, id := range ask.Ack {
 			if t.unacked.Swap(nil) != nil {
 				t.acked <- id
 			}
 		}
+
 		if t.unacked.Load() == nil {
 			select {
 			case token := <-t.events:
@@ -104,6 +109,7 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			case <-r.Context().Done():
 			}
 		}
+
 		sets := map[string]string{}
 		if token := t.unacked.Load(); token != nil {
 			sets["event"] = *token
@@ -114,14 +120,15 @@ func (t *transmitter) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// ShareSignals configures shared signals: the leader polls the identity provider, which can also send events.
+// ShareSignals configures Shared Signals, so that the leader polls the identity provider and the provider can
+// also push events.
 func (m *Mesh) ShareSignals() {
 	m.t.Helper()
 	m.Apply(strings.Replace(m.services.yaml(), "name: dev\n", "name: dev\nshared_signals:\n  audience: mesh\n"+
 		"  endpoint_url: "+m.services.issuer+"/poll\n  token: {secret: dev-client}\n", 1))
 }
 
-// Signal returns a signed event of the identity provider.
+// Signal returns a security event token signed by the identity provider.
 func (m *Mesh) Signal(event string, subject map[string]any, change func(claims map[string]any)) string {
 	m.t.Helper()
 	return m.LogoutToken("", "", func(claims map[string]any) {
@@ -134,7 +141,7 @@ func (m *Mesh) Signal(event string, subject map[string]any, change func(claims m
 	})
 }
 
-// FetchSignal has the leader fetch an event, and returns when it has acknowledged it.
+// FetchSignal queues an event for the leader to poll, and waits until the leader acknowledges it.
 func (m *Mesh) FetchSignal(token string) {
 	m.t.Helper()
 	m.services.transmitter.events <- token
@@ -145,8 +152,8 @@ func (m *Mesh) FetchSignal(token string) {
 	}
 }
 
-// SendSignal has the identity provider send an event to a region, and returns the answer's status. The
-// provider repeats the event after a 503, which a node sends during an election.
+// SendSignal pushes an event to the region on behalf of the identity provider, and returns the response's
+// status and body. It retries after a 503, which a node returns during an election.
 func (r *Region) SendSignal(bearer, token string) (status int, body string) {
 	r.mesh.t.Helper()
 	await(slowPoll, func() bool {
@@ -156,5 +163,5 @@ func (r *Region) SendSignal(bearer, token string) (status int, body string) {
 	return status, body
 }
 
-// SignalToken is the bearer token by which the identity provider sends events.
+// SignalToken is the bearer token with which the identity provider pushes events.
 const SignalToken = clientSeed

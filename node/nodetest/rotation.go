@@ -13,7 +13,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RotateIntoFile restarts the node with a node.yaml by which it rotates a key, and writes it into a file.
+// RotateIntoFile restarts the node with a configuration that makes it rotate a key and write the new key to a
+// file.
 func (r *Region) RotateIntoFile(key, file string) {
 	r.Stop()
 	r.config.Rotate = append(r.config.Rotate, node.Rotate{Key: key, SecretStore: secretstore.Config{File: file}})
@@ -21,8 +22,8 @@ func (r *Region) RotateIntoFile(key, file string) {
 	r.AwaitReady()
 }
 
-// IssueScheduled issues a key for any number of proxies that lives for ttl and that the region's node
-// rotates.
+// IssueScheduled issues a key for any number of proxies, with the given TTL and a rotation schedule run by
+// the rotator node.
 func (m *Mesh) IssueScheduled(
 	name string, public []byte, ttl time.Duration, rotator *Region,
 ) *iapmeshv1.ProvisioningKey {
@@ -33,7 +34,8 @@ func (m *Mesh) IssueScheduled(
 	})
 }
 
-// Keys lists the provisioning keys of a name, or all if it is empty, newest first.
+// Keys returns the provisioning keys with the given name, newest first. If name is empty, it returns all
+// keys.
 func (m *Mesh) Keys(name string) []*iapmeshv1.ProvisioningKey {
 	m.t.Helper()
 	keys := call(m, "list keys", iapmeshv1.KeyServiceClient.ListKeys,
@@ -44,12 +46,12 @@ func (m *Mesh) Keys(name string) []*iapmeshv1.ProvisioningKey {
 	})
 }
 
-// StartNodeByKey is AddNodeWithKey that does not wait until the node has joined.
+// StartNodeByKey is like AddNodeWithKey, but does not wait for the node to join.
 func (m *Mesh) StartNodeByKey(keyFile, name string, roles ...string) *Region {
 	return m.startNode(m.regions[m.order[0]], keyFile, name, roles)
 }
 
-// Metrics are what the node tells of itself, once it answers.
+// Metrics returns the node's /metrics output, retrying until the node responds.
 func (r *Region) Metrics() string {
 	r.mesh.t.Helper()
 	var data []byte

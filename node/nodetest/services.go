@@ -27,7 +27,7 @@ const (
 	clientSeed  = "nodetest-client-secret"
 )
 
-// services are what the mesh needs around it: an identity provider and an application.
+// services holds the mesh's external dependencies: an identity provider and an application.
 type services struct {
 	mesh        *Mesh
 	root        *ca.Authority
@@ -51,8 +51,8 @@ func newServices(m *Mesh) *services {
 	return s
 }
 
-// addRegion tells the services where a region serves users: the provider redirects there, and the
-// application fetches keys there.
+// addRegion registers a region's proxy address as a redirect URL at the identity provider, and as a JWKS URL
+// for the application.
 func (s *services) addRegion(r *Region) {
 	_, port, err := net.SplitHostPort(r.config.Listen.Proxy)
 	s.mesh.must("proxy address", err)
@@ -61,7 +61,8 @@ func (s *services) addRegion(r *Region) {
 	s.keySets = append(s.keySets, "https://"+EchoHost+":"+port+"/.well-known/iapmesh/jwks.json")
 }
 
-// startApplication starts echo, once it is known where the mesh publishes its keys.
+// startApplication starts the echo application. Call it after the initial regions have been added, so that it
+// knows their JWKS URLs.
 func (s *services) startApplication() {
 	s.echo = httptest.NewServer(app.NewEcho(app.Config{
 		JWKS: s.keySets, Issuer: "https://" + SignInHost, Audience: EchoHost,
@@ -76,15 +77,18 @@ func (s *services) startProvider() {
 	l, err := lc.Listen(m.t.Context(), "tcp", "127.0.0.1:0")
 	m.must("listen for the identity provider", err)
 	s.issuer = "https://" + l.Addr().String()
+
 	s.provider, err = idp.New(idp.Config{
 		Issuer: s.issuer, ClientID: clientID, ClientSecret: clientSeed, SessionLifetime: -1,
 	})
 	m.must("make the identity provider", err)
+
 	s.transmitter = &transmitter{Handler: s.provider.Handler(), issuer: s.issuer, events: make(chan string),
 		acked: make(chan string, 100)}
 	server := httptest.NewUnstartedServer(s.transmitter)
 	server.Listener.Close()
 	server.Listener = l
+
 	leaf, err := s.root.Leaf("127.0.0.1", "localhost")
 	m.must("issue the provider's certificate", err)
 	server.TLS = &tls.Config{Certificates: []tls.Certificate{leaf}, MinVersion: tls.VersionTLS12}
@@ -92,7 +96,7 @@ func (s *services) startProvider() {
 	m.t.Cleanup(server.Close)
 }
 
-// yaml is the configuration that the mesh starts with.
+// yaml returns the mesh's initial configuration.
 func (s *services) yaml() string {
 	indented := "    " + strings.ReplaceAll(strings.TrimSpace(string(s.root.CertPEM())), "\n", "\n    ")
 	return fmt.Sprintf(`
@@ -140,37 +144,37 @@ func (s *services) password(user string) string {
 	return ""
 }
 
-// Password is that of a user at the identity provider.
+// Password returns a user's password at the identity provider.
 func (m *Mesh) Password(user string) string { return m.services.password(user) }
 
-// CertPEM is the certificate of the CA that browsers and programs have to trust.
+// CertPEM returns the certificate of the CA that browsers and other clients have to trust.
 func (m *Mesh) CertPEM() []byte { return m.services.root.CertPEM() }
 
 func (s *services) browser() *dev.Browser {
 	return dev.NewBrowser(s.client())
 }
 
-// client finds the hosts of the mesh where its nodes listen.
+// client returns a client configuration that resolves the mesh's hosts to the nodes' IP address.
 func (s *services) client() dev.Config {
 	ip := s.mesh.ports.ip
 	return dev.Config{CA: s.root.Pool(), Hosts: map[string]string{EchoHost: ip, FinanceHost: ip, SignInHost: ip,
 		ConsoleHost: ip, DeviceHost: ip}}
 }
 
-// ProviderStepUp says what the identity provider does when it is asked for a class of authentication or a
-// second factor. By default, it delivers both.
+// ProviderStepUp sets how the identity provider responds to a request for an authentication class or a second
+// factor. By default, it provides both.
 func (m *Mesh) ProviderStepUp(s idp.StepUp) { m.services.provider.SetStepUp(s) }
 
-// DisableAccount has the identity provider refuse a user from now on.
+// DisableAccount disables a user's account at the identity provider.
 func (m *Mesh) DisableAccount(user string) { m.services.provider.Disable(user) }
 
-// ReusedRefreshTokens counts the refresh tokens that the identity provider has seen twice.
+// ReusedRefreshTokens returns the number of refresh tokens that the identity provider has received twice.
 func (m *Mesh) ReusedRefreshTokens() int { return m.services.provider.Reuses() }
 
 // ClientSecret is the value of the secret dev-client.
 const ClientSecret = clientSeed
 
-// Serve starts an HTTPS server on loopback, whose certificate is from the CA of CertPEM.
+// Serve starts an HTTPS server on loopback, with a certificate issued by the CA that CertPEM returns.
 func (m *Mesh) Serve(h http.Handler) *httptest.Server {
 	m.t.Helper()
 	leaf, err := m.services.root.Leaf("127.0.0.1")

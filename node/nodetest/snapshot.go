@@ -21,10 +21,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Snapshot is one in a file, and the key that opens it.
+// Snapshot identifies a snapshot file and the key provider that decrypts it.
 type Snapshot struct{ Path, KeyProvider string }
 
-// client is an administrator's, for what takes as long as it takes.
+// client returns an admin client for long-running calls. It is closed when the test ends.
 func (m *Mesh) client() *profile.Client {
 	client, err := m.Profile().Dial()
 	m.must("dial", err)
@@ -33,7 +33,7 @@ func (m *Mesh) client() *profile.Client {
 	return client
 }
 
-// Save takes a snapshot of the mesh into a file.
+// Save writes a snapshot of the mesh to a file.
 func (m *Mesh) Save(name string) Snapshot {
 	m.t.Helper()
 	s, err := backup.Save(m.t.Context(), m.client())
@@ -44,7 +44,7 @@ func (m *Mesh) Save(name string) Snapshot {
 	return out
 }
 
-// Open reads a snapshot's file.
+// Open reads and decrypts a snapshot file.
 func (m *Mesh) Open(s Snapshot) *snapshotfile.Snapshot {
 	m.t.Helper()
 	out, err := open(m.t.Context(), s)
@@ -56,7 +56,7 @@ func open(ctx context.Context, s Snapshot) (*snapshotfile.Snapshot, error) {
 	return snapshotfile.Open(ctx, s.Path, node.SealedDirectory("", []string{s.KeyProvider}, 0))
 }
 
-// Restore gives a snapshot back to the running mesh, with what the caller remembers.
+// Restore restores a snapshot into the running mesh, and reapplies the reported denials.
 func (m *Mesh) Restore(s Snapshot, reported ...keyring.Denial) *iapmeshv1.RestorationStatus {
 	m.t.Helper()
 	status, err := m.TryRestore(s, reported...)
@@ -64,18 +64,21 @@ func (m *Mesh) Restore(s Snapshot, reported ...keyring.Denial) *iapmeshv1.Restor
 	return status
 }
 
-// TryRestore is Restore where it may be refused.
+// TryRestore is like Restore, but returns an error instead of failing the test.
 func (m *Mesh) TryRestore(s Snapshot, reported ...keyring.Denial) (*iapmeshv1.RestorationStatus, error) {
-	client, err := m.Profile().Dial() // it fails nothing by itself: a test may restore beside what else it does
+	// Avoid m.client, which can fail the test, because a test may call TryRestore from another goroutine.
+	client, err := m.Profile().Dial()
 	if err != nil {
 		return nil, err
 	}
 	defer client.Close()
 	client.Patience = Patience
+
 	now, err := backup.Pending(m.t.Context(), client)
 	if err != nil {
 		return nil, err
 	}
+
 	snapshot, err := open(m.t.Context(), s)
 	if err != nil {
 		return nil, err
@@ -84,16 +87,18 @@ func (m *Mesh) TryRestore(s Snapshot, reported ...keyring.Denial) (*iapmeshv1.Re
 	if err != nil {
 		return nil, err
 	}
+
 	signature, err := backup.Sign(m.Profile(), statement)
 	if err != nil {
 		return nil, err
 	}
+
 	resp, err := backup.Restore(m.t.Context(), client,
 		backup.Restoring{Snapshot: snapshot, Statement: statement, Signature: signature, Reported: reported})
 	return resp.GetStatus(), err
 }
 
-// Pending is what awaits confirmation.
+// Pending returns the status of the restore that awaits confirmation.
 func (m *Mesh) Pending() *iapmeshv1.RestorationStatus {
 	m.t.Helper()
 	status, err := backup.Pending(m.t.Context(), m.client())
@@ -101,7 +106,7 @@ func (m *Mesh) Pending() *iapmeshv1.RestorationStatus {
 	return status
 }
 
-// TryConfirm confirms the list of now, but for the exceptions.
+// TryConfirm confirms the pending restore's current list, excluding the entries in except.
 func (m *Mesh) TryConfirm(except ...string) error {
 	m.t.Helper()
 	_, err := m.confirm(except)
@@ -113,22 +118,23 @@ func (m *Mesh) confirm(except []string) (out *iapmeshv1.ConfirmRestorationRespon
 	return profile.Unary(m.t.Context(), m.client(), iapmeshv1.SnapshotServiceClient.ConfirmRestoration, req)
 }
 
-// Confirm is TryConfirm once it is not refused, when every node that would be released has told what it
-// remembers.
+// Confirm is like TryConfirm, but retries until every node that would be released has reported its
+// revocations. It then waits for the rollout.
 func (m *Mesh) Confirm(except ...string) {
 	m.t.Helper()
 	var resp *iapmeshv1.ConfirmRestorationResponse
 	var err error
 	await(slowPoll, func() bool {
 		resp, err = m.confirm(except)
-		return !fault.Is(err, fault.Conflict) // else a node has told what it remembers since the list was read
+		// Conflict means that a node has reported its revocations since the list was read.
+		return !fault.Is(err, fault.Conflict)
 	})
 	m.must("confirm", err)
 	m.AwaitRollout(resp.Rollout)
 }
 
-// UseKey issues a key for any number of nodes, and writes it into a file of its name; nodes that join from
-// here on use it.
+// UseKey issues a key for any number of nodes and writes it to a file named after the key. Nodes added
+// afterwards join with it.
 func (m *Mesh) UseKey(name string, roles ...iapmeshv1.Role) (id string) {
 	m.t.Helper()
 	secret := m.NewSecret()
@@ -137,7 +143,7 @@ func (m *Mesh) UseKey(name string, roles ...iapmeshv1.Role) (id string) {
 	return secret.ID()
 }
 
-// Block revokes a user for good.
+// Block revokes a user and blocks new sign-ins.
 func (m *Mesh) Block(subject string) {
 	m.t.Helper()
 	call(m, "block "+subject, iapmeshv1.RevocationServiceClient.Revoke,
@@ -145,7 +151,7 @@ func (m *Mesh) Block(subject string) {
 			Reason: "test"})
 }
 
-// Visit is what a new browser gets when it navigates to a page of a host.
+// Visit navigates a new browser to a page of a host, and returns the response.
 func (r *Region) Visit(host, path string) *http.Response {
 	r.mesh.t.Helper()
 	return r.browse("visit "+host+path, func(ctx context.Context) (*http.Response, error) {
@@ -153,8 +159,8 @@ func (r *Region) Visit(host, path string) *http.Response {
 	})
 }
 
-// TrySignIn signs a user in by the browser and returns where it ended; status 0 if the way there led in
-// circles, as when the session that was just made counts no more.
+// TrySignIn signs a user in with a new browser and returns the final response. The status is 0 if the browser
+// ran into a redirect loop, as happens if the new session is already invalid.
 func (r *Region) TrySignIn(user string) *http.Response {
 	r.mesh.t.Helper()
 	return r.browse("sign in as "+user, func(ctx context.Context) (*http.Response, error) {
@@ -167,8 +173,9 @@ func (r *Region) TrySignIn(user string) *http.Response {
 	})
 }
 
-// TryJoin lets a new proxy ask to join by the key in a file of the mesh's directory until it has an answer,
-// and says which: it is admitted, refused, or told to wait for a confirmation. It runs no longer than that.
+// TryJoin runs a new proxy that tries to join with the named key file in the mesh's directory. It stops the
+// proxy as soon as there is a definite result, and returns nil if the proxy was admitted, or an error if it
+// was refused or told to wait for a restore to be confirmed.
 func (m *Mesh) TryJoin(name, key string) (err error) {
 	m.t.Helper()
 	c, known := m.joiners[name]
@@ -188,16 +195,18 @@ func (m *Mesh) TryJoin(name, key string) (err error) {
 	return err
 }
 
-// runUntilJoined runs a node until it has joined, or cannot.
+// runUntilJoined runs a node until it has joined or has failed to join.
 func (m *Mesh) runUntilJoined(c node.Config) error {
 	m.t.Helper()
 	n, err := node.NewIn(m.t.Context(), c,
 		node.Env{Logger: m.logger(), NetDial: m.network.dialFrom(c.Listen.Mesh, ""), Now: m.now})
 	m.must("open node "+c.Name, err)
+
 	ctx, cancel := context.WithCancel(m.t.Context())
 	defer cancel()
 	ended := make(chan error, 1)
 	go func() { ended <- n.Run(ctx) }()
+
 	ticker := time.NewTicker(20 * time.Millisecond)
 	defer ticker.Stop()
 	for {
@@ -206,36 +215,36 @@ func (m *Mesh) runUntilJoined(c node.Config) error {
 			return err
 		case <-ticker.C:
 		}
+
 		var id struct {
 			Node string `json:"node_id"`
 		}
 		if data, err := os.ReadFile(filepath.Join(c.DataDir, "node.json")); err == nil &&
 			json.Unmarshal(data, &id) == nil && id.Node != "" {
 			cancel()
-			<-ended // by whatever part of it was just beginning
+			<-ended // ignore errors from components that were still starting
 			return nil
 		}
 	}
 }
 
-// ForgeKey writes a key that pins the mesh's root, and that the mesh does not know, into a file of the mesh's
-// directory.
+// ForgeKey writes a key file to the mesh's directory. The key pins the mesh's root CA but was never issued.
 func (m *Mesh) ForgeKey(name string) {
 	m.t.Helper()
 	m.must("write the key", os.WriteFile(filepath.Join(m.dir, name+".key"), []byte(m.NewSecret().String()),
 		0o600))
 }
 
-// Configuration is the mesh.yaml that the mesh began with.
+// Configuration returns the mesh's initial mesh.yaml.
 func (m *Mesh) Configuration() string { return m.services.yaml() }
 
-// AuditLog is what the first node's aggregator remembers as refused since a time.
+// AuditLog returns the denials recorded in the first node's aggregated audit log since the given time.
 func (m *Mesh) AuditLog(since time.Time) []keyring.Denial {
 	m.t.Helper()
 	return m.In(m.order[0]).AuditLog(since)
 }
 
-// AuditLog is what this aggregator remembers as refused.
+// AuditLog returns the denials recorded in this aggregator's audit log since the given time.
 func (r *Region) AuditLog(since time.Time) []keyring.Denial {
 	m := r.mesh
 	m.t.Helper()
@@ -260,7 +269,7 @@ func (m *Mesh) writers() backup.Writers {
 	return out
 }
 
-// Node is a node as the leader shows it, once it knows the node.
+// Node returns a node's status from the leader, waiting until the leader knows the node.
 func (m *Mesh) Node(name string) (node *iapmeshv1.NodeStatus) {
 	m.t.Helper()
 	m.Eventually("the mesh knows node "+name, func() bool {
@@ -278,8 +287,8 @@ func (m *Mesh) sign(s *keyring.RestorationStatement) ([]byte, error) {
 	return backup.Sign(m.Profile(), s)
 }
 
-// Recover creates the mesh anew from this node, which is stopped. Aggregators, if any is asked, say what is
-// remembered; the node's own store is read.
+// Recover recreates the mesh from this node, which must be stopped. It reapplies the denials in the node's
+// own audit store, plus reported, which stands in for the responses of other aggregators.
 func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, error) {
 	ask := func(ctx context.Context, q bootstrap.Question) []keyring.Denial {
 		if q.Since.IsZero() || q.Since.After(r.mesh.now()) ||
@@ -293,6 +302,7 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 		}
 		return slices.Concat(reported, own)
 	}
+
 	made, err := bootstrap.Recover(r.mesh.t.Context(), bootstrap.RecoverConfig{Config: r.config,
 		Sign: r.mesh.sign, Ask: ask, Logger: r.mesh.logger(), Now: r.mesh.now})
 	if err == nil {
@@ -301,15 +311,16 @@ func (r *Region) Recover(reported ...keyring.Denial) (*bootstrap.Recovered, erro
 	return made, err
 }
 
-// Wipe takes away all that a stopped node has, and lets it join anew at another, by the newest key.
+// Wipe deletes a stopped node's data directory, and configures the node to join again through known, using
+// the newest key.
 func (r *Region) Wipe(known *Region) {
 	r.mesh.t.Helper()
 	r.mesh.must("wipe "+r.Name, os.RemoveAll(r.config.DataDir))
 	r.joinBy(known)
 }
 
-// Rebootstrap creates the mesh anew from a snapshot, in a new control node at this one's addresses, which
-// lost all that it had.
+// Rebootstrap wipes this node's data directory and recreates the mesh from a snapshot, with a new control
+// node at the same addresses.
 func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	m := r.mesh
 	m.t.Helper()
@@ -324,8 +335,8 @@ func (r *Region) Rebootstrap(s Snapshot, reported ...keyring.Denial) {
 	profile.UseRecovered(&m.created.Profile, made.Owner.Certificate, made.Owner.Roots)
 }
 
-// Answer is which answer of its own (X-Iapmesh-Response) the node gives to a new browser; empty if it is
-// none, or the node does not answer.
+// Answer returns the X-Iapmesh-Response header that the node sends to a new browser. It returns "" if the
+// header is missing or the node does not respond.
 func (r *Region) Answer(host, path string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()

@@ -6,11 +6,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// spareProtocol is in the first message of a spare connection, in plain text.
+// spareProtocol appears in plain text in the first message of a spare connection.
 const spareProtocol = "iapmesh-reverse/"
 
-// CutSpares ends the spare connections that proxies behind NAT have to this node, and refuses new ones until
-// heal is called. They can still follow the node and report to it.
+// CutSpares closes the spare connections that proxies behind NAT have to this node, and rejects new ones
+// until heal is called. The proxies can still follow the node and report to it.
 func (r *Region) CutSpares() (heal func()) {
 	n, addr := r.mesh.network, r.config.Listen.Mesh
 	n.noSpares.Store(addr, nil)

@@ -21,27 +21,27 @@ import (
 	"github.com/iapmesh/iapmesh/node/membership"
 )
 
-// Session is a user in a browser.
+// Session is a simulated user with their own browser.
 type Session struct {
 	mesh    *Mesh
 	User    string
 	Subject string // <idp>/<subject>
 	browser *dev.Browser
-	token   string // a program's, which it sends with each request
+	token   string // bearer token sent with each request; see Mesh.Program
 
 	mu      sync.Mutex
 	answers map[string][]Answer // by region; guarded by mu
-	starts  map[*Region]int     // which start of the node the browser's connections are from; guarded by mu
+	starts  map[*Region]int     // the node's start count when the browser last connected; guarded by mu
 }
 
-// Answer is what a request of the session came to.
+// Answer records the response to one of a session's requests.
 type Answer struct {
-	Request string // its id, as the audit log has it
+	Request string // request ID, as recorded in the audit log
 	Status  int
 }
 
-// Answers are those of a region, in their order: now and then one more than a test has asked for, where it
-// had to be asked again.
+// Answers returns the session's responses from a region, in order. Retries are included, so there may be more
+// responses than the test requested.
 func (s *Session) Answers(r *Region) []Answer {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -54,8 +54,8 @@ func (s *Session) note(r *Region, resp *http.Response) {
 	s.answers[r.Name] = append(s.answers[r.Name], Answer{resp.Header.Get("X-Request-Id"), resp.StatusCode})
 }
 
-// reconnect gives up the browser's connections to a node that was started anew since: that they are dead, a
-// browser notices by using them.
+// reconnect closes the browser's idle connections if the node has restarted since they were opened. Otherwise
+// the browser would notice that they are dead only by using them.
 func (s *Session) reconnect(r *Region) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -65,7 +65,7 @@ func (s *Session) reconnect(r *Region) {
 	s.starts[r] = r.starts
 }
 
-// SignOut signs the user out at echo, by the form there.
+// SignOut signs the user out by submitting the sign-out form on the echo host.
 func (s *Session) SignOut(r *Region) {
 	s.mesh.t.Helper()
 	resp := r.browse("sign out", func(ctx context.Context) (*http.Response, error) {
@@ -76,7 +76,7 @@ func (s *Session) SignOut(r *Region) {
 		req.Header.Set("Sec-Fetch-Site", "same-origin")
 		return s.browser.Client.Do(req)
 	})
-	_ = resp.Body.Close() // the page was only looked for
+	_ = resp.Body.Close() // only the status matters
 	if resp.StatusCode != http.StatusOK {
 		s.mesh.t.Fatalf("sign out %s in %s: %s at %s", s.User, r.Name, resp.Status, resp.Request.URL)
 	}
@@ -87,21 +87,22 @@ func (m *Mesh) newSession(user string) *Session {
 		starts: map[*Region]int{}}
 }
 
-// Program is a session of a program that sends this token with each request. Name is for failures.
+// Program returns a session for a non-browser client that sends token with each request. name is used in
+// failure messages.
 func (m *Mesh) Program(name, token string) *Session {
 	s := m.newSession(name)
 	s.token = token
 	return s
 }
 
-// URL is a page of a host, by this region's own port.
+// URL returns the URL of a page of a host, using this region's proxy port.
 func (r *Region) URL(host, path string) string {
 	_, port, err := net.SplitHostPort(r.config.Listen.Proxy)
 	r.mesh.must("proxy address", err)
 	return "https://" + host + ":" + port + path
 }
 
-// SignIn signs a user in by the browser, at echo.
+// SignIn signs a user in with a new browser at the echo host.
 func (r *Region) SignIn(user string) *Session {
 	r.mesh.t.Helper()
 	s, echo := r.signIn(user, EchoHost)
@@ -109,8 +110,9 @@ func (r *Region) SignIn(user string) *Session {
 	return s
 }
 
-// verified is an answer of echo's with an assertion that it could verify. It fetches the mesh's keys within
-// ten seconds or not at all, and not again within one: so it is asked again until it succeeds.
+// verified repeats the request until the echo application can verify the assertion, and returns that
+// response. Retries are needed because echo's JWKS fetch times out after ten seconds and is repeated at most
+// once per second.
 func (r *Region) verified(s *Session, echo app.Echo) app.Echo {
 	r.mesh.t.Helper()
 	await(slowPoll, func() bool {
@@ -126,7 +128,7 @@ func (r *Region) verified(s *Session, echo app.Echo) app.Echo {
 	return echo
 }
 
-// SignInAt signs a user in by the browser, at a host of the caller's choice.
+// SignInAt signs a user in with a new browser at the given host.
 func (r *Region) SignInAt(user, host string) *Session {
 	r.mesh.t.Helper()
 	s, _ := r.signIn(user, host)
@@ -138,15 +140,17 @@ func (r *Region) signIn(user, host string) (*Session, app.Echo) {
 	m.t.Helper()
 	s := m.newSession(user)
 	s.reconnect(r)
+
 	var resp *http.Response
 	await(slowPoll, func() bool {
 		resp = r.browse("sign in as "+user, func(ctx context.Context) (*http.Response, error) {
 			return s.browser.SignIn(ctx, r.URL(host, "/whoami"), user, m.services.password(user))
 		})
 		s.note(r, resp)
-		// By which a node says that it cannot now, as where its view is old.
+		// Retry while the node is temporarily unavailable, for example because its view is stale.
 		return resp.StatusCode != http.StatusServiceUnavailable && !late(resp)
 	})
+
 	if resp.StatusCode != http.StatusOK {
 		body, _ := io.ReadAll(resp.Body)
 		m.t.Fatalf("sign in as %s in %s: %s at %s: %.300s", user, r.Name, resp.Status, resp.Request.URL, body)
@@ -154,7 +158,7 @@ func (r *Region) signIn(user, host string) (*Session, app.Echo) {
 	return s, decodeEcho(m, resp)
 }
 
-// browse lets a browser make its way to an answer, from the beginning again where a connection was lost.
+// browse runs a browser interaction and returns its response. It starts over if a connection is lost.
 func (r *Region) browse(what string, f func(context.Context) (*http.Response, error)) (resp *http.Response) {
 	r.mesh.t.Helper()
 	var err error
@@ -168,8 +172,9 @@ func (r *Region) browse(what string, f func(context.Context) (*http.Response, er
 	return resp
 }
 
-// lost reports whether a connection was lost, as where a server gives up on one whose first frame takes two
-// seconds. A single answer that is cut off is another thing, and so is what the browser itself refuses.
+// lost reports whether err is a lost connection, which happens for example if the server gives up after
+// waiting two seconds for the first frame. It returns false for a single aborted response, and for errors
+// raised by the browser itself.
 func lost(err error) bool {
 	return fault.Is(err, fault.Internal) && !strings.Contains(err.Error(), "stream error")
 }
@@ -185,8 +190,8 @@ func decodeEcho(m *Mesh, resp *http.Response) app.Echo {
 	return echo
 }
 
-// Get makes a program's request with the session's cookies: it is told 401, and never sent to sign in. It is
-// made again where a connection was lost, or this machine was too slow for it.
+// Get sends a non-browser request with the session's cookies, so it receives a 401 instead of a sign-in
+// redirect. It retries if the connection is lost or the test machine is too slow.
 func (s *Session) Get(r *Region, host, path string) (resp *http.Response) {
 	s.mesh.t.Helper()
 	var err error
@@ -198,8 +203,8 @@ func (s *Session) Get(r *Region, host, path string) (resp *http.Response) {
 	return resp
 }
 
-// late reports whether the node has given up on what it bounds by seconds: the disk, which keeps the
-// decision's record, or the application, which always runs.
+// timedOut reports whether the node timed out while writing the audit record or contacting the application.
+// The test application is always running, so either case means that the machine is slow.
 func late(resp *http.Response) bool {
 	return slices.Contains([]string{"not_recorded", "upstream_unreachable", "upstream_timeout"},
 		resp.Header.Get("X-Iapmesh-Response"))
@@ -213,7 +218,8 @@ func (s *Session) Visit(r *Region, host, path string) *http.Response {
 	})
 }
 
-// Post sends an empty form from a page of a host. Without a session, the answer is a page that says so.
+// Post submits an empty form to a page of a host. Without a session, the response is a page that explains the
+// problem.
 func (s *Session) Post(r *Region, host, path string) *http.Response {
 	s.mesh.t.Helper()
 	return r.browse("post to "+host+path, func(ctx context.Context) (*http.Response, error) {
@@ -224,8 +230,8 @@ func (s *Session) Post(r *Region, host, path string) *http.Response {
 	})
 }
 
-// BeginSignIn leaves the session's browser at the sign-in page of the identity provider, which lets it choose
-// the account, and returns the state of the sign-in.
+// BeginSignIn navigates the session's browser to the identity provider's account selection page, and returns
+// the sign-in's state parameter.
 func (s *Session) BeginSignIn(r *Region) (state string) {
 	s.mesh.t.Helper()
 	_ = s.Visit(r, SignInHost, "/.iapmesh/sign_in?account=other")
@@ -239,8 +245,8 @@ func (s *Session) BeginSignIn(r *Region) (state string) {
 	return state
 }
 
-// Poll is Get while what the answer stands on is about to change: it returns 0 where the mesh has cut off
-// what it had begun to answer.
+// Poll sends one request like Get and returns its status, for use while the session's access is about to
+// change. It returns 0 if the mesh aborted the response.
 func (s *Session) Poll(r *Region, host, path string) (status int) {
 	s.mesh.t.Helper()
 	resp, err := s.Try(r, host, path)
@@ -250,7 +256,8 @@ func (s *Session) Poll(r *Region, host, path string) (status int) {
 	return resp.StatusCode
 }
 
-// Try is Get where nobody may answer, and made once. The answer's body, as far as it came, is in memory.
+// Try is like Get, but makes a single attempt and returns any error. It buffers the response body, up to any
+// read error, in memory.
 func (s *Session) Try(r *Region, host, path string) (*http.Response, error) {
 	s.mesh.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
@@ -285,7 +292,7 @@ func (s *Session) do(ctx context.Context, r *Region, host, path, accept string) 
 	return resp, err
 }
 
-// Serves demands that the region answers the session's request to echo with a status.
+// Serves asserts that the region responds to the session's request to echo with the given status.
 func (r *Region) Serves(s *Session, status int) app.Echo {
 	r.mesh.t.Helper()
 	resp := s.Get(r, EchoHost, "/whoami")
@@ -300,8 +307,8 @@ func (r *Region) Serves(s *Session, status int) app.Echo {
 	return decodeEcho(r.mesh, resp)
 }
 
-// EventuallyServes is Serves for a session of a key that may be younger than the region's view: until that
-// has come, it is answered 503.
+// EventuallyServes waits until the region serves the session. Use it if the session's key may be newer than
+// the region's view, because the region responds with 503 until it has the key.
 func (r *Region) EventuallyServes(s *Session) (echo app.Echo) {
 	r.mesh.t.Helper()
 	r.mesh.Eventually(r.Name+" serves "+s.User, func() bool {
@@ -319,7 +326,7 @@ func (r *Region) EventuallyServes(s *Session) (echo app.Echo) {
 	return echo
 }
 
-// Verifies demands that the region serves the session, and that echo can verify what it says of the user.
+// Verifies asserts that the region serves the session, and that echo can verify the identity assertion.
 func (r *Region) Verifies(s *Session) app.Echo {
 	r.mesh.t.Helper()
 	return r.verified(s, r.Serves(s, http.StatusOK))
@@ -333,8 +340,8 @@ func (r *Region) EventuallyRefuses(s *Session) {
 	})
 }
 
-// AwaitRefusal waits until a node that was just started answers that it serves nobody, or ends because it was
-// removed from the mesh. The test fails if the node serves the session before.
+// AwaitRefusal waits until a newly started node responds that it is not serving, or exits because it was
+// removed from the mesh. The test fails if the node serves the session first.
 func (r *Region) AwaitRefusal(s *Session) {
 	r.mesh.t.Helper()
 	r.mesh.Eventually(r.Name+" refuses all requests", func() bool {
@@ -349,15 +356,16 @@ func (r *Region) AwaitRefusal(s *Session) {
 	})
 }
 
-// Stream opens echo's event stream and returns a channel that closes when it ends: by the mesh's doing, for
-// the browser lets it go on until the test ends.
+// Stream opens echo's event stream and returns a channel that is closed when the stream ends. The browser
+// keeps the stream open until the test ends, so only the mesh can end it sooner.
 func (r *Region) Stream(s *Session) <-chan struct{} {
 	r.mesh.t.Helper()
 	return r.stream(s, "application/json")
 }
 
-// Events is Stream for a test that calls Sweep. The request says that it is for a stream, so each node
-// watches it from the start. Another request is watched only after a moment, and Sweep misses it until then.
+// Events is like Stream, for a test that calls Sweep. Its request declares that it is for a stream, so each
+// node tracks it from the start. Other requests are tracked only after a short delay, and Sweep misses them
+// until then.
 func (r *Region) Events(s *Session) <-chan struct{} {
 	r.mesh.t.Helper()
 	return r.stream(s, "text/event-stream")
@@ -368,7 +376,8 @@ func (r *Region) stream(s *Session, accept string) <-chan struct{} {
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
 	r.mesh.t.Cleanup(cancel)
-	overdue := time.AfterFunc(Patience, cancel) // until the first event alone
+
+	overdue := time.AfterFunc(Patience, cancel) // applies only until the first event arrives
 	var resp *http.Response
 	await(slowPoll, func() bool {
 		var err error
@@ -382,19 +391,22 @@ func (r *Region) stream(s *Session, accept string) <-chan struct{} {
 		}
 		return !late(resp)
 	})
+
 	if resp.StatusCode != http.StatusOK || !strings.HasPrefix(resp.Header.Get("Content-Type"),
 		"text/event-stream") {
 		r.mesh.t.Fatalf("%s: event stream: %s", r.Name, resp.Status)
 	}
+
 	_, err := io.ReadFull(resp.Body, make([]byte, 1))
 	r.mesh.must("read the first event", err)
 	if !overdue.Stop() {
 		r.mesh.t.Fatalf("%s: event stream: no event within %s", r.Name, Patience)
 	}
+
 	go func() {
 		defer close(ended)
 		defer resp.Body.Close()
-		_, _ = io.Copy(io.Discard, resp.Body) // however it ends
+		_, _ = io.Copy(io.Discard, resp.Body) // read until the stream ends for any reason
 	}()
 	r.mesh.t.Cleanup(func() {
 		cancel()

@@ -6,8 +6,8 @@ import (
 	"net/http"
 )
 
-// brandSlot is where a page shows who runs the mesh. A page of one sheet has it above the sheet; others place
-// it by {{template "brand"}}.
+// brandSlot is the placeholder for the organization's name and logo. A single-sheet page has it above the
+// sheet, and other pages place it with {{template "brand"}}.
 const (
 	brandSlot = `<span class="owner"></span>`
 	brandText = `{{define "brand"}}` + brandSlot + `{{end}}`
@@ -21,13 +21,13 @@ type branded struct {
 
 func (b branded) Unwrap() http.ResponseWriter { return b.ResponseWriter }
 
-// WithBrand returns a writer on which each page shows the name and the logo of the organization. logo returns
-// a data URL of an image, or nothing. It is called only for a page.
+// WithBrand wraps w so that each page written to it shows the organization's name and logo. logo returns an
+// image as a data URL, or "" for none. It is called only when a page is rendered.
 func WithBrand(w http.ResponseWriter, name string, logo func() string) http.ResponseWriter {
 	return branded{w, name, logo}
 }
 
-// withBrand fills the slot of a page, or removes it.
+// withBrand fills in a page's brand placeholder, or removes it if there is no branding.
 func withBrand(w http.ResponseWriter, page []byte) (_ []byte, hasLogo bool) {
 	var shown string
 	if b, ok := w.(branded); ok && bytes.Contains(page, []byte(brandSlot)) {

@@ -1,18 +1,18 @@
 package page
 
-// A text that people copy, such as a request ID or a command, is shown by {{template "copy" .}}. A page that
-// has one ends with {{template "copy-script"}}. Without scripts there is no button, and a click on the text
-// selects all of it.
+// {{template "copy" .}} shows text that users may want to copy, such as a request ID or a command. A page
+// that uses it must end with {{template "copy-script"}}. Without JavaScript there is no button, and clicking
+// the text selects all of it.
 //
-// The script is part of the page, and the policy names its hash. So it also works where a host has no
-// PathScript: behind an ingress, and on a host that has no route.
+// The script is inline, and the content security policy allows it by hash. It therefore also works on hosts
+// that do not serve PathScript: behind an ingress, and on hosts without a route.
 
 const copyText = `{{define "copy"}}<span class="copy"><code>{{.}}</code> ` +
 	`<button type="button" class="quiet" data-copy hidden><span aria-live="polite">Copy</span>` +
 	`<span class="vh"> {{.}}</span></button></span>{{end}}` +
 	`{{define "copy-script"}}<script>` + copyScript + `</script>{{end}}`
 
-// copyScript uses execCommand, because a page in a frame may not use navigator.clipboard. It also serves
+// copyScript uses execCommand, because a page in a frame may not use navigator.clipboard. It also implements
 // Link.Fragment.
 const copyScript = `for (const button of document.querySelectorAll("[data-copy]")) {
   const label = button.firstChild

@@ -1,13 +1,15 @@
-// Package page renders the HTML that a node itself shows to people: sign-in, sign-out, the portal, refusals, the
-// console. It gives all of them one look, light and dark, and a content security policy that allows the page's own
-// style by its hash and nothing else. A page may also have scripts of its own host, if its text names one, a
-// stream of events, if its text has the attribute data-live, and images that are part of the page, if its text
-// has an img element. All pages show times in the reader's zone (Time), and who runs the mesh (WithBrand).
+// Package page renders the HTML pages that a node itself serves: sign-in, sign-out, the portal, error pages
+// and the console. All pages share one style, with light and dark modes, and a content security policy that
+// by default allows only that style, by its hash. The policy also allows same-origin scripts if the template
+// has a script element, an event stream if it has a data-live attribute, and data URL images if it has an img
+// element. All pages show times in the reader's time zone (see Time), and the organization's branding (see
+// WithBrand).
 //
-// Invariants. A page is rendered whole before its first byte is sent. No page is cached, in reach of the window
-// that opened it, or names its address to others. Only a Message can be shown in a frame, by Message.Frames.
+// A page is fully rendered before its first byte is sent. No page is cached, is accessible to the window that
+// opened it, or sends its URL to other origins as a referrer. Only a Message can be shown in a frame, as
+// allowed by Message.Frames.
 //
-// It leaves to others what a page says, and whether a client wants a page at all.
+// Callers provide the content, and decide whether a client wants a page at all.
 package page
 
 import (
@@ -24,17 +26,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// ResponseHeader tells our own answers from an application's: it names the answer.
+// ResponseHeader distinguishes the node's own responses from an application's. Its value is a code that
+// identifies the response.
 const ResponseHeader = "X-Iapmesh-Response"
 
 //go:embed style.css
 var source string
 
-// Style is the stylesheet of all pages. It has no comments: html/template removes them, and the policy names the
-// hash of what the browser gets.
-var Style = stripCSSComments(source) // never written
+// Style is the stylesheet of all pages. Comments are stripped in advance, because html/template would remove
+// them and the policy's hash must match what the browser receives.
+var Style = stripCSSComments(source) // read-only
 
-var styleSource = hashSource(Style) // never written
+var styleSource = hashSource(Style) // read-only
 
 // stripCSSComments removes comments and the line breaks after them. It runs at every start of the program,
 // where a regular expression would be too slow.
@@ -48,7 +51,8 @@ func stripCSSComments(css string) string {
 	return strings.Join(parts, "")
 }
 
-// hashSource allows a style or a script with exactly this text.
+// hashSource returns the content security policy source that allows an inline style or script with exactly
+// this text.
 func hashSource(text string) string {
 	sum := sha256.Sum256([]byte(text))
 	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
@@ -58,19 +62,20 @@ var frame = `<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width, initial-scale=1">
 <title>{{template "title" .}}</title><style>` + Style + `</style></head>
 <body>{{block "page" .}}<main class="page">{{template "brand"}}<div class="sheet">{{template "body" .}}</div></main>{{end}}</body></html>
-` + messageText + copyText + zoneSlot + brandText // never written
+` + messageText + copyText + zoneSlot + brandText // read-only
 
-// CopyButton is a button that copies the text of the element with the id "copy". Without scripts, there is no
-// button: a click on the text selects all of it.
+// CopyButton is a button that copies the text of the element with the ID "copy". Without JavaScript the
+// button is hidden, and clicking the text selects all of it.
 const CopyButton = `<button type="button" hidden>Copy</button>` + script
 
-// continueButton is a button that loads a page in a frame again, with the cookies of its host. Some browsers ask
-// the user before they send these within a page of another site (Storage Access API).
+// continueButton is a button that reloads a framed page with its host's cookies. Some browsers ask the user
+// before sending cookies from within another site's page (Storage Access API).
 const continueButton = `<button type="button" id="continue" hidden>Continue</button>` + script
 
 const script = `<script src="` + PathScript + `"></script>`
 
-// PathScript is where WriteScript has to answer, on each host: the policy forbids scripts within a page.
+// PathScript is the path at which each host must serve WriteScript, because the content security policy does
+// not allow that script inline.
 const PathScript = "/.iapmesh/page.js"
 
 const scriptText = `const button = document.querySelector("button:not([data-copy])")
@@ -86,28 +91,28 @@ button.hidden = false
 button.onclick = button.id == "continue" ? reload : copy
 `
 
-// WriteScript answers with the script of the buttons.
+// WriteScript writes the script for the page buttons as the response.
 func WriteScript(w http.ResponseWriter) {
 	w.Header().Set("Content-Type", "text/javascript; charset=utf-8")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	_, _ = io.WriteString(w, scriptText) // it fails only if the client has disconnected
 }
 
-// Template is a page within the common frame.
+// Template is a page template that uses the common layout.
 type Template struct {
 	html *template.Template
 	sources
 }
 
-// sources is what the policy allows besides the style.
+// sources lists what the content security policy allows in addition to the stylesheet.
 type sources struct {
-	scripts        string // each with a space before it
+	scripts        string // script sources, each preceded by a space
 	events, images bool
 }
 
-// Parse makes a page of html/template text that defines "title" and either "body", the content of a page that is
-// one sheet, or "page", all that the browser shows. It panics on a mistake in it, as template.Must does, for the
-// text is part of the program.
+// Parse returns the page for an html/template text. The text must define "title", and either "body" for the
+// content of a single-sheet page or "page" for the entire visible page. Like template.Must, Parse panics on
+// an error, because the text is part of the program.
 func Parse(text string) Template {
 	t := Template{html: template.Must(template.Must(template.New("frame").Parse(frame)).Parse(text))}
 	if strings.Contains(text, "<script ") {
@@ -120,22 +125,22 @@ func Parse(text string) Template {
 	return t
 }
 
-// Write answers with the page; code names the answer in ResponseHeader. A form on it may be submitted to the
-// origins in formAction only, and so may no later redirect of that submission lead elsewhere: browsers apply
-// form-action to the whole chain.
+// Write renders the page as the response, with code as the value of ResponseHeader. Forms on the page may be
+// submitted only to the origins in formAction. That includes any redirects after the submission, because
+// browsers apply form-action to the whole redirect chain.
 func (t Template) Write(w http.ResponseWriter, status int, code string, data any, formAction ...string) {
 	w.Header().Set("X-Frame-Options", "DENY")
 	t.write(w, status, code, data, origins{forms: formAction})
 }
 
-// Part renders one template that the text defines, such as "page".
+// Part renders one named template of the page, such as "page".
 func (t Template) Part(name string, data any) ([]byte, error) {
 	var out bytes.Buffer
 	err := t.html.ExecuteTemplate(&out, name, data)
 	return withTimeElements(out.Bytes()), err
 }
 
-// origins are those to which a page may send forms, and those that may show it in a frame.
+// origins lists the origins to which a page may submit forms, and the origins that may embed it in a frame.
 type origins struct{ forms, frames []string }
 
 func (t Template) write(w http.ResponseWriter, status int, code string, data any, allowed origins) {
@@ -145,6 +150,7 @@ func (t Template) write(w http.ResponseWriter, status int, code string, data any
 		http.Error(w, "this page cannot be shown", http.StatusInternalServerError)
 		return
 	}
+
 	html, hasTimes := withTimeScript(withTimeElements(out.Bytes()))
 	html, hasLogo := withBrand(w, html)
 	needs := t.sources
@@ -152,46 +158,52 @@ func (t Template) write(w http.ResponseWriter, status int, code string, data any
 	if hasTimes {
 		needs.scripts += " " + timeSource()
 	}
+
 	h := w.Header()
 	h.Set(ResponseHeader, code)
 	h.Set("Content-Type", "text/html; charset=utf-8")
 	h.Set("Content-Security-Policy", needs.policy(allowed.forms, allowed.frames))
 	h.Set("X-Content-Type-Options", "nosniff")
-	h.Set("Cross-Origin-Opener-Policy", "same-origin") // no script of an application keeps hold of the window
-	h.Set("Referrer-Policy", "same-origin")            // no-referrer would send form posts with Origin: null
+	// Keep an application's scripts from holding a reference to this window.
+	h.Set("Cross-Origin-Opener-Policy", "same-origin")
+	h.Set("Referrer-Policy", "same-origin") // no-referrer would send form posts with Origin: null
 	h.Set("Cache-Control", "no-store")
+
 	w.WriteHeader(status)
-	_, _ = w.Write(html) // the client has gone: nobody is left to tell
+	_, _ = w.Write(html) // fails only if the client has disconnected
 }
 
-// Link leads on from a page.
+// Link is a hyperlink on a page.
 type Link struct {
 	Text, URL string
 	NewTab    bool
-	// It leads back to this address, so a script gives it the #fragment, which no server knows. A message has
-	// the script if its button needs it.
+	// Fragment marks a link that leads back to the current URL, so a script appends the #fragment, which
+	// servers never see. A Message includes that script if its Button needs it.
 	Fragment bool
 }
 
-// Message is a page that says one thing. Other pages can show it by {{template "message" .}}, without its title.
+// Message is a page that shows a single message. Other pages can embed it, without its title, with {{template
+// "message" .}}.
 type Message struct {
 	Title string
 	Text  []string // paragraphs
-	Alert string   // what went wrong, if something did
-	// Ask begins the sentence that Contact ends, for example "To get access, ask". See Whom.
+	Alert string   // optional description of what went wrong
+	// Ask starts the sentence that Contact completes, for example "To get access, ask". See Whom.
 	Ask, Contact string
-	Button       Link // what most people do next
+	Button       Link // the primary action
 	Links        []Link
-	Request      string // its id, by which an administrator finds why
-	// Origins whose pages may show this one in a frame; * is all. Links then open in a new tab.
-	Frames   []string
-	Continue bool // it has a button that loads the page again, once the user has signed in in another tab
+	Request      string // request ID, which lets an administrator find the cause
+	// Frames lists the origins that may embed the page in a frame, or * for all. If set, links open in a new
+	// tab.
+	Frames []string
+	// Continue adds a button that reloads the page, for use after the user has signed in from another tab.
+	Continue bool
 }
 
-var address = lazy.MustCompile(`https://[^\s<>"]*[^\s<>".,;:!?)]|[\w.+-]+@[\w-]+(\.[\w-]+)+`) // never written
+var address = lazy.MustCompile(`https://[^\s<>"]*[^\s<>".,;:!?)]|[\w.+-]+@[\w-]+(\.[\w-]+)+`) // read-only
 
-// Whom is Contact in parts. E-mail addresses and https URLs in it are links; a mail gets a subject that says what
-// it is about.
+// Whom splits Contact into plain text and links. Email addresses and https URLs become links, and mailto
+// links get a subject that describes the problem.
 func (m Message) Whom() []Link {
 	var parts []Link
 	contact, subject := strings.TrimRight(m.Contact, ". "), m.Title
@@ -210,7 +222,7 @@ func (m Message) Whom() []Link {
 	return append(parts, Link{Text: contact[at:]})
 }
 
-// Write answers with the message; code as in Template.Write.
+// Write renders the message as the response. See Template.Write for code.
 func (m Message) Write(w http.ResponseWriter, status int, code string) {
 	switch {
 	case len(m.Frames) == 0:
@@ -242,8 +254,8 @@ const messageText = `{{define "message"}}
 {{if .Links}}<nav aria-label="Next steps">{{range .Links}}<a {{if and .Fragment (not .NewTab)}}data-fragment="" {{end}}href="{{.URL}}"{{if or .NewTab $.Frames}} target="_blank" rel="noopener"{{end}}>{{.Text}}</a>{{end}}</nav>{{end}}
 {{end}}`
 
-// Wanted reports whether the client asked for a page rather than for data. Programs such as pip also accept
-// pages, besides a format of their own.
+// Wanted reports whether the client asked for an HTML page rather than data. It returns false for programs
+// such as pip, which accept HTML in addition to their own format.
 func Wanted(r *http.Request) bool {
 	accept := r.Header.Get("Accept")
 	return strings.Contains(accept, "text/html") && !strings.Contains(accept, "application/vnd.")
@@ -260,12 +272,14 @@ func (s sources) policy(formAction, frames []string) string {
 	if s.images {
 		more += "img-src data:; "
 	}
+
 	if len(formAction) == 0 {
 		formAction = []string{"'none'"}
 	}
 	if len(frames) == 0 {
 		frames = []string{"'none'"}
 	}
+
 	return "default-src 'none'; " + more + "style-src " + styleSource + "; form-action " +
 		strings.Join(formAction, " ") + "; base-uri 'none'; frame-ancestors " + strings.Join(frames, " ")
 }

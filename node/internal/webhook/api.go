@@ -14,22 +14,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// testWithin bounds a test instead of its caller: one who leaves is no failure of the webhook.
+// testWithin is the timeout for a webhook test. The test ignores the caller's context, because a client that
+// disconnects must not count as a webhook failure.
 const testWithin = time.Minute
 
 // Admin implements WebhookService.
 type Admin struct {
 	iapmeshv1.UnimplementedWebhookServiceServer
-	Sender *Sender // nil on a node that cannot lead: no call passes its interceptor
+	Sender *Sender // nil on a non-control node, whose interceptor rejects all calls
 }
 
-// TestWebhook implements WebhookService. It sends also before the time that Retry-After has named, because a
-// person asks for it. Its result counts like that of any message: it begins or ends the warning.
+// TestWebhook implements WebhookService. It ignores any Retry-After delay, because a person requested the
+// test. As with any other message, the result raises or clears the webhook's warning.
 func (a Admin) TestWebhook(
 	ctx context.Context, req *iapmeshv1.TestWebhookRequest,
 ) (*iapmeshv1.TestWebhookResponse, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), testWithin)
 	defer cancel()
+
 	s, d := a.Sender, delivery{group: req.Group}
 	_, err := s.cfg.Writer.Act(ctx, "test the webhook", func(t *txn.Tx) error {
 		groups := t.View.Config.TemporaryGroups
@@ -48,10 +50,13 @@ func (a Admin) TestWebhook(
 	if err != nil {
 		return nil, err
 	}
+
 	res := s.post(ctx, d)
-	if err := s.store(ctx, d, res); err != nil { // no error of the call: the client would send another message
+	// Only log this error, because returning it would make the client send another message.
+	if err := s.store(ctx, d, res); err != nil {
 		s.logger.Warn("cannot store the result of a test message", "group", d.group, "error", err)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if r := s.receivers[d.target.checksum]; r != nil && res.accepted() {

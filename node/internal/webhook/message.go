@@ -16,17 +16,19 @@ import (
 )
 
 const (
-	pathRequests = "/.iapmesh/requests/" // login.PathRequests
+	pathRequests = "/.iapmesh/requests/" // same as login.PathRequests
 	pathPortal   = "/.iapmesh/routes"
 	maxName      = 200             // bytes
-	lateAfter    = 5 * time.Minute // then a message says when it was due
+	lateAfter    = 5 * time.Minute // a message delayed longer than this states when it was due
 )
 
-// slackMessage takes the text: https://docs.slack.dev/messaging/formatting-message-text.
+// slackMessage is the format string for a Slack message. Its argument is the text. See
+// https://docs.slack.dev/messaging/formatting-message-text.
 const slackMessage = `{"text": %s, "mrkdwn": false, "unfurl_links": false}`
 
-// teamsMessage takes the text, the title of the link, and the link. It is for the trigger "When a Teams
-// webhook request is received" of Workflows. Unlike a TextBlock, a TextRun has no Markdown:
+// teamsMessage is the format string for a Teams message, for the Workflows trigger "When a Teams webhook
+// request is received". Its arguments are the text, the link title and the link. It uses a TextRun because,
+// unlike a TextBlock, a TextRun does not interpret Markdown:
 // https://learn.microsoft.com/en-us/adaptive-cards/schema-explorer/text-run.
 const teamsMessage = `{"type": "message", "attachments": [{
 "contentType": "application/vnd.microsoft.card.adaptive", "contentUrl": null, "content": {
@@ -34,7 +36,7 @@ const teamsMessage = `{"type": "message", "attachments": [{
 "body": [{"type": "RichTextBlock", "inlines": [{"type": "TextRun", "text": %s}]}],
 "actions": [{"type": "Action.OpenUrl", "title": %s, "url": %s}]}}]}`
 
-// message is the body of the POST request about a request for access.
+// message returns the body of the webhook POST for an access request.
 func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMessage, now time.Time) []byte {
 	text, due, what := news(m), state.Time(m.AskedAt), "request"
 	if isOutcome(m) {
@@ -46,16 +48,18 @@ func message(format string, settings *resource.Settings, m *iapmeshv1.WebhookMes
 	return body(format, text, "Show the request", link(settings, pathRequests+m.RequestId))
 }
 
-// news says what has happened.
+// summary returns the sentence that describes a request or its outcome.
 func news(m *iapmeshv1.WebhookMessage) string {
 	who, group, span := inert(m.Requester), inert(m.Group), ""
 	if m.Duration != nil {
 		span = " for " + phrase.Duration(m.Duration.AsDuration())
 	}
+
 	var by []string
 	for _, name := range m.AnsweredBy {
 		by = append(by, inert(name))
 	}
+
 	switch {
 	case m.Emergency:
 		return "EMERGENCY ACCESS: " + who + " activated " + group + span + " without approval."
@@ -69,7 +73,8 @@ func news(m *iapmeshv1.WebhookMessage) string {
 	return "Withdrawn: the request from " + who + " for " + group + " no longer needs review."
 }
 
-// testMessage has the form of a real one, so that a chat shows both or neither.
+// testMessage returns a test message in the same format as a real message, so that a chat that shows the test
+// also shows real messages.
 func testMessage(format string, settings *resource.Settings, group string) []byte {
 	text := "This is a test message from iapmesh. Requests for " + inert(group) + " will be posted here."
 	return body(format, text, "Open the portal", link(settings, pathPortal))
@@ -82,18 +87,18 @@ func body(format, text, title, link string) []byte {
 	return fmt.Appendf(nil, slackMessage, quote(text+" "+title+": "+link))
 }
 
-// link is the URL of a page of the sign-in host.
+// link returns the URL of a page on the sign-in host.
 func link(settings *resource.Settings, path string) string {
 	settings = cmp.Or(settings, &resource.Settings{})
 	host := settings.SignInHost
 	if issuer, err := url.Parse(settings.Issuer); err == nil && issuer.Hostname() == host {
-		host = issuer.Host // the only setting that has a port
+		host = issuer.Host // the issuer is the only setting that includes a port
 	}
 	return "https://" + host + path
 }
 
-// inert makes a name that a chat shows as text. Escaping is not enough: chats also find addresses
-// and mentions in plain text. A zero-width space after their punctuation prevents that.
+// inert sanitizes a name so that chats show it as plain text. Escaping is not enough, because chats also
+// detect URLs and mentions in plain text. A zero-width space after the punctuation prevents that.
 func inert(name string) string {
 	var b strings.Builder
 	for _, c := range phrase.Clip(name, maxName) {
@@ -110,6 +115,6 @@ func inert(name string) string {
 }
 
 func quote(text string) []byte {
-	quoted, _ := json.Marshal(text) // a string always encodes
+	quoted, _ := json.Marshal(text) // marshaling a string cannot fail
 	return quoted
 }

@@ -19,8 +19,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxLateEmergencies bounds the messages about emergencies that wait although their request was deleted. The
-// limits on requests bound all others.
+// MaxLateEmergencies limits the emergency messages that are still pending after their request was deleted.
+// All other messages are bounded by the limits on requests.
 const MaxLateEmergencies = 1000
 
 // Announce adds the message about a new request to the commit that stores it, if its group has a webhook.
@@ -31,8 +31,8 @@ func Announce(t *txn.Tx, r *iapmeshv1.AccessRequest) {
 	t.Put(state.PutWebhookMessage(messageAbout(r)))
 }
 
-// AnnounceOutcome adds a message to the commit in which an open request is approved, refused or withdrawn.
-// It replaces the first message, if that still waits.
+// AnnounceOutcome adds a message to the commit that approves, refuses or withdraws an open request. It
+// replaces the request's first message if that is still pending.
 func AnnounceOutcome(t *txn.Tx, r *iapmeshv1.AccessRequest) {
 	if !hasWebhook(t.View, r.Group) {
 		return
@@ -61,7 +61,8 @@ func hasWebhook(v *state.View, group string) bool {
 	return g != nil && g.Webhook.Secret != ""
 }
 
-// waiting lists the messages that are still of use, the oldest first. That of an emergency always is.
+// waiting returns the pending messages that are still relevant, oldest first. Emergency messages are always
+// relevant.
 func waiting(v *state.View, now time.Time) []*iapmeshv1.WebhookMessage {
 	return slices.DeleteFunc(v.WebhookMessages(), func(m *iapmeshv1.WebhookMessage) bool {
 		r := v.AccessRequest(m.RequestId)
@@ -72,11 +73,12 @@ func waiting(v *state.View, now time.Time) []*iapmeshv1.WebhookMessage {
 // obsolete is a record to delete.
 type obsolete struct {
 	key     string
-	dropped *iapmeshv1.WebhookMessage // if it is about an emergency
-	why     string                    // that one is dropped
+	dropped *iapmeshv1.WebhookMessage // set if the record is an undelivered emergency message
+	why     string                    // why the emergency message is dropped
 }
 
-// obsoleteRecords reads no clock: the message about a request that has expired goes with that request.
+// obsoleteRecords returns the webhook records that can be deleted. It does not use the clock: the message for
+// an expired request is deleted along with the request.
 func obsoleteRecords(v *state.View) (out []obsolete) {
 	late := 0
 	for _, m := range slices.Backward(v.WebhookMessages()) {
@@ -95,6 +97,7 @@ func obsoleteRecords(v *state.View) (out []obsolete) {
 			late++
 		}
 	}
+
 	for group := range v.WebhookFailures() {
 		if !hasWebhook(v, group) {
 			out = append(out, obsolete{key: state.PrefixWebhookFailure + group})
@@ -123,6 +126,7 @@ func (s *Sender) sweep(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	for _, o := range batch {
 		if m := o.dropped; m != nil {
 			s.cfg.Writer.Logger.Error("the message about an emergency access was never delivered", "group", m.Group,
@@ -132,21 +136,24 @@ func (s *Sender) sweep(ctx context.Context) error {
 	return nil
 }
 
-// store commits what became of a delivery.
+// store commits the result of a delivery.
 func (s *Sender) store(ctx context.Context, d delivery, r result) error {
 	_, err := s.cfg.Writer.Act(ctx, "store the answer of a webhook", func(t *txn.Tx) error {
 		t.Upkeep(action.OfWebhooks)
 		targets := s.targets(t.View)
 		if !r.accepted() {
-			if targets[d.group].is(d.target) { // else it was changed meanwhile
+			if targets[d.group].is(d.target) { // ignore the failure if the webhook has since changed
 				putFailure(t, d, r)
 			}
 			return nil
 		}
+
 		isDelivered := func(m *iapmeshv1.WebhookMessage) bool { return proto.Equal(m, d.message) }
-		if slices.ContainsFunc(t.View.WebhookMessages(), isDelivered) { // else the outcome has replaced it
+		// An outcome message may have replaced the delivered message, and must be kept.
+		if slices.ContainsFunc(t.View.WebhookMessages(), isDelivered) {
 			t.Delete(state.PrefixWebhookMessage + d.message.RequestId)
 		}
+
 		for group := range t.View.WebhookFailures() { // groups can share a webhook
 			if targets[group].is(d.target) && t.Writes() < txn.BatchSize {
 				t.Delete(state.PrefixWebhookFailure + group)
@@ -157,7 +164,7 @@ func (s *Sender) store(ctx context.Context, d delivery, r result) error {
 	return err
 }
 
-// putFailure writes nothing if the webhook fails as it did before.
+// putFailure records a failed delivery, unless the same failure is already stored.
 func putFailure(t *txn.Tx, d delivery, r result) {
 	before := t.View.WebhookFailures()[d.group]
 	f := &iapmeshv1.WebhookFailure{Group: d.group, Reason: r.reason, Checksum: d.target.checksum,
@@ -170,14 +177,15 @@ func putFailure(t *txn.Tx, d delivery, r result) {
 	}
 }
 
-// mustWait reports whether the receiver's Retry-After holds. One that ends too late is of a wrong clock.
+// mustWait reports whether the receiver's Retry-After delay is still in effect. A retry time too far in the
+// future comes from a wrong clock and is ignored.
 func mustWait(f *iapmeshv1.WebhookFailure, now time.Time) bool {
 	left := state.Time(f.RetryAt).Sub(now)
 	return left > 0 && left <= maxRetryAfter+time.Minute
 }
 
-// Warnings names the groups whose webhook has no URL, or has failed the last time. It reads only the state,
-// so each leader has the same ones.
+// Warnings returns a warning for each group whose webhook has no URL or whose last delivery failed. It reads
+// only the replicated state, so every leader reports the same warnings.
 func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 	now, targets := s.cfg.Writer.Now(), s.targets(v)
 	messages, emergencies := map[string]int{}, map[string]int{}
@@ -187,6 +195,7 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 			emergencies[m.Group]++
 		}
 	}
+
 	for _, group := range slices.Sorted(maps.Keys(targets)) {
 		w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_WEBHOOK, Subject: group,
 			Text: "the webhook for temporary group " + group + " is failing: "}
@@ -206,6 +215,7 @@ func (s *Sender) Warnings(v *state.View) (out []*iapmeshv1.Warning) {
 		default:
 			continue
 		}
+
 		if n := messages[group]; n > 0 {
 			w.Text += ". Not delivered yet: " + phrase.Count(n, "message")
 		}

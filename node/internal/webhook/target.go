@@ -23,26 +23,26 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// secrets opens what the recipient group of the proxies holds; seal.Member is one.
+// secrets decrypts the secrets of the proxies' recipient group. It is implemented by seal.Member.
 type secrets interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// target is a webhook with its secret opened.
+// target is a webhook with its URL decrypted.
 type target struct {
 	url    string
 	format string
-	// checksum tells whether two targets are the same. Every node stores it, so it is short.
+	// checksum identifies the URL and format. It is short because every node stores it.
 	checksum uint32
-	err      error // why nothing can be sent; then only format is set
+	err      error // why nothing can be sent; if not nil, only format is set
 }
 
-// is reports whether a message to one reaches the other. The zero target is none.
+// is reports whether t and other are the same webhook. The zero target matches nothing.
 func (t target) is(other target) bool {
 	return t.url != "" && t.url == other.url && t.format == other.format
 }
 
-// open reads the URL of a webhook.
+// open decrypts and validates the URL of a webhook.
 func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
 	t := target{format: cmp.Or(hook.Format, "slack")}
 	secret, err := from.Open(s, keyring.GroupProxies, keyring.UserSecret(hook.Secret))
@@ -61,7 +61,7 @@ func open(from secrets, s *keyring.Snapshot, hook resource.Webhook) target {
 	return t
 }
 
-// CheckURL returns an error if the secret of a webhook is set, and no message can be sent to what it holds.
+// CheckURL returns an error if a webhook's secret exists but does not contain a usable URL.
 func CheckURL(from secrets, s *keyring.Snapshot, hook resource.Webhook) error {
 	if err := open(from, s, hook).err; fault.Is(err, fault.Invalid) {
 		return fmt.Errorf("its webhook cannot receive messages: %w. To fix it, run \"%s\"", err,
@@ -70,7 +70,8 @@ func CheckURL(from secrets, s *keyring.Snapshot, hook resource.Webhook) error {
 	return nil
 }
 
-// isPrivate reports whether an address is a URL, and no other machine can read a request on its way there.
+// isPrivate reports whether address is a URL that protects requests from eavesdropping: either https, or http
+// to a loopback address.
 func isPrivate(address string) bool {
 	u, err := url.Parse(address)
 	if err != nil || u.Hostname() == "" || strings.Contains(address, " ") {
@@ -80,28 +81,31 @@ func isPrivate(address string) bool {
 	return u.Scheme == "https" || u.Scheme == "http" && ip.IsLoopback()
 }
 
-// result is what became of one message.
+// result is the outcome of one delivery attempt.
 type result struct {
-	status     int           // of the response; 0: there was none
-	reason     string        // why the message was not accepted; empty: it was
-	retryAfter time.Duration // how long the receiver wants no message
+	status     int           // HTTP status code; 0 if there was no response
+	reason     string        // why the message was not accepted; empty on success
+	retryAfter time.Duration // delay requested by the receiver
 }
 
 func (r result) accepted() bool { return r.reason == "" }
 
-// post sends one message. The result has no text of an error, because those have the URL or its host.
+// post sends one message. The result never includes the HTTP client's error text, which would reveal the URL
+// or its host.
 func (t target) post(ctx context.Context, client *http.Client, body []byte, now func() time.Time) result {
 	if t.err != nil {
 		return result{reason: t.err.Error()}
 	}
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.url, bytes.NewReader(body))
 	if err != nil {
 		return result{reason: "its URL is not valid"}
 	}
 	req.Header.Set("Content-Type", "application/json")
+
 	resp, err := client.Do(req)
 	switch {
-	case resp != nil: // also for a redirect
+	case resp != nil: // resp is also set for a rejected redirect
 		defer resp.Body.Close()
 		return resultOf(resp, t.url, now())
 	case errors.As(err, new(*net.DNSError)):

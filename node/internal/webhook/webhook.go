@@ -1,15 +1,16 @@
-// Package webhook tells approvers in Slack or Microsoft Teams that a user has asked for a temporary group,
-// and what became of the request.
+// Package webhook notifies approvers in Slack or Microsoft Teams when a user requests a temporary group, and
+// when the request is resolved.
 //
-// Invariants. A message is committed with its request, and any leader delivers it, at least once. That about
-// an open request gives way to that about its outcome, and both go with the request. That about an emergency
-// is dropped only with a record in the audit log. A failure is stored too, so its warning survives a change
-// of leader. Nobody waits for a message. See docs/decisions/0065.
+// A message is committed together with its request, and whichever node is the leader delivers it at least
+// once. The message for an open request is replaced by the message for its outcome, and either is deleted
+// along with the request. An emergency message is never dropped without an audit record. Failures are stored
+// too, so their warnings survive a leader change. No caller waits for a delivery. See docs/decisions/0065.
 //
-// A message has people, the group, a duration and a link, never a reason. A person's name cannot become a
-// mention, a link or markup. The webhook's URL is a secret: no part of it is in a log, an error or a warning.
+// A message contains names, the group, a duration and a link, but never a reason. A person's name cannot turn
+// into a mention, a link or markup. The webhook's URL is a secret, and no part of it appears in logs, errors
+// or warnings.
 //
-// It leaves storing and answering requests to node/internal/grants.
+// Package node/internal/grants stores and answers the requests.
 //
 // A message is a separate record, because delivery must not change the request's revision. Webhooks are not
 // probed periodically, since people read the channel.
@@ -33,55 +34,60 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxPause is the longest between two attempts, so that a warning ends within a minute of the repair.
+// maxPause is the maximum delay between attempts, so that a warning clears within a minute after the webhook
+// is fixed.
 const maxPause = 30 * time.Second
 
 // Config configures a Sender. All fields are required.
 type Config struct {
 	Writer  *txn.Writer
 	Secrets secrets
-	Client  *http.Client // it must have a timeout, and not follow redirects
+	Client  *http.Client // must have a timeout and must not follow redirects
 }
 
-// Sender delivers messages while its node leads. It is safe for concurrent use.
+// Sender delivers webhook messages while its node is the leader. It is safe for concurrent use.
 type Sender struct {
 	cfg    Config
-	logger *slog.Logger  // for what is repeated with each attempt
-	idle   chan struct{} // a receiver is no longer busy
+	logger *slog.Logger  // suppresses messages that repeat on every attempt
+	idle   chan struct{} // signaled when a receiver finishes a delivery
 
 	mu        sync.Mutex
-	receivers map[uint32]*receiver // that have something to deliver, by checksum; guarded by mu
-	opened    map[sealed]target    // guarded by mu
+	receivers map[uint32]*receiver // receivers with pending messages, by checksum; guarded by mu
+	opened    map[sealed]target    // cache of decrypted targets; guarded by mu
 }
 
-// receiver paces the messages to one target. It gets one at a time, and delays no other target.
+// receiver paces the deliveries to one target. Each target gets one message at a time, and does not delay
+// other targets.
 type receiver struct {
 	busy     bool
 	pauses   wait.Backoff
 	failedAt time.Time
-	pause    time.Duration   // after failedAt
-	refusals map[string]int  // by delivery. A message that is always refused must not block the others
-	accepted map[string]bool // the deliveries that must not be repeated, although the state has them still
+	pause    time.Duration // backoff, measured from failedAt
+	// refusals counts rejections by delivery ID, so that a message that is always rejected does not block the
+	// others.
+	refusals map[string]int
+	// accepted holds the deliveries that succeeded but are still in the state. They must not be sent again.
+	accepted map[string]bool
 }
 
 // delivery is a message for a target.
 type delivery struct {
 	group   string
 	target  target
-	message *iapmeshv1.WebhookMessage // nil: a test message
+	message *iapmeshv1.WebhookMessage // nil for a test message
 }
 
 func (d delivery) id() string {
 	return d.group + "/" + d.message.GetRequestId() + "/" + d.message.GetOutcome().String()
 }
 
-// New makes a Sender.
+// New returns a Sender with the given configuration.
 func New(cfg Config) *Sender {
 	return &Sender{cfg: cfg, logger: quietlog.New(cfg.Writer.Logger), idle: make(chan struct{}, 1),
 		receivers: map[uint32]*receiver{}}
 }
 
-// Run delivers messages until ctx ends.
+// Run delivers messages until ctx is done.
 func (s *Sender) Run(ctx context.Context) error {
 	var sending sync.WaitGroup
 	defer sending.Wait()
@@ -102,13 +108,15 @@ func (s *Sender) Run(ctx context.Context) error {
 	}
 }
 
-// Round is one step of Run. It starts a delivery for each target that is due, and deletes obsolete records.
+// Round runs one iteration of Run. It starts a delivery for each target that is due, and deletes obsolete
+// records.
 func (s *Sender) Round(ctx context.Context, sending *sync.WaitGroup) error {
 	w := s.cfg.Writer
 	if term, _ := w.Leading(); term == 0 || w.Moved() {
 		return nil
 	}
-	if err := w.CatchUp(ctx); err != nil { // an older view has messages that the last leader has delivered
+	// A stale view may contain messages that the previous leader has already delivered.
+	if err := w.CatchUp(ctx); err != nil {
 		return err
 	}
 	s.start(ctx, sending)
@@ -118,18 +126,22 @@ func (s *Sender) Round(ctx context.Context, sending *sync.WaitGroup) error {
 	return s.sweep(ctx)
 }
 
-// start reads the view under the lock, so the view has the commit of each delivery that has ended.
+// start launches a delivery for each target that is due. It loads the view under the lock, so that the view
+// includes the commit of every finished delivery.
 func (s *Sender) start(ctx context.Context, sending *sync.WaitGroup) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	v, now := s.cfg.Writer.Source.Load(), s.cfg.Writer.Now()
 	queues := s.queues(v, now)
 	maps.DeleteFunc(s.receivers, func(sum uint32, r *receiver) bool { return !r.busy && queues[sum] == nil })
+
 	for _, f := range v.WebhookFailures() {
 		if mustWait(f, now) {
 			delete(queues, f.Checksum)
 		}
 	}
+
 	for sum, queue := range queues {
 		r := s.receivers[sum]
 		if r == nil {
@@ -137,6 +149,7 @@ func (s *Sender) start(ctx context.Context, sending *sync.WaitGroup) {
 				accepted: map[string]bool{}}
 			s.receivers[sum] = r
 		}
+
 		if passed := now.Sub(r.failedAt); r.busy || passed >= 0 && passed < r.pause {
 			continue
 		}
@@ -146,13 +159,14 @@ func (s *Sender) start(ctx context.Context, sending *sync.WaitGroup) {
 	}
 }
 
-// queues lists what to deliver to each target, by its checksum: emergencies first, then the oldest. A webhook
-// that has failed and was changed since then gets a test message, unless a real one shows whether it works.
+// queues returns the pending deliveries by target checksum, with emergencies first and then oldest first. A
+// webhook that has changed since it failed gets a test message, unless a real message is pending.
 func (s *Sender) queues(v *state.View, now time.Time) map[uint32][]delivery {
 	messages := waiting(v, now)
 	if len(messages) == 0 && len(v.WebhookFailures()) == 0 {
 		return nil
 	}
+
 	targets, queues := s.targetsLocked(v), map[uint32][]delivery{}
 	for _, emergency := range []bool{true, false} {
 		for _, m := range messages {
@@ -161,6 +175,7 @@ func (s *Sender) queues(v *state.View, now time.Time) map[uint32][]delivery {
 			}
 		}
 	}
+
 	for group, f := range v.WebhookFailures() {
 		if t := targets[group]; t.url != "" && t.checksum != f.Checksum && queues[t.checksum] == nil {
 			queues[t.checksum] = []delivery{{group: group, target: t}}
@@ -169,18 +184,20 @@ func (s *Sender) queues(v *state.View, now time.Time) map[uint32][]delivery {
 	return queues
 }
 
-// deliver makes one attempt.
+// deliver makes one delivery attempt and stores its result.
 func (s *Sender) deliver(ctx context.Context, r *receiver, d delivery) {
 	s.mu.Lock()
 	accepted := r.accepted[d.id()]
 	s.mu.Unlock()
+
 	var res result
 	if !accepted {
 		res = s.post(ctx, d)
 	}
-	if ctx.Err() != nil { // the node stops, and the next leader goes on
+	if ctx.Err() != nil { // the node is shutting down; the next leader will retry
 		return
 	}
+
 	if !res.accepted() {
 		s.logger.Warn("cannot send a message to the webhook of a temporary group", "group", d.group,
 			"access_request", d.message.GetRequestId(), "error", res.reason)
@@ -189,6 +206,7 @@ func (s *Sender) deliver(ctx context.Context, r *receiver, d delivery) {
 	if err != nil {
 		s.logger.Warn("leader task failed, will retry", "task", "send messages to webhooks", "error", err)
 	}
+
 	defer wait.Signal(s.idle)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -199,6 +217,7 @@ func (s *Sender) deliver(ctx context.Context, r *receiver, d delivery) {
 		r.resume()
 		return
 	}
+
 	r.failedAt, r.pause = s.cfg.Writer.Now(), max(r.pauses.Next(), res.retryAfter)
 	switch {
 	case res.accepted():
@@ -208,7 +227,7 @@ func (s *Sender) deliver(ctx context.Context, r *receiver, d delivery) {
 	}
 }
 
-// resume ends the pauses of a receiver that works again.
+// resume resets the backoff of a receiver that is working again.
 func (r *receiver) resume() {
 	r.pause = 0
 	r.pauses.Reset()
@@ -223,13 +242,14 @@ func (s *Sender) post(ctx context.Context, d delivery) result {
 	return d.target.post(ctx, s.cfg.Client, message(d.target.format, settings, d.message, w.Now()), w.Now)
 }
 
-// sealed is a webhook with one version of its secret.
+// sealed is the cache key for a target: a webhook and one version of its secret.
 type sealed struct {
 	resource.Webhook
 	secret *keyring.Secret
 }
 
-// targets has the groups that have a webhook, by name. It decrypts only the secrets that have changed.
+// targets returns the target of each group that has a webhook, by group name. It decrypts only the secrets
+// that have changed.
 func (s *Sender) targets(v *state.View) map[string]target {
 	s.mu.Lock()
 	defer s.mu.Unlock()
