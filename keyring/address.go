@@ -48,8 +48,8 @@ func (a BlockedAddress) Validate() error {
 	return validText("email", a.Email, maxAddress)
 }
 
-// Matches reports whether this address refuses the user who. account is the blocked account that the address
-// belongs to.
+// Matches reports whether this address blocks the given user. The account argument is the blocked account
+// that the address belongs to.
 func (a BlockedAddress) Matches(account string, who *identity.Identity) bool {
 	return a.Email == strings.ToLower(who.Email) && a.reaches(account, who.Subject) &&
 		!slices.Contains(a.Spared, who.Subject)
@@ -68,7 +68,8 @@ func (a BlockedAddress) includes(b BlockedAddress) bool {
 	return a.Email == b.Email && (a.AllProviders || !b.AllProviders)
 }
 
-// covers reports whether a refuses every user that b refuses, given that both belong to the block on account.
+// covers reports whether address a blocks every user that address b blocks. Both addresses must belong to the
+// block on the given account.
 func (a BlockedAddress) covers(account string, b BlockedAddress) bool {
 	return a.includes(b) && !slices.ContainsFunc(a.Spared, func(other string) bool {
 		return b.reaches(account, other) && !slices.Contains(b.Spared, other)

@@ -23,7 +23,7 @@ func derivedID(prefix, domain string, pub []byte) string {
 
 // EnrolRequest describes the node in a verified join request.
 type EnrolRequest struct {
-	JoinID           string // hex
+	JoinID           string // hex-encoded
 	Name             string
 	Region           string
 	Roles            []Role
@@ -128,7 +128,7 @@ func (a Addresses) Validate() error {
 
 // JoinIdentity holds the fields that identify a join, so that a retry can be recognized.
 type JoinIdentity struct {
-	JoinID     string // hex
+	JoinID     string // hex-encoded
 	Key        string // ID of the provisioning key
 	NodeKey    ed25519.PublicKey
 	SessionKey ed25519.PublicKey

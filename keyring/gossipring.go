@@ -26,7 +26,7 @@ type GossipRing struct {
 	Phase    RingPhase
 	Since    time.Time         // when the current phase started
 	BegunAt  time.Time         // when the newest key was created
-	Revision revision.Revision // when this record and the keys were last written
+	Revision revision.Revision // revision at which this record and the keys were last written
 }
 
 const (

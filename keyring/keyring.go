@@ -112,7 +112,7 @@ type Key struct {
 	ScheduledBy string
 
 	CreatedRevision revision.Revision
-	CascadeRevision revision.Revision // when the key was revoked with its current Cascade
+	CascadeRevision revision.Revision // revision at which the key was revoked with its current Cascade
 }
 
 // MaxRecentUses is the maximum length of Key.RecentUses.
@@ -132,7 +132,7 @@ const (
 	NodeEnrolled    NodeState = "enrolled"    // joined, not yet confirmed
 	NodeActive      NodeState = "active"      // confirmed
 	NodeExpired     NodeState = "expired"     // silent for 24 hours; can return by authenticating with its key
-	NodeLeft        NodeState = "left"        // removed, never confirmed, or silent for 7 days
+	NodeLeft        NodeState = "left"        // left the mesh, was never confirmed, or was silent for 7 days
 	NodeQuarantined NodeState = "quarantined" // suspended by an operator or by its key's revocation
 	NodeRevoked     NodeState = "revoked"     // permanently revoked
 )
@@ -148,7 +148,7 @@ type Addresses struct {
 }
 
 // Node is the record of an enrolled node. Nodes use this record to authenticate each other: a peer's
-// certificate must contain PublicKey.
+// certificate must be for PublicKey.
 type Node struct {
 	ID               string
 	Name             string
@@ -163,7 +163,7 @@ type Node struct {
 	ProvisioningKey  string // ID of the key that the node joined with; never changes
 	BoundKey         string // ID of the key that the node is bound to; changed by rebinding
 	State            NodeState
-	JoinID           string // hex
+	JoinID           string // hex-encoded
 	EnrolledAt       time.Time
 	StateSince       time.Time
 	CertExpiresAt    time.Time
@@ -179,7 +179,7 @@ type Node struct {
 	UnconfirmedUntil time.Time
 	Voucher          *Voucher // nil if the node's key required no token; never changes
 
-	StateRevision revision.Revision // when the node left or was quarantined or revoked
+	StateRevision revision.Revision // revision at which the node left or was quarantined or revoked
 }
 
 // AuditLogEnd is the end position of a node's audit log, as last reported by the node. The zero value means
@@ -252,7 +252,7 @@ type SigningKey struct {
 	RotateRequested bool
 	Reason          string
 	ProvisioningKey string            // key that the signing node joined with, for lineage
-	Revision        revision.Revision // when the record was last written
+	Revision        revision.Revision // revision at which the record was last written
 	CreatedRevision revision.Revision // zero for session keys
 }
 
@@ -275,7 +275,7 @@ const (
 // Authority is one of the mesh's root CAs. Its private key is stored as a secret in the control recipient
 // group.
 type Authority struct {
-	Serial      string // hex
+	Serial      string // hex-encoded
 	Certificate *x509.Certificate
 	State       AuthorityState
 	CreatedAt   time.Time
@@ -284,7 +284,7 @@ type Authority struct {
 	// CrossCertificates are certificates for this CA's key, each signed by one of the other CAs. A server whose
 	// certificate was issued by this CA includes them in its chain.
 	CrossCertificates []*x509.Certificate
-	Revision          revision.Revision // when the record was last written
+	Revision          revision.Revision // revision at which the record was last written
 
 	Succession []byte // signatures that link earlier CAs to this CA; see succession.go
 
@@ -317,7 +317,7 @@ type Revocation struct {
 	Addresses BlockedAddresses
 }
 
-// RecipientGroup is a named set of nodes that may open the secrets encrypted under its key.
+// RecipientGroup is a named set of nodes that can decrypt the secrets encrypted with the group's key.
 type RecipientGroup struct {
 	Name      string
 	Version   uint32
@@ -325,7 +325,7 @@ type RecipientGroup struct {
 	RotatedAt time.Time
 	// EarlierKeys holds the group's previous keys, but only while some secrets are still encrypted with them.
 	EarlierKeys []EarlierKey
-	KeyRevision revision.Revision // when the current key was created
+	KeyRevision revision.Revision // revision at which the current key was created
 }
 
 // EarlierKey is a recipient group's previous key, encrypted with the group's current key.
@@ -356,7 +356,7 @@ type Secret struct {
 const (
 	GroupControl = "control" // CA keys
 	GroupProxies = "proxies" // hand-off and refresh keys, identity providers' client secrets
-	GroupGossip  = "gossip"  // the ring of gossip keys
+	GroupGossip  = "gossip"  // gossip encryption keys
 )
 
 // AssertionGroup returns the name of the recipient group that holds the assertion key for a region and route

@@ -112,7 +112,7 @@ func MarkNodeLeft(n Node, reason string, now time.Time) (Node, error) {
 	return n.toFor(NodeLeft, reason, now)
 }
 
-// QuarantineNode cuts a node off until an operator releases it.
+// QuarantineNode suspends trust in a node until an operator releases it.
 func QuarantineNode(n Node, reason string, now time.Time) (Node, error) {
 	switch {
 	case n.State == NodeQuarantined:

@@ -32,7 +32,7 @@ func validPrivate(r *KeyRequest) error {
 	return nil
 }
 
-// RecipientGroups lists the groups whose secrets a node needs for its own work.
+// RecipientGroups returns the recipient groups whose secrets the node needs for its roles.
 func (n *Node) RecipientGroups() []string {
 	own := AssertionGroup(n.Region, n.RouteSelector)
 	if n.Private {

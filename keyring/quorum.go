@@ -94,8 +94,7 @@ func (f QuorumFacts) live(id string) bool {
 
 func (f QuorumFacts) canTell() bool { return f.Now.Sub(f.ListeningSince) >= LiveWithin }
 
-// describeSilence returns a phrase for error messages that says since when a voter has been silent or
-// expired.
+// describeSilence returns a phrase for error messages that describes when a voter went silent or expired.
 func (f QuorumFacts) revokeSilently(n *Node) string {
 	at := f.Heard[n.ID]
 	switch {

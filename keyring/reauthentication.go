@@ -22,9 +22,9 @@ const reasonLifted = "lifted: older sessions and tokens stay ended"
 var ErrSessionStaysEnded = fault.New(fault.Invalid, "a session revocation cannot be deleted: the user can "+
 	"sign in again, and the mesh removes the revocation when the session expires")
 
-// RevocationLife returns the lifetime of a non-blocking revocation issued by the actor by. If an identity
-// provider reported a sign-out, it has already ended its own session, so the user does not need to
-// reauthenticate.
+// RevocationLife returns the lifetime of a non-blocking revocation. The by argument identifies who issued it.
+// If an identity provider reported a sign-out, it has already ended its own session, so the user does not
+// need to reauthenticate.
 func RevocationLife(kind RevocationKind, value, by string) time.Duration {
 	if isUser(kind, value) && !strings.HasPrefix(by, "provider/") {
 		return ReauthenticationPeriod

@@ -26,7 +26,7 @@ func (s *Snapshot) NodeNamed(name string) *Node {
 	return nil
 }
 
-// ReplaceNode marks old as left so that by, a node that is joining with key k, can take its name. A key can
+// ReplaceNode marks old as left so that a new node, which is joining with key k, can take its name. A key can
 // replace only nodes in the same region that are bound to the key or to its predecessors or successors.
 // ReplaceNode returns Conflict if an administrator has to remove old. It returns ErrNotYetSilent, with kind
 // Unavailable, if the joining node should retry later.

@@ -79,8 +79,8 @@ func number(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 // which the restore starts.
 const RestorationSkew = 15 * time.Minute
 
-// Verify checks that the statement authorizes a restore of the given mesh from epoch old, and that the
-// administrator by signed it. Errors are Invalid, Conflict or Denied.
+// Verify checks that the statement authorizes a restore of the given mesh from epoch old, and that the given
+// administrator signed it. Errors are Invalid, Conflict or Denied.
 func (s *RestorationStatement) Verify(
 	mesh string, old uint64, by *Admin, signature []byte, now time.Time,
 ) error {
@@ -101,8 +101,8 @@ func (s *RestorationStatement) Verify(
 	return s.VerifySigner(by, signature, now)
 }
 
-// VerifySigner returns Denied unless the signature is valid and recent, and by is currently allowed to start
-// a restore.
+// VerifySigner returns Denied unless the signature is valid and recent, and the signing administrator is
+// currently allowed to start a restore.
 func (s *RestorationStatement) VerifySigner(by *Admin, signature []byte, now time.Time) error {
 	if by == nil {
 		return fault.New(fault.Denied, "restore: the mesh does not know the administrator who signed it")
@@ -225,10 +225,10 @@ type Restoration struct {
 	Signature    []byte
 	Phase        RestorationPhase
 	SessionsFrom revision.Revision // sessions issued before this revision are permanently invalid
-	List         RestoreList       // what confirmation will release
+	List         RestoreList       // keys and nodes that are released when the restore is confirmed
 	Kept         []string          // control nodes that remained trusted
-	// Refused lists what the snapshot would have accepted but the mesh still denies. It may be truncated to fit
-	// in the record.
+	// Refused lists the denials that remain in effect even though the snapshot does not contain them. It may be
+	// truncated to fit in the record.
 	Refused     []Denial
 	Confirmed   []byte // digest of the list that an operator confirmed; empty before confirmation
 	ConfirmedBy string
@@ -245,8 +245,8 @@ type SignedRestoration struct {
 	Signature []byte
 }
 
-// RestoreList lists what an operator approves by confirming a restore. The listed keys and nodes are held
-// back until then.
+// RestoreList is the list that an operator approves by confirming a restore. The listed keys and nodes stay
+// suspended or quarantined until then.
 type RestoreList struct {
 	Keys   []HeldKey
 	Nodes  []HeldNode
@@ -328,8 +328,8 @@ func (r *Restoration) Pending(c *Contents) RestoreList {
 	return out
 }
 
-// Unheld returns the state as it would be without the holds of an unconfirmed restore. A second restore
-// starts from this state and then applies its own holds.
+// Unheld returns the state without the suspensions and quarantines that an unconfirmed restore imposed. A
+// second restore starts from this state and then imposes its own.
 func (c *Contents) Unheld() *Contents {
 	r := c.Unconfirmed()
 	if r == nil {

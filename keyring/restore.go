@@ -68,8 +68,10 @@ type RestoreFacts struct {
 // groups or secrets.
 type Restored struct {
 	Contents
-	List    RestoreList
-	Refused []Denial // Refused lists what stays denied although the snapshot accepts it or does not contain it.
+	List RestoreList
+	// Refused lists the credentials, nodes and users that stay denied, although the snapshot accepts them or
+	// has no record of them.
+	Refused []Denial
 }
 
 // PlanRestore merges a snapshot into the current state. If both contain a record, the stricter state wins, so
@@ -139,7 +141,7 @@ func nodeRank(s NodeState) int {
 	return max(0, slices.Index([]NodeState{NodeActive, NodeQuarantined, NodeLeft, NodeRevoked}, s))
 }
 
-// refused records that something stays denied even though the snapshot accepts it.
+// refused records a denial that stays in effect even though the snapshot would allow access.
 func (m *merger) refused(d Denial) { m.out.Refused = append(m.out.Refused, d) }
 
 func (m *merger) keys() {

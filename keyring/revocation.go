@@ -13,8 +13,9 @@ import (
 // least this long.
 const MaxSession = 12 * time.Hour
 
-// SignedOutFor is how long a session stays revoked after its user signs out. It covers the last possible
-// token, which comes from a hand-off ticket issued in the final minute of the session on the sign-in host.
+// SignedOutFor is how long a session stays revoked after its user signs out. It is long enough for the
+// session's last possible token to expire. That token comes from a hand-off ticket issued just before the
+// session expires on the sign-in host.
 const SignedOutFor = 2*SessionTokenLife + time.Minute + 2*Skew
 
 // ConsentPrefix is the ID prefix of a user's consent to an MCP client. A consent is revoked in the same way
@@ -87,7 +88,8 @@ func longest(kind RevocationKind, value string) time.Duration {
 	return MaxSession + Skew
 }
 
-// ValidSessionID returns an error unless id consists of 1 to 128 letters, digits, dashes and underscores.
+// ValidSessionID returns an error unless id consists of 1 to 128 ASCII letters, digits, dashes and
+// underscores.
 func ValidSessionID(id string) error {
 	if strings.HasPrefix(id, identity.ServiceProvider+"/") {
 		return fault.New(fault.Invalid, "%.40q is a single service token: revoke all of the service's tokens "+

@@ -124,8 +124,8 @@ func RequestKeyRotation(k Key) (Key, error) {
 	return k, nil
 }
 
-// ruleRotator returns Denied unless by is the key's rotator and is trusted. If any other node could choose a
-// successor, it could use that key to grant itself access.
+// ruleRotator returns Denied unless the calling node is the key's rotator and is trusted. If any other node
+// could choose a successor, it could use that key to grant itself access.
 func ruleRotator(k *Key, by Node) error {
 	if !k.Scheduled() || k.Rotator != by.ID {
 		return fault.New(fault.Denied, "key %s: node %s is not its rotator", k.ID, by.ID)

@@ -26,13 +26,13 @@ type SignedDenial struct {
 	AccountOnly bool
 }
 
-// DenialLife is how long after signing a denial is accepted. A node that has been silent for longer has left
-// the mesh.
+// DenialLife is how long a denial is accepted after it was signed. Any node that has been silent for longer
+// than this has left the mesh.
 const DenialLife = ExpireAfter + LeftAfter
 
-// Life returns how long after signing this denial is accepted. A non-blocking denial of sessions is useless
-// once those sessions have expired, and must not affect later sessions, so its life may be shorter than
-// DenialLife.
+// Life returns how long this denial is accepted after it was signed. A non-blocking denial of sessions is
+// useless once those sessions have expired, and must not affect later sessions, so its lifetime may be
+// shorter than DenialLife.
 func (d *SignedDenial) Life() time.Duration {
 	if kind, sessions := d.Kind.RevocationKind(); sessions && !d.Block {
 		return min(longest(kind, d.Value), DenialLife)

@@ -218,9 +218,9 @@ func RequestRotation(k SigningKey) (SigningKey, error) {
 // SweepSigningKey retires a verify_only key once its last token has expired, and reports whether the key
 // changed.
 //
-// knownSince is when the key's signers were observed to know that they must stop signing, or zero if that has
-// not happened yet. A partitioned node keeps signing, and its tokens must still verify. If the signer is
-// gone, pass the key's StateSince.
+// knownSince is when the nodes that sign with the key confirmed that they had stopped using it, or zero if
+// they have not done so yet. A partitioned node keeps signing, and its tokens must still verify. If the
+// signer is gone, pass the key's StateSince.
 func SweepSigningKey(k SigningKey, knownSince, now time.Time) (SigningKey, bool) {
 	if k.State != SigningVerifyOnly || now.Before(k.RetireAt) || knownSince.IsZero() ||
 		now.Before(lastToken(k.Kind, knownSince)) {

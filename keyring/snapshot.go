@@ -15,18 +15,18 @@ import (
 // store.
 type Contents struct {
 	Mesh        Mesh
-	Keys        map[string]*Key        // by id
-	Nodes       map[string]*Node       // by ID; excludes former nodes (see Node and AllNodes)
-	Former      map[string]*Node       // by ID; only present on control nodes and aggregators
-	Admins      map[string]*Admin      // by id
-	SigningKeys map[string]*SigningKey // by key ID
-	Authorities map[string]*Authority  // by serial
+	Keys        map[string]*Key        // keyed by ID
+	Nodes       map[string]*Node       // keyed by ID; excludes former nodes (see Node and AllNodes)
+	Former      map[string]*Node       // keyed by ID; only present on control nodes and aggregators
+	Admins      map[string]*Admin      // keyed by ID
+	SigningKeys map[string]*SigningKey // keyed by KID
+	Authorities map[string]*Authority  // keyed by serial number
 	Revocations map[RevocationKind]map[string]*Revocation
 	// Lifted holds the time at which each revocation was last lifted, keyed by LiftedKey. Denials signed before
 	// that time are rejected.
 	Lifted      map[string]time.Time
 	Groups      map[string]*RecipientGroup
-	Secrets     map[string]*Secret // by recipient group + "/" + name
+	Secrets     map[string]*Secret // keyed by "<recipient group>/<name>"
 	GossipRing  GossipRing
 	Restoration *Restoration // the most recent restore, or nil if there was none
 }

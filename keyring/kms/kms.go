@@ -41,7 +41,7 @@ const callTimeout = 10 * time.Second
 // Config holds overrides for tests. Production code uses the zero value.
 type Config struct {
 	Timeout   time.Duration         // per call; defaults to 10s
-	Transport http.RoundTripper     // for AWS, Azure and Vault; defaults to a copy of http.DefaultTransport
+	Transport http.RoundTripper     // for AWS, Azure and Vault; if nil, a default transport is used
 	GCP       []option.ClientOption // used instead of Application Default Credentials
 }
 

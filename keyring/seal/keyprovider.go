@@ -44,7 +44,8 @@ func shown(raw string) string {
 		return scheme + "://"
 	}
 	if u, err := url.Parse(raw); err != nil || u.User != nil {
-		return scheme + "://…" // invalid for openKeyProvider, and may contain a password
+		// Hide the rest, because it may contain a password. openKeyProvider rejects such URLs.
+		return scheme + "://…"
 	}
 	return raw
 }

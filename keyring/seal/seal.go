@@ -18,7 +18,7 @@ import (
 const (
 	version   = 1
 	keySize   = 32
-	nonceSize = 24 // XAES-256-GCM nonce
+	nonceSize = 24 // size of an XAES-256-GCM nonce
 	overhead  = 1 + nonceSize + tagSize
 )
 
