@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// proceed asks the gate, and serves the request if it is allowed.
+// proceed asks the gate for an access decision, and serves the request if it is allowed.
 func (x *exchange) proceed() {
 	defer x.releaseSlot()
 	detach, ok := x.admit()
@@ -32,12 +32,13 @@ func (x *exchange) proceed() {
 	}
 }
 
-// admit gets the permit, or refuses the request. A WebSocket ends with the client's request until detach is
-// called, and with the server after that.
+// admit obtains a permit from the gate, or refuses the request. A WebSocket's context is canceled with the
+// client's request until detach is called. After that, it is canceled when the server stops.
 func (x *exchange) admit() (detach func() bool, ok bool) {
 	if !x.openQuota() {
 		return nil, false
 	}
+
 	r := &x.req
 	r.Stream = r.Stream || x.upgrades() || streams(x.in)
 	x.protocol.read(x)
@@ -47,6 +48,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	if r.Forwarded && !x.acquireSlot() {
 		return nil, false
 	}
+
 	client, socket := x.ctx, r.Stream && x.upgrades()
 	if socket {
 		x.ctx = serverOf(client)
@@ -54,10 +56,11 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	}
 	permit, err := x.p.gate.Admit(x.ctx, r)
 	if err != nil {
-		x.releaseSlot() // a refused client must not keep it by reading slowly
+		x.releaseSlot() // a refused client must not hold a slot by reading slowly
 		x.notAdmitted(err)
 		return nil, false
 	}
+
 	x.permit, x.ctx = permit, permit.Context()
 	if r.Stream {
 		x.p.metrics.streams.Inc()
@@ -68,7 +71,7 @@ func (x *exchange) admit() (detach func() bool, ok bool) {
 	return detach, true
 }
 
-// notAdmitted answers an error of the gate.
+// notAdmitted writes the response for an error that the gate returned.
 func (x *exchange) notAdmitted(err error) {
 	own, _ := errors.AsType[*refusal](err)
 	over, _ := errors.AsType[*gate.RateError](err)
@@ -123,12 +126,14 @@ func (x *exchange) Check(route *resource.Route) error {
 	return x.protocol.check(x)
 }
 
-// prepare gets what the application is told with a request: the assertion and the secrets.
+// prepare obtains the assertion and the secrets that the application receives with the request. If it returns
+// false, it has refused the request.
 func (x *exchange) prepare() bool {
 	if x.req.Caller.Via == nil && x.localOnly && x.upstream != nil && x.upstream.IsNode() {
 		x.refuse(otherRegion)
 		return false
 	}
+
 	if s := x.req.Caller.Session; s != nil && !x.isTunnel() {
 		var err error
 		who := assertion.Subject{Session: s.ID}
@@ -139,6 +144,7 @@ func (x *exchange) prepare() bool {
 			return false
 		}
 	}
+
 	if !x.asked() && !x.goesToNode() {
 		if err := x.openSecrets(); err != nil {
 			x.logger().Warn("cannot set a header for the application", "error", err)
@@ -146,10 +152,12 @@ func (x *exchange) prepare() bool {
 			return false
 		}
 	}
+
 	if x.impersonatesNobody() {
 		x.refuse(denied.after(errNobodyToImpersonate))
 		return false
 	}
+
 	if p, ok := x.protocol.(releaser); ok {
 		if err := p.release(x); err != nil {
 			x.unanswered(err)
@@ -163,7 +171,8 @@ func (x *exchange) logger() *slog.Logger {
 	return x.p.cfg.Logger.With("route", x.req.Route.Name, "request_id", x.req.ID)
 }
 
-// outcomeAt is how the request has ended, if it ends at this time and with this response.
+// outcomeAt returns the outcome of the request, assuming that it finishes at now with the given status and
+// number of bytes sent.
 func (x *exchange) outcomeAt(now time.Time, status int, sent int64) gate.Outcome {
 	o := x.outcome
 	o.Status, o.BytesIn, o.BytesOut, o.Duration = status, x.w.received.Load(), sent, now.Sub(x.started)
@@ -173,10 +182,10 @@ func (x *exchange) outcomeAt(now time.Time, status int, sent int64) gate.Outcome
 	return o
 }
 
-// statusClientGone is recorded where the client left before an answer began.
+// statusClientGone is the status recorded when the client disconnects before the response starts.
 const statusClientGone = 499
 
-// done ends the exchange: it counts it, and gives the gate its outcome.
+// done finishes the exchange. It updates the metrics and reports the outcome to the gate.
 func (x *exchange) done() {
 	x.w.release()
 	x.protocol.close(x)
@@ -186,11 +195,13 @@ func (x *exchange) done() {
 	if x.sent {
 		x.upstream.Done()
 	}
+
 	now := x.p.cfg.Now()
 	o := x.outcomeAt(now, cmp.Or(x.w.status, statusClientGone), x.w.bytes.Load())
 	x.p.metrics.done(x, o.Status, o.Duration)
 	x.countTraffic(now, o.Status)
 	x.endSpan(now)
+
 	switch {
 	case x.permit != nil:
 		x.permit.Close(o)
@@ -199,7 +210,7 @@ func (x *exchange) done() {
 	}
 }
 
-// decision is what metrics and spans say of the decision.
+// decision returns the access decision as it is labeled in metrics and spans.
 func (x *exchange) decision() string {
 	switch {
 	case x.permit != nil:

@@ -14,20 +14,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// If a route has affinity, a cookie names the upstream that answered the browser. So every node sends the
-// next requests there. Only proxies can read or make it: its key is derived from the hand-off secret. When
-// a revocation or a quarantine replaces that secret, users may get another upstream.
+// If a route has session affinity, a cookie identifies the upstream that served the browser, so that every
+// node sends later requests to the same upstream. Only proxies can read or create the cookie, because its key
+// is derived from the hand-off secret. When a revocation or a quarantine replaces that secret, users may be
+// sent to a different upstream.
 //
-// Private nodes have a secret of their own. They write their region and a dot before what they encrypt, so
-// that other proxies know where to send the request.
+// Private nodes have their own secret. They prefix the ciphertext with their region and a dot, so that other
+// proxies know where to send the request.
 
-// affinityCipher encrypts what the cookies say.
+// affinityCipher encrypts the values of affinity cookies.
 type affinityCipher struct {
 	grace.Cipher
-	prefix string // of what it encrypts
+	prefix string // prepended to the ciphertext
 }
 
-// affinityCipher returns the one of a view; nil if this node cannot open the secret, or not yet.
+// affinityCipher returns the cipher for a view, or nil if this node cannot decrypt the secret (yet).
 func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	group, name, prefix := keyring.GroupProxies, keyring.SecretHandoff, ""
 	if n := view.Keyring.Nodes[p.cfg.Node]; n != nil && n.Private {
@@ -45,8 +46,8 @@ func (p *Proxy) affinityCipher(view *state.View) *affinityCipher {
 	return &affinityCipher{c, prefix}
 }
 
-// sealedElsewhere returns a node of the private region that has encrypted a text; nil if there is none. The
-// rest is the text without a region.
+// sealingNode returns a node of the private region that encrypted text, or nil if there is none. It also
+// returns text without the region prefix.
 func (x *exchange) sealedElsewhere(text string) (node *upstream.Upstream, rest string) {
 	region, rest, found := strings.Cut(text, ".")
 	if !found {
@@ -55,43 +56,50 @@ func (x *exchange) sealedElsewhere(text string) (node *upstream.Upstream, rest s
 	return x.group().Find(x.ctx, region+" "), rest
 }
 
-// affinityCookie names the cookie of a route. Several routes can be on one host, and users need not know what
-// they are called.
+// affinityCookie returns the name of a route's affinity cookie. The name contains a hash of the route's name,
+// because several routes can share a host and users need not see their names.
 func affinityCookie(route string) string {
 	sum := sha256.Sum256([]byte(route))
 	return "upstream_" + hex.EncodeToString(sum[:4])
 }
 
-// affinityUpstream returns the upstream that the browser's cookie names; nil if there is none that works.
+// affinityUpstream returns the upstream identified by the browser's affinity cookie, or nil if there is no
+// such upstream or it is unhealthy.
 func (x *exchange) affinityUpstream() *upstream.Upstream {
 	if x.route.cookie == "" {
 		return nil
 	}
+
 	x.affinityID = ""
 	c, err := x.in.Cookie(session.CookiePrefix + x.route.cookie)
 	if err != nil {
 		return nil
 	}
+
 	node, value := x.sealedElsewhere(c.Value)
 	if node != nil {
 		return node
 	}
+
 	sealed, err := base64.RawURLEncoding.DecodeString(value)
 	box := x.p.affinityCipher(x.req.View)
 	if err != nil || box == nil {
 		return nil
 	}
+
 	id, retired, err := box.Decrypt(sealed, nil)
 	if err != nil {
 		return nil
 	}
-	if retired <= 0 { // else the browser gets the cookie anew, with the present secret
+
+	if retired <= 0 { // otherwise the cookie is reissued with the current secret
 		x.affinityID = string(id)
 	}
 	return x.group().Find(x.ctx, string(id))
 }
 
-// setAffinityCookie tells the browser which upstream has answered, if it does not know.
+// setAffinityCookie sets a cookie that identifies the upstream that responded, unless the browser already has
+// that cookie.
 func (x *exchange) setAffinityCookie(h http.Header) {
 	if x.route.cookie == "" || isForAll(h) {
 		return

@@ -25,25 +25,26 @@ import (
 	"github.com/iapmesh/iapmesh/node/service"
 )
 
-// answer is a response that the proxy itself gives. Neither its page nor its problem says more than the
-// client may know: why a policy refused is in the record, under the request id.
+// answer is a response that the proxy generates itself. Neither its HTML page nor its problem document
+// reveals more than the client may know. The reason for a policy denial appears only in the audit record,
+// under the request ID.
 type answer struct {
 	status int
-	code   string // in page.ResponseHeader
+	code   string // sent in page.ResponseHeader
 	cause  string // for the audit record; the default is diag.RefusalCause
 	title  string
 	text   string
-	retry  bool       // soon
+	retry  bool       // the client may retry soon
 	grpc   codes.Code // if set, gRPC clients get this status
-	// No application got the request, and another region may be able to serve it.
+	// elsewhere is set if no application received the request and another region may be able to serve it.
 	elsewhere bool
-	onTheWay  bool  // a node of another region has not answered, so the application may be well
-	err       error // for the record; never shown
-	// The answer is the page that posts this form again.
+	onTheWay  bool  // a node in another region did not respond; the application may be healthy
+	err       error // for the audit record; never shown
+	// If form is set, the response is a page that resubmits this form.
 	form *repost.Form
 }
 
-// The answers; they never change.
+// The predefined answers. They are never modified.
 var (
 	badRequest = answer{status: http.StatusBadRequest, code: "bad_request",
 		title: "This request is not valid"}
@@ -60,7 +61,7 @@ var (
 		text:  "Check the address."}
 	notHere = answer{status: http.StatusMisdirectedRequest, code: "not_here", title: "Not served here",
 		text: "This node does not serve this application. Try again in a minute.", elsewhere: true}
-	// With 421, a browser that has reused the connection to another host opens a new one.
+	// Status 421 makes a browser open a new connection if it reused its connection to another host.
 	notForDevices = answer{status: notHere.status, code: notHere.code, title: "Your device cannot be checked",
 		text: "For the administrator: device_url must point to the proxies' listen.device."}
 	signInNeeded = answer{status: http.StatusUnauthorized, code: "unauthenticated", title: "Sign in first",
@@ -148,21 +149,22 @@ var (
 		title: gatewayTimeout.title, text: "The call's deadline has passed.", grpc: codes.DeadlineExceeded}
 )
 
-// because adds an error that the client and the record see.
+// because returns a copy of a with an error that is both shown to the client and recorded.
 func (a answer) because(err error) answer {
 	a.text, a.err = err.Error(), err
 	return a
 }
 
-// after adds an error that only the record has.
+// after returns a copy of a with an error that is recorded but not shown to the client.
 func (a answer) after(err error) answer {
 	a.err = err
 	return a
 }
 
-// final is the answer to a request that the server may have got. It must not make the client send it again.
-// Clients do that after a 401, which says that the request was not applied (RFC 9110 §15.5.2), and many do
-// after Retry-After, whatever the method. Every answer of the mesh passes refuse, which calls this.
+// final adapts a for a request that the upstream may have received, so that the client does not resend it.
+// Clients resend after a 401, which means that the request was not applied (RFC 9110 §15.5.2), and many
+// resend after Retry-After regardless of the method. Every response that the mesh generates passes through
+// refuse, which calls final.
 func (a answer) final(method string) answer {
 	if a.status == http.StatusUnauthorized {
 		a.status = http.StatusForbidden
@@ -174,12 +176,12 @@ func (a answer) final(method string) answer {
 
 func onlyReads(method string) bool { return method == http.MethodGet || method == http.MethodHead }
 
-// explain records and logs why the proxy itself answers: an administrator finds the reason by the id on the
-// page.
+// explain records and logs why the proxy itself responded, so that an administrator can look up the reason by
+// the request ID on the error page.
 func (x *exchange) explain(a answer) {
 	if a.code == signInNeeded.code && !page.Wanted(x.in) && !errors.Is(a.err, service.ErrNotOurs) {
-		if x.permit == nil && x.denial == nil { // otherwise the request has a record
-			x.count(a.code) // scripts repeat such requests, so they get no records
+		if x.permit == nil && x.denial == nil { // otherwise the request has an audit record
+			x.count(a.code) // scripts repeat such requests, so they are only counted
 		}
 		return
 	}
@@ -187,9 +189,10 @@ func (x *exchange) explain(a answer) {
 		x.count(a.code)
 		return
 	}
+
 	r := x.p.gate.RefusalRecord(&x.req, cmp.Or(a.cause, diag.RefusalCause(a.status, a.err)))
 	r.TraceID, r.Status, r.Reason = x.traceID(), a.status, a.title
-	if x.req.Path.Clean == "" { // it was not valid, or was not parsed yet
+	if x.req.Path.Clean == "" { // the path is invalid or has not been parsed yet
 		r.Path, _, _ = strings.Cut(x.in.RequestURI, "?")
 		r.Host = cmp.Or(r.Host, x.in.Host)
 	}
@@ -197,6 +200,7 @@ func (x *exchange) explain(a answer) {
 		r.Reason += ": " + a.err.Error()
 		auditfacts.AddCaller(&r, a.err)
 	}
+
 	switch {
 	case x.permit != nil:
 		r.DecisionID, x.outcome.Reason = x.permit.DecisionID(), r.Reason
@@ -206,7 +210,7 @@ func (x *exchange) explain(a answer) {
 	x.p.cfg.Refusals.Record(x.source.client, &r)
 }
 
-// problem is RFC 9457.
+// problem is a problem details document (RFC 9457).
 type problem struct {
 	Type      string `json:"type"`
 	Title     string `json:"title"`
@@ -214,15 +218,15 @@ type problem struct {
 	Detail    string `json:"detail,omitempty"`
 	Code      string `json:"code"`
 	RequestID string `json:"request_id"`
-	SignIn    string `json:"sign_in,omitempty"` // where a person signs in, for scripts that get a 401
-	// Where a person asks for the temporary group that would allow the request.
+	SignIn    string `json:"sign_in,omitempty"` // the sign-in URL, for scripts that receive a 401
+	// RequestAccess is the URL at which the user can request the temporary group that would allow the request.
 	RequestAccess string `json:"request_access,omitempty"`
-	// Where a person begins the sign-in that would allow it.
+	// StepUp is the URL that starts the step-up sign-in that would allow the request.
 	StepUp string `json:"step_up,omitempty"`
 }
 
-// refuse answers by ourselves, once the decision is on disk, if there is one with a record. An answer that
-// has begun is cut.
+// refuse sends a response generated by the proxy. If the decision has an audit record, refuse first waits
+// until the record is on disk. If a response has already started, refuse aborts it.
 func (x *exchange) refuse(a answer) {
 	if x.w.began.Load() {
 		if x.w.status != http.StatusSwitchingProtocols && !x.w.withheld {
@@ -230,6 +234,7 @@ func (x *exchange) refuse(a answer) {
 		}
 		return
 	}
+
 	if errors.Is(x.w.sync(gate.Outcome{}), gate.ErrNotRecorded) {
 		a = notRecorded
 	}
@@ -240,18 +245,22 @@ func (x *exchange) refuse(a answer) {
 		a.status != http.StatusUnauthorized {
 		a.status = http.StatusForbidden
 	}
+
 	x.p.metrics.refused.WithLabelValues(strconv.Itoa(a.status), a.code).Inc()
 	x.refusal = a.code
 	x.explain(a)
 	x.w.release()
+
 	lost := x.permit != nil && x.permit.Err() != nil
 	if (lost || a.status >= http.StatusInternalServerError) && x.in.Body != http.NoBody && !x.body.read.Load() {
-		// What the client still sends goes nowhere, and waiting for it would hold the answer back.
+		// The rest of the request body is not needed, and waiting for it would delay the response.
 		_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
 	}
+
 	h := x.w.Header()
 	if lost && x.in.ProtoMajor == 1 {
-		// After the deadline of Interrupt, net/http takes the client for gone, also in its later requests.
+		// Once the deadline set by Interrupt has passed, net/http treats the client as disconnected, even for
+		// later requests on the connection.
 		h.Set("Connection", "close")
 	}
 	x.mark(h)
@@ -262,7 +271,8 @@ func (x *exchange) refuse(a answer) {
 	if x.body.duplex {
 		x.dropBody()
 	}
-	// No page under the address of a ticket: scripts could read it.
+
+	// Never serve a page at a URL that contains a ticket, because scripts could read the URL.
 	if x.in.URL.Path == ticketPath && x.in.URL.RawQuery != "" {
 		h.Set("Cache-Control", "no-store")
 		h.Set("Location", ticketPath+"?"+url.Values{"request": {x.req.ID}}.Encode())
@@ -272,7 +282,7 @@ func (x *exchange) refuse(a answer) {
 	x.say(a)
 }
 
-// say writes the answer in the form that the client understands: a page, JSON or plain text.
+// writeAnswer writes a in a format that the client understands, such as HTML, JSON or plain text.
 func (x *exchange) say(a answer) {
 	h := x.w.Header()
 	if a.retry {
@@ -281,6 +291,7 @@ func (x *exchange) say(a answer) {
 	if a.status == http.StatusMethodNotAllowed {
 		h.Set("Allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")
 	}
+
 	if s := x.req.Caller.Session; a.code == denied.code && s != nil && x.req.Route != nil {
 		// Unknown groups can only be the reason if this route's rules use groups.
 		set, route := x.req.View.Config.Policy, x.req.Route.Name
@@ -289,6 +300,7 @@ func (x *exchange) say(a answer) {
 			a.text = identity.ExplainMissingGroups(s.Identity.GroupsCause)
 		}
 	}
+
 	signIn := ""
 	if a.status == http.StatusUnauthorized {
 		signIn = "https://" + x.in.Host + ownPrefix + "sign_in"
@@ -299,7 +311,8 @@ func (x *exchange) say(a answer) {
 		a.form.WritePage(&x.w, a.status, a.code)
 		return
 	}
-	forPage := a // a page has a button in place of the remedy
+
+	forPage := a // a page shows a button instead of the remedy text
 	a.text = cmp.Or(x.remedy(x.denial), a.text)
 	x.pointToStepUp()
 	if x.protocol.refuse(x, a) || x.sayToGRPC(a) {
@@ -309,13 +322,15 @@ func (x *exchange) say(a answer) {
 		sayToKubectl(x, a)
 		return
 	}
+
 	if wantsPage(x.in) {
 		m := x.page(forPage)
 		m.Write(x.branded(), a.status, a.code)
 		return
 	}
+
 	h.Set(page.ResponseHeader, a.code)
-	if strings.HasPrefix(x.in.UserAgent(), "git/") { // it shows its user nothing but plain text
+	if strings.HasPrefix(x.in.UserAgent(), "git/") { // git shows only plain text to its user
 		x.write(a.status, "text/plain; charset=utf-8", []byte(a.title+". "+a.text+"\nRequest "+x.req.ID))
 		return
 	}
@@ -327,7 +342,7 @@ func (x *exchange) say(a answer) {
 
 func wantsPage(r *http.Request) bool { return page.Wanted(r) && r.Header.Get("Upgrade") == "" }
 
-// page is the answer for a person, with what they can do next.
+// page returns the error page for a, including what the user can do next.
 func (x *exchange) page(a answer) page.Message {
 	m, known := words[a.code]
 	if !known || a.code == denied.code && x.req.Caller.Session == nil {
@@ -338,15 +353,18 @@ func (x *exchange) page(a answer) page.Message {
 	} else if a.onTheWay {
 		m.Text = []string{lostOnTheWay}
 	}
+
 	if m.Text == nil {
 		m.Text = []string{a.text}
 	}
+
 	reads := onlyReads(x.in.Method)
 	m.Title = strings.ReplaceAll(m.Title, application, x.called())
 	m.Request = x.req.ID
 	if x.route != nil {
 		m.Frames = x.req.Route.FrameOrigins
 	}
+
 	switch a.code {
 	case signInOutside.code:
 		m.Continue = true
@@ -369,6 +387,7 @@ func (x *exchange) page(a answer) page.Message {
 	case unknownHost.code, notFound.code:
 		m.Links = x.portal()
 	}
+
 	cut := x.handedOver && a.code == sessionEnded.code
 	switch {
 	case (a.status == http.StatusUnauthorized || cut) && reads:
@@ -376,24 +395,25 @@ func (x *exchange) page(a answer) page.Message {
 	case cut:
 		m.Text = []string{a.text + " Sign in and check the result before you resend it."}
 		m.Button = page.Link{Text: "Sign in", URL: x.signInForForm()}
-	case a.status == http.StatusUnauthorized: // a form was sent: what it holds is still in this tab
+	case a.status == http.StatusUnauthorized: // a form was submitted, and this tab still has its data
 		m.Text = append(m.Text, "Nothing was sent to the application. Sign in using a new tab, then come back "+
 			"and reload this tab to resubmit the form.")
 		m.Button = page.Link{Text: "Sign in using a new tab", URL: x.signInForForm(), NewTab: true}
 	case (a.status >= http.StatusInternalServerError || a.code == rateLimited.code) && reads:
-		m.Button = page.Link{Text: "Try again"} // at the same address
+		m.Button = page.Link{Text: "Try again"} // reloads the same URL
 	}
 	return m
 }
 
-// signInAgain is the sign-in page, which leads back here.
+// signInAgain returns the URL of the sign-in page, which redirects back to the current URL.
 func (x *exchange) signInAgain(query url.Values) string {
 	query.Set("rd", x.returnAddress())
 	return ownPrefix + "sign_in?" + query.Encode()
 }
 
-// signInForForm is the sign-in page for a request that a link cannot repeat. It leads to the first page of
-// the host, unless that page has no route, or other identity providers.
+// signInForForm returns the sign-in URL for a request that a link cannot repeat, such as a form submission.
+// After signing in, the user lands on the host's root page, unless that page has no route or uses different
+// identity providers.
 func (x *exchange) signInForForm() string {
 	if x.route != nil {
 		root := x.req.View.Config.Match(x.req.Host, "/")
@@ -404,7 +424,8 @@ func (x *exchange) signInForForm() string {
 	return ownPrefix + "sign_in"
 }
 
-// returnAddress is that of the request. Of one that is too long for a sign-in, it is enough to say so.
+// returnAddress returns the request URI. A URI that is too long for a sign-in is truncated to one byte over
+// the limit, which is enough for the sign-in to detect the excess.
 func (x *exchange) returnAddress() string {
 	return x.in.RequestURI[:min(len(x.in.RequestURI), cookies.MaxAddress+1)]
 }
@@ -423,12 +444,12 @@ func (x *exchange) write(status int, contentType string, body []byte) {
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
 	x.w.WriteHeader(status)
-	_, _ = x.w.Write(append(body, '\n')) // the client has gone: nobody is left to tell
+	_, _ = x.w.Write(append(body, '\n')) // a write fails only if the client is gone
 }
 
-// mark sets what every answer carries, an application's too.
+// mark sets the headers that every response carries, including an application's responses.
 func (x *exchange) mark(h http.Header) {
-	values := []string{x.req.ID, x.p.cfg.Region, ""} // one allocation for all
+	values := []string{x.req.ID, x.p.cfg.Region, ""} // one allocation for all values
 	h[headerRequestID], h[headerRegion] = values[:1:1], values[1:2:2]
 	if x.plan != nil && x.plan.hsts != "" && h[headerHSTS] == nil && !x.asked() {
 		values[2] = x.plan.hsts
@@ -436,7 +457,7 @@ func (x *exchange) mark(h http.Header) {
 	}
 }
 
-// newID names a request. It is no secret: it only must not meet another's.
+// newID returns a random request ID. The ID must be unique, but it is not a secret.
 func newID() string {
 	var b [16]byte
 	hi, lo := rand.Uint64(), rand.Uint64() //nolint:gosec // no secret, see above

@@ -9,38 +9,39 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// askPath is the path at which an ingress asks whether a request may pass (docs/ingress.md). For other
-// clients, it is an ordinary path of an application.
+// askPath is the path at which an ingress sends forward authentication checks (docs/ingress.md). For other
+// clients, it is an ordinary application path.
 const askPath = "/oauth2/auth"
 
-// ingress is the kind of proxy that asks about a request.
+// ingress is the kind of reverse proxy that asks for the authorization of a request.
 type ingress uint8
 
 const (
-	noIngress   ingress = iota // the request is the user's own
+	noIngress   ingress = iota // the request comes directly from the user
 	forwardAuth                // such as Traefik or Caddy
 	authRequest                // such as nginx, which understands only 2xx, 401 and 403
 	envoy
 )
 
-// asked reports whether an ingress asks about the request.
+// isAuthCheck reports whether the request is an authorization check from an ingress.
 func (x *exchange) asked() bool { return x.ingress != noIngress }
 
-// asks reports whether an ingress asks about another request, by a request to a path. Only the ingresses of
-// the configuration may, because the answer has the assertion, which users must not get.
+// isAuthCheckAt reports whether the request is an ingress's authorization check sent to path. Only configured
+// ingresses may send checks, because the response contains the assertion, which users must not see.
 func (x *exchange) asks(path string) bool {
 	to, _, _ := strings.Cut(x.in.RequestURI, "?")
 	return to == path && within(x.plan.asking, x.source.peer)
 }
 
-// description is what an ingress says about the request that it asks about.
+// description is the original request as an ingress describes it in an authorization check.
 type description struct {
 	scheme, host, uri, method string
 	header                    http.Header
 }
 
-// describe reads the description from headers. These have two forms, which must not be mixed: an ingress sets
-// those of one form, and forwards those of the other from the user.
+// describe reads the original request from the headers of an authorization check. The headers come in two
+// forms, which must not be mixed, because an ingress sets the headers of one form and passes the other form's
+// headers through from the user.
 func (x *exchange) describe() error {
 	h := x.in.Header.Clone()
 	said := map[string]string{}
@@ -51,6 +52,7 @@ func (x *exchange) describe() error {
 		}
 		said[name] = h.Get(name)
 	}
+
 	d := description{said["X-Forwarded-Proto"], said["X-Forwarded-Host"], said["X-Forwarded-Uri"],
 		said["X-Forwarded-Method"], h}
 	if len(h["X-Original-Url"]) > 0 {
@@ -65,61 +67,67 @@ func (x *exchange) describe() error {
 		}
 		d.method = said["X-Original-Method"]
 	}
+
 	return x.decideOn(d)
 }
 
-// decideOn replaces the ingress's own request by the one that it describes.
+// decideOn replaces the ingress's own request with the original request described by d.
 func (x *exchange) decideOn(d description) error {
 	h := d.header
-	socket := strings.EqualFold(d.scheme, "wss") // as Traefik says of a WebSocket over https
+	socket := strings.EqualFold(d.scheme, "wss") // Traefik's scheme for a WebSocket over HTTPS
 	secure := socket || strings.EqualFold(d.scheme, "https")
 	if !secure || d.host == "" || !strings.HasPrefix(d.uri, "/") || d.method == "" {
 		return fault.New(fault.Invalid, "the ingress must say the method, host and path of an https request: "+
 			"docs/ingress.md shows how")
 	}
+
 	if _, err := forwardedAddr(lastHop(h)); err != nil {
 		return fault.New(fault.Invalid, "X-Forwarded-For: the ingress must send the address of the user")
 	}
+
 	at, err := url.ParseRequestURI(d.uri)
 	if err != nil {
 		return fault.New(fault.Invalid, "path: its encoding is not valid (RFC 3986)")
 	}
+
 	if len(h["Http2-Settings"]) > 0 {
 		return fault.New(fault.Invalid, "HTTP2-Settings: the request would continue in HTTP/2 behind the ingress, "+
 			"where nobody decides about it")
 	}
-	if socket || len(h["Sec-Websocket-Key"]) > 0 { // an ingress may keep back Upgrade, which is hop-by-hop
+
+	if socket || len(h["Sec-Websocket-Key"]) > 0 { // an ingress may drop the hop-by-hop Upgrade header
 		h["Upgrade"] = []string{"websocket"}
 	}
-	x.in = x.in.WithContext(x.ctx) // a copy
+
+	x.in = x.in.WithContext(x.ctx) // shallow copy
 	x.in.Method, x.in.Host, x.in.RequestURI, x.in.URL, x.in.Header = d.method, d.host, d.uri, at, h
 	x.req.Method = d.method
 	x.setSource(x.plan.trusted)
 	return nil
 }
 
-// lastHop is the last address in X-Forwarded-For.
+// lastHop returns the last address in X-Forwarded-For.
 func lastHop(h http.Header) string {
 	chain := strings.Join(h["X-Forwarded-For"], ",")
 	return chain[strings.LastIndexByte(chain, ',')+1:]
 }
 
-// pass tells the ingress that the request may pass, and which headers the application gets.
+// pass tells the ingress that the request is allowed, and which headers to send to the application.
 func (x *exchange) pass() {
 	h := x.w.Header()
 	x.tell(h)
 	h.Set("Cache-Control", "no-store")
 	x.addRenewed(h)
 	x.renewal = nil
-	if len(h["Set-Cookie"]) > 1 { // ingresses forward only one, and the token needs all
+	if len(h["Set-Cookie"]) > 1 { // ingresses forward only one cookie, but the token needs all of them
 		h.Del("Set-Cookie")
 	}
 	x.w.begin(http.StatusOK, x.outcomeAt(x.p.cfg.Now(), http.StatusOK, 0))
 }
 
-// tell sets the headers that the ingress has to change, so that the application gets the same as from
-// rewrite, but for credentials of the mesh at the application. One without a value is to be removed: the user
-// may have sent it.
+// setIngressHeaders sets the headers that the ingress must change so that the application receives the same
+// headers as from rewrite, except for the mesh's credentials for the application. An empty value tells the
+// ingress to remove the header, which the user may have sent.
 func (x *exchange) tell(h http.Header) {
 	kept := x.in.Header.Clone()
 	if !opensWebSocket(x.in) {
@@ -130,23 +138,27 @@ func (x *exchange) tell(h http.Header) {
 	if x.program != nil {
 		delete(kept, x.program.Header)
 	}
+
 	for name := range x.in.Header {
 		if len(kept[name]) == 0 {
 			h[name] = []string{""}
 		}
 	}
+
 	for _, name := range x.route.assertions {
 		h.Set(name, "")
 	}
 	for _, c := range x.route.claims {
 		h.Set(c.name, "")
 	}
+
 	h.Set("Cookie", strings.Join(kept["Cookie"], "; "))
 	h.Set("Authorization", kept.Get("Authorization"))
 	h.Set("Proxy-Authorization", "")
 	for _, own := range x.route.requests {
 		h.Set(own.name, own.value)
 	}
+
 	x.locate(h.Set, strings.Join(x.in.Header["X-Forwarded-For"], ", "))
 	x.mark(h)
 	x.introduce(h.Set)

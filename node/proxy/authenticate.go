@@ -12,8 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// authenticate verifies the session, if there is one; nobody is not an error, for a route may be open to
-// anyone. A session by a key that is younger than the view waits for it, once.
+// authenticate verifies the session cookie, if there is one. A missing cookie is not an error, because the
+// route may be public. If the session was signed with a key that is newer than the view, authenticate waits
+// once for the view to catch up.
 func (x *exchange) authenticate() error {
 	var err error
 	if token := session.ReadCookie(x.in); token != "" {
@@ -33,7 +34,7 @@ func (x *exchange) verify(token string) error {
 		x.setView(view)
 		r := x.p.gate.Rematch(view, &x.req)
 		if r == nil || !sameProtocol(r, x.req.Route) {
-			return err // the mesh changed meanwhile: the client asks again
+			return err // the configuration changed while waiting; the client retries
 		}
 		x.setRoute(r)
 		if !x.pick() {
@@ -41,6 +42,7 @@ func (x *exchange) verify(token string) error {
 		}
 		s, err = x.verifyToken(token)
 	}
+
 	other, _ := errors.AsType[*session.ProviderError](err)
 	switch {
 	case err == nil:
@@ -50,6 +52,7 @@ func (x *exchange) verify(token string) error {
 		x.req.Caller.Foreign = other.Session
 		err = other.Session.On(x.req.Host)
 	}
+
 	if err != nil {
 		x.req.Caller.Session, x.req.Caller.Foreign = nil, nil
 		return err
@@ -57,7 +60,7 @@ func (x *exchange) verify(token string) error {
 	return nil
 }
 
-// verifyToken verifies a user's token. Only one that came in a header can be an access token.
+// verifyToken verifies a user's token. Access tokens are accepted only in a header, not in a cookie.
 func (x *exchange) verifyToken(token string) (*session.Session, error) {
 	if x.program != nil {
 		return x.p.cfg.Verifier.VerifyBearer(x.req.View, x.req.Route, token)
@@ -65,8 +68,8 @@ func (x *exchange) verifyToken(token string) (*session.Session, error) {
 	return x.p.cfg.Verifier.Verify(x.req.View, x.req.Route, token)
 }
 
-// unauthenticated answers a token that does not count as if there were none. The cookie stays: it may count
-// on other nodes, for the clock or the view of this one may be wrong.
+// unauthenticated handles a request with an invalid token as if it had no token. The cookie is not cleared:
+// this node's clock or view may be wrong, so other nodes may still accept it.
 func (x *exchange) unauthenticated(err error) {
 	if fault.Is(err, fault.Unavailable) {
 		x.refuse(keyUnknown)
@@ -76,7 +79,7 @@ func (x *exchange) unauthenticated(err error) {
 	x.proceed()
 }
 
-// askToSignIn sends people to sign in, and tells programs that they must.
+// askToSignIn redirects browsers to the sign-in page, and tells other clients that they must authenticate.
 func (x *exchange) askToSignIn() {
 	if x.isCrossSiteForm() && x.req.View.Keyring.Unconfirmed() == nil {
 		x.answerCrossSiteForm()
@@ -88,6 +91,7 @@ func (x *exchange) askToSignIn() {
 			x.refuse(restored) // signing in would not help
 			return
 		}
+
 		switch {
 		case x.unchecked != nil:
 			x.refuseUnchecked()
@@ -100,12 +104,12 @@ func (x *exchange) askToSignIn() {
 		}
 		return
 	}
-	if fillsFrame(x.in) && x.ingress != authRequest { // no identity provider lets itself be shown there
+	if fillsFrame(x.in) && x.ingress != authRequest { // no identity provider allows itself to be framed
 		if len(x.req.Route.FrameOrigins) > 0 {
 			x.refuse(signInOutside)
 			return
 		}
-		if x.in.Header.Get("Sec-Fetch-Site") == "cross-site" { // the browser keeps our cookies back
+		if x.in.Header.Get("Sec-Fetch-Site") == "cross-site" { // the browser withholds our cookies
 			x.refuse(notInFrames)
 			return
 		}
@@ -120,7 +124,9 @@ func (x *exchange) askToSignIn() {
 		x.w.WriteHeader(http.StatusUnauthorized)
 		return
 	}
-	if x.req.View.Keyring.IsPrivate(x.p.cfg.Node) { // it has no hand-off key: the user's proxy has to begin
+
+	// A private node has no hand-off key, so the user's proxy must start the sign-in.
+	if x.req.View.Keyring.IsPrivate(x.p.cfg.Node) {
 		x.w.Header().Set("Cache-Control", "no-store")
 		x.w.Header().Set("Location", x.signInAgain(url.Values{}))
 		x.w.WriteHeader(http.StatusFound)
@@ -129,7 +135,8 @@ func (x *exchange) askToSignIn() {
 	x.p.cfg.SignIn.Begin(&x.w, x.in, x.req.View, x.req.Route)
 }
 
-// count counts a refusal that gets no record. Do not call it before refuse, which records or counts.
+// count counts a refusal that has no audit record. Do not call it before refuse, which already records or
+// counts the refusal.
 func (x *exchange) count(reason string) {
 	route := ""
 	if x.req.Route != nil {
@@ -138,8 +145,8 @@ func (x *exchange) count(reason string) {
 	x.p.cfg.Refusals.Count(x.source.client, route, reason)
 }
 
-// navigates reports whether a person follows a link or types an address, rather than a script or a program
-// asking.
+// navigates reports whether r is a browser navigation, such as following a link or typing a URL, rather than
+// a request from a script or another client.
 func navigates(r *http.Request) bool {
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		return false

@@ -10,17 +10,17 @@ import (
 	"time"
 )
 
-// bodyState is what has become of the body of a request.
+// bodyState tracks the progress of reading a request body.
 type bodyState struct {
-	duplex bool        // it is read while the response is written
-	early  bool        // the response began before it was read: that ends an HTTP/1 connection
-	read   atomic.Bool // to its end
-	broken atomic.Bool // it could not be read to its end
-	slow   atomic.Bool // because the client sent nothing for too long
-	upload *upload     // nil unless it is long and is forwarded
+	duplex bool        // the body is read while the response is written
+	early  bool        // the response started before the body was read, so HTTP/1 closes the connection
+	read   atomic.Bool // the body was read to EOF
+	broken atomic.Bool // reading failed before EOF
+	slow   atomic.Bool // reading timed out because the client stalled
+	upload *upload     // nil unless the body is large and is being forwarded
 }
 
-// bodyTimedOut ends the read of a body whose client sends nothing any more.
+// bodyTimedOut interrupts the read of a request body whose client has stopped sending.
 func (x *exchange) bodyTimedOut() {
 	x.w.unlessReleased(func(c *http.ResponseController) {
 		x.body.slow.Store(true)
@@ -28,14 +28,14 @@ func (x *exchange) bodyTimedOut() {
 	})
 }
 
-// endBody deals with what is left of the body when the request has been forwarded.
+// endBody handles the unread remainder of the request body after the request has been forwarded.
 func (x *exchange) endBody() {
 	if x.w.outlives {
 		return
 	}
 	if x.body.early {
-		// net/http waits for the rest of the body, and removes a deadline that was set before the handler returns.
-		// No other request will use the connection.
+		// net/http waits for the rest of the body, and clears any deadline set before the handler returns.
+		// Setting a deadline later is safe because no other request will use the connection.
 		c := http.NewResponseController(x.w.ResponseWriter)
 		time.AfterFunc(x.route.bodyWait, func() { _ = c.SetReadDeadline(time.Now()) })
 	}
@@ -44,11 +44,11 @@ func (x *exchange) endBody() {
 	}
 }
 
-// dropBody has net/http close an HTTP/1 connection behind the answer, once the client has had time to read
-// it. In full duplex it would take what is left of the body for the next request.
+// dropBody makes net/http close an HTTP/1 connection after the response, once the client has had time to read
+// it. Otherwise, in full-duplex mode, net/http would parse the rest of the body as the next request.
 func (x *exchange) dropBody() {
 	tooLarge := http.MaxBytesReader(x.w.ResponseWriter, io.NopCloser(strings.NewReader("x")), 0)
-	_, _ = tooLarge.Read(make([]byte, 1)) // which is how it is told so
+	_, _ = tooLarge.Read(make([]byte, 1)) // exceeding the limit makes net/http close the connection
 }
 
 // closeOnCancel closes an HTTP/2 response when ctx ends. Once the response has begun, Go's transport does not
@@ -70,13 +70,13 @@ func closeOnce(body io.ReadCloser) closedOnce { return closedOnce{body, sync.Onc
 
 func (c closedOnce) Close() error { return c.close() }
 
-// counted counts a request's body, and says when it was read to its end, or how that failed.
+// counted wraps a request body to count its bytes and to report when reading finishes or fails.
 type counted struct {
 	io.ReadCloser
 	n      *atomic.Int64
-	ended  func(error) // io.EOF if all was well
+	ended  func(error) // called with io.EOF on success
 	wait   time.Duration
-	silent func() // called if nothing comes for this time; nil: never
+	silent func() // if set, called when a read blocks for longer than wait
 	timer  *time.Timer
 }
 
@@ -99,8 +99,8 @@ func (c *counted) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// guardedBody is the body of a request. A transport may still read it when the request is over. These reads
-// fail, because net/http does not allow them.
+// guardedBody wraps a request body, which a transport may still read after the handler has returned. It fails
+// such reads, because net/http does not allow them.
 type guardedBody struct {
 	io.ReadCloser
 	over atomic.Bool
@@ -113,7 +113,7 @@ func (b *guardedBody) Read(p []byte) (int, error) {
 	return b.ReadCloser.Read(p)
 }
 
-// Close leaves it to net/http to close the body.
+// Close makes later reads fail. Closing the underlying body is left to net/http.
 func (b *guardedBody) Close() error {
 	b.over.Store(true)
 	return nil

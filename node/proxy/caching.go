@@ -19,9 +19,9 @@ func (x *exchange) restrictCaching(h http.Header, status int) {
 		if h["Cache-Control"] == nil && x.in.Method != http.MethodOptions {
 			cachecontrol.MakePrivate(h, status, nil)
 		}
-	case setsSession(h): // a credential, even on a public page
+	case setsSession(h): // the cookie is a credential, even on a public page
 		if status == http.StatusNotModified && h["Cache-Control"] == nil {
-			h.Set("Cache-Control", "no-cache") // it replaces stored directives that we do not know
+			h.Set("Cache-Control", "no-cache") // overrides the unknown directives of the cached response
 		}
 		cachecontrol.MakePrivate(h, status, nil)
 	case x.asked(): // the ingress sends the response
@@ -36,5 +36,5 @@ func setsSession(h http.Header) bool {
 	})
 }
 
-// isForAll reports whether a response explicitly asks shared caches to store it.
+// isSharable reports whether a response explicitly allows shared caches to store it.
 func isForAll(h http.Header) bool { return cachecontrol.AllowsSharing(h["Cache-Control"]) }

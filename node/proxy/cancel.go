@@ -18,20 +18,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A cancel request of PostgreSQL and a KILL of MySQL come over a connection of their own. So they can reach
-// another proxy of the region than the one that holds the statement. That proxy decides and records the
-// request, and asks the others.
+// A PostgreSQL cancel request or a MySQL KILL arrives on a separate connection, so it can reach a different
+// proxy of the region from the one running the statement. The receiving proxy authorizes and records the
+// request, and then forwards it to the other proxies.
 
 const (
-	// cancelPath takes a POST of another node. Users cannot reach it, because isForNode keeps nodes from
-	// passing it on. The body is PostgreSQL's cancel key, or with protocol=mysql a request for
-	// mysql.Gateway.ServePeer. A node of 0.4 takes that for an unknown key, and answers 404.
+	// cancelPath accepts POST requests from other nodes. Users cannot reach it, because isForNode keeps nodes
+	// from relaying it. The body is a PostgreSQL cancel key or, with protocol=mysql, a request for
+	// mysql.Gateway.ServePeer. A 0.4 node treats the latter as an unknown key and responds with 404.
 	cancelPath = "/.iapmesh/cancel"
-	// askWithin is how long a proxy that does not answer delays a cancel request that no other one takes.
+	// cancelTimeout limits how long an unresponsive proxy can delay a cancel request that no other proxy
+	// accepts.
 	askWithin = 2 * time.Second
 )
 
-// otherProxies returns the ids of the other proxies of this region that serve a route.
+// otherProxies returns the IDs of the other proxies in this region that serve a route.
 func (p *Proxy) otherProxies(route string) (ids []string) {
 	view := p.cfg.Views.Load()
 	served := view.Config.Route(route)
@@ -43,7 +44,8 @@ func (p *Proxy) otherProxies(route string) (ids []string) {
 	return ids
 }
 
-// canAskOthers is false for a private node, from which proxies take no requests.
+// canAskOthers reports whether this node can send requests to other proxies. A private node cannot, because
+// proxies reject its requests.
 func (p *Proxy) canAskOthers() bool {
 	return p.cfg.DialNode != nil && !p.cfg.Views.Load().Keyring.IsPrivate(p.cfg.Node)
 }
@@ -113,7 +115,8 @@ func (p *Proxy) otherRegionsConnect(route string) bool {
 	})
 }
 
-// postCancel returns the status and the body of a node's answer; 0 if there is none.
+// postCancel sends a cancel request to a node and returns the response's status and body. The status is 0 if
+// there was no response.
 func (p *Proxy) postCancel(ctx context.Context, node string, query url.Values, body []byte) (int, []byte) {
 	to := url.URL{Scheme: "http", Host: "node", Path: cancelPath, RawQuery: query.Encode()}
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, to.String(), bytes.NewReader(body))
@@ -137,7 +140,8 @@ func (p *Proxy) postCancel(ctx context.Context, node string, query url.Values, b
 	return res.StatusCode, reply
 }
 
-// serveCancel answers postCancel. As at PostgreSQL, the key is the permission.
+// serveCancel handles a request sent by postCancel. As in PostgreSQL, knowing the key is sufficient
+// authorization.
 func (p *Proxy) serveCancel(w http.ResponseWriter, r *http.Request, from *keyring.Node) {
 	if from.Region != p.cfg.Region {
 		http.Error(w, "only a proxy of the same region can send this request", http.StatusForbidden)
@@ -156,7 +160,8 @@ func (p *Proxy) serveCancel(w http.ResponseWriter, r *http.Request, from *keyrin
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// serveKill answers killAtOthers. A connection id is no secret, so the sender must serve the route itself.
+// serveKill handles a request sent by killAtOthers. A connection ID is not a secret, so the sender must
+// itself serve the route.
 func (p *Proxy) serveKill(w http.ResponseWriter, r *http.Request, from *keyring.Node) {
 	route := r.URL.Query().Get("route")
 	if !slices.Contains(p.otherProxies(route), from.ID) {
@@ -175,5 +180,5 @@ func (p *Proxy) serveKill(w http.ResponseWriter, r *http.Request, from *keyring.
 	}
 
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = w.Write(reply) // the sender reports a reply that is lost
+	_, _ = w.Write(reply) // the sender reports a lost reply
 }

@@ -20,31 +20,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/keypair"
 )
 
-// reloadEach is how often certificate files are looked at.
+// reloadEach is how often the certificate files are checked for changes.
 const reloadEach = 2 * time.Second
 
-// CertificateFiles are PEM files: a certificate with its chain, and its key.
+// CertificateFiles holds the paths of two PEM files: a certificate with its chain, and its private key.
 type CertificateFiles struct{ CertFile, KeyFile string }
 
-// Certificates are what users' TLS clients are shown, by the name they ask for. Run reloads files that
-// changed.
+// Certificates selects the TLS certificate to present to a user by the requested server name (SNI). Run
+// reloads the files when they change.
 type Certificates struct {
 	files  []CertificateFiles
 	issued func(name string) *tls.Certificate
 	logger *slog.Logger
 	table  atomic.Pointer[certificateTable]
-	warned sync.Once // that there is none
+	warned sync.Once // logs the warning about a missing certificate only once
 }
 
 type certificateTable struct {
 	first  *tls.Certificate
-	byName map[string]*tls.Certificate // names and "*.example.com"
+	byName map[string]*tls.Certificate // keyed by exact or wildcard name, such as "*.example.com"
 	pairs  []*keypair.Pair
 	stamps string
 }
 
-// LoadCertificates reads all files. issued finds certificates by names that no file has; nil: there are none,
-// and at least one pair of files is required. A nil logger discards.
+// LoadCertificates reads all certificate files. The issued function looks up certificates for names that no
+// file covers. If it is nil, at least one pair of files is required. If logger is nil, logs are discarded.
 func LoadCertificates(
 	files []CertificateFiles, issued func(name string) *tls.Certificate, logger *slog.Logger,
 ) (*Certificates, error) {
@@ -65,7 +65,7 @@ func LoadCertificates(
 }
 
 func (c *Certificates) load() (*certificateTable, error) {
-	// First: a change meanwhile is seen next time.
+	// Stat the files before reading them, so that the next reload detects a concurrent change.
 	t := &certificateTable{byName: map[string]*tls.Certificate{}, stamps: c.stamps()}
 	var errs []error
 	for _, f := range c.files {
@@ -77,10 +77,12 @@ func (c *Certificates) load() (*certificateTable, error) {
 		if why := pair.Problem(time.Now()); why != "" {
 			c.logger.Warn("browsers may refuse a TLS certificate: replace it", "file", f.CertFile, "reason", why)
 		}
+
 		t.pairs = append(t.pairs, &pair)
 		if t.first == nil {
 			t.first = &pair.Certificate
 		}
+
 		for _, name := range append(pair.Leaf.DNSNames, addresses(pair.Leaf)...) {
 			if name = strings.ToLower(name); t.byName[name] == nil {
 				t.byName[name] = &pair.Certificate
@@ -90,7 +92,8 @@ func (c *Certificates) load() (*certificateTable, error) {
 	return t, errors.Join(errs...)
 }
 
-// Problem says why browsers may refuse one of the files' certificates at that time; empty if they accept all.
+// Problem returns the reason why browsers may reject one of the files' certificates at now, or "" if all are
+// acceptable.
 func (c *Certificates) Problem(now time.Time) string {
 	for _, pair := range c.table.Load().pairs {
 		if why := pair.Problem(now); why != "" {
@@ -108,7 +111,7 @@ func addresses(leaf *x509.Certificate) []string {
 	return names
 }
 
-// stamps tells versions of the files apart.
+// stamps returns the files' modification times and sizes, which are used to detect changes.
 func (c *Certificates) stamps() string {
 	var b strings.Builder
 	for _, f := range c.files {
@@ -123,8 +126,8 @@ func (c *Certificates) stamps() string {
 	return b.String()
 }
 
-// Reload reads the files again if one has changed. If any cannot be used, all that was loaded stays in use,
-// and the next Reload tries again.
+// Reload rereads the files if any of them has changed. If any file is unusable, all loaded certificates stay
+// in use, and the next Reload tries again.
 func (c *Certificates) Reload() error {
 	if c.stamps() == c.table.Load().stamps {
 		return nil
@@ -137,10 +140,11 @@ func (c *Certificates) Reload() error {
 	return nil
 }
 
-// Run reloads until ctx ends.
+// Run periodically reloads the files until ctx is canceled.
 func (c *Certificates) Run(ctx context.Context) error {
 	tick := time.NewTicker(reloadEach)
 	defer tick.Stop()
+
 	last := ""
 	for {
 		select {
@@ -148,19 +152,21 @@ func (c *Certificates) Run(ctx context.Context) error {
 			return nil
 		case <-tick.C:
 		}
+
 		text := ""
 		if err := c.Reload(); err != nil {
 			text = err.Error()
 		}
-		if text != "" && text != last { // the same mistake once
+		if text != "" && text != last { // do not log the same error repeatedly
 			c.logger.Error("cannot reload the TLS certificates: the old ones stay in use", "error", text)
 		}
 		last = text
 	}
 }
 
-// GetCertificate finds the certificate for a name: its own, then a wildcard's of one label, first among the
-// files, then among those that the mesh has obtained. If there is none, it is that of the first file.
+// GetCertificate returns the certificate for the requested server name. It searches the files first, and then
+// the certificates that the mesh has obtained. In each, it prefers an exact match to a single-label wildcard.
+// If nothing matches, it returns the first file's certificate.
 func (c *Certificates) GetCertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	name := strings.TrimSuffix(strings.ToLower(hello.ServerName), ".")
 	if found := c.find(c.table.Load(), name); found != nil {
@@ -188,8 +194,8 @@ func (c *Certificates) find(t *certificateTable, name string) *tls.Certificate {
 	return t.first
 }
 
-// Shown returns what GetCertificate finds for a name in lower case, or nil. The file is empty if the mesh has
-// obtained the certificate.
+// Shown returns the certificate that GetCertificate selects for a lowercase name, or nil. It also returns the
+// certificate's file, which is empty if the mesh obtained the certificate itself.
 func (c *Certificates) Shown(name string) (_ *tls.Certificate, file string) {
 	t := c.table.Load()
 	found := c.find(t, name)

@@ -10,15 +10,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// challenges are the values of WWW-Authenticate for a client that must authenticate: one line for each,
-// because many programs do not split lines at commas. Basic comes first, because some programs read only the
-// first line. Programs without a Bearer token never see Bearer, because docker would take the realm for the
-// address of a token service (https://distribution.github.io/distribution/spec/auth/token).
+// challenges returns the WWW-Authenticate values for a client that must authenticate. Each challenge gets its
+// own line, because many clients do not split lines at commas. Basic comes first, because some clients read
+// only the first line. Bearer is offered only to clients that sent a Bearer token, because docker would treat
+// the realm as the URL of a token service (https://distribution.github.io/distribution/spec/auth/token).
 func (x *exchange) challenges(signIn string) []string {
 	if x.program != nil && !x.program.Basic { // RFC 6750 §3
 		return []string{`Bearer realm="iapmesh", error="invalid_token"`}
 	}
-	// draft-broyer-http-cookie-auth: a scheme that no browser shows a password dialog for.
+	// Browsers show no password dialog for the Cookie scheme (draft-broyer-http-cookie-auth).
 	cookie := `Cookie realm="iapmesh", form-action="` + signIn + `", cookie-name="` + session.CookieName + `"`
 	if fromBrowser(x.in) {
 		return []string{cookie}
@@ -28,7 +28,7 @@ func (x *exchange) challenges(signIn string) []string {
 
 const staleGroupsAdvice = "The access rules have changed. Sign in again: iapmesh login "
 
-// forProgram adds to an answer how a user's program gets a token.
+// forProgram extends a with instructions on how a non-browser client can obtain a token.
 func (x *exchange) forProgram(a answer) answer {
 	own, _ := x.protocol.(ownCredential)
 	switch {
@@ -38,15 +38,15 @@ func (x *exchange) forProgram(a answer) answer {
 		a.text = staleGroupsAdvice + x.in.Host // "iapmesh token" would print the cached token again
 	case !fromBrowser(x.in):
 		a.text += " Get a token: iapmesh token " + x.in.Host + ". Send it as the password or as a Bearer token."
-		if a.code == tokenInvalid.code { // a revoked session has a token that has not expired
+		if a.code == tokenInvalid.code { // the token of a revoked session may not have expired yet
 			a.text += " If the new token is also refused, sign in again: iapmesh login " + x.in.Host
 		}
 	}
 	return a
 }
 
-// fromBrowser reports whether a browser may have sent the request. It would ask its user for a password if
-// the answer had a Basic challenge.
+// fromBrowser reports whether the request may come from a browser. A browser would show a password dialog in
+// response to a Basic challenge.
 func fromBrowser(r *http.Request) bool {
 	if strings.HasPrefix(r.UserAgent(), "Mozilla/") || len(r.Header["Origin"]) > 0 || page.Wanted(r) {
 		return true

@@ -19,11 +19,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// checkClient is the client address of active checks. It is reserved for documentation (RFC 5737), so no
-// application grants it privileges, and banning it hurts nobody.
+// checkClient is the client address used in active health checks. It is reserved for documentation (RFC
+// 5737), so no application grants it privileges, and banning it is harmless.
 const checkClient = "192.0.2.1"
 
-// poolHooks is what the pool of upstreams gets from the proxy.
+// poolHooks implements the callbacks that the upstream pool needs from the proxy.
 type poolHooks struct {
 	nodeSender
 	p *Proxy
@@ -39,7 +39,8 @@ func (h poolHooks) HTTPHealth(route string) *healthcheck.Route {
 	return nil
 }
 
-// planHTTPHealth keeps the states that the route has in the current plan.
+// planHTTPHealth builds the HTTP health configuration of a route. It carries over the route's health states
+// from the current plan.
 func (p *Proxy) planHTTPHealth(n *plan, rp *routePlan) *healthcheck.Route {
 	r := rp.route
 	prefix, _ := target.Prefixes(r)
@@ -60,14 +61,15 @@ func (p *Proxy) planHTTPHealth(n *plan, rp *routePlan) *healthcheck.Route {
 	return h
 }
 
-// checkedHost is the first host of a route that is no wildcard. If all are, it is a name below the first.
+// checkedHost returns the first host that is not a wildcard. If all hosts are wildcards, it returns a name
+// that matches the first.
 func checkedHost(hosts []string) string {
 	first := max(0, slices.IndexFunc(hosts, func(h string) bool { return !strings.HasPrefix(h, "*") }))
 	return strings.Replace(hosts[first], "*", "health-check", 1)
 }
 
-// prepareCheck implements upstream.Pool.PrepareCheck. It adds the Host and the headers of a user's request
-// to a request that already has the application's own path.
+// prepareCheck implements upstream.Pool.PrepareCheck. It gives r the Host and headers that a user's request
+// would have. The path of r must already be the application's own path.
 func (p *Proxy) prepareCheck(route string, r *http.Request) error {
 	n := p.planFor(p.cfg.Views.Load())
 	rp := n.named(route)
@@ -99,7 +101,7 @@ type forwarder struct {
 	route *routePlan
 }
 
-// exchange returns the exchange of an anonymous user of a host, which may have a port.
+// exchange returns an exchange for an anonymous request to host, which may include a port.
 func (f forwarder) exchange(host string) *exchange {
 	in := &http.Request{Host: host, URL: new(url.URL), TLS: new(tls.ConnectionState)}
 	return &exchange{p: f.p, in: in, plan: f.plan, route: f.route, protocol: plainHTTP{},
@@ -108,7 +110,8 @@ func (f forwarder) exchange(host string) *exchange {
 			Host: addressOf("", host).host}}
 }
 
-// checkRequest returns the request that the application gets for such an exchange.
+// checkRequest returns the request that the application receives for an exchange created by
+// forwarder.exchange.
 func (x *exchange) checkRequest(ctx context.Context, h http.Header) *http.Request {
 	x.hops = x.fingerprint()
 	out := (&http.Request{Method: x.in.Method, URL: new(url.URL), Header: h}).WithContext(ctx)
@@ -130,7 +133,7 @@ func (f forwarder) Request(ctx context.Context, method string, u *url.URL, h htt
 	}
 
 	x.in.Method, x.in.URL, x.in.RequestURI, x.req.Path = method, u, u.RequestURI(), path
-	_ = x.openSecrets() // a missing secret has a warning of its own
+	_ = x.openSecrets() // a missing secret raises its own warning
 	return x.checkRequest(ctx, h)
 }
 
@@ -155,8 +158,8 @@ func (f forwarder) advertisedPort() string {
 // Rewrite implements healthcheck.Forwarder.
 func (f forwarder) Rewrite(host string, h http.Header) { f.exchange(host).showUser(h) }
 
-// IsInternal implements healthcheck.Forwarder. It runs for each redirect that a user gets, so it allocates
-// nothing for the usual ones.
+// IsInternal implements healthcheck.Forwarder. It runs for every redirect sent to a user, so it avoids
+// allocations in the common case.
 func (f forwarder) IsInternal(host, location string) bool {
 	scheme, rest, _ := strings.Cut(location, "//")
 	if scheme != "" && !strings.EqualFold(scheme, "http:") && !strings.EqualFold(scheme, "https:") {
@@ -176,8 +179,8 @@ func (f forwarder) IsInternal(host, location string) bool {
 		return false
 	}
 
-	// Users may well reach an identity provider on the intranet. Those that use neither OAuth nor SAML, such as
-	// CAS, get the address to which the user returns.
+	// Ignore redirects to an identity provider, which users may well be able to reach on the intranet.
+	// Providers that use neither OAuth nor SAML, such as CAS, are recognized by the return URL in the query.
 	_, query, _ := strings.Cut(location, "?")
 	signsIn := strings.Contains(query, "client_id=") || strings.Contains(query, "SAMLRequest=") ||
 		!upstreamName && at.host != "localhost" && strings.Contains(query, host)
@@ -198,7 +201,8 @@ func isInternalName(host string) bool {
 	})
 }
 
-// internalSuffixes leaves out .local and .internal as a whole: companies use those for their intranets.
-var internalSuffixes = [...]string{ // never written
+// internalSuffixes lists the suffixes of internal host names. It omits plain .local and .internal, because
+// companies use those for their intranets.
+var internalSuffixes = [...]string{ // never modified
 	".localdomain", ".svc", ".cluster.local", ".docker.internal", ".compute.internal", ".ec2.internal",
 }

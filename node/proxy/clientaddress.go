@@ -8,9 +8,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/clientaddr"
 )
 
-// noteForwarder remembers a peer that sends X-Forwarded-For although it is not trusted. A request from
-// another region was noted where it arrived. A request with headerHops comes from an application that passes
-// on the headers that it got from the mesh, not from a load balancer.
+// noteForwarder remembers an untrusted peer that sends X-Forwarded-For. It skips requests from other regions,
+// which were checked where they first arrived. It also skips requests with headerHops, which come from an
+// application that copies the mesh's headers, not from a load balancer.
 func (x *exchange) noteForwarder() {
 	if !x.source.trusted && x.req.Caller.Via == nil && len(x.in.Header["X-Forwarded-For"]) > 0 &&
 		len(x.in.Header[headerHops]) == 0 {
@@ -28,7 +28,8 @@ func (p *Proxy) UntrustedForwarders() []netip.Addr {
 	return p.forwarders.List(trustedBy(view.Config), p.cfg.Now())
 }
 
-// serveClientAddress tells a node that runs doctor's checks which address its request seems to come from.
+// serveClientAddress tells a node that runs the doctor checks which client address this proxy sees for its
+// request.
 func (x *exchange) serveClientAddress() {
 	h := x.in.Header
 	if !clientaddr.Verify(h.Get(clientaddr.Header), x.req.View.Keyring, x.started) {
@@ -36,7 +37,7 @@ func (x *exchange) serveClientAddress() {
 		return
 	}
 
-	peer, _ := netip.ParseAddrPort(x.in.RemoteAddr) // x.source has the address, without the port
+	peer, _ := netip.ParseAddrPort(x.in.RemoteAddr) // x.source has the address but not the port
 	first, _, _ := strings.Cut(h.Get("X-Forwarded-For"), ",")
 	origin, _ := forwardedAddr(first) // zero if there is none
 

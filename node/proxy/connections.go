@@ -16,13 +16,13 @@ import (
 
 const (
 	endLater  = 5 * time.Second // see EndNodeConnectionRequest.later
-	closeWait = 2 * time.Second // for a connection to close after its access has ended
+	closeWait = 2 * time.Second // how long to wait for a connection to close after its access has ended
 
 	maxCloseReason = 123 // bytes in a Close frame (RFC 6455 §5.5)
 )
 
-// Connections returns the open tunnels and connections to pods that match a filter, the newest first. The
-// filter may be nil.
+// Connections returns the open tunnels and pod connections that match filter, newest first. The filter may be
+// nil.
 func (p *Proxy) Connections(filter *iapmeshv1.ListConnectionsRequest) []*iapmeshv1.Connection {
 	user, route, id := filter.GetUser(), filter.GetRoute(), filter.GetId()
 	all := slices.DeleteFunc(p.gate.Connections(), func(c gate.Connection) bool {
@@ -42,8 +42,8 @@ func (p *Proxy) Connections(filter *iapmeshv1.ListConnectionsRequest) []*iapmesh
 	return out
 }
 
-// EndConnection ends a connection for an administrator, and reports whether there is one. The caller has
-// checked that the reason is one printable line.
+// EndConnection closes a connection on behalf of an administrator, and reports whether the connection was
+// found. The caller must have checked that the reason is a single printable line.
 func (p *Proxy) EndConnection(ctx context.Context, req *iapmeshv1.EndNodeConnectionRequest) (found bool) {
 	return p.EndNodeConnection(ctx, req).Found
 }
@@ -63,7 +63,8 @@ func (p *Proxy) EndNodeConnection(
 	return &iapmeshv1.EndNodeConnectionResponse{Found: found, ClosedCleanly: clean}
 }
 
-// closeReason is what a Close frame says about the end of access. "iapmesh connect" and kubectl print it.
+// closeReason returns the reason to send in a WebSocket Close frame when access ends. "iapmesh connect" and
+// kubectl print it.
 func closeReason(cause error) string {
 	if e, ok := errors.AsType[*gate.EndedError](cause); ok {
 		return phrase.Clip("ended by an administrator: "+e.Reason, maxCloseReason-len("…"))

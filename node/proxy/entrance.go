@@ -15,41 +15,44 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 )
 
-// Entrance takes the connections of proxies with dial_out that come to the port for users.
+// Entrance handles the connections that proxies with dial_out make to the user-facing port.
 type Entrance interface {
-	// TLSConfig is for their handshakes.
+	// TLSConfig returns the TLS configuration for these connections.
 	TLSConfig() *tls.Config
-	// Pass serves one until it or ctx ends.
+	// Pass serves c until it is closed or ctx is canceled.
 	Pass(ctx context.Context, c *tls.Conn)
-	// Leave has them connect to another proxy, and waits a few seconds for that.
+	// Leave tells the connected proxies to move to another proxy, and waits a few seconds for them to do so.
 	Leave(ctx context.Context)
 }
 
-// offerEntrance has the server of users hand such connections over, until ctx ends.
+// offerEntrance makes the user-facing server hand connections from dial_out proxies to the Entrance, which
+// serves them until ctx is canceled.
 func (p *Proxy) offerEntrance(ctx context.Context, s *http.Server) {
 	if p.cfg.Entrance == nil {
 		return
 	}
 	s.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){
 		entrance.Proto: func(s *http.Server, c *tls.Conn, _ http.Handler) {
-			s.ConnState(c, http.StateHijacked) // a server that stops need not wait for a request on it
+			s.ConnState(c, http.StateHijacked) // so that shutdown does not wait for a request on c
 			p.cfg.Entrance.Pass(ctx, c)
 		},
 	}
 }
 
-// lastUseAtMove is lastUse for a connection that moves. The proxy at the entrance does not wait for long.
+// lastUseAtMove replaces lastUse for a connection that is moving to another entrance. It is short because the
+// proxy at the entrance does not wait long.
 const lastUseAtMove = 1500 * time.Millisecond
 
-// serveUntilMoved serves a connection that a site has made through the entrance. When the proxy there is
-// about to stop, it ends the connection as if this node stopped. net/http can do that only for a whole
-// server, so the connection has one of its own.
+// serveUntilMoved serves a connection that a site opened through the entrance. When the proxy at the entrance
+// is about to stop, serveUntilMoved shuts the connection down as if this node were stopping. net/http can
+// only shut down a whole server, so the connection gets its own server.
 func (p *Proxy) serveUntilMoved(
 	ctx context.Context, c net.Conn, moving <-chan struct{}, sender func(net.Conn) *keyring.Node,
 ) {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	var handlers sync.RWMutex // each holds it for reading
+
+	var handlers sync.RWMutex // read-locked by each running handler
 	var hasGoAway atomic.Bool
 	s := p.newNodeServer(func(net.Conn) *keyring.Node { return sender(c) })
 	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -58,28 +61,30 @@ func (p *Proxy) serveUntilMoved(
 		hasGoAway.Store(r.ProtoMajor == 2)
 		p.serveNode(w, r)
 	})
+
 	closed := make(chan struct{})
 	l := drain.NewSingleListener(inflow.NewConn(&closingConn{c, sync.OnceFunc(func() { close(closed) })}))
 	end := func(conns *drain.Server) {
 		defer stop()
 		select {
 		case <-moving:
-			if !hasGoAway.Load() { // a request may be on its way: only an answer can close the connection safely
+			if !hasGoAway.Load() { // a request may be in flight, so only a response can close the connection safely
 				conns.Drain(ctx, lastUseAtMove)
 			}
 		case <-ctx.Done():
 		case <-closed:
-			handlers.Lock() // else their records would say that this node stops
+			handlers.Lock() // otherwise their audit records would say that this node is stopping
 			defer handlers.Unlock()
 		}
 	}
-	_ = p.serve(ctx, l, s, func(conns *drain.Server) error { // its listener cannot fail
+
+	_ = p.serve(ctx, l, s, func(conns *drain.Server) error { // this listener cannot fail
 		go end(conns)
 		return s.Serve(l)
 	})
 }
 
-// closingConn tells when it is closed.
+// closingConn is a net.Conn that runs a callback when it is closed.
 type closingConn struct {
 	net.Conn
 	closed func()
@@ -90,7 +95,7 @@ func (c *closingConn) Close() error {
 	return c.Conn.Close()
 }
 
-// CloseWrite ends one direction.
+// CloseWrite shuts down the writing side of the connection.
 func (c *closingConn) CloseWrite() error {
 	return c.Conn.(interface{ CloseWrite() error }).CloseWrite()
 }

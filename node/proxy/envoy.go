@@ -15,14 +15,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// envoyPath is where Envoy's filter ext_authz asks, over gRPC.
+// envoyPath is the gRPC method that Envoy's ext_authz filter calls.
 const envoyPath = "/envoy.service.auth.v3.Authorization/Check"
 
-// maxEnvoy bounds a question of Envoy: the head of a request, and what Envoy says about the connection.
+// maxEnvoy limits the size of an Envoy check request, which holds the original request's headers and
+// information about the connection.
 const maxEnvoy = 2 * maxHead
 
-// envoyAsks reports whether Envoy asks about another request. It names its cluster as host: requests for a
-// host of the mesh are those of users, which an ingress forwards.
+// envoyAsks reports whether the request is an authorization check from Envoy. A check has Envoy's cluster
+// name as its host. A request for one of the mesh's hosts is a user's request that an ingress forwarded.
 func (x *exchange) envoyAsks() bool {
 	if x.in.ProtoMajor != 2 || !x.asks(envoyPath) {
 		return false
@@ -31,15 +32,16 @@ func (x *exchange) envoyAsks() bool {
 	return err == nil && !x.plan.knows(host)
 }
 
-// describeEnvoy is describe for a question of Envoy.
+// describeEnvoy is like describe, but reads the original request from an Envoy check request.
 func (x *exchange) describeEnvoy() error {
-	var prefix [5]byte // of a message: whether it is compressed, and its length
+	var prefix [5]byte // gRPC message prefix: compression flag and length
 	_, err := io.ReadFull(x.in.Body, prefix[:])
 	size := binary.BigEndian.Uint32(prefix[1:])
 	if err != nil || prefix[0] != 0 || size > maxEnvoy {
 		return fault.New(fault.Invalid, "the question must be one gRPC message, not compressed, of at most %d "+
 			"bytes", maxEnvoy)
 	}
+
 	message, asked := make([]byte, size), iapmeshv1.EnvoyRequest{}
 	if _, err := io.ReadFull(x.in.Body, message); err != nil {
 		return fault.New(fault.Invalid, "the question is incomplete: %w", err)
@@ -47,10 +49,11 @@ func (x *exchange) describeEnvoy() error {
 	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(message, &asked); err != nil {
 		return fault.New(fault.Invalid, "the question is no CheckRequest of envoy.service.auth.v3: %w", err)
 	}
+
 	from, about := asked.GetAttributes().GetSource(), asked.GetAttributes().GetRequest().GetHttp()
 	h := http.Header{}
 	add := func(name string, value []byte) {
-		if !strings.HasPrefix(name, ":") { // those are fields of their own
+		if !strings.HasPrefix(name, ":") { // pseudo-headers have their own fields
 			h.Add(name, string(value))
 		}
 	}
@@ -58,16 +61,17 @@ func (x *exchange) describeEnvoy() error {
 		add(name, value)
 	}
 	for _, line := range about.GetHeaderMap().GetHeaders() {
-		add(line.GetKey(), append(line.GetValue(), line.GetRawValue()...)) // it has one of them
+		add(line.GetKey(), append(line.GetValue(), line.GetRawValue()...)) // only one of the two is set
 	}
-	// Envoy may leave the header as the user has sent it.
+
+	// Envoy may pass on the user's X-Forwarded-For without appending the peer address.
 	if peer := from.GetAddress().GetSocketAddress().GetAddress(); peer != "" && peer != lastHop(h) {
 		h.Add("X-Forwarded-For", peer)
 	}
 	return x.decideOn(description{about.GetScheme(), about.GetHost(), about.GetPath(), about.GetMethod(), h})
 }
 
-// envoyAnswer collects an answer, and sends it as Envoy expects it.
+// envoyAnswer is an http.ResponseWriter that buffers a response and sends it as an Envoy check response.
 type envoyAnswer struct {
 	to     http.ResponseWriter
 	header http.Header
@@ -91,7 +95,7 @@ func (a *envoyAnswer) send() {
 	}
 	message, err := proto.Marshal(&m)
 	if err != nil {
-		return // our own messages always encode; without an answer, Envoy refuses the request
+		return // our own messages always encode; without a response, Envoy denies the request
 	}
 	h := a.to.Header()
 	h.Set("Content-Type", "application/grpc")
@@ -119,7 +123,7 @@ func (a *envoyAnswer) allowed() *iapmeshv1.EnvoyResponse_Allowed {
 func (a *envoyAnswer) denied() *iapmeshv1.EnvoyResponse_Denied {
 	status := a.status
 	if status == 0 {
-		status = http.StatusServiceUnavailable // Envoy has left, or this node stops
+		status = http.StatusServiceUnavailable // Envoy has disconnected, or this node is stopping
 	}
 	out := iapmeshv1.EnvoyResponse_Denied{
 		Status: &iapmeshv1.EnvoyResponse_Code{Code: int32(status)}, Body: a.body.Bytes(),
@@ -130,7 +134,8 @@ func (a *envoyAnswer) denied() *iapmeshv1.EnvoyResponse_Denied {
 	return &out
 }
 
-// changeHeader sets or adds a header. Envoy refuses an answer with a value that is not UTF-8.
+// changeHeader returns an instruction for Envoy to set or append a header. It replaces invalid UTF-8, which
+// would make Envoy reject the response.
 func changeHeader(name string, values []string, add bool) *iapmeshv1.EnvoyResponse_Change {
 	value := strings.ToValidUTF8(strings.Join(values, ", "), "!")
 	return &iapmeshv1.EnvoyResponse_Change{

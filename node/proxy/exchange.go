@@ -21,67 +21,71 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// exchange is one HTTP request, and what is known of it so far.
+// exchange holds the state of one HTTP request as it passes through the proxy.
 type exchange struct {
 	p       *Proxy
 	w       writer
 	in      *http.Request
 	body    bodyState
-	ctx     context.Context // ends with the client, and with the permit once there is one
+	ctx     context.Context // canceled when the client disconnects or the permit, if any, ends
 	started time.Time
 
-	req         gate.Request // as policies and records see it
-	plan        *plan        // of req.View
-	route       *routePlan   // of req.Route
-	protocol    protocol     // of route; never nil
+	req         gate.Request // the request as seen by policies and audit records
+	plan        *plan        // the plan for req.View
+	route       *routePlan   // the plan for req.Route
+	protocol    protocol     // the route's protocol; never nil
 	source      source
-	ingress     ingress         // which asks about the request, and forwards it itself
-	fromTraces  bool            // req.Caller.Via has tracing on: the trace context is its own, not the client's
-	serverGroup *upstream.Group // takes the place of the route's, if that is a fleet
-	localOnly   bool            // no node of another region may get the request
+	ingress     ingress         // the kind of ingress that sent this authorization check, if any
+	fromTraces  bool            // req.Caller.Via has tracing enabled, so the trace context is not the client's
+	serverGroup *upstream.Group // replaces the route's group if the route is a fleet
+	localOnly   bool            // the request must not be relayed to another region
 
-	program   *session.Credential // in which the session came; nil: in a cookie
-	invalid   error               // why the token that came does not count
-	unchecked error               // why the renewal neither confirmed nor refused the sign-in
-	renewal   *session.Renewal    // of the session's token; nil: not needed, or not possible
+	program   *session.Credential // the credential that carried the session; nil for a cookie
+	invalid   error               // why the presented token was rejected
+	unchecked error               // why the renewal could neither confirm nor reject the sign-in
+	renewal   *session.Renewal    // the token's renewal; nil if unnecessary or impossible
 
-	quota  *gate.Quota  // nil: plain HTTP, or it has not come to the gate
+	quota  *gate.Quota  // nil for plain HTTP, or before the request reaches the gate
 	permit *gate.Permit // nil unless the request was allowed
-	denial *gate.Denial // nil unless it was denied
+	denial *gate.Denial // nil unless the request was denied
 
 	slot shed.Slot // held while the request waits for its upstream
 	hops string    // the value of headerHops for the upstream
 
 	assertion  assertion.Assertion
-	secrets    []header           // for the application
-	upstream   *upstream.Upstream // that answered, or should
-	pinned     *upstream.Group    // tries no other upstream than that; nil: the request may fail over
-	unpinned   *answer            // if that upstream cannot be reached; set with pinned
-	affinityID string             // id of the upstream that the browser's cookie names
-	handedOver bool               // an upstream may have got the request
-	sent       bool               // the upstream answered, and counts the request until it is over
-	accepted   *http.Response     // with which the application takes a WebSocket
+	secrets    []header           // secret headers for the application
+	upstream   *upstream.Upstream // the upstream that was selected or that responded
+	pinned     *upstream.Group    // if set, a group with only that upstream, which prevents failover
+	unpinned   *answer            // the response if the pinned upstream is unreachable
+	affinityID string             // ID of the upstream in the browser's affinity cookie
+	handedOver bool               // an upstream may have received the request
+	sent       bool               // the upstream responded, and counts the request as active until done
+	accepted   *http.Response     // the application's response that accepts a WebSocket
 
-	outcome gate.Outcome // its receipt and its reason; the writer knows the rest
-	refusal string       // the code of the node's own answer
+	outcome gate.Outcome // only the receipt and reason; the writer tracks the rest
+	refusal string       // the answer's code, if this node refused the request
 
 	loginResult traffic.Result // Served unless a gateway on this node refused or failed the login
-	span        trace.Span     // nil: tracing is off, or it is not known yet who sends the request
+	span        trace.Span     // nil if tracing is off or the sender is not known yet
 }
 
-// serve takes the request through its steps. Each one that stops it has answered.
+// serve runs the request through each processing step. A step that stops the request also writes the
+// response.
 func (x *exchange) serve() {
 	originForm(x.in)
+
 	var old error
 	if x.p.cfg.OldView != nil {
-		old = x.p.cfg.OldView() // first: the view that is loaded then is at least as new
+		old = x.p.cfg.OldView() // call first, so that the view loaded below is at least as new
 	}
+
 	view := x.p.cfg.Views.Load()
 	if view == nil {
 		x.setSource(nil)
 		x.refuse(notReady)
 		return
 	}
+
 	x.setView(view)
 	x.noteForwarder()
 	if x.p.cfg.Second != nil && x.p.cfg.Second() {
@@ -100,6 +104,7 @@ func (x *exchange) serve() {
 		x.refuse(notUnderstood.after(view.Problem.Err))
 		return
 	}
+
 	var err error
 	switch {
 	case x.req.Caller.Via != nil:
@@ -117,11 +122,13 @@ func (x *exchange) serve() {
 		x.refuse(badRequest.because(err))
 		return
 	}
+
 	if x.req.Host, err = hostOf(x.in); err != nil {
 		x.refuse(badRequest.because(err))
 		return
 	}
-	if x.in.Method == http.MethodOptions && x.in.RequestURI == "*" && !x.asked() { // "are you there?"
+
+	if x.in.Method == http.MethodOptions && x.in.RequestURI == "*" && !x.asked() { // a server-wide ping
 		x.mark(x.w.Header())
 		x.w.WriteHeader(http.StatusOK)
 		return
@@ -130,6 +137,7 @@ func (x *exchange) serve() {
 		x.refuse(badMethod)
 		return
 	}
+
 	if x.req.Path, err = target.Parse(x.in.RequestURI); err != nil {
 		x.refuse(badRequest.because(err))
 		return
@@ -138,12 +146,14 @@ func (x *exchange) serve() {
 		x.refuse(badRequest.because(err))
 		return
 	}
+
 	if !x.plan.knows(x.req.Host) {
 		x.refuse(unknownHost)
 		return
 	}
+
 	if target.Reserved(x.req.View.Config, x.req.Host, x.req.Path.Clean) {
-		// These requests must come here themselves.
+		// Requests for reserved paths must reach this node directly.
 		if x.asked() || x.req.Caller.Via != nil && !isForNode(x.req.Path.Clean) {
 			x.refuse(notFound)
 			return
@@ -156,23 +166,28 @@ func (x *exchange) serve() {
 			return
 		}
 	}
-	if x.req.Host == x.plan.device { // also if a route has a wildcard for it
+
+	if x.req.Host == x.plan.device { // even if a route's wildcard matches the host
 		x.refuse(notForDevices)
 		return
 	}
+
 	if !x.findRoute() || x.answerPreflight() {
 		return
 	}
+
 	x.protocol, err = x.route.kind.begin(x)
 	if err != nil {
 		x.refuse(badRequest.because(err))
 		return
 	}
+
 	err = x.findProgram()
 	if err != nil || x.program != nil || x.req.Caller.Session != nil || !x.route.kind.cookies {
 		x.serveProgram(err)
 		return
 	}
+
 	if err := x.authenticate(); err != nil {
 		x.unauthenticated(err)
 		return
@@ -180,7 +195,7 @@ func (x *exchange) serve() {
 	x.proceed()
 }
 
-// setView takes the view, and what follows from it alone.
+// setView sets the view and the fields that depend only on the view.
 func (x *exchange) setView(view *state.View) {
 	x.req.View, x.plan = view, x.p.planFor(view)
 	x.setSource(x.plan.trusted)
@@ -193,7 +208,7 @@ func (x *exchange) setSource(trusted []netip.Prefix) {
 
 func (x *exchange) setRoute(r *resource.Route) { x.req.Route, x.route = r, x.plan.routes[r] }
 
-// findRoute sets the route and its upstream.
+// findRoute sets the route and its upstream. If it returns false, it has refused the request.
 func (x *exchange) findRoute() bool {
 	r, err := x.p.gate.Match(x.req.View, &x.req)
 	x.setRoute(r)
@@ -205,7 +220,7 @@ func (x *exchange) findRoute() bool {
 	case errors.Is(err, gate.ErrNoRoute):
 		x.refuse(x.noRoute())
 	case errors.Is(err, gate.ErrNotServed) && x.req.View.Keyring.Unconfirmed() != nil:
-		x.refuse(restored) // the restore has quarantined this node, and no other one would serve either
+		x.refuse(restored) // the restore quarantined this node, and no other node would serve either
 	case errors.Is(err, gate.ErrNotServed):
 		x.refuse(notHere)
 	default:
@@ -214,8 +229,9 @@ func (x *exchange) findRoute() bool {
 	return false
 }
 
-// pick sets the upstream: the ingress that asks, or one of the route. It returns false if only an ingress
-// forwards the requests of this route, or if none does.
+// pick selects the upstream, which is either the ingress that sent the check or one of the route's upstreams.
+// It returns false for a direct request to a route that only an ingress forwards, and for a check on a route
+// that no ingress may forward.
 func (x *exchange) pick() bool {
 	switch {
 	case x.asked() && !x.route.kind.ingress:
@@ -230,6 +246,7 @@ func (x *exchange) pick() bool {
 	case x.route.upstreams == nil:
 		return false
 	}
+
 	if x.upstream = x.affinityUpstream(); x.upstream == nil {
 		x.upstream = x.group().Pick()
 	}

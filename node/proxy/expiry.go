@@ -29,8 +29,9 @@ func (x *exchange) warnOfExpiry(ctx context.Context, say func(line string)) {
 	})
 }
 
-// warnTerminal does that for a WebSocket that leads to a terminal, at the node that connects to the server.
-// It returns what takes the place of the user's connection. Call stop when that is closed.
+// warnTerminal writes expiry warnings to a WebSocket that carries a terminal, if this node is the one that
+// connects to the server. It returns a connection to use in place of user. Call stop after that connection is
+// closed.
 func (x *exchange) warnTerminal(user net.Conn, accepted http.Header, early []byte) (_ net.Conn, stop func()) {
 	var t terminal
 	if p, ok := x.protocol.(withTerminal); ok && !x.goesToNode() {

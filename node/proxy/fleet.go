@@ -12,17 +12,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// A proxy keeps nothing for each server of a fleet: there are thousands, and users type their names. It plans
-// only how each region is reached, and makes the upstream of a server for one connection.
+// A proxy keeps no per-server state for a fleet, because a fleet can have thousands of servers and users can
+// type any name. It plans only how to reach each region, and creates a server's upstream for a single
+// connection.
 
-// standIn takes the place of a region's servers in the plan. Nothing connects to it.
+// standIn is a placeholder for a region's servers in the plan. It is never dialed.
 const standIn = "ssh://server.invalid:22"
 
 var noSuchServer = answer{status: http.StatusNotFound, code: "no_such_server",
 	title: "There is no such server", text: "Check the name before the first dot."}
 
-// planFleet is planUpstreams for a fleet. The route's own group has only the proxies of other regions, so
-// that these are probed.
+// planFleet is like planUpstreams, but for a fleet. The route's own group contains only the proxies of other
+// regions, so that they are probed.
 func (p *Proxy) planFleet(n *plan, rp *routePlan) {
 	rp.regions, rp.fleet = map[string]*routePlan{}, new(fleetLogins)
 	if before := p.plan.Load().named(rp.route.Name); before != nil && before.fleet != nil {
@@ -44,12 +45,13 @@ func (p *Proxy) planFleet(n *plan, rp *routePlan) {
 	p.planUpstreams(n, rp, relayed)
 }
 
-// pickServer is pick for a fleet. It connects to nothing, and looks nothing up.
+// pickServer is like pick, but for a fleet. It makes no connections or DNS lookups.
 func (x *exchange) pickServer() bool {
 	server, ok := x.req.View.Config.Server(x.req.Route, x.req.Host)
 	if !ok {
-		return true // the gate refuses it, so that strangers do not learn which names there are
+		return true // the gate refuses it, so unauthenticated clients cannot discover server names
 	}
+
 	way := x.route.regions[server.Region]
 	x.serverGroup = way.upstreams
 	if x.localOnly {
@@ -58,29 +60,32 @@ func (x *exchange) pickServer() bool {
 	if x.serverGroup == nil {
 		return false
 	}
+
 	if hasStandIn(x.serverGroup) {
 		x.serverGroup = x.p.serverGroup(x.req.Route, server)
 	}
 	if x.serverGroup == nil {
 		return false
 	}
+
 	x.upstream = x.serverGroup.Pick()
 	x.req.Upstream = x.upstream.Name
 	return true
 }
 
-// hasStandIn reports whether this proxy itself connects to the servers that a group stands for.
+// hasStandIn reports whether g contains the placeholder, which means that this proxy connects directly to the
+// servers that g represents.
 func hasStandIn(g *upstream.Group) bool {
 	return slices.ContainsFunc(g.Fixed(), func(u *upstream.Upstream) bool { return u.Name == standIn })
 }
 
-// serverGroup makes the group for one connection to a server; nil if its URL is not valid.
+// serverGroup returns a new group for a single connection to server, or nil if the server's URL is invalid.
 func (p *Proxy) serverGroup(r *resource.Route, server resource.Upstream) *upstream.Group {
 	return p.upstreams.Alone(upstream.Config{URL: server.URL,
 		Connect: cmp.Or(time.Duration(r.ConnectTimeout), p.cfg.ConnectWait)})
 }
 
-// fleetTarget has doctor say that it has not checked the servers to which this proxy connects.
+// fleetTarget returns a Target that makes doctor report a fleet's directly connected servers as unchecked.
 func fleetTarget(r *resource.Route) *Target {
 	unproved := &probe.Unproved{Cause: "proxies do not check a fleet's servers until a login fails",
 		Remedy: "log in to a few of the servers"}

@@ -16,16 +16,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// A fleet is one login subject, whatever the number of its servers: do they trust the route's CA? A single
-// refusal does not answer that. The server may be misconfigured or lack the account, and a user can choose
-// such a server on purpose. So the probe that follows goes to the server that is most likely to accept it.
+// A fleet has a single login health state, however many servers it has. The state tells whether the servers
+// trust the route's CA. One refused login does not prove that they do not: the server may be misconfigured or
+// lack the account, and a user can pick such a server on purpose. The follow-up probe therefore goes to the
+// server that is most likely to accept it.
 
 const (
-	keptLogins = 2 // successful logins that are remembered; one of them is at another server than a failure
+	keptLogins = 2 // successful logins to remember; with two, one is at a server other than the failing one
 
-	// No probe may log in to a personal account, so refusals of this many users in a row raise the warning.
+	// Probes must not log in to personal accounts, so the warning is raised once this many users in a row have
+	// been refused.
 	refusedUsers       = 2
-	personalWarningFor = time.Hour // after the last refusal
+	personalWarningFor = time.Hour // how long the warning lasts after the last refusal
 )
 
 var errPersonalLogins = errors.New("its servers have refused the personal accounts of several users in a " +
@@ -34,24 +36,25 @@ var errPersonalLogins = errors.New("its servers have refused the personal accoun
 // serverLogin is a login at one server of a fleet.
 type serverLogin struct{ server, account string }
 
-// fleetLogins is what users' logins have shown about a fleet. Its size does not depend on the fleet's.
+// fleetLogins tracks the results of users' logins to a fleet. Its size does not depend on the size of the
+// fleet.
 type fleetLogins struct {
 	mu         sync.Mutex
 	anyWorked  bool
-	worked     []serverLogin // with shared accounts, at different servers, the latest first
-	candidates []serverLogin // for the next probe, the best first
+	worked     []serverLogin // logins with shared accounts at distinct servers, latest first
+	candidates []serverLogin // logins for the next probe to try, best first
 
 	personal    healthcheck.State
-	refused     []string // personal accounts, since the last successful login
+	refused     []string // personal accounts refused since the last successful login
 	lastRefusal time.Time
 }
 
-// fleetLogin names the subject of a fleet for the probe.Monitor.
+// fleetLogin returns the probe.Login that represents a whole fleet in the probe.Monitor.
 func fleetLogin(r *resource.Route) probe.Login {
 	return probe.Login{Route: r.Name, Upstream: "ssh://" + r.Hosts[0] + ":" + r.TCPPort()}
 }
 
-// observeFleetLogin notes how a user's login at a server of a fleet has ended.
+// observeFleetLogin records the result of a user's login to one of a fleet's servers.
 func (p *Proxy) observeFleetLogin(route string, l serverLogin, worked bool, risk probe.Risk) {
 	n := p.plan.Load()
 	rp := n.named(route)
@@ -59,7 +62,8 @@ func (p *Proxy) observeFleetLogin(route string, l serverLogin, worked bool, risk
 		return
 	}
 
-	// There is only a risk once the server has proven its identity, and has got the certificate.
+	// A failure carries a risk only if the server authenticated itself and received the certificate, so a risk
+	// implies a refusal.
 	r, refused := rp.route, risk != probe.Harmless
 	rp.fleet.forget(func(l serverLogin) bool {
 		_, exists := n.view.Config.Server(r, l.server)
@@ -88,7 +92,7 @@ func (f *fleetLogins) accepted(r *resource.Route, l serverLogin) {
 	}
 }
 
-// failed chooses the candidates for a probe, and reports whether there are any.
+// failed records a failed login, chooses the candidates for a probe, and reports whether there are any.
 func (f *fleetLogins) failed(r *resource.Route, l serverLogin, refused bool, now time.Time) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -97,7 +101,7 @@ func (f *fleetLogins) failed(r *resource.Route, l serverLogin, refused bool, now
 		f.refusePersonal(l.account, now)
 	}
 
-	// First the logins that have worked before, at another server if possible.
+	// Prefer logins that have worked before, at a different server if possible.
 	f.candidates = slices.Clone(f.worked)
 	if len(f.worked) > 0 && f.worked[0].server == l.server {
 		slices.Reverse(f.candidates)
@@ -123,7 +127,7 @@ func (f *fleetLogins) failed(r *resource.Route, l serverLogin, refused bool, now
 	return true
 }
 
-// refusePersonal notes a refused personal account; mu is held.
+// refusePersonal records that a login to a personal account was refused. The caller must hold f.mu.
 func (f *fleetLogins) refusePersonal(account string, now time.Time) {
 	if now.Sub(f.lastRefusal) >= personalWarningFor {
 		f.refused = nil
@@ -149,7 +153,7 @@ func (f *fleetLogins) personalFailure(now time.Time) healthcheck.Failure {
 	return f.personal.Failure()
 }
 
-// candidate returns the best login for a probe that the route still has.
+// candidate returns the best login to probe among those whose server and account are still in the route.
 func (f *fleetLogins) candidate(view *state.View, r *resource.Route) (serverLogin, resource.Upstream, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -173,7 +177,7 @@ func (f *fleetLogins) forget(gone func(serverLogin) bool) {
 	}
 }
 
-// findFleetLogin is findLogin for a fleet.
+// findFleetLogin is like findLogin, but for a fleet.
 func (p *Proxy) findFleetLogin(view *state.View, rp *routePlan) *probe.Target {
 	r := rp.route
 	l, server, ok := rp.fleet.candidate(view, r)
@@ -189,6 +193,7 @@ func (p *Proxy) findFleetLogin(view *state.View, rp *routePlan) *probe.Target {
 		}
 		return g.Pick().Dial(ctx)
 	}
+
 	t.Probe = func(ctx context.Context, trial *probe.Trial) error {
 		err := p.probeSSH(ctx, trial)
 		failure, _ := errors.AsType[*probe.Failure](err)
@@ -207,7 +212,8 @@ func (p *Proxy) findFleetLogin(view *state.View, rp *routePlan) *probe.Target {
 	return t
 }
 
-// fleetAdvice is part of the warning, because doctor logs in to no server of a fleet.
+// fleetAdvice returns a suggested fix to include in the warning. The warning needs it because doctor does not
+// log in to a fleet's servers.
 func fleetAdvice(r *resource.Route, f *probe.Failure) string {
 	if f.Risk == probe.Harmless {
 		return "Check the route's host_key and the sshd log"

@@ -19,48 +19,54 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// forward hands the request to the application.
+// forward sends the request to the application and relays the response.
 func (x *exchange) forward(detach func() bool) {
 	if !x.addHop() {
 		return
 	}
+
 	if x.in.ContentLength != 0 && x.in.GetBody == nil {
 		if !x.countUpload() {
 			return
 		}
-		// The application may answer while it still reads. HTTP/2 always can.
+		// The application may respond while it is still reading the body. HTTP/2 always allows this.
 		x.body.duplex = true
 		_ = http.NewResponseController(x.w.ResponseWriter).EnableFullDuplex()
 		defer x.endBody()
 	}
+
 	if x.isTunnel() {
 		x.connect(x.ctx)
 	} else {
 		defer x.endCall()
 		x.relay(x.ctx)
 	}
+
 	if x.accepted != nil {
 		x.outlive(detach)
 	}
 }
 
-// endCall tells a program why its call is cut, and so whether it may call again. It would take a gRPC answer
-// without a status for a fault of the application.
+// endCall tells a client why its call was aborted, so that it knows whether to retry. A gRPC client would
+// treat a response without a status as an application failure.
 func (x *exchange) endCall() {
 	if !x.w.began.Load() {
 		return
 	}
+
 	grpc := x.in.ProtoMajor == 2 && isGRPC(x.w.Header())
 	own, finishes := x.protocol.(finisher)
 	if !grpc && !finishes {
 		return
 	}
+
 	cause := x.permit.Err()
 	if cause == nil && (!grpc || !x.pastGRPCDeadline()) {
 		return
 	}
+
 	switch p := recover(); {
-	case p == nil: // the application has ended it
+	case p == nil: // the application finished the response
 	case p != http.ErrAbortHandler: //nolint:errorlint // net/http compares it so, too
 		panic(p)
 	case cause == nil:
@@ -74,22 +80,24 @@ func (x *exchange) endCall() {
 	}
 }
 
-// streams reports whether a request asks for something without an end.
+// streams reports whether r requests a long-lived stream: a WebSocket, server-sent events or gRPC.
 func streams(r *http.Request) bool {
 	return opensWebSocket(r) || strings.Contains(r.Header.Get("Accept"), "text/event-stream") ||
 		strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
 }
 
-// rewrite makes the request that the application gets. Hop-by-hop headers have been removed already, so that
-// no Connection header can name ours away.
+// rewrite turns out into the request that the application receives. Hop-by-hop headers have already been
+// removed, so a client cannot strip the proxy's headers by listing them in Connection.
 func (x *exchange) rewrite(out *http.Request) {
 	setURL(out.URL, x)
 	out.Host = x.hostFor()
+
 	trailer := x.in.Trailer
 	if len(trailer) > 0 {
 		stripTrailer(trailer, x.route.own)
 	}
-	out.Trailer = trailer // filled in when the body has been read, and stripped again then
+	out.Trailer = trailer // populated once the body has been read, and then stripped again
+
 	if out.Body != nil && out.GetBody == nil {
 		body := &counted{ReadCloser: out.Body, n: &x.w.received, ended: func(err error) {
 			if !errors.Is(err, io.EOF) {
@@ -117,7 +125,7 @@ func (x *exchange) rewrite(out *http.Request) {
 
 	x.passTrace(h)
 
-	values := make([]string, 0, x.route.addedHeaders()) // one allocation for all
+	values := make([]string, 0, x.route.addedHeaders()) // one allocation for all values
 	set := func(name, value string) {
 		values = append(values, value)
 		h[name] = values[len(values)-1 : len(values) : len(values)]
@@ -138,12 +146,12 @@ func (x *exchange) rewrite(out *http.Request) {
 	x.sendTo(h)
 	x.protocol.request(x, out)
 	if _, ok := h["User-Agent"]; !ok {
-		h["User-Agent"] = nil // else net/http sends its own
+		h["User-Agent"] = nil // otherwise net/http sends its default
 	}
 	out.Close = authenticatesConnection(h)
 }
 
-// introduce says who is calling, by the headers that the route names.
+// introduce sets the assertion and claim headers that identify the caller, as configured in the route.
 func (x *exchange) introduce(set func(name, value string)) {
 	if x.req.Caller.Session == nil {
 		return
@@ -158,26 +166,28 @@ func (x *exchange) introduce(set func(name, value string)) {
 	}
 }
 
-// setURL pins the query and the path to the bytes that came, but for the prefix that the route replaces. The
-// upstream adds the rest.
+// setURL sets the path and query of u to exactly the bytes received, except for the prefix that the route
+// replaces. The upstream fills in the rest of the URL.
 func setURL(u *url.URL, x *exchange) {
 	*u = url.URL{RawQuery: x.in.URL.RawQuery, ForceQuery: x.in.URL.ForceQuery}
-	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has refused what is not possible
+	// findRoute has already rejected paths for which this fails.
+	path, _ := target.Inside(x.req.Route, x.req.Path)
 	setPath(u, x.in.URL.Path, path)
 }
 
-// setPath makes the URL one with exactly this path; decoded is the path of the user's request.
+// setPath sets the encoded path of u to exactly path. The decoded argument is the decoded path of the user's
+// request.
 func setPath(u *url.URL, decoded, path string) {
 	if !strings.HasPrefix(path, "//") {
 		u.Opaque = path
 		return
 	}
-	// Opaque would make a URL of another host of it. EscapedPath returns RawPath wherever it is a valid encoding
-	// of Path.
+	// In Opaque, a leading "//" would be read as a host. Use RawPath, which EscapedPath returns whenever it is
+	// a valid encoding of Path.
 	u.Path, u.RawPath = decoded, path
 }
 
-// claim is what a claim header says.
+// claim returns the header value for the named claim.
 func (x *exchange) claim(name string) string {
 	who := &x.req.Caller.Session.Identity
 	switch name {
@@ -194,12 +204,12 @@ func (x *exchange) claim(name string) string {
 		if provider, subject, _ := strings.Cut(who.Subject, "/"); provider != identity.ServiceProvider {
 			return oneLine(subject)
 		}
-		return oneLine(who.Subject) // else a service would have the name of a user
+		return oneLine(who.Subject) // keep the prefix, or a service could have the same name as a user
 	case "groups":
 		var b strings.Builder
 		for _, g := range x.assertion.Groups {
 			if strings.Contains(g, ",") {
-				continue // it would read as two, of which one is not theirs
+				continue // it would be parsed as two groups, granting one that the user is not in
 			}
 			if b.Len() > 0 {
 				b.WriteByte(',')
@@ -211,9 +221,9 @@ func (x *exchange) claim(name string) string {
 	return ""
 }
 
-// answered is called with the head of the application's answer, before any of it is passed on.
+// answered checks and rewrites the application's response headers before any of the response is forwarded.
 func (x *exchange) answered(res *http.Response) error {
-	if res.StatusCode < http.StatusContinue { // net/http panics if it is passed on
+	if res.StatusCode < http.StatusContinue { // forwarding such a status makes net/http panic
 		return fault.New(fault.Unavailable, "the application answered with status %d, which is not valid",
 			res.StatusCode)
 	}
@@ -221,6 +231,7 @@ func (x *exchange) answered(res *http.Response) error {
 		!strings.EqualFold(res.Header.Get("Upgrade"), res.Request.Header.Get("Upgrade"))) {
 		return fault.New(fault.Unavailable, "the application switched protocols without a request to do so")
 	}
+
 	if x.endedAtNode(res) {
 		return errEndedAtNode
 	}
@@ -230,25 +241,29 @@ func (x *exchange) answered(res *http.Response) error {
 	if err := x.checkLogin(res); err != nil {
 		return err
 	}
+
 	if err := x.protocol.response(x, res); err != nil {
 		return err
 	}
-	if !x.upstream.IsNode() { // which has done it
+
+	if !x.upstream.IsNode() { // a node has already stripped its response
 		x.outcome.Receipt = stripAnswer(res.Header)
 	}
 	if x.ctx.Err() != nil {
 		return context.Cause(x.ctx)
 	}
-	if x.upstream.IsNode() { // and all this
+	if x.upstream.IsNode() { // a node has already done everything below
 		x.renewal, x.w.expect = nil, res.ContentLength
 		return nil
 	}
+
 	x.showUser(res.Header)
 	for _, own := range x.route.answers {
 		if delete(res.Header, own.name); own.value != "" {
 			res.Header[own.name] = []string{own.value}
 		}
 	}
+
 	x.mark(res.Header)
 	x.share(res.Header)
 	x.setAffinityCookie(res.Header)
@@ -258,18 +273,18 @@ func (x *exchange) answered(res *http.Response) error {
 
 var errEndedAtNode = fault.New(fault.Unauthenticated, "the session has ended at the other node")
 
-// endedAtNode reports whether the session has ended at another node. This node then answers by itself: it
-// learns of the end at about the same time, and would cut off the other node's answer. Also, a node of
-// release 0.3 answers 401 to a request that the server may have got.
+// endedAtNode reports whether another node responded that the session has ended. This node then writes its
+// own response, because it learns of the ended session at about the same time and would cut off the other
+// node's response. Also, a 0.3 node responds with 401 even if the server may have received the request.
 func (x *exchange) endedAtNode(res *http.Response) bool {
 	return x.upstream.IsNode() && res.Header.Get(page.ResponseHeader) == sessionEnded.code
 }
 
-// shortBody is the longest response that is expected to be sent at once.
+// shortBody is the size of the largest response body that is expected to be sent without delay.
 const shortBody = 64 << 10
 
-// expectedOutcome predicts the end of the request by the head of the application's response, if that is short
-// and the body of the request has been sent. Otherwise it is zero.
+// expectedOutcome predicts the request's outcome from the application's response headers. It returns the zero
+// Outcome unless the response is short and the whole request body has been sent.
 func (x *exchange) expectedOutcome(res *http.Response) gate.Outcome {
 	length := res.ContentLength
 	if x.in.Method == http.MethodHead {
@@ -281,7 +296,8 @@ func (x *exchange) expectedOutcome(res *http.Response) gate.Outcome {
 	return x.outcomeAt(x.p.cfg.Now(), res.StatusCode, length)
 }
 
-// unanswered answers where the application did not, or where its answer may not be passed on.
+// unanswered writes an error response when the application did not respond, or when its response must not be
+// forwarded.
 func (x *exchange) unanswered(err error) {
 	own, _ := errors.AsType[*refusal](err)
 	switch cause := x.permit.Err(); {
@@ -291,11 +307,11 @@ func (x *exchange) unanswered(err error) {
 	case own != nil:
 		x.refuse(own.answer)
 		return
-	case x.body.slow.Load(): // net/http then takes the client for gone
+	case x.body.slow.Load(): // net/http then treats the client as disconnected
 		x.refuse(slowBody)
 		return
 	case x.ctx.Err() != nil:
-		panic(http.ErrAbortHandler) // the client has gone; one that only stopped sending would get 200 otherwise
+		panic(http.ErrAbortHandler) // the client is gone; one that only half-closed would otherwise get a 200
 	case x.body.broken.Load():
 		x.refuse(badRequest.because(fault.New(fault.Invalid,
 			"body: it is incomplete, or not valid HTTP")))
@@ -314,11 +330,13 @@ func (x *exchange) unanswered(err error) {
 		x.refuse(deadlineExceeded.after(err))
 		return
 	}
+
 	reason, a := "error", badGateway
 	if upstream.NoNode(err) {
 		a = siteOffline
 	}
 	a.elsewhere = upstream.Unreached(err) && x.pinned == nil
+
 	var timeout net.Error
 	switch {
 	case errors.As(err, new(*upstream.DialError)):
@@ -327,8 +345,10 @@ func (x *exchange) unanswered(err error) {
 		reason, a = "timeout", gatewayTimeout
 	}
 	a.onTheWay = x.goesToNode() && !upstream.Unreached(err)
+
 	x.p.metrics.upstream.WithLabelValues(x.req.Route.Name, reason).Inc()
 	x.logger().Warn("the application did not answer", "error", err)
+
 	switch unreached := upstream.Unreached(err); {
 	case unreached && x.pinned != nil:
 		a = *x.unpinned
@@ -338,7 +358,7 @@ func (x *exchange) unanswered(err error) {
 	x.refuse(a.after(err))
 }
 
-// endedBy is the answer to a request that lost its permission before its application answered.
+// endedBy returns the answer for a request that lost its permit before the application responded.
 func endedBy(cause error) answer {
 	if e, ok := errors.AsType[*gate.EndedError](cause); ok {
 		return answer{status: http.StatusForbidden, code: ended.code, title: ended.title,

@@ -27,22 +27,22 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// On a route with ssh://, postgres:// or mysql://, the tunnel does not end at the application, but at a
-// gateway in the node that connects to it (docs/decisions/0061-gateways-behind-the-tunnel.md).
+// On a route with an ssh://, postgres:// or mysql:// upstream, the tunnel terminates at a gateway instead of
+// the application. The gateway runs in the node that connects to the application
+// (docs/decisions/0061-gateways-behind-the-tunnel.md).
 
-// newGateways returns the gateways by the schemes of their upstreams.
+// newGateways returns the gateways, keyed by upstream URL scheme.
 func (p *Proxy) newGateways() map[string]gateway.Func {
 	p.mysql = &mysql.Gateway{AskOthers: p.killAtOthers}
 	p.postgres = &postgres.Gateway{AskOthers: p.cancelAtOthers}
 	return map[string]gateway.Func{
-		// One line for each.
 		resource.SchemeMySQL:    p.mysql.Serve,
 		resource.SchemePostgres: p.postgres.Serve,
 		resource.SchemeSSH:      p.serveSSH,
 	}
 }
 
-// gatewayProbe is probeOf for a route with a gateway.
+// gatewayProbe is like probeOf, but for a route with a gateway.
 func (p *Proxy) gatewayProbe(r *resource.Route) probe.Func {
 	switch {
 	case r.SSH != nil:
@@ -64,13 +64,15 @@ var (
 			"restart iapmesh connect, because the application has changed."}
 )
 
-// How long the user's connection stays open after access has ended, so that a gateway can say why.
+// These are the times for which the user's connection stays open after access has ended, so that a gateway
+// can report the reason.
 const (
-	gatewayGrace = 5 * time.Second        // at its own node, where the application is cut off already
-	relayGrace   = 500 * time.Millisecond // at a node on the way
+	gatewayGrace = 5 * time.Second        // on the gateway's node, where the application is already disconnected
+	relayGrace   = 500 * time.Millisecond // on a relaying node
 )
 
-// whenOver calls f when the exchange's context ends. On a route with a gateway, it waits a little.
+// whenOver calls f when the exchange's context is canceled. On a route with a gateway, it waits for a grace
+// period first.
 func (x *exchange) whenOver(f func()) (stop func() bool) {
 	if x.req.Route == nil || x.req.Route.Gateway() == "" {
 		return context.AfterFunc(x.ctx, f)
@@ -82,7 +84,7 @@ func (x *exchange) whenOver(f func()) (stop func() bool) {
 	return context.AfterFunc(x.ctx, func() { time.AfterFunc(grace, f) })
 }
 
-// runGateway serves the tunnel by a gateway, and returns when both have ended.
+// runGateway connects the tunnel to a gateway, and returns when both have finished.
 func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.Conn) {
 	client, outer := tunnel.Pipe()
 	s := x.stream(client, server)
@@ -100,7 +102,7 @@ func (x *exchange) runGateway(serve gateway.Func, t *tunnel.Tunnel, server net.C
 	defer context.AfterFunc(x.ctx, interrupt)()
 	defer x.whenOver(cut)()
 	var running sync.WaitGroup
-	running.Go(func() { _ = t.Run() }) // the gateway's error says more
+	running.Go(func() { _ = t.Run() }) // the gateway's error is more informative
 	defer running.Wait()
 	defer client.Close()
 	defer server.Close()
@@ -126,8 +128,9 @@ func interrupter(s *gateway.Stream) func() {
 	return func() { (*handler.Load())() }
 }
 
-// serverCloser returns what closes the server's connection when the user is lost. MySQL blocks an address
-// after 100 aborted handshakes, so before the login its gateway gets time to finish the handshake.
+// serverCloser returns a function that closes the server connection when the user disconnects. MySQL blocks
+// an address after 100 aborted handshakes, so if the login is not complete, the MySQL gateway gets time to
+// finish the handshake.
 func serverCloser(s *gateway.Stream, interrupt func()) func() {
 	if s.Route.MySQL == nil {
 		return interrupt
@@ -144,7 +147,8 @@ func serverCloser(s *gateway.Stream, interrupt func()) func() {
 	}
 }
 
-// finishHandshake runs the MySQL gateway for a user whose tunnel has not opened. See serverCloser.
+// finishHandshake runs the MySQL gateway when the user's tunnel failed to open, so that the server does not
+// see an aborted handshake. See serverCloser.
 func (x *exchange) finishHandshake(serve gateway.Func, server net.Conn) {
 	if x.req.Route.MySQL == nil {
 		return
@@ -153,7 +157,7 @@ func (x *exchange) finishHandshake(serve gateway.Func, server net.Conn) {
 	client, outer := tunnel.Pipe()
 	outer.Close()
 	defer client.Close()
-	_ = serve(x.stream(client, server)) // it can only say that the user is gone
+	_ = serve(x.stream(client, server)) // the only possible error is that the user is gone
 }
 
 // gatewayEnd is the tunnel's end of the pipe to a gateway.
@@ -161,16 +165,18 @@ type gatewayEnd struct {
 	tunnel.Conn
 	closeServer func()
 	permit      *gate.Permit
-	result      func() error // waits for the gateway
+	result      func() error // waits for the gateway and returns its error
 }
 
-// Close also ends a gateway that waits for its server. Otherwise Read, and so the tunnel, would wait with it.
+// Close closes the pipe and unblocks a gateway that is waiting for its server. Otherwise Read, and with it
+// the tunnel, would block too.
 func (e gatewayEnd) Close() error {
 	e.closeServer()
 	return e.Conn.Close()
 }
 
-// Read has the tunnel say why it ends, after the last bytes of the gateway.
+// Read reads from the gateway. After the gateway's last bytes, it returns an error that tells the tunnel
+// which close reason to send.
 func (e gatewayEnd) Read(b []byte) (int, error) {
 	n, err := e.Conn.Read(b)
 	if err == nil {
@@ -188,7 +194,8 @@ func (e gatewayEnd) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// Write drops what a gateway no longer reads. An error would cut off what is still on its way to the user.
+// Write discards data once the gateway has stopped reading. Returning an error would cut off data that is
+// still in flight to the user.
 func (e gatewayEnd) Write(b []byte) (int, error) {
 	n, err := e.Conn.Write(b)
 	if errors.Is(err, io.ErrClosedPipe) {
@@ -204,8 +211,10 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 		Logins: x.p.logins, Login: x.login(""), Quota: x.quota, Warn: x.warnOfExpiry,
 		LeftRunning: x.permit.LeftRunning,
 	}
+
 	if x.req.Route.IsFleet() {
-		s.Upstream, _ = x.req.View.Config.Server(x.req.Route, x.req.Host) // the gate has refused any other
+		// The gate has already refused unknown servers.
+		s.Upstream, _ = x.req.View.Config.Server(x.req.Route, x.req.Host)
 		s.Logins = nil
 		s.OnLogin = func(account string, worked bool, risk probe.Risk) {
 			x.p.observeFleetLogin(x.req.Route.Name, serverLogin{policy.ServerOf(x.req.Host), account}, worked, risk)
@@ -213,16 +222,19 @@ func (x *exchange) stream(client, server net.Conn) *gateway.Stream {
 	} else {
 		s.Upstream = x.p.upstreamNamed(x.plan, x.req.Route, x.upstream.Name)
 	}
+
 	if !s.Upstream.Plaintext {
 		s.TLS = x.upstream.StartTLS()
 	}
+
 	if who := x.req.Caller.Session; who != nil {
 		s.User, s.Subject = x.claim("user"), who.Identity.Subject
 	}
 	return s
 }
 
-// upstreamNamed finds an upstream in its route. Regions may have different servers at the same address.
+// upstreamNamed returns the upstream of r with the given name. It takes the region into account, because
+// regions may have different servers at the same address.
 func (p *Proxy) upstreamNamed(n *plan, r *resource.Route, name string) (found resource.Upstream) {
 	for _, u := range r.Upstreams {
 		switch {
@@ -257,6 +269,7 @@ func (x *exchange) refusalLine(err error) string {
 	text, cause := "The application cannot be reached, or has closed the connection.", x.permit.Err()
 	denial, _ := errors.AsType[*gate.Denial](err)
 	byAdministrator, _ := errors.AsType[*gate.EndedError](cause)
+
 	switch {
 	case byAdministrator != nil:
 		text = "An administrator has ended the connection: " + byAdministrator.Reason

@@ -11,13 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// grpcTimeoutUnits are the suffixes of the Grpc-Timeout header.
+// grpcTimeoutUnits maps each unit suffix of the Grpc-Timeout header to its duration.
 var grpcTimeoutUnits = map[byte]time.Duration{
 	'H': time.Hour, 'M': time.Minute, 'S': time.Second,
 	'm': time.Millisecond, 'u': time.Microsecond, 'n': time.Nanosecond,
 }
 
-// isGRPC leaves out gRPC-Web, where the status is in the body.
+// isGRPC reports whether h has a gRPC content type. It excludes gRPC-Web, which carries the status in the
+// body.
 func isGRPC(h http.Header) bool {
 	kind, _, _ := strings.Cut(h.Get("Content-Type"), "+")
 	return kind == "application/grpc"
@@ -36,8 +37,9 @@ func (x *exchange) pastGRPCDeadline() bool {
 	return ok && err == nil && int64(x.p.cfg.Now().Sub(x.started)/unit) >= int64(n)
 }
 
-// sayToGRPC writes an answer as a gRPC status, if it has one, and reports whether it did. Clients would map
-// the HTTP status to UNAVAILABLE. An ingress must not get this response, because 200 would allow the request.
+// writeGRPC writes a as a gRPC status, if a has one, and reports whether it did. Otherwise clients would map
+// the HTTP status to UNAVAILABLE. An ingress must not receive this response, because its 200 status would
+// allow the request.
 func (x *exchange) sayToGRPC(a answer) bool {
 	if a.grpc == codes.OK || x.asked() || x.in.ProtoMajor != 2 || !isGRPC(x.in.Header) {
 		return false

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// plainOnly reports whether a header steers a request. An alias of such a header, like Transfer_Encoding, is
-// not let through.
+// isCritical reports whether a header controls how a request is framed, routed or authenticated. Alternative
+// spellings of such a header, like Transfer_Encoding, are not forwarded.
 func plainOnly(folded []byte) bool {
 	switch string(folded) {
 	case "authorization", "connection", "content-length", "content-type", "cookie", "host", "te", "trailer",
@@ -27,9 +27,10 @@ func plainOnly(folded []byte) bool {
 	return false
 }
 
-// ownHeaders are the headers that clients cannot send to one route, beside those that they can send to none.
+// ownHeaders is the set of headers that clients may not send to a specific route, in addition to the headers
+// that are stripped on every route.
 type ownHeaders struct {
-	names         map[string]bool // folded
+	names         map[string]bool // names as folded by identity.FoldHeader
 	impersonation bool            // all Impersonate-* headers
 }
 
@@ -37,7 +38,8 @@ func (o ownHeaders) has(folded []byte) bool {
 	return len(o.names) > 0 && o.names[string(folded)] || o.impersonation && impersonates(folded)
 }
 
-// stripIdentity removes what no client may claim, in every spelling, and the routes' own names for it.
+// stripIdentity removes every spelling of the identity headers that clients must not set, including the
+// route's own headers.
 func stripIdentity(h http.Header, own ownHeaders) {
 	var buf [128]byte
 	for name := range h {
@@ -49,8 +51,8 @@ func stripIdentity(h http.Header, own ownHeaders) {
 	}
 }
 
-// stripTrailer is stripIdentity for a request's trailer, which application servers may merge into its
-// headers: what steers a request does not belong there either (RFC 9110 §6.5.1).
+// stripTrailer is like stripIdentity, but for a request's trailer, which application servers may merge into
+// the headers. It also removes critical headers, which do not belong in a trailer (RFC 9110 §6.5.1).
 func stripTrailer(h http.Header, own ownHeaders) {
 	stripIdentity(h, own)
 	var buf [128]byte
@@ -61,20 +63,21 @@ func stripTrailer(h http.Header, own ownHeaders) {
 	}
 }
 
-// unusual is what no name of plainOnly holds.
+// unusual reports whether r is neither an ASCII letter nor a hyphen, and so cannot occur in the standard
+// spelling of a critical header.
 func unusual(r rune) bool { return !(r == '-' || r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z') }
 
-// The names that we set, canonical.
+// Header names that the proxy uses, in canonical form.
 const (
 	headerRegion    = "X-Iapmesh-Region"
-	headerReceipt   = "X-Iapmesh-Receipt" // an application says what it did; recorded, not passed on
+	headerReceipt   = "X-Iapmesh-Receipt" // an application's report of what it did; recorded, not forwarded
 	headerRequestID = "X-Request-Id"
 	headerHSTS      = "Strict-Transport-Security" // RFC 6797
 	ourPrefix       = "X-Iapmesh-"
 )
 
-// stripAnswer removes from an application's answer what only the mesh may say to a user, and returns the
-// application's receipt.
+// stripAnswer removes the headers and cookies that only the mesh may set from an application's response. It
+// returns the application's receipt.
 func stripAnswer(h http.Header) (rollout string) {
 	for name := range h {
 		if strings.HasPrefix(name, ourPrefix) {
@@ -84,6 +87,7 @@ func stripAnswer(h http.Header) (rollout string) {
 			delete(h, name)
 		}
 	}
+
 	if cookies := h["Set-Cookie"]; len(cookies) > 0 {
 		kept := cookies[:0]
 		for _, c := range cookies {
@@ -98,9 +102,9 @@ func stripAnswer(h http.Header) (rollout string) {
 	return rollout
 }
 
-// authenticatesConnection reports whether a request signs in to the application by NTLM or Negotiate (RFC
-// 4559). The application may take all that follows on the connection for the same user's, so nobody else may
-// use it.
+// authenticatesConnection reports whether a request authenticates to the application with NTLM or Negotiate
+// (RFC 4559). The application may attribute all later requests on that connection to the same user, so the
+// connection must not be reused.
 func authenticatesConnection(h http.Header) bool {
 	return slices.ContainsFunc(h["Authorization"], func(line string) bool {
 		scheme, _, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -108,7 +112,7 @@ func authenticatesConnection(h http.Header) bool {
 	}) && len(h["Upgrade"]) == 0
 }
 
-// oneLine makes a claim fit for a header.
+// oneLine replaces control characters with spaces, so that a claim can be used as a header value.
 func oneLine(s string) string {
 	if !strings.ContainsFunc(s, control) {
 		return s
@@ -123,7 +127,7 @@ func oneLine(s string) string {
 
 func control(r rune) bool { return r < ' ' || r == 0x7f }
 
-// secretHeader is a header of requests that holds a secret.
+// secretHeader is a request header whose value comes from a secret.
 type secretHeader struct {
 	name, secret string
 	opened       atomic.Pointer[openedSecret]
@@ -134,7 +138,7 @@ type openedSecret struct {
 	value string
 }
 
-// open returns the value. It decrypts each version of the secret once.
+// open returns the header's value. It decrypts each version of the secret only once.
 func (s *secretHeader) open(p *Proxy, at *keyring.Snapshot) (string, error) {
 	group, name := at.GroupOfUserSecret(p.cfg.Node, s.secret), keyring.UserSecret(s.secret)
 	from := at.Secrets[group+"/"+name]
@@ -153,7 +157,7 @@ func (s *secretHeader) open(p *Proxy, at *keyring.Snapshot) (string, error) {
 	return value, nil
 }
 
-// openSecrets gets the values of the headers that the application gets from secrets.
+// openSecrets decrypts the values of the route's secret headers into x.secrets.
 func (x *exchange) openSecrets() error {
 	for _, s := range x.route.secrets {
 		value, err := s.open(x.p, x.req.View.Keyring)
@@ -165,12 +169,13 @@ func (x *exchange) openSecrets() error {
 	return nil
 }
 
-// goesToNode reports whether the request is meant for another node. That one adds the secrets, which may be
-// only for its region.
+// goesToNode reports whether the request is being relayed to another node. That node adds the secrets, which
+// may be available only in its region.
 func (x *exchange) goesToNode() bool { return x.upstream != nil && x.upstream.IsNode() }
 
-// groupWithSecrets is group for a request with these headers. If it is meant for another node, it has no
-// secrets yet. It then fails over to an application only after it has got them, and has passed the check.
+// groupWithSecrets is like group, but handles the secrets in the request headers h. A request that is being
+// relayed to another node has no secrets yet. It may fail over to an application only after the secrets have
+// been added to h and the impersonation check has passed.
 func (x *exchange) groupWithSecrets(h http.Header) *upstream.Group {
 	if len(x.route.secrets) == 0 || !x.goesToNode() {
 		return x.group()
@@ -181,7 +186,7 @@ func (x *exchange) groupWithSecrets(h http.Header) *upstream.Group {
 			return false
 		}
 		for _, own := range x.secrets {
-			if h[own.name] == nil { // rewrite has removed the client's, and its own come after the secrets
+			if h[own.name] == nil { // rewrite removed the client's value; headers that it set override secrets
 				h[own.name] = []string{own.value}
 			}
 		}

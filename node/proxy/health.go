@@ -31,7 +31,7 @@ func (p *Proxy) served() []*routePlan {
 	return out
 }
 
-// checkHealth checks the upstreams of all routes that this node serves, until ctx ends.
+// checkHealth checks the upstreams of all routes that this node serves, until ctx is canceled.
 func (p *Proxy) checkHealth(ctx context.Context) {
 	for ctx.Err() == nil {
 		var groups []*upstream.Group
@@ -42,8 +42,8 @@ func (p *Proxy) checkHealth(ctx context.Context) {
 	}
 }
 
-// Probe tries the upstreams of the routes that this node serves, and the proxies of other regions that they
-// need, until ctx ends. It sets by.Groups.
+// Probe probes the upstreams of the routes that this node serves, and the proxies in other regions that those
+// routes need, until ctx is canceled. It overwrites by.Groups.
 func (p *Proxy) Probe(ctx context.Context, by upstream.Prober) {
 	by.Groups = func() (map[*upstream.Group]string, int) {
 		hosts := map[*upstream.Group]string{}
@@ -70,13 +70,15 @@ func (p *Proxy) proxiesAlike() (count int) {
 	return count
 }
 
-// upstreamStatus is what warnings, metrics, "get routes" and the console show of an upstream of a route.
+// upstreamStatus is the status of a route's upstream, as shown in warnings, metrics, "get routes" and the
+// console.
 type upstreamStatus struct {
-	failure   upstream.Failure // of its address, its HTTP health or its logins
-	answering bool             // nothing fails, and it has answered its last request or health check
+	failure   upstream.Failure // a failure of its address, HTTP health or logins
+	answering bool             // it has no failure and responded to its last request or health check
 }
 
-// statusOf reads the three subjects of the health model. Logins is the result of failingLogins.
+// statusOf combines the address, HTTP and login health of an upstream. The logins argument is the result of
+// failingLogins.
 func (rp *routePlan) statusOf(u *upstream.Upstream, logins []probe.Failing) upstreamStatus {
 	failure := u.Failure()
 	if failure.Err == nil && rp.http != nil {
@@ -105,17 +107,18 @@ func codedFailure(code, text string, since time.Time) upstream.Failure {
 	return upstream.Failure{Since: since, Err: health.UpstreamError{Code: code, Text: short.Err.Error()}}
 }
 
-// FailingUpstream is an upstream that is unreachable, fails its HTTP checks or refuses a login of the mesh.
+// FailingUpstream is an upstream that is unreachable, fails its HTTP checks or refuses the mesh's login.
 type FailingUpstream struct {
 	Route, Upstream string
 	upstream.Failure
 }
 
-// failingFor is how long an upstream may restart before it counts as failing.
+// failingFor is how long an upstream must fail before it is reported, which gives it time to restart.
 const failingFor = 10 * time.Second
 
-// FailingUpstreams returns those that have failed for ten seconds or more, in the order of their routes. A
-// proxy of another region is named for one route only, and not at all if the leader knows that it is silent.
+// FailingUpstreams returns the upstreams that have been failing for at least ten seconds, sorted by route. A
+// proxy in another region is listed for only one route, and is omitted if the leader already knows that it is
+// unresponsive.
 func (p *Proxy) FailingUpstreams() []FailingUpstream {
 	var out []FailingUpstream
 	add := func(route, name string, f upstream.Failure) {
@@ -152,8 +155,8 @@ func (p *Proxy) FailingUpstreams() []FailingUpstream {
 	return out
 }
 
-// AnsweringUpstreams yields the route and the URL of each upstream that has answered its last request or
-// health check, and does not fail. It omits proxies of other regions.
+// AnsweringUpstreams yields the route and URL of each upstream that responded to its last request or health
+// check and is not failing. It omits proxies in other regions.
 func (p *Proxy) AnsweringUpstreams(yield func(route, url string) bool) {
 	logins := p.failingLogins()
 	for _, rp := range p.served() {

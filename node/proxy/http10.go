@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/batch"
 )
 
-// serveHTTP10 resets the connection unless the response is complete. An HTTP/1.0 response of unknown length
-// ends when its connection closes, so a client would mistake an orderly close for success. nginx uses
-// HTTP/1.0 for upstreams by default, and would cache the truncated response.
+// serveHTTP10 serves an HTTP/1.0 request, and resets the connection if the response is incomplete. An
+// HTTP/1.0 response of unknown length ends when its connection closes, so a client would mistake an orderly
+// close for success. nginx uses HTTP/1.0 for upstreams by default, and would cache the truncated response.
 func (p *Proxy) serveHTTP10(w http.ResponseWriter, r *http.Request) {
 	tcp := underlyingTCP(r.Context().Value(connKey{}).(net.Conn))
 	if tcp == nil {
@@ -19,7 +19,7 @@ func (p *Proxy) serveHTTP10(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	// Set in advance, because net/http closes the connection as soon as a write fails.
+	// Disable lingering in advance, because net/http closes the connection as soon as a write fails.
 	_ = tcp.SetLinger(0)
 
 	aborted := true

@@ -13,13 +13,13 @@ import (
 // Kubernetes reads all Impersonate-* headers of a request as one identity. If a route sets Impersonate-User,
 // a client that could add Impersonate-Group would choose its own groups.
 
-// impersonates reports whether a header is one of them in any spelling. The name is folded.
+// impersonates reports whether a folded header name is any spelling of an Impersonate-* header.
 func impersonates(folded []byte) bool {
 	const prefix = "impersonate-"
 	return len(folded) >= len(prefix) && string(folded[:len(prefix)]) == prefix
 }
 
-// isImpersonation is impersonates for a name that is not folded.
+// isImpersonation is like impersonates, but accepts a name that has not been folded.
 func isImpersonation(name string) bool {
 	var buf [128]byte
 	return impersonates(identity.FoldHeader(&buf, name))
@@ -38,7 +38,8 @@ func (rp *routePlan) namesImpersonation() bool {
 	return !rp.kind.impersonation || slices.ContainsFunc(r.Assertion.Headers, isImpersonation)
 }
 
-// stripImpersonation removes them from a request for another node, which may be of a release that does not.
+// stripImpersonation removes Impersonate-* headers from a request for another node, which may run an older
+// release that does not remove them.
 func (x *exchange) stripImpersonation(h http.Header) {
 	if !x.route.own.impersonation {
 		return
@@ -50,9 +51,10 @@ func (x *exchange) stripImpersonation(h http.Header) {
 	}
 }
 
-// unremovableImpersonation returns such a header of the client if an ingress may forward it; empty: none.
-// With forward auth, most ingresses change only the headers that their own configuration lists, and the node
-// cannot tell which ingress asks. So it must refuse the request.
+// unremovableImpersonation returns the name of a client's Impersonate-* header that an ingress might forward,
+// or "" if there is none. With forward auth, most ingresses change only the headers listed in their own
+// configuration, and the node cannot tell which ingress sent the check. It must therefore refuse such a
+// request.
 func (x *exchange) unremovableImpersonation() string {
 	if !x.asked() || x.ingress == envoy || !x.route.own.impersonation {
 		return ""
@@ -68,8 +70,8 @@ func (x *exchange) unremovableImpersonation() string {
 var errNobodyToImpersonate = fault.New(fault.Denied, "the route sets "+resource.ImpersonateUser+
 	", and its value is empty for this request")
 
-// impersonatesNobody reports whether the route has a value for Impersonate-User, and it is empty for this
-// request. The application would then act with the route's own credential.
+// impersonatesNobody reports whether the route sets Impersonate-User but the value is empty for this request.
+// The application would then act with the route's own credential.
 func (x *exchange) impersonatesNobody() bool {
 	if !x.route.own.impersonation {
 		return false

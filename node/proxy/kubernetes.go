@@ -18,7 +18,7 @@ import (
 func kubernetesKind() protocolKind {
 	return protocolKind{
 		name: "kubernetes",
-		// Cookies do not count: the API server also serves pages of pods, whose scripts could use them.
+		// Cookies are not accepted, because the API server also serves pods' pages, whose scripts could use them.
 		rules: rules{otherOrigins: true, otherSockets: true, authorization: true},
 		begin: beginKubernetes,
 		probe: func(_ *Proxy, ctx context.Context, t *probe.Trial) error { return kubernetes.Probe(ctx, t) },
@@ -27,15 +27,16 @@ func kubernetesKind() protocolKind {
 	}
 }
 
-// clusterCall is a request to a route with `kubernetes`. It is a protocol, an upgrader and an ownCredential.
+// clusterCall is a request to a route with `kubernetes`. It implements protocol, upgrader and ownCredential.
 type clusterCall struct {
 	kubernetes.Call
-	renewal string // what came with the user's token, in place of the renewal cookie
-	// It is a command by SPDY on a route that records output. The cluster gets it without Upgrade, so nothing
-	// runs, but the user learns what else is wrong: kubectl tries SPDY whenever the cluster refuses a WebSocket.
+	renewal string // renewal is the value sent with the user's token in place of the renewal cookie.
+	// unrecordable is set for a SPDY command on a route that records output. The request is forwarded without
+	// Upgrade, so nothing runs, but the user still sees any other error from the cluster. This matters because
+	// kubectl falls back to SPDY whenever the cluster refuses a WebSocket.
 	unrecordable bool
 
-	// Both are nil unless this node records the output of a command.
+	// recorder and process are nil unless this node records the output of a command.
 	recorder *recording.Recorder
 	process  *kubernetes.Process
 }
@@ -75,7 +76,7 @@ func (c *clusterCall) token(credential string) (token string) {
 }
 
 func (c *clusterCall) withRenewal(in *http.Request) *http.Request {
-	r := in.WithContext(in.Context()) // a copy
+	r := in.WithContext(in.Context()) // shallow copy
 	r.Header = r.Header.Clone()
 	r.Header.Set("Cookie", session.RenewalCookie+"="+c.renewal)
 	return r
@@ -88,7 +89,7 @@ func (*clusterCall) advice(x *exchange) string {
 	return "Sign in again: iapmesh login " + x.in.Host
 }
 
-// read has nothing to add: the address says all, and beginKubernetes has read it.
+// read does nothing, because the URL describes the whole call and beginKubernetes has already parsed it.
 func (*clusterCall) read(*exchange) {}
 
 func (*clusterCall) check(x *exchange) error {
@@ -108,7 +109,7 @@ func (c *clusterCall) response(x *exchange, res *http.Response) error {
 	switch {
 	case c.unrecordable && kubernetes.WantsUpgrade(res):
 		return &refusal{needsWebSocket}
-	case x.upstream.IsNode(): // which has done this
+	case x.upstream.IsNode(): // that node has already handled the response
 	case kubernetes.RefusesImpersonation(res):
 		x.p.logins.Failed(x.login(""), "", probe.Harmless)
 	case res.StatusCode == http.StatusOK:
@@ -119,7 +120,8 @@ func (c *clusterCall) response(x *exchange, res *http.Response) error {
 	return nil
 }
 
-// recordProcess has the output of a command recorded, if the cluster has accepted one and the route says so.
+// recordProcess starts recording the output of a command that the cluster has accepted, if the route requires
+// it.
 func (c *clusterCall) recordProcess(x *exchange, res *http.Response) (err error) {
 	if !c.Process || !x.permit.RecordsContent() {
 		return nil
@@ -155,10 +157,10 @@ func (c *clusterCall) close(x *exchange) {
 	}
 }
 
-// fromKubectl recognises kubectl also where no route to a cluster was found.
+// fromKubectl reports whether r comes from kubectl. It works even if no Kubernetes route matched.
 func fromKubectl(r *http.Request) bool { return strings.HasPrefix(r.UserAgent(), "kubectl/") }
 
-// sayToKubectl writes an answer so that kubectl prints it.
+// writeKubectl writes a in a format that kubectl prints.
 func sayToKubectl(x *exchange, a answer) {
 	r := kubernetes.Refusal{Status: a.status, Title: a.title, Text: a.text, RequestID: x.req.ID}
 	if a.code == denied.code && a.text == denied.text {

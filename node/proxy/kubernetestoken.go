@@ -17,16 +17,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// KubernetesToken is a file with a token that Kubernetes rotates, and the only API server that may get it.
-// It is part of node.yaml, so that whoever writes routes cannot have the token sent elsewhere.
+// KubernetesToken describes a token file that Kubernetes rotates, and the only API server that may receive
+// the token. It is configured in node.yaml so that authors of routes cannot have the token sent elsewhere.
 type KubernetesToken struct {
-	Name      string `yaml:"name"`       // as routes have it in kubernetes.proxy_token
+	Name      string `yaml:"name"`       // referenced by a route's kubernetes.proxy_token
 	URL       string `yaml:"url"`        // https://HOST or https://HOST:PORT
 	CAFile    string `yaml:"ca_file"`    // PEM; read when the proxy starts
 	TokenFile string `yaml:"token_file"` // read for each request
 }
 
-// Validate reports all that is wrong, below this field. It reads no file.
+// Validate returns all problems in t, with field as the prefix of their field paths. It does not read any
+// files.
 func (t KubernetesToken) Validate(field string) error {
 	errs := []error{fault.About(names.Valid(field+".name", t.Name), diag.Field.Ref(field+".name"))}
 	at, err := url.Parse(t.URL)
@@ -39,7 +40,7 @@ func (t KubernetesToken) Validate(field string) error {
 	return errors.Join(errs...)
 }
 
-// Check says what is wrong with its files on this machine.
+// Check returns an error if the CA file or the token file is unusable on this machine.
 func (t KubernetesToken) Check() error {
 	_, caErr := t.readCA()
 	_, tokenErr := t.readToken()
@@ -74,7 +75,7 @@ type boundToken struct {
 	ca string
 }
 
-// boundTokens are those of a proxy.
+// boundTokens is the list of a proxy's Kubernetes tokens.
 type boundTokens []boundToken
 
 const (
@@ -112,8 +113,8 @@ func (b boundTokens) named(name string) *boundToken {
 	return &b[at]
 }
 
-// connectToCluster implements protocolKind.connect. With a token of the proxy, only node.yaml says whom to
-// trust.
+// connectToCluster implements protocolKind.connect. If the route uses one of the proxy's tokens, only
+// node.yaml determines which CA to trust.
 func connectToCluster(p *Proxy, r *resource.Route, c *upstream.Config) {
 	c.Credential = r.Kubernetes.ProxyToken
 	if t := p.tokens.named(c.Credential); t != nil {
@@ -121,8 +122,8 @@ func connectToCluster(p *Proxy, r *resource.Route, c *upstream.Config) {
 	}
 }
 
-// authorize implements upstream.Pool.Authorize. A request that impersonates nobody, such as a health check,
-// does not get the token: it would act as the service account itself.
+// authorize implements upstream.Pool.Authorize. A request without impersonation, such as a health check, does
+// not receive the token, because it would act as the service account itself.
 func (b boundTokens) authorize(c upstream.Config, r *http.Request) (string, error) {
 	t := b.named(c.Credential)
 	switch {

@@ -2,9 +2,9 @@ package proxy
 
 import "strings"
 
-// The functions here change the addresses in a header's line, and leave every other byte as it is.
+// The functions in this file rewrite the URLs in a header value and leave all other bytes unchanged.
 
-// mapRefresh changes the address in Refresh, which is written as 0; url=/login, 0;URL='/login' or 0,/login
+// mapRefresh rewrites the URL in a Refresh header, which looks like 0; url=/login, 0;URL='/login' or 0,/login
 // (HTML, "shared declarative refresh steps").
 func mapRefresh(line string, change func(string) string) string {
 	const space = " \t"
@@ -23,7 +23,8 @@ func mapRefresh(line string, change func(string) string) string {
 	return line[:start] + change(at) + line[start+len(at):]
 }
 
-// mapLinks changes the targets in Link (RFC 8288): </a>; rel=next, </b>; title="<no target>".
+// mapLinks rewrites the target URLs in a Link header (RFC 8288). It skips quoted strings, such as the title
+// in </a>; rel=next, </b>; title="<no target>".
 func mapLinks(line string, change func(string) string) string {
 	var out strings.Builder
 	done, quoted := 0, false

@@ -30,11 +30,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// On some routes, the server gets a credential of the mesh and none of the user. This file gives the probes
-// of those logins (node/internal/gateway/probe) their routes, connections, secrets and records.
+// On some routes, the mesh logs in to the server with its own credential instead of the user's. This file
+// supplies the probes of those logins (node/internal/gateway/probe) with routes, connections, secrets and
+// audit records.
 
-// probeOf returns the probe of a route's protocol; nil if the mesh does not log in there.
-// TestEachProtocolHasAProbe fails for a protocol that is missing.
+// probeOf returns the login probe for a route's protocol, or nil if the mesh does not log in on that route.
+// TestEachProtocolHasAProbe fails if a protocol has no probe.
 func (p *Proxy) probeOf(r *resource.Route) probe.Func {
 	if check := kindOf(r).probe; check != nil {
 		return func(ctx context.Context, t *probe.Trial) error { return check(p, ctx, t) }
@@ -43,7 +44,7 @@ func (p *Proxy) probeOf(r *resource.Route) probe.Func {
 }
 
 func (p *Proxy) newLogins() *probe.Monitor {
-	var seen *state.View // the Monitor has one goroutine that asks
+	var seen *state.View // needs no lock: the Monitor calls Changed from a single goroutine
 	return probe.NewMonitor(probe.Config{Find: p.findLogin, Now: p.cfg.Now, Changed: func() bool {
 		was := seen
 		seen = p.cfg.Views.Load()
@@ -51,7 +52,7 @@ func (p *Proxy) newLogins() *probe.Monitor {
 	}})
 }
 
-// upstreamName is upstream.Upstream.Name for a URL of a route.
+// upstreamName returns the upstream.Upstream.Name that corresponds to a URL in a route.
 func upstreamName(url string) string { return strings.TrimSuffix(url, "/") }
 
 // findLogin implements probe.Config.Find.
@@ -91,7 +92,7 @@ func (p *Proxy) findLogin(l probe.Login) *probe.Target {
 	return t
 }
 
-// upstreamNamed returns nil if this proxy does not connect to such an upstream.
+// upstreamNamed returns the upstream with the given name, or nil if this proxy does not connect to it.
 func (rp *routePlan) upstreamNamed(name string) *upstream.Upstream {
 	for _, u := range rp.upstreams.Fixed() {
 		if u.Name == name {
@@ -101,7 +102,8 @@ func (rp *routePlan) upstreamNamed(name string) *upstream.Upstream {
 	return nil
 }
 
-// loginTarget returns the target of a login, still without a way to connect. The host is for its record.
+// loginTarget returns the probe target for a login. The caller must add a way to connect. The host is used in
+// the audit record.
 func (p *Proxy) loginTarget(
 	view *state.View, rp *routePlan, at resource.Upstream, account, host string,
 ) *probe.Target {
@@ -125,13 +127,14 @@ func (p *Proxy) loginTarget(
 	}
 }
 
-// routeDigest is probe.Terms.Route.
+// routeDigest returns the hash of r that is used as probe.Terms.Route.
 func routeDigest(r *resource.Route) [32]byte {
-	text, _ := json.Marshal(r) // it was read from JSON
+	text, _ := json.Marshal(r) // cannot fail: r was decoded from JSON
 	return sha256.Sum256(text)
 }
 
-// accountsOf has one empty account for a protocol without accounts. It has no personal ones.
+// accountsOf returns the accounts of r, excluding personal accounts. For a protocol without accounts, it
+// returns a single empty name.
 func accountsOf(r *resource.Route) []string {
 	if accounts := r.Accounts(); r.Operations().Accounts {
 		return accounts
@@ -139,7 +142,7 @@ func accountsOf(r *resource.Route) []string {
 	return []string{""}
 }
 
-// proxiesOf counts the proxies that log in at an upstream.
+// proxiesOf returns the number of proxies that log in to an upstream.
 func proxiesOf(view *state.View, r *resource.Route, u resource.Upstream) (count int) {
 	nodes := view.Keyring.ProxiesIn(u.Region)
 	if u.Region == "" {
@@ -153,8 +156,8 @@ func proxiesOf(view *state.View, r *resource.Route, u resource.Upstream) (count 
 	return count
 }
 
-// credentialOf is probe.Terms.Credential. It goes by the values of secrets, because the leader encrypts them
-// anew whenever a node leaves.
+// credentialOf returns the hash that is used as probe.Terms.Credential. It hashes the plaintext of the
+// secrets, because the leader re-encrypts them whenever a node leaves.
 func (p *Proxy) credentialOf(
 	view *state.View, r *resource.Route, u resource.Upstream, account string,
 ) [32]byte {
@@ -162,12 +165,14 @@ func (p *Proxy) credentialOf(
 	if password, ok := r.AccountSecrets()[account]; ok {
 		names = append(names, password)
 	}
+
 	var all []byte
 	for _, name := range names {
 		group := view.Keyring.GroupOfUserSecret(p.cfg.Node, name)
-		value, _ := p.cfg.Secrets.Open(view.Keyring, group, keyring.UserSecret(name)) // a missing one is empty
+		value, _ := p.cfg.Secrets.Open(view.Keyring, group, keyring.UserSecret(name)) // empty if missing
 		all = fmt.Appendf(all, "%q %q\n", group, value)
 	}
+
 	if r.SSH != nil {
 		if ca, err := p.sshKeys().CA(view, r); err == nil {
 			all = append(all, ca.PublicKey().Marshal()...)
@@ -176,7 +181,7 @@ func (p *Proxy) credentialOf(
 	return sha256.Sum256(all)
 }
 
-// secretFailure is the result of a probe that has got an error for a secret; nil without one.
+// secretFailure converts an error from reading a secret into a probe failure. It returns nil if err is nil.
 func secretFailure(err error, command string) error {
 	if err == nil {
 		return nil
@@ -185,8 +190,8 @@ func secretFailure(err error, command string) error {
 		Remedy: "correct the name in the route, or store the secret: " + command}
 }
 
-// setSecret is the command that stores a secret of a route where this proxy looks for it. One that is not set
-// yet is advised for this proxy's region and route selector alone.
+// setSecret returns the CLI command that stores a route's secret where this proxy looks for it. If the secret
+// is not set yet, the command limits it to this proxy's region and route selector.
 func (p *Proxy) setSecret(view *state.View, r *resource.Route, name string) string {
 	self := view.Keyring.Nodes[p.cfg.Node]
 	if self == nil {
@@ -212,21 +217,25 @@ func (p *Proxy) sendProbe(
 		}
 		commands = append(commands, command)
 	}
+
 	r.Header.Set("User-Agent", "iapmesh login check")
 	if err := p.prepareCheck(rp.route.Name, r); err != nil {
 		return nil, err
 	}
+
 	res, err := p.upstreams.Send(to, r)
 	if err != nil {
 		return nil, err
 	}
 	defer res.Body.Close()
+
 	body, err := io.ReadAll(io.LimitReader(res.Body, limit))
 	return &probe.Response{Status: res.StatusCode, Header: res.Header, Body: body, Risk: riskOf(r.Header),
 		SetSecrets: commands}, err
 }
 
-// riskOf is that of a request which gets 401.
+// riskOf returns the risk of a request with the headers h being rejected with 401. A failed Basic login can
+// lock the account.
 func riskOf(h http.Header) probe.Risk {
 	if scheme, _, _ := strings.Cut(h.Get("Authorization"), " "); strings.EqualFold(scheme, "Basic") {
 		return probe.LocksAccount
@@ -253,7 +262,7 @@ func (p *Proxy) checkLogins(
 				Remedy: "log in with your own account"}
 		}
 		for _, account := range accountsOf(r) {
-			var err error // the first failure, or else the first error
+			var err error // the first probe.Failure, or else the first other error
 			for _, address := range addresses {
 				l := probe.Login{Route: r.Name, Upstream: name, Account: account, Address: address}
 				result := p.logins.Check(ctx, l, caller, limit)
@@ -274,11 +283,11 @@ func (p *Proxy) checkLogins(
 	}
 }
 
-// LoginWarnings has one warning for each route at whose server this node cannot log in. It has the cause of
-// the first login that fails there, and names the others.
+// LoginWarnings returns one warning for each route whose server this node cannot log in to. The warning gives
+// the cause of the route's first failing login, and lists the others.
 func (p *Proxy) LoginWarnings() []*iapmeshv1.Warning { return loginWarnings(p.failingLogins()) }
 
-// failingLogins lists the logins that are unhealthy, in the order of their routes.
+// failingLogins returns the unhealthy logins, sorted by route.
 func (p *Proxy) failingLogins() []probe.Failing {
 	failing, n := p.logins.Failing(), p.plan.Load()
 	if n == nil {
@@ -305,6 +314,7 @@ func loginWarnings(failing []probe.Failing) (out []*iapmeshv1.Warning) {
 			others = append(others, loginBeside(first.Login, failing[0].Login))
 			upstreams = append(upstreams, failing[0].Upstream)
 		}
+
 		where := fmt.Sprintf("upstream %s of route %s", first.Upstream, first.Route)
 		if len(others) > 0 {
 			where += " (nor " + health.Some(others) + ")"
@@ -317,7 +327,7 @@ func loginWarnings(failing []probe.Failing) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// loginBeside says what tells a login from another one of its route.
+// loginBeside describes how other differs from first, which is a login on the same route.
 func loginBeside(first, other probe.Login) string {
 	var words []string
 	if other.Account != first.Account {
@@ -329,7 +339,7 @@ func loginBeside(first, other probe.Login) string {
 	return strings.Join(words, " ")
 }
 
-// login is the one that the exchange makes.
+// login returns the probe.Login that identifies this exchange's login to account.
 func (x *exchange) login(account string) probe.Login {
 	return probe.Login{Route: x.req.Route.Name, Upstream: x.upstream.Name, Account: account,
 		Address: x.upstream.Config().Address}
@@ -344,8 +354,8 @@ var (
 			"request. Contact an administrator."}
 )
 
-// checkLogin keeps the 401 of a server from the user, if the server has not got their credential: their
-// program would sign in again, and repeat the request. It tells the Monitor, too.
+// checkLogin hides a server's 401 from the user if the server never received the user's credential. Otherwise
+// the client would sign in again and repeat the request. It also reports the failure to the Monitor.
 func (x *exchange) checkLogin(res *http.Response) error {
 	if x.route.kind.unauthorized {
 		return nil
@@ -353,7 +363,7 @@ func (x *exchange) checkLogin(res *http.Response) error {
 	refused := res.StatusCode == http.StatusUnauthorized
 	switch {
 	case x.upstream.IsNode():
-		// One of release 0.3 passes the server's on. A node marks its own.
+		// A 0.3 node forwards the server's 401. A node's own 401 is marked with page.ResponseHeader.
 		refused = refused && res.Header.Get(page.ResponseHeader) == ""
 	case refused:
 		x.p.logins.Failed(x.login(""), "", riskOf(res.Request.Header))

@@ -10,15 +10,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// headerHops has a fingerprint for each time that the request was sent to an upstream: "1f0c22ab,9e3d0071".
-// An application may copy it into its own calls through the mesh, so its presence alone is no loop. A client
-// may forge it, so it affects only the request that carries it
+// headerHops lists one fingerprint for each time the request was sent to an upstream, such as
+// "1f0c22ab,9e3d0071". An application may copy the header into its own calls through the mesh, so its
+// presence does not imply a loop. A client may forge it, so it affects only the request that carries it
 // (docs/decisions/0101-load-shedding-and-loop-detection.md).
 const headerHops = "X-Iapmesh-Hops"
 
 const (
-	maxIdenticalHops = 5  // with the same method and URL
-	maxHops          = 32 // in total: a loop may change the path in each round
+	maxIdenticalHops = 5  // hops with the same method and URL
+	maxHops          = 32 // hops in total, because a loop may change the path in each round
 
 	fingerprintLength = 8
 )
@@ -27,7 +27,7 @@ var loopDetected = answer{status: http.StatusLoopDetected, code: "loop_detected"
 	title: "This request is in a forwarding loop",
 	text:  "For the administrator: an upstream points back to the mesh. Point it at the application itself."}
 
-// fingerprint is the same on all proxies of a mesh for requests with the same method and URL.
+// fingerprint returns a hash of the request's method and URL that is the same on all proxies of a mesh.
 func (x *exchange) fingerprint() string {
 	var mesh string
 	if settings := x.req.View.Config.Settings; settings != nil {
@@ -79,7 +79,8 @@ func (x *exchange) cameBack() bool {
 	return !x.asked() && slices.Contains(earlierHops(x.in.Header), x.fingerprint())
 }
 
-// loopAnswer names the route, so it is only for callers who have access.
+// loopAnswer returns the answer for a forwarding loop. It contains the route's name, so it must be sent only
+// to callers who have access.
 func (x *exchange) loopAnswer() answer {
 	a := loopDetected
 	a.title = "Route " + x.req.Route.Name + " leads into a forwarding loop"

@@ -29,13 +29,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// On the way to another region, both nodes read a call, decide about it and filter its answer. Only the node
-// that connects to the server exchanges the ids of a session.
+// For a cross-region call, both nodes parse the call, authorize it and filter its response. Only the node
+// that connects to the server translates session IDs.
 
 func mcpKind() protocolKind {
 	return protocolKind{
 		name: "mcp",
-		// The specification asks to check Origin, and forbids passing on any token of a client.
+		// The MCP specification requires checking Origin, and forbids forwarding any client token.
 		rules:    rules{assertion: true, impersonation: true, outlivesToken: true},
 		begin:    beginMCP,
 		probe:    (*Proxy).probeMCP,
@@ -43,16 +43,16 @@ func mcpKind() protocolKind {
 	}
 }
 
-// mcpCall is a request to an MCP server. It is a protocol, a releaser and a finisher.
+// mcpCall is a request to an MCP server. It implements protocol, releaser and finisher.
 type mcpCall struct {
 	mcp.Call
-	wasRead bool         // so that an answer can be one of JSON-RPC
-	refusal *refusal     // why it is denied, whatever the policies say
-	session mcp.Session  // zero unless this node connects to the upstream that has the call's session
-	outcome *mcp.Outcome // nil: there is no answer to a tool
-	written bool         // recordArguments has done its work
+	wasRead bool         // the body was read, so an error can be sent as JSON-RPC
+	refusal *refusal     // if set, the call is denied regardless of policy
+	session mcp.Session  // zero unless this node connects to the upstream that holds the session
+	outcome *mcp.Outcome // nil unless there is a response to a tool call
+	written bool         // recordArguments has already run
 
-	lookupErr error // why the tool of the app page that the call reads is not known; nil for other calls
+	lookupErr error // why the tool of the requested app page is unknown; nil for other calls
 }
 
 var (
@@ -61,7 +61,7 @@ var (
 )
 
 var (
-	badCall    = answer{code: "bad_call", title: "This request is not valid"} // the reader gives the status
+	badCall    = answer{code: "bad_call", title: "This request is not valid"} // mcp.Read sets the status
 	mcpSession = answer{status: http.StatusNotFound, code: "unknown_session", title: "The MCP session has ended",
 		text: "Connect again."}
 
@@ -70,14 +70,15 @@ var (
 		"the MCP session is not one of this caller and route, or its upstream is gone")
 )
 
-// beginMCP removes the cookies of the mesh. Any page can make a browser send them, and the user has allowed
-// no page.
+// beginMCP starts an MCP call and removes the mesh's cookies from it. Any web page can make a browser send
+// those cookies, and the user has not authorized any page.
 func beginMCP(x *exchange) (protocol, error) {
 	session.StripCookies(x.in.Header)
 	return &mcpCall{}, nil
 }
 
-// read refuses nothing itself: so a caller without access learns only that, and each refusal has its record.
+// read parses the call. It defers any refusal to check, so that a caller without access learns nothing but
+// the denial, and every refusal gets an audit record.
 func (c *mcpCall) read(x *exchange) {
 	limit := mcp.MaxBody
 	if x.req.Caller.Session == nil {
@@ -87,12 +88,14 @@ func (c *mcpCall) read(x *exchange) {
 	call, err := mcp.Read(x.in, limit, x.quota.Reserve)
 	late.Stop()
 	c.Call, c.wasRead = call, true
+
 	x.req.Stream = x.req.Stream && call.Listens()
 	x.req.Op = policy.Operation{Tool: call.Tool, NotMCP: mcp.IsPlainHTTP(x.in)}
 	if call.Accompanies {
 		x.req.Op, x.req.Unless = policy.Operation{}, x.req.Op
 	}
 	c.describe(x)
+
 	if err != nil {
 		a := badCall.because(err)
 		a.status = err.Status
@@ -100,21 +103,23 @@ func (c *mcpCall) read(x *exchange) {
 			a = tooManyBytes
 		}
 		c.refusal = &refusal{a}
-		if call.Body == nil && x.in.ContentLength != 0 { // the answer must not wait for the rest
+		if call.Body == nil && x.in.ContentLength != 0 { // the response must not wait for the rest of the body
 			x.dropBody()
 			_ = http.NewResponseController(x.w.ResponseWriter).SetReadDeadline(time.Now())
 		}
 		return
 	}
+
 	if call.Body != nil {
 		x.body.read.Store(true)
 		x.w.received.Store(int64(len(call.Body)))
-		x.in = x.in.WithContext(x.in.Context()) // a copy: net/http still needs its own body
+		x.in = x.in.WithContext(x.in.Context()) // copy the request, because net/http still needs its own body
 		x.in.GetBody, x.in.ContentLength, x.in.Trailer = c.newBody, int64(len(call.Body)), nil
 		delete(x.in.Header, "Expect")
 	}
+
 	if s := x.req.Caller.Session; s != nil && !x.p.cfg.Now().Before(s.Expires.Add(keyring.Skew)) {
-		c.refusal = &refusal{sessionOver.after(session.ErrExpired)} // while the body was read
+		c.refusal = &refusal{sessionOver.after(session.ErrExpired)} // it expired while the body was being read
 	} else if call.Session != "" && x.upstream != nil {
 		c.findSession(x)
 	}
@@ -125,7 +130,7 @@ func (c *mcpCall) read(x *exchange) {
 
 func (c *mcpCall) newBody() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(c.Body)), nil }
 
-// describe adds to the record what the gate does not know.
+// describe adds the MCP details of the call, which the gate does not know, to the audit record.
 func (c *mcpCall) describe(x *exchange) {
 	if c.Method == "" && c.Input == nil {
 		return
@@ -156,7 +161,7 @@ func sha256Hex(data []byte) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// release looks whether access has ended while the body was read.
+// release checks that access did not end while the body was being read, and then records the arguments.
 func (c *mcpCall) release(x *exchange) error {
 	if err := x.permit.Err(); err != nil {
 		return err
@@ -183,15 +188,16 @@ func sessionOwner(x *exchange) mcp.Owner {
 	return owner
 }
 
-// findSession chooses the upstream that has the call's session, or a node of its region. No other upstream
-// may get the server's id: there, it could be that of another user. An upstream with a host name stays the
-// same when DNS gives it other addresses.
+// findSession selects the upstream that holds the call's session, or a node in that upstream's region. The
+// server's session ID must not be sent to any other upstream, where it could identify another user's session.
+// An upstream with a host name counts as the same upstream even if its DNS addresses change.
 func (c *mcpCall) findSession(x *exchange) {
 	box := x.p.affinityCipher(x.req.View)
 	if box == nil {
 		c.refusal = &refusal{keyUnknown.after(errNoHandOff)}
 		return
 	}
+
 	u, id := x.sealedElsewhere(c.Session)
 	s, ok := mcp.OpenSession(box, sessionOwner(x), id)
 	if ok {
@@ -201,6 +207,7 @@ func (c *mcpCall) findSession(x *exchange) {
 		c.refusal = &refusal{mcpSession.after(errNoSession)}
 		return
 	}
+
 	x.upstream, x.req.Upstream = u, u.Name
 	if !u.IsNode() {
 		c.session, x.pinned, x.unpinned = s, x.group().WithoutFailover(), &mcpSession
@@ -215,14 +222,15 @@ func (c *mcpCall) check(*exchange) error {
 }
 
 func (c *mcpCall) request(x *exchange, out *http.Request) {
-	out.TransferEncoding = nil // the length is known now
+	out.TransferEncoding = nil // the body is buffered, so its length is known
 	c.Prepare(out.Header)
 	if x.pinned != nil {
 		out.Header[mcp.SessionHeader] = []string{c.session.ID}
 	}
 }
 
-// response changes the server's answer to one for this caller.
+// response adapts the server's response to this caller: it seals the session ID and filters out tools that
+// the caller may not use.
 func (c *mcpCall) response(x *exchange, res *http.Response) error {
 	if err := checkEventStream(x, res); err != nil {
 		return err
@@ -230,12 +238,14 @@ func (c *mcpCall) response(x *exchange, res *http.Response) error {
 	if res.StatusCode == http.StatusOK && !x.upstream.IsNode() && c.callsEndpoint(x) {
 		x.p.logins.Worked(x.login(""), "")
 	}
-	if err := c.recordArguments(x); err != nil { // only now, if another region was tried first
+
+	if err := c.recordArguments(x); err != nil { // not yet recorded if another region was tried first
 		return err
 	}
+
 	switch id := res.Header.Get(mcp.SessionHeader); {
 	case id == "" || x.upstream.IsNode():
-	case id == c.session.ID: // clients want the same id in each answer
+	case id == c.session.ID: // clients expect the same ID in every response
 		res.Header[mcp.SessionHeader] = x.in.Header[mcp.SessionHeader]
 	default:
 		box := x.p.affinityCipher(x.req.View)
@@ -245,6 +255,7 @@ func (c *mcpCall) response(x *exchange, res *http.Response) error {
 		s := mcp.Session{Upstream: x.group().ID(x.upstream), ID: id}
 		res.Header.Set(mcp.SessionHeader, box.prefix+s.Seal(box, sessionOwner(x)))
 	}
+
 	allows := func(tool string) bool { return x.permit.Allows(policy.Operation{Tool: tool}) }
 	if err := c.Filter(res, allows, x.quota.Reserve); err != nil {
 		return overQuota(err)
@@ -253,8 +264,8 @@ func (c *mcpCall) response(x *exchange, res *http.Response) error {
 	return nil
 }
 
-// refuse writes an error of JSON-RPC, but not where clients go by the status alone: to sign in, and to begin
-// a new session.
+// refuse writes a as a JSON-RPC error. It does not handle the cases in which clients act on the HTTP status
+// only: signing in, and starting a new session.
 func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	if a.status == http.StatusUnauthorized {
 		challengeMCP(x)
@@ -263,6 +274,7 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 	if !c.wasRead || a.code == mcpSession.code || wantsPage(x.in) || fromKubectl(x.in) {
 		return false
 	}
+
 	misdirected := a.code == denied.code && c.refusal == nil && x.denial != nil && x.denial.Endpoints != ""
 	if misdirected {
 		a = c.wrongEndpoint(x)
@@ -273,7 +285,8 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 		x.write(http.StatusOK, "application/json", empty)
 		return true
 	}
-	status, code := a.status, a.status // MCP keeps the negative codes for itself
+
+	status, code := a.status, a.status // MCP reserves the negative error codes
 	var invalid *mcp.Error
 	switch {
 	case errors.As(a.err, &invalid):
@@ -284,18 +297,20 @@ func (c *mcpCall) refuse(x *exchange, a answer) bool {
 		status, a.title = http.StatusOK, "The proxy cannot tell which tool this page belongs to"
 		a.text = c.lookupErr.Error() + ". Try again, or ask an administrator to check the server."
 	case a.code == denied.code && c.Tool != "" && c.ID != nil:
-		// After 403, clients sign in again or give up. This way they tell the agent, and stay connected.
+		// After a 403, clients sign in again or give up. After a 200, they pass the error to the agent and stay
+		// connected.
 		status, a.title = http.StatusOK, "You do not have access to "+cmp.Or(x.req.Op.Tool, c.Tool)
 	case x.handedOver && c.isInterrupted(a):
 		a = interruptedCall(x, a)
-		if errors.Is(a.err, errStopping) { // a 503 during a rollout would make load balancers send it again
+		if errors.Is(a.err, errStopping) { // a 503 during a rollout would make load balancers retry
 			status = http.StatusOK
 		}
 	case x.handedOver && status < http.StatusInternalServerError && c.ID != nil:
 		status = http.StatusOK // some clients also repeat a call after 403 and 404
-	case a.code == loginRefused.code: // the agent must not take it for the server's own words
+	case a.code == loginRefused.code: // the agent must not mistake this for the server's message
 		a.title = "iapmesh: " + a.title
 	}
+
 	if status == http.StatusMethodNotAllowed {
 		x.w.Header().Set("Allow", target.MCPMethods)
 	}
@@ -311,13 +326,13 @@ func (c *mcpCall) rpcError(x *exchange, code int, a answer) []byte {
 	return c.Answer(code, a.code, a.title+": "+strings.TrimSuffix(a.text, "."), x.req.ID)
 }
 
-// isInterrupted reports whether the proxy ends a call for a reason of its own, such as a restart, while the
-// client waits for the result. A subscription has no result, and may be sent again.
+// isInterrupted reports whether the proxy is aborting a call for its own reasons, such as a restart, while
+// the client waits for the result. It excludes subscriptions, which have no result and are safe to resend.
 func (c *mcpCall) isInterrupted(a answer) bool {
 	return a.code == ended.code && c.ID != nil && !c.Listens()
 }
 
-// interruptedCall tells the caller that the outcome of the call is not known.
+// interruptedCall rewords a to tell the caller that the outcome of the call is unknown.
 func interruptedCall(x *exchange, a answer) answer {
 	a.title = "The proxy interrupted the call"
 	if errors.Is(x.permit.Err(), errStopping) {
@@ -327,9 +342,10 @@ func interruptedCall(x *exchange, a answer) answer {
 	return a
 }
 
-// finish ends a response that has begun with a JSON-RPC error. After a cut, older clients wait for their own
-// timeout, and clients of revision 2026-07-28 must send the call again, so it could run twice. Only a client
-// that still has access, and can resume the stream or subscribe again, is better off with a cut.
+// finish appends a JSON-RPC error to a response that has already started. If the response were simply
+// aborted, older clients would wait for their own timeout, and clients of revision 2026-07-28 would have to
+// resend the call, which could then run twice. Aborting is better only for a client that still has access and
+// can resume the stream or resubscribe.
 func (c *mcpCall) finish(x *exchange, a answer) bool {
 	h := x.w.Header()
 	encoded := cmp.Or(h.Get("Content-Encoding"), "identity") != "identity"
@@ -345,7 +361,7 @@ func (c *mcpCall) finish(x *exchange, a answer) bool {
 
 	var err error
 	switch message := c.rpcError(x, a.status, a); {
-	case mcp.IsStream(h): // the empty line ends an event of which only a part has come
+	case mcp.IsStream(h): // the leading blank line terminates any partially sent event
 		_, err = fmt.Fprintf(&x.w, "\n\ndata: %s\n\n", message)
 	case x.w.bytes.Load() == 0: // the server has sent only its headers
 		_, err = x.w.Write(message)
@@ -355,8 +371,8 @@ func (c *mcpCall) finish(x *exchange, a answer) bool {
 	return err == nil
 }
 
-// challengeMCP tells a client where to get a token (node/internal/oauth). Clients in Node.js look like
-// browsers, so all get the same.
+// challengeMCP tells a client where to obtain a token (node/internal/oauth). All clients get the same
+// challenge, because Node.js clients look like browsers.
 func challengeMCP(x *exchange) {
 	h := x.w.Header()
 	h.Set("Www-Authenticate", oauth.Challenge("https://"+x.in.Host, x.req.Path.Clean, x.program != nil))
@@ -374,17 +390,19 @@ func (c *mcpCall) close(x *exchange) {
 // callsEndpoint reports whether the request is a message to a path that the probe tries. Other paths of the
 // server may need no credential.
 func (c *mcpCall) callsEndpoint(x *exchange) bool {
-	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has refused what is not possible
+	path, _ := target.Inside(x.req.Route, x.req.Path) // findRoute has already rejected invalid paths
 	return c.Method != "" && slices.Contains(mcp.Endpoints(x.req.Route), path)
 }
 
-// probeMCP is the probe of routes with mcp. A server may refuse all that comes without an assertion, so it
-// gets one. Its subject is this node, which no user's can be, and it has no groups.
+// probeMCP is the login probe for MCP routes. It sends an assertion, because a server may reject every
+// request without one. The assertion has no groups, and its subject is this node, which cannot collide with a
+// user's subject.
 func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
 	view, who := p.cfg.Views.Load(), identity.Identity{Subject: "node/" + p.cfg.Node}
-	if view.Config.Settings == nil { // no user has an assertion either
+	if view.Config.Settings == nil { // users get no assertion either
 		return mcp.Probe(ctx, t)
 	}
+
 	x := &exchange{route: p.planFor(view).routes[view.Config.Route(t.Route.Name)]}
 	x.req.Caller.Session = &session.Session{Identity: who}
 	var err error
@@ -394,6 +412,7 @@ func (p *Proxy) probeMCP(ctx context.Context, t *probe.Trial) error {
 		return &probe.Unproved{Cause: "this node cannot sign an assertion for the route", Remedy: "check " +
 			"the node's log"}
 	}
+
 	introduced := *t
 	introduced.Send = func(r *http.Request, limit int64) (*probe.Response, error) {
 		r.Header.Set(headerRequestID, t.RequestID)

@@ -19,26 +19,26 @@ import (
 // A cache would miss at other proxies, and signed URIs would break on key rotation.
 
 const (
-	maxLookupRequests = 16               // tools/list requests for one read of a page
-	lookupWait        = 30 * time.Second // for all of them
+	maxLookupRequests = 16               // tools/list requests per page read
+	lookupWait        = 30 * time.Second // total timeout for those requests
 )
 
-// readAppPage chooses the operation by which the read of an app page is decided.
+// readAppPage chooses the operation that is used to authorize reading an app page.
 func (c *mcpCall) readAppPage(x *exchange) {
 	if c.refusal == nil {
 		c.decideAsTool(x)
 	}
 
-	// The read is refused anyway. To recover, the client needs that reason instead of "no access".
+	// The read will be refused anyway. To recover, the client needs the actual reason rather than "no access".
 	if c.refusal != nil {
 		x.req.Op, x.req.Unless = policy.Operation{}, x.req.Op
 	}
 }
 
-// decideAsTool has the read of an app page decided and recorded as a use of the page's tool. It changes
-// nothing if a rule for resources/read already allows or denies the read.
+// decideAsTool arranges for the read of an app page to be authorized and recorded as a use of the page's
+// tool. It does nothing if a rule for resources/read already allows or denies the read.
 func (c *mcpCall) decideAsTool(x *exchange) {
-	x.req.Protocol = x // the previews need it
+	x.req.Protocol = x // gate.Preview needs it
 	read := x.req.Op
 	allowed, forbidden := x.p.gate.Preview(&x.req, read)
 	if allowed || forbidden {
@@ -56,13 +56,13 @@ func (c *mcpCall) decideAsTool(x *exchange) {
 		x.req.Detail["page_lookup"] = err.Error()
 	case allowed:
 		x.req.Op, x.req.Unless = policy.Operation{Tool: tool}, read
-	case tool != "": // it is refused, with the step-up that the tool needs
+	case tool != "": // denied, with the step-up that the tool requires
 		x.req.Op = policy.Operation{Tool: tool}
 	}
 }
 
-// findToolOfPage returns a tool that names the page, preferably one that is allowed without a step-up. The
-// tool is empty if the caller's list has none, or if the lookup has set c.refusal.
+// findToolOfPage returns a tool that references the page, preferably one that is allowed without a step-up.
+// The result is empty if the caller's tool list has no such tool, or if the lookup has set c.refusal.
 func (c *mcpCall) findToolOfPage(x *exchange) (tool string, allowed bool, _ error) {
 	ctx, cancel := context.WithTimeout(x.ctx, lookupWait)
 	defer cancel()
@@ -95,8 +95,8 @@ func (c *mcpCall) findToolOfPage(x *exchange) (tool string, allowed bool, _ erro
 	return "", false, fmt.Errorf("the list of tools has more than %d pages", maxLookupRequests)
 }
 
-// refusalOfLookup passes on the statuses that a client handles by itself: it waits after 429, and begins a
-// new session after 404. It returns nil for all others.
+// refusalOfLookup turns a lookup's status into a refusal if the client can recover from it: a client waits
+// after 429, and starts a new session after 404. It returns nil for any other status.
 func (c *mcpCall) refusalOfLookup(x *exchange, res *bufferedResponse) *refusal {
 	cause := fault.New(fault.Unavailable, "the tools/list request for the page got status %d", res.status)
 
@@ -112,12 +112,12 @@ func (c *mcpCall) refusalOfLookup(x *exchange, res *bufferedResponse) *refusal {
 	return nil
 }
 
-// serveInternally serves another request of the same caller, as if it had arrived beside this one. It is
-// authenticated, decided, recorded and forwarded like any request.
+// serveInternally serves r as if the same caller had sent it alongside the current request. It is
+// authenticated, authorized, recorded and forwarded like any other request.
 func (x *exchange) serveInternally(r *http.Request, id string) (res *bufferedResponse) {
 	res = &bufferedResponse{header: http.Header{}, reserve: x.quota.Reserve}
 	defer func() {
-		// A response that is cut may still be complete: a server need not close its stream after the result.
+		// An aborted response may still be complete, because a server need not close its stream after the result.
 		p := recover()
 		if p != nil && p != http.ErrAbortHandler { //nolint:errorlint // net/http compares it so, too
 			panic(p)

@@ -74,8 +74,8 @@ func (x *exchange) unroutedMCP() answer {
 	return a
 }
 
-// endpointRefusal returns a refusal that names a route's endpoints and the fix. With warn, the status reports
-// the request too.
+// endpointRefusal returns a refusal that lists a route's endpoints and suggests a fix. If warn is set, the
+// request also causes a warning in the status.
 func (x *exchange) endpointRefusal(route *resource.Route, endpoints string, warn bool) answer {
 	path := phrase.Clip(fmt.Sprintf("%+q", x.req.Path.Clean), maxQuotedPath)
 	fix := "set the route's path to it"
@@ -122,7 +122,8 @@ func (m *misdirectedCalls) add(call misdirectedCall) {
 	m.latest[call.route.Name] = call
 }
 
-// warnings reports recent calls to routes whose endpoints have not changed since, and forgets the others.
+// warnings returns a warning for each recent call whose route's endpoints have not changed since. It forgets
+// all other calls.
 func (m *misdirectedCalls) warnings(v *state.View, now time.Time) (out []*iapmeshv1.Warning) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -59,7 +59,7 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	}
 }
 
-// upstreamHealth shows which upstreams get requests.
+// upstreamHealth is a Prometheus collector that reports the health of each upstream.
 type upstreamHealth struct {
 	proxy           *Proxy
 	desc, answering *prometheus.Desc
@@ -86,9 +86,9 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 
 	logins := h.proxy.failingLogins()
 	for r, rp := range n.routes {
-		healthy, answering := map[string]float64{}, map[string]float64{} // a route may name an upstream twice
+		healthy, answering := map[string]float64{}, map[string]float64{} // a route may list an upstream twice
 		for _, u := range rp.upstreams.Upstreams() {
-			if u.Gone() { // there may be any number of them
+			if u.Gone() { // the number of gone upstreams is unbounded
 				continue
 			}
 			healthy[u.Name] = 0
@@ -106,7 +106,7 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 	}
 }
 
-// hostCertificates shows until when the certificates are valid that users see.
+// hostCertificates is a Prometheus collector that reports when the certificates presented to users expire.
 type hostCertificates struct {
 	plan         *atomic.Pointer[plan]
 	certificates Certificate
@@ -130,14 +130,14 @@ func (h hostCertificates) Collect(ch chan<- prometheus.Metric) {
 		hosts = append(hosts, "*"+suffix)
 	}
 	slices.Sort(hosts)
-	for _, host := range slices.Compact(hosts) { // several routes may have one
+	for _, host := range slices.Compact(hosts) { // several routes may share a host
 		if c, err := h.certificates.GetCertificate(&tls.ClientHelloInfo{ServerName: host}); err == nil {
 			ch <- prometheus.MustNewConstMetric(h.desc, prometheus.GaugeValue, float64(c.Leaf.NotAfter.Unix()), host)
 		}
 	}
 }
 
-// done counts a request that is over.
+// done updates the metrics for a finished request.
 func (m *metrics) done(x *exchange, status int, took time.Duration) {
 	if x.route == nil {
 		m.requests.WithLabelValues("", strconv.Itoa(status), "none").Inc()
@@ -155,10 +155,10 @@ func (m *metrics) done(x *exchange, status int, took time.Duration) {
 	}
 }
 
-// rateSeconds is how long RPS looks back.
+// rateSeconds is the length of the window over which RPS is averaged.
 const rateSeconds = 10
 
-// meter counts requests in seconds, without a lock: a count at the turn of a second may be lost.
+// meter counts requests in one-second buckets. It is lock-free, so it may lose a count at a second boundary.
 type meter struct {
 	seconds [16]struct{ second, count atomic.Int64 }
 }
@@ -172,7 +172,7 @@ func (m *meter) add(now time.Time) {
 	s.count.Add(1)
 }
 
-// rate is the mean of the last whole seconds.
+// rate returns the mean number of requests per second over the last rateSeconds complete seconds.
 func (m *meter) rate(now time.Time) float64 {
 	var sum int64
 	for i := range m.seconds {

@@ -11,20 +11,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Browsers send a user's cookies also with requests that pages of other origins make: of sibling hosts
-// always, of other sites at least where the user follows a link. They say so in Sec-Fetch-Site and Origin,
-// which no page can forge. Programs that are no browsers send neither.
+// Browsers also send a user's cookies with cross-origin requests: always from sibling hosts, and from other
+// sites at least when the user follows a link. They identify such requests with Sec-Fetch-Site and Origin,
+// which a page cannot forge. Non-browser clients send neither header.
 
-// refusedPage returns the origin of the page that sent the request, if the route does not take the request
-// from there; else nothing.
+// refusedPage returns the origin of the page that sent the request if the route rejects requests from that
+// origin. Otherwise it returns "".
 func (x *exchange) refusedPage(r *resource.Route) string {
 	mode := r.CrossOrigin
-	if len(r.FrameOrigins) > 0 { // the browser sends the session cookie with requests of all sites
+	if len(r.FrameOrigins) > 0 { // the browser then sends the session cookie with requests from any site
 		mode = "refuse"
 	}
 	if mode == "" && !x.route.kind.otherOrigins {
 		mode = "refuse"
 	}
+
 	switch mode {
 	case "allow":
 		return ""
@@ -38,6 +39,7 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 			return ""
 		}
 	}
+
 	from := otherOrigin(x.in, x.req.Host)
 	if from == "" || r.Trusts(from) || r.Frames(from) && fillsFrame(x.in) {
 		return ""
@@ -45,8 +47,8 @@ func (x *exchange) refusedPage(r *resource.Route) string {
 	return from
 }
 
-// provenUnasked reports whether the caller is known by a password or a certificate. Browsers send these with
-// the requests of all pages, where SameSite keeps our cookies back.
+// hasAmbientAuth reports whether the caller authenticated with a password or a client certificate. Browsers
+// send these automatically with requests from any page, even when SameSite withholds our cookies.
 func (x *exchange) provenUnasked() bool {
 	if x.program != nil {
 		return x.program.Basic
@@ -54,17 +56,17 @@ func (x *exchange) provenUnasked() bool {
 	return x.req.Caller.Session != nil && x.req.Caller.Session.Identity.Provider() == identity.ServiceProvider
 }
 
-// opensWebSocket reports whether a request asks for a WebSocket, and for nothing else.
+// opensWebSocket reports whether r requests an upgrade to WebSocket and to no other protocol.
 func opensWebSocket(r *http.Request) bool {
 	asked := r.Header["Upgrade"]
 	return len(asked) == 1 && strings.EqualFold(asked[0], "websocket")
 }
 
-// followsLink reports whether a browser opens the address as a page, rather than within another page or for
-// its script. That is how users come from a mail, from the portal, or back from signing in.
+// followsLink reports whether r is a top-level navigation, rather than a request for a frame or from a
+// script. Users arrive this way from an email, from the portal, or after signing in.
 func followsLink(r *http.Request) bool { return opensPage(r, "document") }
 
-// fillsFrame reports whether a browser opens the address as a page within another page.
+// fillsFrame reports whether r loads a page that is embedded in another page, such as an iframe.
 func fillsFrame(r *http.Request) bool { return opensPage(r, "iframe", "frame", "embed", "object") }
 
 func opensPage(r *http.Request, as ...string) bool {
@@ -74,29 +76,32 @@ func opensPage(r *http.Request, as ...string) bool {
 		slices.Contains(as, h.Get("Sec-Fetch-Dest")) && !opensWebSocket(r)
 }
 
-// otherOrigin returns the origin of the page that sent a request, if it is none of the host's own pages:
-// "null" for a page without one, "unknown" where the browser says only that it is another. Ports do not
-// count, as for cookies.
+// otherOrigin returns the origin of the page that sent r, or "" if r is not a cross-origin request. It
+// returns "null" for an opaque origin, and "unknown" if the browser reveals only that the origin differs.
+// Ports are ignored, as they are for cookies.
 func otherOrigin(r *http.Request, host string) string {
 	sites, origins := r.Header["Sec-Fetch-Site"], r.Header["Origin"]
 	if len(sites) > 1 || len(origins) > 1 {
 		return "unknown"
 	}
+
 	site, origin := strings.Join(sites, ""), strings.Join(origins, "")
-	own := site == "same-origin" || site == "none" // none: the user typed the address
+	own := site == "same-origin" || site == "none" // "none" means that the user typed the URL
 	switch {
-	// Null: its pages send no Referer.
+	// The host's own pages send the origin "null" if their policy suppresses the Referer.
 	case origin == "" && site == "", (origin == "" || origin == "null") && own:
 		return ""
 	case origin == "null":
 		return origin
 	case origin == "":
-		// An image or a frame. A page can keep back its Referer, but cannot send another page's.
+		// The request is for an image or a frame. A page can withhold its Referer, but cannot forge another
+		// page's.
 		if at, err := url.Parse(r.Referer()); err == nil && at.Host != "" {
 			return at.Scheme + "://" + at.Host
 		}
 		return "unknown"
 	}
+
 	at, err := url.Parse(origin)
 	if err == nil && site != "cross-site" && strings.EqualFold(strings.TrimSuffix(at.Hostname(), "."), host) &&
 		(at.Scheme == "https" || at.Scheme == "http" && r.TLS == nil) {
@@ -105,7 +110,7 @@ func otherOrigin(r *http.Request, host string) string {
 	return origin
 }
 
-// reader returns the origin of the script that sent the request, if it may read the answers of the route.
+// corsOrigin returns the request's origin if CORS allows it to read the route's responses, and "" otherwise.
 func (x *exchange) reader() string {
 	if x.route == nil || len(x.in.Header["Origin"]) != 1 || !x.req.Route.Shares(x.in.Header["Origin"][0]) {
 		return ""
@@ -113,8 +118,9 @@ func (x *exchange) reader() string {
 	return x.in.Header["Origin"][0]
 }
 
-// share lets the script that sent the request read the answer, if it may. An application can refuse that by
-// naming another origin. Calls through the mesh have credentials, so browsers take no * in their answers.
+// setCORS sets the CORS headers that let an allowed origin read the response. An application can prevent this
+// by specifying a different origin. Requests through the mesh carry credentials, so browsers reject the
+// wildcard * and setCORS replaces it.
 func (x *exchange) share(h http.Header) {
 	if x.route == nil || len(x.req.Route.CORS.Origins) == 0 {
 		return
@@ -133,7 +139,7 @@ func (x *exchange) share(h http.Header) {
 	h.Set("Access-Control-Allow-Credentials", "true")
 }
 
-// lists reports whether a header that is a list has an element, in any letter case.
+// lists reports whether a comma-separated header contains element, ignoring case.
 func lists(lines []string, element string) bool {
 	for have := range elements(lines) {
 		if strings.EqualFold(have, element) {
@@ -143,9 +149,9 @@ func lists(lines []string, element string) bool {
 	return false
 }
 
-// answerPreflight answers a browser that asks if a script may send a request. That request is decided when it
-// comes. Browsers ask without cookies, so the answer must tell strangers nothing about the application: it
-// repeats the question.
+// answerPreflight responds to a CORS preflight request and reports whether it did. The actual request is
+// authorized when it arrives. Browsers send preflights without cookies, so the response must reveal nothing
+// about the application: it only echoes the requested method and headers.
 func (x *exchange) answerPreflight() bool {
 	asked := x.in.Header["Access-Control-Request-Method"]
 	if x.in.Method != http.MethodOptions || len(asked) != 1 || x.reader() == "" || x.asked() {

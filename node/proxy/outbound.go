@@ -15,7 +15,7 @@ type outbound struct {
 	url     url.URL
 	interim interim
 	trace   httptrace.ClientTrace
-	traced  context.Context // has only the trace, whose key httptrace does not export
+	traced  context.Context // holds only the trace, whose context key httptrace does not export
 }
 
 // newOutbound copies the user's request without its URL, body and hop-by-hop headers.
@@ -26,7 +26,7 @@ func newOutbound(ctx context.Context, x *exchange) *outbound {
 		o.trace.WroteRequest = x.body.upload.wroteRequest
 	}
 
-	// Given ctx, WithClientTrace would search all its parents for another trace.
+	// Use an empty context, because WithClientTrace would search all parents of ctx for another trace.
 	o.traced = httptrace.WithClientTrace(context.Background(), &o.trace)
 
 	o.request = *x.in.WithContext(o)

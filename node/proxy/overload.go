@@ -14,8 +14,8 @@ import (
 // Estimates of the memory that a waiting request holds, in bytes.
 const (
 	requestCost    = 44 << 10 // its goroutine, its state and a plain connection to the upstream
-	headerLineCost = 64       // in addition to the line's text
-	bodyBufferCost = 64 << 10 // a long body whose upstream keeps up; type upload charges the rest
+	headerLineCost = 64       // per header line, in addition to its text
+	bodyBufferCost = 64 << 10 // a long body whose upstream keeps up; upload charges for any excess
 )
 
 var overloaded = answer{status: http.StatusServiceUnavailable, code: "overloaded", retry: true,
@@ -28,8 +28,9 @@ func newLimiter() *shed.Limiter {
 		Files: proclimit.Files(), LiveMemory: proclimit.LiveMemory})
 }
 
-// acquireSlot reserves room for the request to wait for its upstream. If it returns false, it has answered.
-// It comes before the decision: shed requests would pile up, too, if each waited for an audit record.
+// acquireSlot reserves capacity for the request to wait for its upstream. If it returns false, it has refused
+// the request. It runs before authorization, because shed requests would also pile up if each waited for an
+// audit record.
 func (x *exchange) acquireSlot() (ok bool) {
 	upload := newUpload(x)
 	cost := memoryCost(x.in, upload != nil && upload.metered)
@@ -49,7 +50,7 @@ func (x *exchange) acquireSlot() (ok bool) {
 	return false
 }
 
-// releaseSlot gives back all that the request was charged. Further calls do nothing.
+// releaseSlot releases all capacity that the request has reserved. Further calls do nothing.
 func (x *exchange) releaseSlot() {
 	x.slot.Release()
 	if x.body.upload != nil {
@@ -62,8 +63,9 @@ func (x *exchange) noteShed(now time.Time) {
 	x.p.metrics.shed.WithLabelValues(x.req.Route.Name).Inc()
 }
 
-// noteStream ends the wait if the response opens a stream, or counts against its caller's quota.
-// Other requests still count as waiting, because an upstream can also hang in the middle of a response.
+// noteStream stops counting the request as waiting if the response opens a stream, or if the request counts
+// against its caller's quota. Other requests still count as waiting, because an upstream can also hang in the
+// middle of a response.
 func (x *exchange) noteStream(res *http.Response) {
 	if x.req.Stream || x.quota != nil ||
 		res.ContentLength < 0 && strings.HasPrefix(res.Header.Get("Content-Type"), "text/event-stream") {
@@ -74,8 +76,9 @@ func (x *exchange) noteStream(res *http.Response) {
 	}
 }
 
-// memoryCost is what a request is charged on admission. An HTTP/2 body that is not metered as it arrives,
-// such as on another program's http.Server, pays for its window in advance.
+// memoryCost returns the number of bytes charged to a request on admission. An HTTP/2 body that is not
+// metered as it arrives, such as on another program's http.Server, is charged for its flow-control window in
+// advance.
 func memoryCost(r *http.Request, metered bool) int64 {
 	cost := requestCost + len(r.RequestURI)
 	for name, lines := range r.Header {

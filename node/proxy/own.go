@@ -20,13 +20,14 @@ const (
 	ticketPath   = ownPrefix + "handoff"
 )
 
-// serveOwn serves the mesh's own paths, on any host that the mesh knows. They take a path as it was sent or
-// not at all.
+// serveOwn serves the mesh's own paths on any known host. It accepts a path only if it was sent in canonical
+// form.
 func (x *exchange) serveOwn() {
 	if x.req.Path.Raw != x.req.Path.Clean {
 		x.refuse(notFound)
 		return
 	}
+
 	x.mark(x.w.Header())
 	switch x.req.Path.Clean {
 	case documentPath:
@@ -48,32 +49,33 @@ func (x *exchange) serveOwn() {
 	}
 }
 
-// user is what /.iapmesh/user says.
+// user is the JSON response of /.iapmesh/user.
 type user struct {
 	Subject     string    `json:"subject"`
 	Email       string    `json:"email,omitempty"`
 	Name        string    `json:"name,omitempty"`
-	Groups      []string  `json:"groups"` // [] never null
+	Groups      []string  `json:"groups"` // never null
 	Partial     bool      `json:"groups_incomplete,omitempty"`
 	Session     string    `json:"sid"`
 	AuthTime    time.Time `json:"auth_time,omitzero"`
 	Expires     time.Time `json:"expires"`
-	KID         string    `json:"kid"` // of the key that signed the session
+	KID         string    `json:"kid"` // ID of the key that signed the session
 	MintingNode string    `json:"minting_node"`
-	Region      string    `json:"region"` // that answers
-	Node        string    `json:"node"`   // that answers
+	Region      string    `json:"region"` // the responding node's region
+	Node        string    `json:"node"`   // the responding node
 	Revision    string    `json:"revision"`
 
 	ACR    string            `json:"acr,omitempty"` // as in an assertion
 	Device *assertion.Device `json:"device,omitempty"`
 }
 
-// serveUser tells the caller who they are to the mesh.
+// serveUser responds with the caller's identity as the mesh sees it.
 func (x *exchange) serveUser() {
 	if x.in.Method != http.MethodGet && x.in.Method != http.MethodHead {
 		x.refuse(badMethod)
 		return
 	}
+
 	s, err := x.identify()
 	switch {
 	case fault.Is(err, fault.Unavailable):
@@ -89,6 +91,7 @@ func (x *exchange) serveUser() {
 		x.refuse(signInNeeded)
 		return
 	}
+
 	groups := s.Identity.Groups
 	if groups == nil {
 		groups = []string{}
@@ -102,7 +105,8 @@ func (x *exchange) serveUser() {
 	})
 }
 
-// identify returns the session of the cookie, or of a user's token in a header. Invalid: there are both.
+// identify returns the session from the cookie or from a user's token in a header. It returns Invalid if the
+// request has both.
 func (x *exchange) identify() (s *session.Session, err error) {
 	token := session.ReadCookie(x.in)
 	for _, sent := range session.ReadCredentials(x.in) {
@@ -116,6 +120,7 @@ func (x *exchange) identify() (s *session.Session, err error) {
 	if token == "" {
 		return nil, gate.ErrAnonymous
 	}
+
 	s, err = x.p.cfg.Verifier.Identify(x.req.View, token)
 	if fault.Is(err, fault.Unavailable) {
 		view, awaitErr := x.p.cfg.Verifier.Await(x.ctx, x.p.cfg.Views, err)
@@ -125,6 +130,7 @@ func (x *exchange) identify() (s *session.Session, err error) {
 		x.setView(view)
 		s, err = x.p.cfg.Verifier.Identify(view, token)
 	}
+
 	if err == nil {
 		err = s.On(x.req.Host)
 	}

@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
-// smallMeshProxies is the most proxies of a mesh in which any cross-region request opens extra connections.
-// In a larger mesh, only downloads, tunnels and gRPC streams do.
+// smallMeshProxies is the maximum number of proxies in a small mesh. In a small mesh, any cross-region
+// request may open extra connections. In a larger mesh, only downloads, tunnels and gRPC streams do.
 const smallMeshProxies = 32
 
 var _ peerpool.Host = poolHooks{}

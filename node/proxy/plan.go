@@ -31,28 +31,28 @@ import (
 )
 
 const (
-	defaultTimeout  = time.Minute // to the head of an answer
-	defaultBodyWait = time.Minute // for the next part of a request's body
+	defaultTimeout  = time.Minute // for the response headers to arrive
+	defaultBodyWait = time.Minute // for the next chunk of a request body
 )
 
-// plan is what a configuration means to this node, worked out once.
+// plan holds what this node precomputes from a configuration in order to serve requests.
 type plan struct {
-	view     *state.View                // the first that had this configuration
-	checked  atomic.Pointer[state.View] // the last for which the plan is right, too
+	view     *state.View                // the first view with this configuration
+	checked  atomic.Pointer[state.View] // the latest view for which the plan is known to be valid
 	relayed  map[string]bool            // see namedRegions
-	private  bool                       // this node is
+	private  bool                       // this node is a private proxy
 	trusted  []netip.Prefix
-	asking   []netip.Prefix // ingresses; trusted, too
-	hsts     string         // the header's value; empty: none
-	device   string         // the host of device_url, unless it is also one for sign-in
+	asking   []netip.Prefix // addresses of ingresses, which are also in trusted
+	hsts     string         // the HSTS header's value; empty if disabled
+	device   string         // the host of device_url, unless it is also a sign-in host
 	hosts    map[string]bool
-	suffixes []string // of wildcard hosts: ".example.com"
+	suffixes []string // suffixes of wildcard hosts, such as ".example.com"
 	routes   map[*resource.Route]*routePlan
 	byName   map[string]*routePlan
 	fleets   []*routePlan
 	public   *public.Checker
-	// claimed has the folded names of all routes' claim_headers. They are stripped on every route, because the
-	// values are unsigned, and another route may reach the same application at a different address.
+	// claimed holds the folded names of all routes' claim_headers. They are stripped on every route, because
+	// the values are unsigned, and another route may reach the same application at a different address.
 	claimed map[string]bool
 }
 
@@ -60,32 +60,32 @@ type routePlan struct {
 	route      *resource.Route
 	kind       protocolKind
 	load       *routeLoad
-	assertions []string // canonical names for the assertion
+	assertions []string // canonical names of the headers that carry the assertion
 	claims     []claimHeader
-	upstreams  *upstream.Group   // nil: only an ingress forwards its requests
-	members    []upstream.Member // of upstreams, without the proxies of other regions
-	cookie     string            // that names a browser's upstream; empty: there is none
-	local      *upstream.Group   // the same for requests of other nodes
-	addresses  []address         // of the upstreams
+	upstreams  *upstream.Group   // nil if only an ingress forwards the route's requests
+	members    []upstream.Member // the members of upstreams, excluding other regions' proxies
+	cookie     string            // name of the affinity cookie; empty without affinity
+	local      *upstream.Group   // replaces upstreams for requests from other nodes
+	addresses  []address         // the upstreams' addresses
 	bodyWait   time.Duration
-	requests   []header        // that the route sets
-	secrets    []*secretHeader // the same, with secrets
-	answers    []header        // that the route sets or, if the value is empty, removes
-	// The headers that clients cannot send to this route.
+	requests   []header        // request headers that the route sets
+	secrets    []*secretHeader // request headers whose values come from secrets
+	answers    []header        // response headers to set, or to remove if the value is empty
+	// own is the set of headers that clients may not send to this route.
 	own     ownHeaders
 	seconds prometheus.Observer
-	usual   prometheus.Counter // requests with code 200, allowed
-	// Of a fleet: upstreams and local for the servers of each region.
+	usual   prometheus.Counter // counts allowed requests with status 200
+	// regions holds, for a fleet, the upstreams and local groups for each region's servers.
 	regions map[string]*routePlan
 
-	http   *healthcheck.Route // nil: it has no HTTP upstreams
-	fleet  *fleetLogins       // nil: it is no fleet
-	digest func() [32]byte    // see routeDigest; computed once, because a fleet is large
+	http   *healthcheck.Route // nil if the route has no HTTP upstreams
+	fleet  *fleetLogins       // nil unless the route is a fleet
+	digest func() [32]byte    // routeDigest, cached because a fleet's route is large
 
 	cacheOverrides cachecontrol.Overrides
 }
 
-// named returns the plan of a route; nil if there is none. The receiver may be nil.
+// named returns the plan of the named route, or nil if there is none. The receiver may be nil.
 func (n *plan) named(route string) *routePlan {
 	if n == nil {
 		return nil
@@ -102,14 +102,16 @@ func (p *Proxy) planFor(view *state.View) *plan {
 	if have := p.plan.Load(); have != nil && have.checked.Load() == view {
 		return have
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	have := p.plan.Load()
 	if have != nil && (have.checked.Load() == view || p.carryOver(have, view)) {
 		return have
 	}
+
 	next := p.makePlan(view)
-	// A request with an old view must not bring its plan back.
+	// A request with an old view must not replace a newer plan.
 	if have == nil || !view.Revision.Before(have.checked.Load().Revision) {
 		p.plan.Store(next)
 		var groups []*upstream.Group
@@ -128,19 +130,21 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 		routes: map[*resource.Route]*routePlan{}, byName: map[string]*routePlan{}, claimed: map[string]bool{},
 		relayed: p.namedRegions(view), private: view.Keyring.IsPrivate(p.cfg.Node)}
 	n.checked.Store(view)
+
 	if c.Settings != nil {
 		n.hosts[c.Settings.SignInHost] = true
 		for _, h := range c.Settings.SignInReturnHosts {
 			n.hosts[h] = true
 		}
 		if h := c.Settings.DeviceHost(); h != "" && !c.Settings.ForSignIn(h) {
-			n.hosts[h], n.device = true, h // to say that it has come to the wrong port
+			n.hosts[h], n.device = true, h // known, so that requests are told that they reached the wrong port
 		}
 		if age := time.Duration(c.Settings.HSTS); age > 0 {
 			n.hsts = "max-age=" + strconv.Itoa(int(age.Seconds()))
 		}
 		n.trusted, n.asking = trustedBy(c), prefixes(c.Settings.Ingresses)
 	}
+
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
 			if suffix, ok := strings.CutPrefix(h, "*"); ok {
@@ -168,6 +172,7 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		usual:   p.metrics.requests.WithLabelValues(r.Name, "200", "allow"),
 		digest:  sync.OnceValue(func() [32]byte { return routeDigest(r) }),
 	}
+
 	for _, name := range r.Assertion.Headers {
 		rp.assertions = append(rp.assertions, http.CanonicalHeaderKey(name))
 	}
@@ -176,6 +181,7 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 		n.claimed[string(identity.FoldHeader(&buf, name))] = true
 		rp.claims = append(rp.claims, claimHeader{http.CanonicalHeaderKey(name), r.Assertion.ClaimHeaders[name]})
 	}
+
 	timeout := time.Duration(r.Timeout)
 	if timeout == 0 {
 		timeout = defaultTimeout
@@ -183,6 +189,7 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	if r.Affinity {
 		rp.cookie = affinityCookie(r.Name)
 	}
+
 	health, passive := r.Health, r.Health == resource.HealthPassive
 	if passive {
 		health = ""
@@ -191,14 +198,16 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	if len(r.Upstreams) > 0 && r.TCPPort() == "" {
 		healthOf, rp.http = r.Name, p.planHTTPHealth(n, rp)
 	}
+
 	if r.IsFleet() {
 		p.planFleet(n, rp)
 		n.fleets = append(n.fleets, rp)
 		return rp
 	}
+
 	var members []upstream.Member
 	for _, u := range r.Upstreams {
-		if at, err := url.Parse(u.URL); err == nil { // routes were validated
+		if at, err := url.Parse(u.URL); err == nil { // routes are already validated
 			rp.addresses = append(rp.addresses, addressOf(at.Scheme, cmp.Or(at.Host, "localhost")))
 		}
 		members = append(members, upstream.Member{Region: u.Region, Weight: u.Weight,
@@ -213,7 +222,8 @@ func (p *Proxy) planRoute(n *plan, r *resource.Route) *routePlan {
 	return rp
 }
 
-// planHeaders is called when claimed is complete. asserted is the route's resource.AssertionHeaders.
+// planHeaders precomputes the headers that the route sets and strips. It must be called after claimed is
+// complete. The asserted argument is the route's entry in resource.AssertionHeaders.
 func (rp *routePlan) planHeaders(claimed map[string]bool, asserted map[string]*resource.Route) {
 	r := rp.route
 	rp.own = ownHeaders{names: claimed, impersonation: rp.namesImpersonation()}
@@ -241,7 +251,7 @@ func (rp *routePlan) planHeaders(claimed map[string]bool, asserted map[string]*r
 	}
 }
 
-// knows reports whether a host is a route's or the sign-in host; a wildcard covers one label, as in
+// knows reports whether host belongs to a route or is the sign-in host. A wildcard matches one label, as in
 // Configuration.Match.
 func (n *plan) knows(host string) bool {
 	if n.hosts[host] {
@@ -253,7 +263,8 @@ func (n *plan) knows(host string) bool {
 	})
 }
 
-// certificate returns what the mesh shows to applications that ask for a certificate.
+// certificate returns the TLS client certificate in the named secret, which the mesh presents to applications
+// that request one.
 func (p *Proxy) certificate(secret string) (*tls.Certificate, error) {
 	at := p.cfg.Views.Load().Keyring
 	pair, err := p.cfg.Secrets.Open(at, at.GroupOfUserSecret(p.cfg.Node, secret), keyring.UserSecret(secret))

@@ -10,10 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// findProgram finds and verifies the token by which a program says who it is: a user's session token, or a
-// token of a service. If there is none, x.program stays nil, and the headers are for the application. Then
-// the client's certificate may say which service it is. An Invalid error says that the request has another
-// credential, too, so it is not clear who sends it.
+// findProgram finds and verifies the token with which a non-browser client authenticates: a user's session
+// token or a service's token. If there is none, x.program stays nil, the headers are left for the
+// application, and the client certificate may identify a service instead. It returns Invalid if the request
+// also has a second credential, which makes the caller ambiguous.
 func (x *exchange) findProgram() error {
 	sent, ofUser := slices.Compact(session.ReadCredentials(x.in)), false
 	for i := range sent {
@@ -27,6 +27,7 @@ func (x *exchange) findProgram() error {
 		}
 		x.program, ofUser = &sent[i], isSession
 	}
+
 	if x.program != nil {
 		if err := x.onlyProgram(); err != nil {
 			return err
@@ -38,7 +39,8 @@ func (x *exchange) findProgram() error {
 		x.req.Caller.Session, err = x.p.cfg.Services.ByKey(x.req.View, x.call(), x.program.Token)
 		return err
 	}
-	for i := range sent { // only their signature tells whose these are
+
+	for i := range sent { // only the signature shows whether these tokens are for the mesh
 		s, err := x.p.cfg.Services.Verify(x.ctx, x.req.View, x.call(), sent[i].Token)
 		if x.isForApplication(err) {
 			continue
@@ -49,7 +51,7 @@ func (x *exchange) findProgram() error {
 	return x.findCertificate()
 }
 
-// userToken is the session token in the credential of a user's program.
+// userToken returns the session token contained in the credential of a user's client.
 func (x *exchange) userToken() string {
 	if own, ok := x.protocol.(ownCredential); ok {
 		return own.token(x.program.Token)
@@ -57,8 +59,9 @@ func (x *exchange) userToken() string {
 	return x.program.Token
 }
 
-// isForApplication reports whether a credential is not for the mesh. If the error says why, the answer will,
-// too: the caller may have meant us.
+// isForApplication reports whether err means that a credential is not meant for the mesh. If err gives a
+// reason, it is saved for the error response, because the caller may have meant the credential for the mesh
+// after all.
 func (x *exchange) isForApplication(err error) bool {
 	if !errors.Is(err, service.ErrNotOurs) {
 		return false
@@ -69,9 +72,9 @@ func (x *exchange) isForApplication(err error) bool {
 	return true
 }
 
-// findCertificate finds the service that the client's certificate names. A cookie comes first, because a
-// program may act for a user while its sidecar shows the certificate. That of an ingress or another proxy
-// says nothing of the client.
+// findCertificate identifies a service by its client certificate. A cookie takes precedence, because a client
+// may act for a user while its sidecar presents the certificate. The certificate of an ingress or another
+// proxy is ignored, because it does not identify the client.
 func (x *exchange) findCertificate() error {
 	if x.asked() || x.req.Caller.Via != nil || x.source.trusted || session.HasCookie(x.in) {
 		return nil
@@ -81,18 +84,18 @@ func (x *exchange) findCertificate() error {
 		return nil
 	}
 	if (err != nil || s.Ending(x.p.cfg.Now())) && x.in.Header.Get("Upgrade") == "" {
-		x.w.Header().Set("Connection", "close") // only a new connection shows the client's next certificate
+		x.w.Header().Set("Connection", "close") // the client can present a new certificate only on a new connection
 	}
 	x.req.Caller.Session = s
-	if err == nil && s != nil { // only this node has seen the proof
+	if err == nil && s != nil { // only this node has seen the TLS handshake
 		x.localOnly = true
 		x.pick()
 	}
 	return err
 }
 
-// askForCertificateAnew closes the connection of a program that has shown no certificate, if a service could
-// have one: the connection may have begun before the mesh knew that service.
+// askForCertificateAnew closes the connection of a non-browser client that presented no certificate, if any
+// service may use one. The connection may have been opened before the mesh knew about that service.
 func (x *exchange) askForCertificateAnew(h http.Header) {
 	if x.in.TLS != nil && len(x.in.TLS.PeerCertificates) == 0 && !x.asked() && x.req.Caller.Via == nil &&
 		!x.source.trusted && !fromBrowser(x.in) && x.p.cfg.Services.KnowsCertificates(x.req.View) {
@@ -100,8 +103,8 @@ func (x *exchange) askForCertificateAnew(h http.Header) {
 	}
 }
 
-// onlyProgram refuses a program's token beside another credential. It accepts an exact repetition of the
-// header, which Git LFS sends when it retries a request.
+// onlyProgram returns an error if the request has another credential in addition to the client's token. It
+// accepts an exact duplicate of the header, which Git LFS sends when it retries a request.
 func (x *exchange) onlyProgram() error {
 	lines := x.in.Header[x.program.Header]
 	conflicting := slices.ContainsFunc(lines, func(line string) bool { return line != lines[0] })
@@ -112,8 +115,9 @@ func (x *exchange) onlyProgram() error {
 	return nil
 }
 
-// serveProgram serves a request with a program's token; err is why the token does not count. Such a token is
-// refused also on routes that need no sign-in, so that the program gets a new one.
+// serveProgram serves a request from a non-browser client. If err is not nil, it is the reason why the
+// client's token is invalid. An invalid token is refused even on routes that need no sign-in, so that the
+// client obtains a new one.
 func (x *exchange) serveProgram(err error) {
 	var refused *service.RefusedError
 	switch {
@@ -131,9 +135,9 @@ func (x *exchange) serveProgram(err error) {
 			x.refuse(x.forProgram(tokenInvalid).after(err))
 			return
 		}
-		x.refuse(tokenInvalid.because(err)) // whoever runs a service may not see the audit log
+		x.refuse(tokenInvalid.because(err)) // a service's operator may have no access to the audit log
 	}
 }
 
-// call is what node/service must know of the request.
+// call returns the description of the request that node/service needs.
 func (x *exchange) call() service.Call { return x.p.gate.Call(&x.req, x.req.Route) }

@@ -11,25 +11,27 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// A route may speak a protocol on top of HTTP. All that is special about one is in its own file, such as
-// mcp.go. The other files know it only by this one (docs/adding-a-protocol.md).
+// A route may speak a protocol on top of HTTP. All code specific to a protocol lives in its own file, such as
+// mcp.go. The rest of the package uses protocols only through the interfaces in this file
+// (docs/adding-a-protocol.md).
 
-// protocolKind is what is the same for all requests of a protocol.
+// protocolKind holds the properties that all requests of a protocol share.
 type protocolKind struct {
 	name string
 	rules
-	// begin is called when the route is found, before the request's credential. It returns a protocol also with
-	// an error, which the client is told as a bad request.
+	// begin is called once the route is known, before the request is authenticated. It must return a protocol
+	// even if it returns an error. The error is sent to the client as a bad request.
 	begin func(*exchange) (protocol, error)
-	// probe checks the mesh's own login at the server. Nil: there is none.
+	// probe checks the mesh's own login to the server. It is nil if the mesh does not log in.
 	probe func(*Proxy, context.Context, *probe.Trial) error
-	// connect completes how this node connects to an upstream of the route. It may be nil.
+	// connect adjusts the configuration with which this node connects to one of the route's upstreams. It may
+	// be nil.
 	connect func(*Proxy, *resource.Route, *upstream.Config)
-	// sessions says that a client's requests must stay with one server.
+	// sessions indicates that all of a client's requests must go to the same server.
 	sessions bool
 }
 
-// kindOf returns the protocol of a route. To HTTP, a tunnel is a plain request.
+// kindOf returns the protocol of a route. A tunnel counts as a plain HTTP request.
 func kindOf(r *resource.Route) protocolKind {
 	switch {
 	case r.Kubernetes != nil:
@@ -40,71 +42,75 @@ func kindOf(r *resource.Route) protocolKind {
 	return plainKind()
 }
 
-// rules are what a protocol permits. Each field permits something, so the zero value is the strictest.
+// rules lists what a protocol permits. Each field grants a permission, so the zero value is the strictest.
 type rules struct {
-	cookies       bool // a session in a cookie counts, and a browser without one is sent to sign in
-	ingress       bool // an ingress may ask about a request and forward it, so that no node reads it
-	otherOrigins  bool // without cross_origin, pages of other origins may send all but WebSockets
-	otherSockets  bool // and WebSockets, too, with a credential that no browser adds by itself
-	authorization bool // the server gets the client's Authorization header, unless it has a token of the mesh
-	impersonation bool // the server gets the client's Impersonate-* headers, unless the route names one
-	assertion     bool // the server gets the assertion and the claim headers
-	unauthorized  bool // the client gets the server's 401. Otherwise it is about the mesh's own login
-	outlivesToken bool // a request that is no stream lasts while the sign-in holds, without a renewal secret
-	unlimited     bool // a request that is no tunnel has no quota, so its caller may have any number
+	cookies       bool // session cookies are accepted, and a browser without one is sent to sign in
+	ingress       bool // an ingress may check a request and forward it itself, so no node reads it
+	otherOrigins  bool // without cross_origin, other origins may send anything except WebSockets
+	otherSockets  bool // they may also open WebSockets, with a credential that browsers do not add
+	authorization bool // the client's Authorization header is forwarded, unless it holds a mesh token
+	impersonation bool // the client's Impersonate-* headers are forwarded, unless the route names one
+	assertion     bool // the server receives the assertion and the claim headers
+	unauthorized  bool // the server's 401 is forwarded; otherwise it means that the mesh's login failed
+	outlivesToken bool // a non-stream request lasts as long as the sign-in, without a renewal secret
+	unlimited     bool // only tunnels count against the quota; other requests are unlimited
 }
 
-// protocol is the part of one request that its protocol does. The methods are in the order of their calls.
+// protocol is the protocol-specific part of handling one request. Its methods are listed in the order in
+// which they are called.
 type protocol interface {
-	// read completes the request for the gate, when its caller is known. It answers nothing.
+	// read completes the request for the gate once the caller is known. It must not write a response.
 	read(x *exchange)
-	// check is part of gate.Protocol.Check, so other goroutines call it, too. An error denies the request. If it
-	// is a *refusal, the client gets that answer.
+	// check is called from gate.Protocol.Check, and thus also from other goroutines. An error denies the
+	// request. If the error is a *refusal, the client receives its answer.
 	check(x *exchange) error
-	// request completes the request to the server.
+	// request finalizes the outgoing request to the server.
 	request(x *exchange, out *http.Request)
-	// response gets the head of a response before the client does. It may be that of another node.
+	// response processes the response headers before they are sent to the client. The response may come from
+	// another node.
 	response(x *exchange, res *http.Response) error
-	// refuse writes an answer of the mesh as the protocol's clients need it, and reports whether it has. If not,
-	// it may have set headers, such as the challenge of a 401.
+	// refuse writes a in the format that the protocol's clients need, and reports whether it did. Even if it
+	// returns false, it may have set headers, such as the challenge of a 401.
 	refuse(x *exchange, a answer) bool
 	// close is called before the outcome is recorded.
 	close(x *exchange)
 }
 
-// releaser is a protocol with a step between the decision and the server.
+// releaser is a protocol that has an extra step after authorization, before the request is forwarded.
 type releaser interface {
-	// release returns nil if the server may get the request.
+	// release returns nil if the request may be sent to the server.
 	release(x *exchange) error
 }
 
-// finisher is a protocol that can say in a response that has begun why the mesh ends it.
+// finisher is a protocol that can explain, in a response that has already started, why the mesh is ending it.
 type finisher interface {
-	// finish writes the end of the response, and reports whether it has. If not, the response is cut.
+	// finish writes the end of the response and reports whether it did. If it returns false, the response is
+	// aborted.
 	finish(x *exchange, a answer) bool
 }
 
-// upgrader is a protocol that has connections other than WebSockets.
+// upgrader is a protocol that supports connection upgrades other than WebSocket.
 type upgrader interface {
-	// upgrades reports whether the request may switch to what its only Upgrade header names.
+	// upgrades reports whether the request may switch to the protocol in its single Upgrade header.
 	upgrades() bool
 }
 
-// withTerminal is a protocol whose connections can lead to the terminal of a user.
+// withTerminal is a protocol whose connections can carry a user's terminal session.
 type withTerminal interface {
-	// terminal takes the user's connection, the headers with which the server has accepted it, and what the user
-	// has sent so far. It returns nil if there is no terminal.
+	// terminal wraps the user's connection, given the headers of the server's upgrade response and the bytes
+	// that the user has already sent. It returns nil if the connection carries no terminal.
 	terminal(x *exchange, user net.Conn, accepted http.Header, early []byte) terminal
 }
 
-// terminal takes the place of a user's connection.
+// terminal wraps a user's connection so that the proxy can print messages to it.
 type terminal interface {
 	net.Conn
-	// Say shows the user a line.
+	// Say prints a line on the user's terminal.
 	Say(line string)
 }
 
-// upgrades reports whether the request asks for a WebSocket, or for a connection of its protocol.
+// upgrades reports whether the request asks for an upgrade to WebSocket, or for another upgrade that its
+// protocol supports.
 func (x *exchange) upgrades() bool {
 	if len(x.in.Header["Upgrade"]) != 1 {
 		return false
@@ -113,17 +119,18 @@ func (x *exchange) upgrades() bool {
 	return opensWebSocket(x.in) || ok && own.upgrades()
 }
 
-// ownCredential is a protocol whose clients send a user's credential in a form of their own.
+// ownCredential is a protocol whose clients send a user's credential in a custom format.
 type ownCredential interface {
 	// token returns the session token in a credential.
 	token(credential string) string
-	// withRenewal returns the request with the cookie by which its session is renewed.
+	// withRenewal returns a copy of the request that has the session's renewal cookie.
 	withRenewal(in *http.Request) *http.Request
-	// advice is a sentence that tells the user how the client gets a credential.
+	// advice returns a sentence that tells the user how to obtain a credential for the client.
 	advice(x *exchange) string
 }
 
-// refusal is an error of protocol.check or protocol.response that has its own answer, whose err is set.
+// refusal is an error from protocol.check or protocol.response that carries the answer to send. The answer's
+// err field must be set.
 type refusal struct{ answer }
 
 func (r *refusal) Error() string { return r.err.Error() }
@@ -131,11 +138,12 @@ func (r *refusal) Unwrap() error { return r.err }
 
 var errOtherProtocol = fault.New(fault.Denied, "the route has another protocol than when the request began")
 
-// sameProtocol reports whether a request that was read for one route was read rightly for the other.
+// sameProtocol reports whether two routes use the same protocol, so that a request parsed for one is also
+// valid for the other.
 func sameProtocol(a, b *resource.Route) bool { return a == b || kindOf(a).name == kindOf(b).name }
 
-// plainHTTP is the protocol of all other routes, and of a request whose route is not known yet. It has no
-// size, so it costs no allocation.
+// plainHTTP is the protocol of ordinary routes, and of a request whose route is not known yet. It has zero
+// size, so using it does not allocate.
 type plainHTTP struct{}
 
 func plainKind() protocolKind {

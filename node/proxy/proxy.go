@@ -1,18 +1,18 @@
-// Package proxy serves the HTTP requests of users. A request goes through these files in this order:
-// exchange.go finds its route, authenticate.go and program.go its caller, admit.go asks the gate, forward.go
-// and relay.go send it to the application, and writer.go lets the response out when the gate allows it.
-// protocol.go says where MCP and Kubernetes take part.
+// Package proxy serves users' HTTP requests. A request passes through these files in order: exchange.go finds
+// its route, authenticate.go and program.go identify its caller, admit.go asks the gate for a decision,
+// forward.go and relay.go send it to the application, and writer.go releases the response when the gate
+// allows it. protocol.go defines the hooks for MCP and Kubernetes.
 //
-// Invariants. The request goes to its application, or to a proxy of the application's region (region.go). The
-// application gets exactly the path that was decided about
-// (docs/decisions/0023-a-rule-holds-for-all-spellings.md), but for the prefix that the route replaces.
-// Headers that tell an application who the user is are never taken from the client.
+// The package maintains these invariants. A request goes either to its application or to a proxy in the
+// application's region (region.go). The application receives exactly the path that was authorized
+// (docs/decisions/0023-a-rule-holds-for-all-spellings.md), except for the prefix that the route replaces.
+// Headers that identify the user to an application are never taken from the client.
 //
-// An ingress may ask about a request and forward it itself. The steps are the same; ask.go has the question
-// and the answer.
+// With forward authentication, an ingress asks whether a request is allowed and then forwards it itself. The
+// steps are the same; ask.go parses the check and writes its response.
 //
-// It leaves to others how a user signs in (SignIn), what a valid session is (node/session), how a request is
-// decided, recorded and ended (node/internal/gate), and what an application can verify (node/assertion).
+// Other packages handle signing in (SignIn), session validation (node/session), authorizing, recording and
+// terminating requests (node/internal/gate), and the assertions that applications verify (node/assertion).
 package proxy
 
 import (
@@ -54,87 +54,96 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// Views is where requests find the newest view; state.Source is one.
+// Views provides the latest view of the replicated state. It is implemented by state.Source.
 type Views interface {
-	Load() *state.View // nil before the first
+	Load() *state.View // returns nil until the first view is available
 	WaitRevision(ctx context.Context, at revision.Revision) (*state.View, error)
 }
 
-// Spool keeps records; spool.Spool is one.
+// Spool stores audit records. It is implemented by spool.Spool.
 type Spool interface {
 	Append(*audit.Record) (spool.Ticket, error)
 	Healthy() error // nil if there is room for a record
 	Gap(route, reason string)
 }
 
-// Refusals records or counts refused requests of users who are not authenticated; spool.Refusals is one.
+// Refusals records or counts the refused requests of unauthenticated users. It is implemented by
+// spool.Refusals.
 type Refusals interface {
 	Record(source netip.Addr, r *audit.Record)
 	Count(source netip.Addr, route, reason string)
 }
 
-// SignIn signs users in; node/login has one.
+// SignIn signs users in. It is implemented in node/login.
 type SignIn interface {
-	// Begin answers a navigation without a session to the route: it sends the user to sign in, and later back to
-	// r's URL.
+	// Begin handles a browser navigation to the route that has no session. It sends the user to sign in, and
+	// afterwards back to r's URL.
 	Begin(w http.ResponseWriter, r *http.Request, view *state.View, route *resource.Route)
-	// Renew begins a renewal of the browser's session on a host, or returns the one that is under way. have is
-	// the session that is about to end; nil if it has. Nil: the browser has no sign-in that could be renewed.
+	// Renew starts renewing the browser's session on a host, or returns the renewal that is already in
+	// progress. The have argument is the session that is about to expire, or nil if it has expired. Renew
+	// returns nil if the browser has no sign-in that can be renewed.
 	Renew(view *state.View, host string, r *http.Request, have *session.Session) *session.Renewal
-	// ServeHTTP serves what lies below /.iapmesh/, /.iapmesh/user left out, on every host of the mesh.
+	// ServeHTTP serves the paths under /.iapmesh/, except /.iapmesh/user, on every host of the mesh.
 	http.Handler
 }
 
-// Config is a Proxy's. All but those with a default are required.
+// Config configures a Proxy. Fields without a default are required.
 type Config struct {
-	Node   string // id of this node
+	Node   string // this node's ID
 	Region string
 	Views  Views
-	Age    func() (age time.Duration, known bool) // of the view; default: unknown, which counts as stale
-	// Why the view is too old for every route; default: it is not.
+	// Age returns the age of the view. By default, the age is unknown, which counts as stale.
+	Age func() (age time.Duration, known bool)
+	// OldView returns an error if the view is too old to serve any route. By default, it never is.
 	OldView func() error
-	// Another process serves as this node, and this one refuses everybody; default: no.
+	// Second reports whether another process is serving as this node, in which case this process refuses all
+	// requests. The default is false.
 	Second       func() bool
 	Verifier     *session.Verifier
 	Services     *service.Verifier
 	Live         *session.Live
 	Issuer       *assertion.Issuer
-	Secrets      assertion.Secrets // for headers of requests, and certificates that applications ask for
+	Secrets      assertion.Secrets // for secret request headers and upstream client certificates
 	Spool        Spool
 	Refusals     Refusals
 	SignIn       SignIn
-	Certificates Certificate // for Run alone
-	// RenewOpen is SignIn.Renew for an open call without a renewal cookie. Nil: the call ends with its token.
+	Certificates Certificate // required only by Run
+	// RenewOpen is like SignIn.Renew, but for a call in progress that has no renewal cookie. If nil, the call
+	// ends when its token expires.
 	RenewOpen func(view *state.View, host string, r *http.Request, have *session.Session) *session.Renewal
-	// Challenge answers handshakes by which a CA verifies a host, for Run alone; nil for others. It may be nil.
+	// Challenge returns the TLS configuration for a handshake with which a CA validates a host, and nil for any
+	// other handshake. It is optional, and only Run uses it.
 	Challenge func(*tls.ClientHelloInfo) *tls.Config
-	// DialNode connects to another proxy, which runs RunForNodes, by its id. Nil: this node connects
-	// directly to all applications.
+	// DialNode connects to the proxy with the given ID, which must be running RunForNodes. If nil, this node
+	// connects directly to all applications.
 	DialNode func(ctx context.Context, id string) (net.Conn, error)
-	// DialsOut says that only other nodes send requests, so that this node passes none on to a third.
+	// DialsOut indicates that this node receives requests only from other nodes, and so never relays them to a
+	// third node.
 	DialsOut   bool
-	RecordWait time.Duration // how long a record may take to reach the disk; default 5 s
-	// How long a connection to an application may take, if its route does not say it; default 5 s.
+	RecordWait time.Duration // timeout for an audit record to reach the disk; default 5s
+	// ConnectWait is the timeout for connecting to an application, unless the route sets its own. The default
+	// is 5s.
 	ConnectWait time.Duration
-	Resolver    *net.Resolver // for the names of applications; default: the system's
-	// Between health checks of an application, and between lookups of its name; default 5 s.
+	Resolver    *net.Resolver // resolves applications' host names; default is the system resolver
+	// CheckEvery is the interval between an application's health checks, and between lookups of its host name.
+	// The default is 5s.
 	CheckEvery time.Duration
-	Tracer     *tracing.Tracer       // nil: no spans, and the trace context of a request is passed on as it came
-	Logger     *slog.Logger          // default: discards
-	Registerer prometheus.Registerer // nil: no metrics
-	Now        func() time.Time      // default time.Now
-	// KubernetesTokens are for routes with kubernetes.proxy_token; default: none.
+	Tracer     *tracing.Tracer       // if nil, tracing is off and trace context is forwarded unchanged
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	Now        func() time.Time      // defaults to time.Now
+	// KubernetesTokens lists the tokens available to routes with kubernetes.proxy_token. It is optional.
 	KubernetesTokens []KubernetesToken
-	// Entrance shares the port of Run; default: none.
+	// Entrance, if set, handles connections from dial_out proxies on the port that Run serves.
 	Entrance Entrance
 }
 
-// Certificate finds the certificate that a client is shown; Certificates is one.
+// Certificate selects the TLS certificate to present to a client. It is implemented by Certificates.
 type Certificate interface {
 	GetCertificate(*tls.ClientHelloInfo) (*tls.Certificate, error)
 }
 
-// Validate reports everything that is missing, at once.
+// Validate returns an error that lists all missing required fields.
 func (c *Config) Validate() error {
 	var errs []error
 	need := func(ok bool, field string) {
@@ -142,6 +151,7 @@ func (c *Config) Validate() error {
 			errs = append(errs, fault.New(fault.Invalid, "proxy: %s is required", field))
 		}
 	}
+
 	need(c.Node != "", "Node")
 	need(c.Region != "", "Region")
 	need(c.Views != nil, "Views")
@@ -175,19 +185,19 @@ type Proxy struct {
 
 	misdirected misdirectedCalls
 	plan        atomic.Pointer[plan]
-	servers     sync.Map // its keys are the *drain.Server of Run and RunForNodes, while they run
+	servers     sync.Map // keys are the running *drain.Server values of Run and RunForNodes
 	box         grace.Cache
 	needs       needs
 	forwarders  clientaddr.Forwarders
 	tokens      boundTokens
 	forms       repost.Budget
 
-	mu        sync.Mutex // for the first request with a new view; no request that knows its plan takes it
+	mu        sync.Mutex // held while planning for a new view; requests with a current plan never lock it
 	upstreams *upstream.Pool
 	regions   map[string]*farRegion // by name; guarded by mu
 }
 
-// New makes a Proxy.
+// New returns a Proxy with the given configuration.
 func New(cfg Config) (*Proxy, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -196,6 +206,7 @@ func New(cfg Config) (*Proxy, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if cfg.Age == nil {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
@@ -203,6 +214,7 @@ func New(cfg Config) (*Proxy, error) {
 	fallback.Positive(&cfg.ConnectWait, 5*time.Second)
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
+
 	p := &Proxy{
 		cfg: cfg, metrics: newMetrics(cfg.Registerer), tokens: tokens, limiter: newLimiter(), started: cfg.Now(),
 		tickets:  peerpool.NewLedger(),
@@ -213,11 +225,13 @@ func New(cfg Config) (*Proxy, error) {
 		Services: cfg.Services, Spool: cfg.Spool, RecordWait: cfg.RecordWait, Decided: p.metrics.decide,
 		Now: cfg.Now,
 	})
+
 	p.gateways, p.logins = p.newGateways(), p.newLogins()
 	p.regions = map[string]*farRegion{}
 	p.upstreams = upstream.NewPool(cfg.Logger, p.certificate, poolHooks{nodeSender{cfg.DialNode}, p})
 	p.upstreams.Resolver, p.upstreams.Every = cfg.Resolver, cmp.Or(cfg.CheckEvery, p.upstreams.Every)
 	p.upstreams.PrepareCheck, p.upstreams.Authorize = p.prepareCheck, tokens.authorize
+
 	if cfg.Registerer != nil {
 		cfg.Registerer.MustRegister(newUpstreamHealth(p))
 		if cfg.Certificates != nil {
@@ -227,12 +241,13 @@ func New(cfg Config) (*Proxy, error) {
 	return p, nil
 }
 
-// RPS is the mean number of requests per second over the last ten.
+// RPS returns the mean number of requests per second over the last ten seconds.
 func (p *Proxy) RPS() float64 { return p.meter.rate(p.cfg.Now()) }
 
-// ServeHTTP takes a request along the path.
+// ServeHTTP authenticates, authorizes and forwards a request.
 func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	p.answer(w, r, &exchange{req: gate.Request{ID: newID()}}) // never the client's: two records could have it
+	// Never use the client's request ID, because two audit records could then share it.
+	p.answer(w, r, &exchange{req: gate.Request{ID: newID()}})
 }
 
 func (p *Proxy) answer(w http.ResponseWriter, r *http.Request, x *exchange) {
@@ -247,7 +262,7 @@ func (p *Proxy) answer(w http.ResponseWriter, r *http.Request, x *exchange) {
 	x.serve()
 }
 
-// buffers are for copying bodies.
+// buffers is a pool of buffers for copying bodies.
 type buffers struct{ pool sync.Pool }
 
 const bufferSize = 32 << 10

@@ -11,17 +11,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// Each tunnel, and each request of a protocol on top of HTTP, counts against its caller's limits at each node
-// on its way (docs/limits.md).
+// Each tunnel, and each request of a protocol on top of HTTP, counts against its caller's limits at every
+// node that it passes through (docs/limits.md).
 
-// Buffers of a fixed size count as connections.
+// Fixed-size buffers are charged to the quota as a number of connections.
 const (
-	gatewayConnections = 3 // a tunnel to SSH or a database, in all
-	uploadConnections  = 8 // more for a long body of a request: its HTTP/2 window, and the frame that is sent
-	windowConnections  = 6 // more for the HTTP/2 window of a response whose client is behind
+	gatewayConnections = 3 // total for a tunnel to SSH or a database
+	uploadConnections  = 8 // extra for a long request body's HTTP/2 window and outgoing frame
+	windowConnections  = 6 // extra for a response's HTTP/2 window while the client lags behind
 
-	// behindAfter is how long a client may be slower than the server before the window counts. Without it, a
-	// short event for thousands of watches would count thousands of empty windows.
+	// behindAfter is how long a client may lag behind the server before the window is charged. Without this
+	// delay, one short event sent to thousands of watches would charge thousands of empty windows.
 	behindAfter = 250 * time.Millisecond
 )
 
@@ -34,7 +34,7 @@ var (
 		text:  "Cancel stalled transfers, or run fewer at once.", err: gate.ErrTooManyBytes}
 )
 
-// openQuota sets x.quota, unless the request is plain HTTP. If it returns false, it has answered.
+// openQuota sets x.quota, unless the request is plain HTTP. If it returns false, it has refused the request.
 func (x *exchange) openQuota() bool {
 	if x.route.kind.unlimited && !x.isTunnel() {
 		return true
@@ -50,11 +50,12 @@ func (x *exchange) openQuota() bool {
 	return err == nil
 }
 
-// isLong reports whether a body with this ContentLength can take more memory than any connection may.
+// isLong reports whether a body with this ContentLength may need more memory than a single connection is
+// allowed.
 func isLong(length int64) bool { return length < 0 || length > upstream.SmallBody }
 
-// countUpload counts the buffers for a body that is passed on while it arrives. If it returns false, it has
-// answered.
+// countUpload charges the quota for the buffers of a streamed request body. If it returns false, it has
+// refused the request.
 func (x *exchange) countUpload() bool {
 	if x.quota == nil || !isLong(x.in.ContentLength) || x.quota.Widen(uploadConnections) == nil {
 		return true
@@ -63,23 +64,24 @@ func (x *exchange) countUpload() bool {
 	return false
 }
 
-// window is the body of a response that arrives over HTTP/2. While nobody reads it, net/http takes a whole
-// window from the server, and cannot be told to wait. So the window counts while the client is behind, and
-// beyond the limit it is dropped.
+// window wraps the body of an HTTP/2 response. While the body is not being read, net/http buffers a full
+// flow-control window from the server, and cannot be paused. The window is therefore charged to the quota
+// while the client lags behind, and the body is closed if that exceeds the limit.
 type window struct {
 	body  io.ReadCloser
 	quota *gate.Quota
 
 	mu      sync.Mutex
-	timer   *time.Timer // of count; it runs between two Reads
-	reading bool        // or there is nothing more to read
-	behind  time.Time   // since when data may have waited
-	emptied bool        // by the last Read
+	timer   *time.Timer // calls count; runs only between Reads
+	reading bool        // a Read is in progress, or there is nothing left to read
+	behind  time.Time   // the time since which data may have been waiting
+	emptied bool        // the last Read drained the buffered data
 	counted bool
 	err     error
 }
 
-// countWindow must come before anything else wraps the body. It returns nil if there is nothing to count.
+// countWindow wraps res.Body in a window, or returns nil if there is nothing to charge. It must be called
+// before anything else wraps the body.
 func (x *exchange) countWindow(res *http.Response) *window {
 	if x.quota == nil || res.ProtoMajor != 2 || res.Body == http.NoBody || !isLong(res.ContentLength) {
 		return nil
@@ -126,7 +128,7 @@ func (w *window) beginRead() error {
 	w.timer.Stop()
 	w.reading = true
 	if w.counted && w.emptied {
-		_ = w.quota.Widen(-windowConnections) // giving back never fails
+		_ = w.quota.Widen(-windowConnections) // shrinking never fails
 		w.counted = false
 	}
 	return w.err
@@ -137,7 +139,7 @@ func (w *window) Close() error {
 	return w.body.Close()
 }
 
-// explain has the audit log say why the response was cut off, if it was.
+// explain sets the outcome's reason for the audit log if the window caused the response to be cut off.
 func (w *window) explain(o *gate.Outcome) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -146,7 +148,7 @@ func (w *window) explain(o *gate.Outcome) {
 	}
 }
 
-// overQuota gives an error of Quota.Reserve its answer. Other errors stay as they are.
+// overQuota converts an error from Quota.Reserve into a refusal. It returns other errors unchanged.
 func overQuota(err error) error {
 	if errors.Is(err, gate.ErrTooManyBytes) {
 		return &refusal{tooManyBytes}

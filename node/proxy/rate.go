@@ -14,14 +14,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// The gate counts requests against the rate of their route. This file tells the client of a refusal.
+// The gate enforces each route's rate limit. This file writes the response to a rate-limited request.
 
 var rateLimited = answer{status: http.StatusTooManyRequests, code: "rate_limited", title: "Too many requests",
 	cause: diag.CauseRateLimited, grpc: codes.ResourceExhausted}
 
-// refuseRate answers a request beyond the rate of its route.
+// refuseRate responds to a request that exceeds its route's rate limit.
 func (x *exchange) refuseRate(over *gate.RateError) {
-	// It is rounded up, so that a client which waits for so long is served.
+	// Round up, so that a client that waits this long is served.
 	wait := (over.RetryAfter + time.Second - 1).Truncate(time.Second)
 	h := x.w.Header()
 	h.Set("Retry-After", strconv.Itoa(int(wait.Seconds())))
@@ -39,8 +39,8 @@ func (x *exchange) refuseRate(over *gate.RateError) {
 	x.refuse(a)
 }
 
-// repeatsRateRefusal reports whether the caller had the same refusal within the last minute. Only the first
-// one has a record and a line in the log.
+// repeatsRateRefusal reports whether the caller already hit the same rate limit within the last minute. Only
+// the first refusal gets an audit record and a log line.
 func repeatsRateRefusal(a answer) bool {
 	over, ok := errors.AsType[*gate.RateError](a.err)
 	return ok && !over.First

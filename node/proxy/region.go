@@ -25,19 +25,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// An application that only its own region can reach is served from every region (decision 0041). The node
-// that the user has reached decides, and sends the request, as the user sent it, to a proxy of that region.
-// That one verifies and decides again, and forwards the request to the application.
+// An application that is reachable only from its own region is still served from every region (decision
+// 0041). The node that the user connects to authorizes the request, and relays it as received to a proxy in
+// the application's region. That proxy authenticates and authorizes it again, and forwards it to the
+// application.
 
-// headerRelay is what a node tells another one about a request: its id, and the address of the client. Nobody
-// but a proxy is believed. In an answer, it says that no application got the request.
+// headerRelay carries the request ID and the client's address from one node to another. It is trusted only
+// from a proxy. In a response, it indicates that no application received the request.
 const headerRelay = peerpool.HeaderRelay
 
-// relayTraces is a second line of headerRelay. It says that the node has tracing on. One that has not passes
-// on the trace context of the client, which must not be taken for that of a node.
+// relayTraces is sent as a second headerRelay value if the sending node has tracing enabled. A node without
+// tracing forwards the client's trace context, which must not be mistaken for a node's.
 const relayTraces = "traces"
 
-// group has the upstreams to which the request may go.
+// group returns the upstreams to which the request may be sent.
 func (x *exchange) group() *upstream.Group {
 	if x.pinned != nil {
 		return x.pinned
@@ -67,13 +68,15 @@ func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response,
 		}
 		again := func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(body)), nil }
 		r.Body, _ = again()
-		r.GetBody, repeats = again, true       // by net/http, if the node closes the connection
-		defer func() { r.Body, _ = again() }() // for the next upstream
+		r.GetBody, repeats = again, true       // net/http resends if the node closes the connection
+		defer func() { r.Body, _ = again() }() // rewind for the next upstream
 	}
+
 	res, err := over.RoundTrip(exchangeOf(r.Context()).forNode(r))
 	if err != nil {
 		return nil, err
 	}
+
 	if why := res.Header.Get(headerRelay); why != "" {
 		res.Body.Close()
 		err = fault.New(fault.Unavailable, "the node answered %.100q", why)
@@ -85,28 +88,30 @@ func (nodeSender) Send(r *http.Request, over http.RoundTripper) (*http.Response,
 	return res, nil
 }
 
-// forNode turns the request for the application into one for another node: as the user sent it, with what
-// only this node knows.
+// forNode converts a request for the application into a request for another node. The result is the request
+// as the user sent it, plus the information that only this node has.
 func (x *exchange) forNode(r *http.Request) *http.Request {
-	out := r.WithContext(r.Context()) // a copy
+	out := r.WithContext(r.Context()) // shallow copy
 	out.Host, out.Close = x.in.Host, false
 	out.URL = &url.URL{Scheme: r.URL.Scheme, Host: r.URL.Host, RawQuery: x.in.URL.RawQuery,
 		ForceQuery: x.in.URL.ForceQuery}
 	setPath(out.URL, x.in.URL.Path, x.req.Path.Raw)
+
 	h := endToEnd(x.in, x.upgrades(), 1)
 	x.stripImpersonation(h)
-	if x.program != nil { // its header may be hop-by-hop, but the other node has to verify the token, too
+	if x.program != nil { // the header may be hop-by-hop, but the other node must also verify the token
 		h[x.program.Header] = x.in.Header[x.program.Header]
 	}
 	if chain := x.in.Header["X-Forwarded-For"]; len(chain) > 0 {
 		h["X-Forwarded-For"] = chain
 	}
-	if hops := x.in.Header[headerHops]; len(hops) > 0 { // even if Connection names it
+	if hops := x.in.Header[headerHops]; len(hops) > 0 { // even if Connection lists it
 		h[headerHops] = hops
 	}
 	if h["User-Agent"] == nil {
-		h["User-Agent"] = []string{""} // else net/http sends its own
+		h["User-Agent"] = []string{""} // otherwise net/http sends its default
 	}
+
 	h[headerRelay] = []string{x.req.ID + " " + x.in.RemoteAddr}
 	if x.passTrace(h) {
 		h[headerRelay] = append(h[headerRelay], relayTraces)
@@ -117,11 +122,11 @@ func (x *exchange) forNode(r *http.Request) *http.Request {
 
 type nodeKey struct{}
 
-// nodeListener wraps the connections of other nodes. This also hides their encryption from net/http, which
-// would otherwise expect HTTP/2 only after a negotiation.
+// nodeListener wraps the connections from other nodes. The wrapper also hides their encryption from net/http,
+// which would otherwise accept HTTP/2 only after ALPN negotiation.
 type nodeListener struct {
 	net.Listener
-	takes func(net.Conn) bool // reports whether it serves a connection itself
+	takes func(net.Conn) bool // returns true if it has taken over serving the connection
 }
 
 func (l nodeListener) Accept() (net.Conn, error) {
@@ -136,8 +141,9 @@ func (l nodeListener) Accept() (net.Conn, error) {
 	}
 }
 
-// RunForNodes serves requests that other nodes send, as Run serves those of users. The connections are
-// encrypted, and sender returns which proxy is at the other end of one; nil if it is no longer trusted.
+// RunForNodes is like Run, but serves the requests that other nodes relay. The connections from l are already
+// encrypted. The sender function returns the proxy at the other end of a connection, or nil if that proxy is
+// no longer trusted.
 func (p *Proxy) RunForNodes(ctx context.Context, l net.Listener, sender func(net.Conn) *keyring.Node) error {
 	var apart sync.WaitGroup
 	defer apart.Wait()
@@ -162,20 +168,21 @@ func (p *Proxy) newNodeServer(sender func(net.Conn) *keyring.Node) *http.Server 
 			return context.WithValue(conn.Context(ctx), nodeKey{}, sender(conn.Conn))
 		},
 		ReadHeaderTimeout: headWait,
-		MaxHeaderBytes:    2 * maxHead, // the other node has applied the limit
+		MaxHeaderBytes:    2 * maxHead, // the other node has already enforced maxHead
 		ErrorLog:          slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
-		// A stream that an application does not read keeps back an eighth of what others may send.
+		// A stream that its application does not read ties up at most an eighth of the connection's window.
 		HTTP2: &http.HTTP2Config{MaxReceiveBufferPerConnection: 4<<20 - 1, MaxReceiveBufferPerStream: 512 << 10,
 			MaxReadFrameSize: 16 << 10, // the other node keeps a buffer of this size for each gRPC stream
 		},
 	}
+
 	s.Protocols.SetHTTP1(true) // for WebSockets
 	s.Protocols.SetUnencryptedHTTP2(true)
 	httpcompat.ConfigureServer(s)
 	return s
 }
 
-// serveNode serves a request that a user has sent to another node.
+// serveNode serves a user's request that another node has relayed.
 func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 	from, _ := r.Context().Value(nodeKey{}).(*keyring.Node)
 	if from != nil && p.tickets.Intercept(w, r, from.ID) {
@@ -191,18 +198,20 @@ func (p *Proxy) serveNode(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "proxies do not accept requests from a private node", http.StatusForbidden)
 		return
 	}
+
 	if r.URL.Path == cancelPath {
 		p.serveCancel(w, r, from)
 		return
 	}
+
 	traces := slices.Contains(r.Header[headerRelay], relayTraces)
 	delete(r.Header, headerRelay)
-	r.RemoteAddr = client            // if it is no address, policies refuse
-	r.TLS = new(tls.ConnectionState) // users have no other way in
+	r.RemoteAddr = client            // policies deny the request if this is not a valid address
+	r.TLS = new(tls.ConnectionState) // users can connect only over TLS
 	req := gate.Request{ID: id, Caller: gate.Caller{Via: from}}
 	p.answer(w, r, &exchange{req: req, fromTraces: traces, localOnly: true})
 }
 
-// isForNode reports whether a path of the mesh itself may come from another node. That one answers all others
-// itself.
+// isForNode reports whether another node may relay a request for one of the mesh's own paths. Nodes serve all
+// other such paths themselves.
 func isForNode(path string) bool { return strings.HasPrefix(path, resource.TunnelPrefix) }

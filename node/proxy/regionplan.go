@@ -8,16 +8,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/upstream"
 )
 
-// A plan says over which regions a route leads, but not which proxies these have. So it stays when a proxy
-// comes or goes, and only the list of that one region is made anew.
+// A plan records the regions through which a route is relayed, but not their proxies. It therefore stays
+// valid when a proxy joins or leaves, and only that region's proxy list is rebuilt.
 
-// farRegion has the proxies of another region.
+// farRegion holds the proxies of another region.
 type farRegion struct {
 	*upstream.Region
-	at *keyring.Snapshot // from which they are
+	at *keyring.Snapshot // the snapshot from which the proxy list was built
 }
 
-// farRegionAt returns a region with the proxies of a view, or of a later one; p.mu is held.
+// farRegionAt returns the named region, with its proxies as of view or a later view. The caller must hold
+// p.mu.
 func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
 	r := p.regions[name]
 	switch {
@@ -27,10 +28,11 @@ func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
 	case view.Keyring.Revision.Before(r.at.Revision):
 		return r.Region
 	}
+
 	if r.at == nil || !view.Keyring.SameProxiesIn(r.at, name) {
 		var proxies []upstream.Proxy
 		for _, n := range view.Keyring.ProxiesIn(name) {
-			if view.Keyring.Absent(n) { // no change waits for it
+			if view.Keyring.Absent(n) { // changes do not wait for an absent node, so it may be stale
 				continue
 			}
 			proxies = append(proxies, upstream.Proxy{ID: n.ID, Name: n.Name, Selector: n.RouteSelector,
@@ -42,7 +44,7 @@ func (p *Proxy) farRegionAt(name string, view *state.View) *upstream.Region {
 	return r.Region
 }
 
-// keepRegions forgets the regions over which no route of the plan leads; p.mu is held.
+// keepRegions forgets the regions through which no route of the plan is relayed. The caller must hold p.mu.
 func (p *Proxy) keepRegions(n *plan) {
 	for name, r := range p.regions {
 		if !n.relayed[name] {
@@ -52,8 +54,8 @@ func (p *Proxy) keepRegions(n *plan) {
 	}
 }
 
-// carryOver reports whether the plan is one for the view, too, and then takes the view's proxies; p.mu is
-// held.
+// carryOver reports whether n is still valid for view. If so, it updates the regions' proxy lists from view.
+// The caller must hold p.mu.
 func (p *Proxy) carryOver(n *plan, view *state.View) bool {
 	if n.view.Config != view.Config || n.private != view.Keyring.IsPrivate(p.cfg.Node) {
 		return false
@@ -73,7 +75,7 @@ func (p *Proxy) carryOver(n *plan, view *state.View) bool {
 	return true
 }
 
-// relayedRegions has the regions to whose upstreams only their own proxies connect.
+// relayedRegions returns the regions whose upstreams are reached only through those regions' own proxies.
 func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
 	if p.cfg.DialNode == nil {
 		return nil
@@ -81,7 +83,7 @@ func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
 	return view.ProxyRegions()
 }
 
-// namedRegions says of each other region that a route names whether it is one of relayedRegions.
+// namedRegions maps each other region that a route refers to, to whether it is in relayedRegions.
 func (p *Proxy) namedRegions(view *state.View) map[string]bool {
 	named, relayed := map[string]bool{}, p.relayedRegions(view)
 	for _, r := range view.Config.Routes {
@@ -94,14 +96,18 @@ func (p *Proxy) namedRegions(view *state.View) map[string]bool {
 	return named
 }
 
-// planUpstreams sets the upstreams of a route. Those of other regions are reached over the proxies there.
+// planUpstreams sets the upstream groups of a route. Upstreams in other regions are reached through those
+// regions' proxies.
 func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member) {
-	if n.private { // other proxies take no requests from it, and other addresses mean nothing in its network
+	// Other proxies reject a private node's requests, and other regions' addresses are meaningless in its
+	// network.
+	if n.private {
 		members = slices.DeleteFunc(members, func(m upstream.Member) bool { return m.Region != p.cfg.Region })
 	}
 	if len(members) == 0 {
 		return
 	}
+
 	relay := upstream.Relay{Route: rp.route.Name, Weights: map[*upstream.Region]int{},
 		Selects: rp.route.Selected, Sticky: rp.route.Affinity || rp.kind.sessions}
 	var direct, here []upstream.Member
@@ -109,15 +115,17 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		switch {
 		case m.Region == "" || m.Region == p.cfg.Region:
 			here = append(here, m)
-		case p.cfg.DialsOut: // it checks only what it uses
+		case p.cfg.DialsOut: // such a node health-checks only the upstreams that it uses
 		case n.relayed[m.Region]:
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
 		case n.view.Config.DelegatedZones[rp.route.Zone] != nil:
-			// The zone permits the address only in its region. Here, it may belong to another server.
+			// The zone allows this address only in its own region. In this region, it may belong to a different
+			// server.
 		default:
 			direct = append(direct, m)
 		}
 	}
+
 	if p.cfg.DialsOut && !slices.ContainsFunc(here, func(m upstream.Member) bool { return m.Region != "" }) {
 		here = nil
 	}
@@ -128,6 +136,7 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		rp.local = p.upstreams.Group(p.cfg.Region, []upstream.Member{{Config: upstream.Config{
 			URL: upstream.NodeURL + "none", Route: rp.route.Name, Connect: p.cfg.ConnectWait}}})
 	}
+
 	switch {
 	case len(relay.Weights) > 0:
 		rp.upstreams = p.upstreams.RelayedGroup(p.cfg.Region, rp.members, relay)

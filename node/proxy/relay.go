@@ -14,17 +14,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/peerpool"
 )
 
-// relay sends the request to the application, and its answer to the user, as RFC 9110 §7.6 asks of a proxy.
-// It follows httputil.ReverseProxy, and costs less (docs/decisions/0049-net-http-reads-all-requests.md). If
-// the application accepts a WebSocket, outlive does the rest.
+// relay forwards the request to the application and the response to the user, as RFC 9110 §7.6 requires of a
+// proxy. It is modeled on httputil.ReverseProxy, but is cheaper
+// (docs/decisions/0049-net-http-reads-all-requests.md). If the application accepts a WebSocket, outlive takes
+// over.
 //
-// The relay never guesses a Content-Type, which could make a browser run an upload. Profile-guided
+// The relay never guesses a Content-Type, which could make a browser execute an uploaded file. Profile-guided
 // optimization, GOAMD64=v3, a higher GOGC, larger batches of audit syncs and raw system calls do not make
 // forwarding measurably cheaper.
 func (x *exchange) relay(ctx context.Context) {
 	call := newOutbound(ctx, x)
 	out := &call.request
-	if out.GetBody != nil { // it has been read
+	if out.GetBody != nil { // the body is already buffered
 		out.Body, _ = out.GetBody()
 	} else if x.in.ContentLength != 0 {
 		body := &guardedBody{ReadCloser: x.in.Body}
@@ -34,6 +35,7 @@ func (x *exchange) relay(ctx context.Context) {
 		defer body.Close()
 		out.Body = body
 	}
+
 	x.rewrite(out)
 	x.handedOver = true
 	res, u, err := x.groupWithSecrets(out.Header).Do(out, x.upstream)
@@ -43,12 +45,14 @@ func (x *exchange) relay(ctx context.Context) {
 		x.unanswered(err)
 		return
 	}
+
 	if x.body.duplex && res.ProtoMajor == 2 && res.Body != http.NoBody {
 		defer closeOnCancel(ctx, res)()
 	}
 	if w := x.countWindow(res); w != nil {
 		defer w.explain(&x.outcome)
 	}
+
 	if res.StatusCode != http.StatusSwitchingProtocols {
 		dropHopByHop(res.Header)
 	}
@@ -57,21 +61,25 @@ func (x *exchange) relay(ctx context.Context) {
 		x.unanswered(err)
 		return
 	}
+
 	if res.StatusCode == http.StatusSwitchingProtocols {
 		x.accepted = res
 		return
 	}
+
 	defer res.Body.Close()
 	x.noteStream(res)
 	h := x.w.Header()
 	add(h, res.Header)
 	if h["Content-Type"] == nil {
-		h["Content-Type"] = nil // else net/http guesses one, and a browser may run what a user has uploaded
+		h["Content-Type"] = nil // otherwise net/http sniffs a type, and a browser may execute an upload
 	}
+
 	announced := len(res.Trailer)
 	for name := range res.Trailer {
 		h["Trailer"] = append(h["Trailer"], name)
 	}
+
 	if !x.w.begin(res.StatusCode, x.expectedOutcome(res)) {
 		return
 	}
@@ -79,15 +87,16 @@ func (x *exchange) relay(ctx context.Context) {
 		if x.w.shed.Load() {
 			x.outcome.Reason = peerpool.ErrShed.Error()
 		}
-		panic(http.ErrAbortHandler) // the user must not take what has come for all
+		panic(http.ErrAbortHandler) // the user must not mistake a partial body for a complete one
 	}
-	res.Body.Close() // now the trailer is complete
+	res.Body.Close() // the trailer is complete only after Close
+
 	if len(res.Trailer) == 0 {
 		return
 	}
-	x.flush() // a short answer would get a Content-Length, and lose its trailer
+	x.flush() // otherwise a short response would get a Content-Length and lose its trailer
 	if len(res.Trailer) == announced {
-		maps.Copy(h, res.Trailer) // a header of the same name has been sent
+		maps.Copy(h, res.Trailer) // any header with the same name has already been sent
 		return
 	}
 	for name, lines := range res.Trailer {
@@ -95,8 +104,8 @@ func (x *exchange) relay(ctx context.Context) {
 	}
 }
 
-// passBody passes the body of an answer on. If its length is not known, each part goes out before the next
-// one has to come.
+// passBody copies the response body to the client. If the length is unknown, it flushes each chunk before
+// waiting for the next.
 func (x *exchange) passBody(res *http.Response) error {
 	if res.Body == http.NoBody {
 		return nil
@@ -105,6 +114,7 @@ func (x *exchange) passBody(res *http.Response) error {
 	if early, ok := res.Body.(interface{ HasCome() bool }); parts && (!ok || !early.HasCome()) {
 		x.flush()
 	}
+
 	buf := x.p.buffers.Get()
 	defer x.p.buffers.Put(buf)
 	for {
@@ -125,7 +135,7 @@ func (x *exchange) passBody(res *http.Response) error {
 	}
 }
 
-// flush sends what was written. If it cannot, the next write fails, too.
+// flush sends buffered data to the client. It ignores errors, because the next write then fails too.
 func (x *exchange) flush() { _ = x.w.FlushError() }
 
 // isHopByHop reports whether a header always applies to one connection only (RFC 9110 §7.6.1).
@@ -150,7 +160,7 @@ func dropHopByHop(h http.Header) {
 	}
 }
 
-// elements yields those of a header that is a list.
+// elements yields the elements of a comma-separated header.
 func elements(lines []string) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for _, line := range lines {
@@ -163,20 +173,21 @@ func elements(lines []string) iter.Seq[string] {
 	}
 }
 
-// endToEnd returns the headers of a user's request that are for the application, with room for more.
+// endToEnd returns the end-to-end headers of a user's request, in a map with capacity for room additional
+// headers.
 func endToEnd(in *http.Request, upgrades bool, room int) http.Header {
 	h := make(http.Header, len(in.Header)+room)
 	for name, lines := range in.Header {
 		switch name {
 		case "Forwarded", "X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto": // the proxy sets these
-		case "Http2-Settings": // only for an upgrade to h2c
+		case "Http2-Settings": // only used for an upgrade to h2c
 		default:
 			if !isHopByHop(name) {
 				h[name] = lines
 			}
 		}
 	}
-	if len(h) == len(in.Header) { // it has neither Connection nor Te
+	if len(h) == len(in.Header) { // nothing was dropped, so there is no Connection or Te
 		return h
 	}
 
@@ -185,15 +196,15 @@ func endToEnd(in *http.Request, upgrades bool, room int) http.Header {
 		h.Del(name)
 		asksToUpgrade = asksToUpgrade || strings.EqualFold(name, "upgrade")
 	}
-	// A request may ask for no other protocol than exchange.upgrades permits. Over a connection upgraded to h2c,
-	// say, a client would send its application requests that nobody has decided on.
+	// Forward only the upgrades that exchange.upgrades permits. Over a connection upgraded to h2c, for example,
+	// a client could send the application requests that were never authorized.
 	if asksToUpgrade && upgrades {
 		h["Connection"], h["Upgrade"] = []string{"Upgrade"}, in.Header["Upgrade"]
 	}
 
 	for coding := range elements(in.Header["Te"]) {
 		if strings.EqualFold(coding, "trailers") {
-			h["Te"] = []string{"trailers"} // we support them, too
+			h["Te"] = []string{"trailers"} // the proxy supports trailers too
 		}
 	}
 	return h
@@ -208,8 +219,8 @@ func add(to, from http.Header) {
 	}
 }
 
-// interim passes answers on that come before the final one, such as 103. A transport may still have one when
-// it has returned.
+// interim forwards informational (1xx) responses, such as 103 Early Hints. A transport may still deliver one
+// after RoundTrip has returned.
 type interim struct {
 	x    *exchange
 	mu   sync.Mutex
@@ -219,19 +230,23 @@ type interim struct {
 func (i *interim) pass(status int, from textproto.MIMEHeader) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	if i.over || !i.x.in.ProtoAtLeast(1, 1) { // HTTP/1.0 has none
+	if i.over || !i.x.in.ProtoAtLeast(1, 1) { // HTTP/1.0 has no 1xx responses
 		return nil
 	}
+
 	dropHopByHop(http.Header(from))
-	if i.x.req.Caller.Via == nil { // only once on the way, and it is not known yet if another node has sent this
+	// Rewrite links only once, at the user's proxy. It is not known yet whether this response comes from
+	// another node.
+	if i.x.req.Caller.Via == nil {
 		i.x.linksOutside(http.Header(from))
 	}
+
 	h := i.x.w.Header()
-	final := maps.Clone(h) // headers that are for the final answer
+	final := maps.Clone(h) // save the headers of the final response
 	clear(h)
 	add(h, http.Header(from))
-	// net/http copies h then. Over HTTP/2 it may otherwise still read h below, if the client has left, and such
-	// a race ends the process.
+	// This makes net/http copy h. Otherwise, if an HTTP/2 client has disconnected, net/http may still be
+	// reading h when it is cleared below, and that race crashes the process.
 	h["Content-Length"] = nil
 	i.x.w.WriteHeader(status)
 	clear(h)

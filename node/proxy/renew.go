@@ -13,35 +13,43 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// How long a request waits for a new token: where the old one is over, and where it is nearly so.
+// These limit how long a request waits for a new token: waitOver if the old token has expired, and waitEnding
+// if it is about to.
 const (
-	waitOver   = 10 * time.Second // enough to give up on the leader, and then on the identity provider
+	waitOver   = 10 * time.Second // long enough to time out on the leader and then on the identity provider
 	waitEnding = time.Second
 )
 
-// renew gets the browser a new token where its own is over or past the middle of its life, and its sign-in
-// lasts. err is why there is no session now, if that is so. A request whose token still counts waits for
-// none, but for the last tenth of its life. Whoever has to see the identity provider again is sent there
-// while they follow links, before the token ends. A token is also renewed if the route uses a stale group.
+// renew obtains a new token for a browser whose sign-in is still valid, if its token has expired or is past
+// half of its lifetime, or if the route uses a stale group. The err argument is the reason why the request
+// has no session, if it has none.
+//
+// A request with a valid token does not wait for the renewal, except in the last tenth of the token's
+// lifetime. A user who must return to the identity provider is redirected there during a navigation, before
+// the token expires.
 func (x *exchange) renew(err error) error {
 	if x.req.Caller.Foreign != nil || fault.Is(err, fault.Unavailable) || errors.Is(err, session.ErrRevoked) {
 		return err
 	}
+
 	have, now := x.req.Caller.Session, x.p.cfg.Now()
 	staleGroups := have != nil && stalegroups.AtRoute(x.req.View, &have.Identity, x.req.Route, now)
 	if have != nil && !have.Due(now) && !staleGroups {
 		return nil
 	}
+
 	x.renewal = x.p.cfg.SignIn.Renew(x.req.View, x.req.Host, x.in, have)
 	if x.renewal == nil {
 		return err
 	}
+
 	wait := waitOver
 	if have != nil && (!staleGroups || x.accessIsProven()) {
 		if wait = 0; have.Ending(now) {
 			wait = waitEnding
 		}
 	}
+
 	ctx, cancel := context.WithTimeout(x.ctx, wait)
 	defer cancel()
 	token, _, renewErr := x.renewal.Wait(ctx)
@@ -57,8 +65,9 @@ func (x *exchange) renew(err error) error {
 	return err
 }
 
-// refuseUnchecked answers a request that cannot be sent to sign in, and whose session could not be checked.
-// Retrying helps during a failover. In a longer outage only a new sign-in does, which needs no leader.
+// refuseUnchecked responds to a request whose session could not be checked and that cannot be redirected to
+// sign in. During a failover, the client should retry. In a longer outage, it must sign in again, which needs
+// no leader.
 func (x *exchange) refuseUnchecked() {
 	if offline.MayBeFailover(x.p.cfg.Age()) {
 		x.refuse(renewalUnavailable.after(x.unchecked))
@@ -75,14 +84,15 @@ func (x *exchange) accessIsProven() bool {
 	return allowed && x.req.Route.Gateway() == ""
 }
 
-// signsInUnnoticed reports whether the request can go through sign-in and come back as if nothing had
-// happened.
+// signsInUnnoticed reports whether the request can be redirected through sign-in and back without disrupting
+// the user.
 func (x *exchange) signsInUnnoticed() bool {
 	r := x.req.Route
 	return len(r.IdentityProviders) > 0 && !r.API && navigates(x.in)
 }
 
-// addRenewed puts the new token on an answer, unless a shared cache may keep it for others.
+// addRenewed adds the renewed token's cookie to a response, unless a shared cache may serve that response to
+// other users.
 func (x *exchange) addRenewed(h http.Header) {
 	if x.renewal != nil && !isForAll(h) {
 		x.renewal.WriteCookie(x.w.ResponseWriter, x.p.cfg.Now())
@@ -102,8 +112,9 @@ func (x *exchange) Renew(ctx context.Context, have *session.Session) (*session.S
 	return s, err
 }
 
-// beginRenewal returns nil if the open request must end with its token. A stream does unless its client
-// shows a renewal secret: otherwise a stolen token would open one for the whole sign-in.
+// beginRenewal starts renewing the session of a request in progress. It returns nil if the request must end
+// when its token expires. That is the case for a stream unless the client presents a renewal secret, because
+// a stolen token could otherwise keep a stream open for the whole sign-in.
 func (x *exchange) beginRenewal(have *session.Session) *session.Renewal {
 	in, renew := x.in, x.p.cfg.SignIn.Renew
 	if own, ok := x.protocol.(ownCredential); ok {

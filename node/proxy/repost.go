@@ -21,15 +21,15 @@ import (
 // never get it. Referer does not count, because it survives redirects through untrusted sites. Redirect
 // routes are excluded, since a 307 would carry the session to another route.
 
-// formWait is the longest time to receive such a form, and again to send its page.
+// formWait is the timeout for receiving a cross-site form, and also for sending the page that reposts it.
 const formWait = 30 * time.Second
 
-// seeGuide leads to the alternative for forms that cannot be posted again. That widens access, so only the
-// guide describes it, with its risks.
+// seeGuide refers to the alternative for forms that cannot be reposted. That alternative widens access, so it
+// is described only in the guide, together with its risks.
 const seeGuide = "see the section on SAML in docs/applications.md."
 
 var (
-	// The status says that the application has not got the request. Browsers show the page all the same.
+	// Status 401 indicates that the application did not receive the request. Browsers still render the page.
 	reposted = answer{status: http.StatusUnauthorized, code: "repost",
 		title: "The browser was asked to post the form again with its session"}
 	notReposted = answer{status: http.StatusBadRequest, code: "not_reposted",
@@ -40,8 +40,8 @@ var (
 		err:   fault.New(fault.Exhausted, "the proxy has no room for more forms from other sites")}
 )
 
-// isCrossSiteForm reports whether the request is a form that lacks a session only because another site has
-// sent it. The second post is same-origin, so it never is one, and cannot start a loop.
+// isCrossSiteForm reports whether the request is a form that lacks a session only because another site
+// submitted it. The reposted form is same-origin, so it never matches and cannot cause a loop.
 func (x *exchange) isCrossSiteForm() bool {
 	h := x.in.Header
 	return x.in.Method == http.MethodPost && h.Get("Sec-Fetch-Mode") == "navigate" &&
@@ -49,7 +49,8 @@ func (x *exchange) isCrossSiteForm() bool {
 		x.route.kind.cookies && len(x.req.Route.IdentityProviders) > 0
 }
 
-// answerCrossSiteForm answers with the page that posts the form again, or says why it does not.
+// answerCrossSiteForm responds with the page that reposts the form, or with an error that explains why the
+// form cannot be reposted.
 func (x *exchange) answerCrossSiteForm() {
 	origin := otherOrigin(x.in, x.req.Host)
 	source := fmt.Errorf("it was sent by %.200q", origin)
@@ -74,7 +75,7 @@ func (x *exchange) answerCrossSiteForm() {
 	}
 	defer release()
 
-	// Without deadlines, a slow client would keep its part of the budget.
+	// Without deadlines, a slow client could hold its share of the budget indefinitely.
 	conn := http.NewResponseController(x.w.ResponseWriter)
 	_ = conn.SetReadDeadline(time.Now().Add(min(formWait, x.route.bodyWait)))
 	form, err := repost.Read(x.in)
@@ -90,12 +91,12 @@ func (x *exchange) answerCrossSiteForm() {
 	x.refuse(a)
 }
 
-// repostObstacle tells the administrator what to change if the form of this origin may not be posted again.
-// It returns "" if it may.
+// repostObstacle returns advice for the administrator if a form from origin may not be reposted, and "" if it
+// may.
 func (x *exchange) repostObstacle(origin string) string {
 	route := x.req.Route
 
-	// A service worker that passes a navigation on turns its destination into "empty".
+	// A service worker that forwards a navigation changes its destination to "empty".
 	destination := x.in.Header.Get("Sec-Fetch-Dest")
 	switch {
 	case destination != "document" && destination != "empty":
@@ -126,10 +127,10 @@ func trustsForms(r *resource.Route, origin string) bool {
 	return (&resource.Route{TrustedOrigins: r.TrustedOrigins}).Trusts(origin)
 }
 
-// siblingsTrustForms reports whether the origin is also trusted by each route whose page the path may
-// be, as /admin.json may be the page /admin.
+// siblingsTrustForms reports whether origin is also trusted by every other route whose page the application
+// might serve for this path. For example, /admin.json may be the page /admin.
 func (x *exchange) siblingsTrustForms(origin string) bool {
-	decodings, _ := x.req.Path.Decodings(x.req.Route) // findRoute has refused a path with an error
+	decodings, _ := x.req.Path.Decodings(x.req.Route) // findRoute has already rejected invalid paths
 	for _, path := range append(decodings, x.req.Path.Clean) {
 		sibling := x.req.View.Config.PageOf(x.req.Route, x.req.Host, path)
 		if sibling != nil && !trustsForms(sibling, origin) {
@@ -139,7 +140,7 @@ func (x *exchange) siblingsTrustForms(origin string) bool {
 	return true
 }
 
-// unusableForm is the answer for an error of package repost.
+// unusableForm returns the answer for an error from package repost.
 func unusableForm(err error) answer {
 	a := notReposted.after(err)
 	switch {
@@ -150,7 +151,7 @@ func unusableForm(err error) answer {
 	case errors.Is(err, repost.ErrField):
 	case errors.Is(err, os.ErrDeadlineExceeded):
 		return slowBody
-	default: // the error of a broken body may quote it
+	default: // the error for a malformed body may quote the body
 		return badRequest.because(fault.New(fault.Invalid, "the form is incomplete"))
 	}
 

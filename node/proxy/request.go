@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// onSignInHost is the address of one of the mesh's own pages, on the port that the user has reached; empty if
-// there is no sign-in host.
+// onSignInHost returns the URL of one of the mesh's own pages on the sign-in host, using the port that the
+// user connected to. It returns "" if there is no sign-in host.
 func (x *exchange) onSignInHost(name string) string {
 	settings := x.req.View.Config.Settings
 	if settings == nil || settings.SignInHost == "" {
@@ -24,7 +24,8 @@ func (x *exchange) onSignInHost(name string) string {
 	return "https://" + host + ownPrefix + name
 }
 
-// askLink is where the user can ask for the temporary group that would lift a denial; empty if there is none.
+// askLink returns the URL at which the user can request the temporary group that would lift a denial, or ""
+// if there is no such group.
 func (x *exchange) askLink(d *gate.Denial) string {
 	if d == nil || d.Ask == "" {
 		return ""
@@ -32,10 +33,12 @@ func (x *exchange) askLink(d *gate.Denial) string {
 	return x.onSignInHost("access/" + d.Ask)
 }
 
-// askText says that in a terminal, where punctuation after a link would become a part of it.
+// askText returns a sentence with link for display in a terminal, where punctuation right after the link
+// would become part of it.
 func askText(link string) string { return "Open " + link + " to request temporary access." }
 
-// offerToAsk adds the link to the page of a denial. After the approval, it leads back to this address.
+// offerToAsk adds a button for requesting temporary access to a denial page. After approval, the user is led
+// back to the current URL.
 func (x *exchange) offerToAsk(m *page.Message) {
 	link := x.askLink(x.denial)
 	if link == "" {

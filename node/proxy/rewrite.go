@@ -11,10 +11,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Users know an application by one address, and the application may know itself by another one. The functions
-// here change requests from the first to the second, and answers from the second to the first.
+// An application's external URL, which users see, may differ from the internal URL that the application
+// knows. The functions in this file translate requests from external to internal URLs, and responses from
+// internal to external URLs.
 
-// scheme is that of the address that the user knows.
+// scheme returns the scheme of the external URL.
 func (x *exchange) scheme() string {
 	if x.asked() || x.in.TLS != nil { // an ingress describes only https requests
 		return "https"
@@ -22,8 +23,9 @@ func (x *exchange) scheme() string {
 	return "http"
 }
 
-// userHost is the host by which the request was decided, with the port that the user knows. An application
-// that has several hosts could take another spelling of it, such as one with a final dot, for none of them.
+// userHost returns the normalized host that was authorized, with the port that the user specified. An
+// application with several virtual hosts might not recognize another spelling, such as one with a trailing
+// dot.
 func (x *exchange) userHost() string {
 	port := (&url.URL{Host: x.in.Host}).Port()
 	switch {
@@ -35,7 +37,7 @@ func (x *exchange) userHost() string {
 	return x.req.Host + ":" + port
 }
 
-// hostFor is the Host that the application gets. Empty: the address of the upstream.
+// hostFor returns the Host header to send to the application. An empty result means the upstream's address.
 func (x *exchange) hostFor() string {
 	switch host := x.req.Route.Host; host {
 	case "":
@@ -47,8 +49,8 @@ func (x *exchange) hostFor() string {
 	}
 }
 
-// pathOutside returns the path by which the user knows a page of the application. Some applications know it
-// themselves, by X-Forwarded-Prefix or a setting: then it stays as it is.
+// pathOutside converts an application's internal path to the external path. It leaves a path unchanged if it
+// is already external, because some applications learn the prefix from X-Forwarded-Prefix or a setting.
 func pathOutside(r *resource.Route, at string) string {
 	from, to := target.Prefixes(r)
 	path := at
@@ -61,36 +63,39 @@ func pathOutside(r *resource.Route, at string) string {
 	return cmp.Or(from+path[len(to):], "/") + at[len(path):]
 }
 
-// answersItself reports whether no application has to answer the request.
+// answersItself reports whether the proxy responds to the request itself, with a fixed response or a
+// redirect.
 func (x *exchange) answersItself() bool {
 	return x.req.Route.Answer.Status != 0 || x.redirectTo() != ""
 }
 
-// answerItself answers such a request.
+// answerItself writes the route's redirect or fixed response.
 func (x *exchange) answerItself() {
 	x.mark(x.w.Header())
 	if to := x.redirectTo(); to != "" {
 		x.w.Header().Set("Location", to)
-		x.w.WriteHeader(http.StatusTemporaryRedirect) // which keeps the method
+		x.w.WriteHeader(http.StatusTemporaryRedirect) // 307 preserves the method
 		return
 	}
 	a := x.req.Route.Answer
 	x.write(a.Status, cmp.Or(a.ContentType, "text/plain; charset=utf-8"), []byte(a.Text))
 }
 
-// redirectTo returns the address to which the user has to go; empty: none.
+// redirectTo returns the URL to redirect the user to, or "" if there is no redirect.
 func (x *exchange) redirectTo() string {
 	r := x.req.Route
 	from, to := target.Prefixes(r)
-	// Relative links of the application's first page work at /grafana/, but not at /grafana.
+	// Relative links on the application's root page work at /grafana/, but not at /grafana.
 	noSlash := to == "" && from != "" && x.req.Path.Clean == from && navigates(x.in)
 	if r.Redirect == "" && !noSlash {
 		return ""
 	}
+
 	origin, path := target.SplitOrigin(r.Redirect)
 	if origin == "" {
 		origin = x.scheme() + "://" + x.userHost()
 	}
+
 	switch {
 	case r.Redirect == "":
 		path = x.req.Path.Raw + "/"
@@ -105,8 +110,9 @@ func (x *exchange) redirectTo() string {
 	return origin + path
 }
 
-// locate sets the headers that tell the application by which address the user has reached it. chain is its
-// X-Forwarded-For. Nobody is believed about the rest: users sign in at the address that the node sees.
+// setForwarded sets the headers that tell the application which URL the user requested. The chain argument is
+// the X-Forwarded-For value. The other values are never taken from incoming forwarding headers, because users
+// sign in at the URL that the node sees.
 func (x *exchange) locate(set func(name, value string), chain string) {
 	scheme, host := x.scheme(), x.userHost()
 	set("X-Forwarded-For", chain)
@@ -114,7 +120,7 @@ func (x *exchange) locate(set func(name, value string), chain string) {
 	set("X-Forwarded-Proto", scheme)
 	set("X-Forwarded-Port", cmp.Or((&url.URL{Host: host}).Port(), usualPort(scheme)))
 	set("Forwarded", forwarded(chain, host, scheme))
-	// What the application has to write before the paths that it gets.
+	// Tell the application which prefix to prepend to the paths that it receives.
 	from, to := target.Prefixes(x.req.Route)
 	if prefix, ok := strings.CutSuffix(from, to); ok && prefix != "" && from != to && !x.asked() {
 		prefix = (&url.URL{Path: prefix}).EscapedPath()
@@ -123,9 +129,10 @@ func (x *exchange) locate(set func(name, value string), chain string) {
 	}
 }
 
-// forwarded is X-Forwarded-For, -Host and -Proto in the words of RFC 7239. Only the last element has a host
-// and a scheme, because some applications read the first ones, and others the last ones. A host with a port
-// is left out: it needs quotes, which code-server takes for a part of it.
+// forwarded returns the RFC 7239 Forwarded header that is equivalent to X-Forwarded-For, -Host and -Proto.
+// Only the last element has a host and a scheme, because some applications read their first occurrence and
+// others their last. A host with a port is omitted, because it needs quotes, which code-server treats as part
+// of the host.
 func forwarded(chain, host, scheme string) string {
 	b := make([]byte, 0, 128)
 	for from := range strings.SplitSeq(chain, ",") {
@@ -142,21 +149,22 @@ func forwarded(chain, host, scheme string) string {
 			b = append(addr.WithZone("").AppendTo(append(b, `"[`...)), `]"`...)
 		}
 	}
+
 	if !strings.Contains(host, ":") {
 		b = append(append(b, ";host="...), host...)
 	}
 	return string(append(append(b, ";proto="...), scheme...))
 }
 
-// sendTo changes where a WebDAV request copies or moves to: servers compare its scheme and host with their
-// own.
+// setDestination rewrites the Destination header of a WebDAV COPY or MOVE request, because servers compare
+// its scheme and host with their own.
 func (x *exchange) sendTo(h http.Header) {
 	if x.req.MovesTo.Raw == "" {
 		return
 	}
 	to, err := url.Parse(h.Get("Destination"))
 	if err != nil {
-		return // destinationOf has parsed it
+		return // cannot happen: destinationOf has already parsed it
 	}
 	path, _ := target.Inside(x.req.Route, x.req.MovesTo)
 	if to.RawQuery != "" {
@@ -165,7 +173,8 @@ func (x *exchange) sendTo(h http.Header) {
 	h.Set("Destination", x.upstream.URL.Scheme+"://"+cmp.Or(x.hostFor(), x.upstream.URL.Host)+path)
 }
 
-// showUser changes the addresses in the application's answer, so that the user can open them.
+// rewriteURLs converts the internal URLs in an application's response headers to external URLs that the user
+// can open.
 func (x *exchange) showUser(h http.Header) {
 	for _, name := range [...]string{"Location", "Content-Location"} {
 		if at := h[name]; len(at) == 1 {
@@ -181,15 +190,15 @@ func (x *exchange) showUser(h http.Header) {
 	}
 }
 
-// linksOutside is showUser for Link.
+// linksOutside is like rewriteURLs, but only for the Link header.
 func (x *exchange) linksOutside(h http.Header) {
 	for i, line := range h["Link"] {
 		h["Link"][i] = mapLinks(line, x.outside)
 	}
 }
 
-// pageOutside is pathOutside for an address that the user opens. An application may send them to a page of
-// the mesh, such as the sign-out.
+// pageOutside is like pathOutside, but leaves the mesh's own paths unchanged. An application may send the
+// user to one of them, such as the sign-out page.
 func pageOutside(r *resource.Route, at string) string {
 	if end := strings.IndexAny(at+"?", "?#"); target.IsOwn(at[:end]) {
 		return at
@@ -197,8 +206,7 @@ func pageOutside(r *resource.Route, at string) string {
 	return pathOutside(r, at)
 }
 
-// outside returns the address by which the user knows a page of the application. It returns any other address
-// as it is.
+// outside converts a URL of the application to its external form. It returns any other URL unchanged.
 func (x *exchange) outside(at string) string {
 	own := x.scheme() + "://" + x.userHost()
 	if strings.HasPrefix(at, "/") && !strings.HasPrefix(at, "//") {
@@ -206,8 +214,9 @@ func (x *exchange) outside(at string) string {
 		if path == at {
 			return at
 		}
-		return own + path // alone, it could begin with // and lead to another host
+		return own + path // without the origin, the path could start with // and point to another host
 	}
+
 	scheme, rest, _ := strings.Cut(at, "://")
 	if after, ok := strings.CutPrefix(at, "//"); ok {
 		scheme, rest = x.scheme(), after
@@ -215,6 +224,7 @@ func (x *exchange) outside(at string) string {
 	if !strings.EqualFold(scheme, "http") && !strings.EqualFold(scheme, "https") {
 		return at
 	}
+
 	authority := rest
 	if i := strings.IndexAny(rest, `/?#\`); i >= 0 {
 		authority = rest[:i]
@@ -225,8 +235,9 @@ func (x *exchange) outside(at string) string {
 	return own + pageOutside(x.req.Route, rest[len(authority):])
 }
 
-// isApplication reports whether the application means itself by an address: by that of an upstream, or by the
-// host name that it got. It may leave out the port then, or add the one at which it listens.
+// isApplication reports whether at refers to the application itself. It does if it is an upstream's address,
+// or if it has the host name that the application received, with a default port, the user's port or the port
+// on which the application listens.
 func (x *exchange) isApplication(at address) bool {
 	if slices.Contains(x.route.addresses, at) {
 		return true
@@ -238,8 +249,8 @@ func (x *exchange) isApplication(at address) bool {
 		slices.ContainsFunc(x.route.addresses, func(own address) bool { return at.port == own.port })
 }
 
-// cookieOutside makes a cookie of the application one for the address that the user knows. It removes a
-// Domain that is the application's and not the user's, because browsers would refuse the cookie.
+// cookieOutside rewrites an application's Set-Cookie value for the external URL. It removes a Domain
+// attribute that matches only the internal host, because browsers would reject the cookie.
 func (x *exchange) cookieOutside(cookie string) string {
 	parts := strings.Split(cookie, ";")
 	kept := parts[:1]
@@ -252,7 +263,7 @@ func (x *exchange) cookieOutside(cookie string) string {
 				continue
 			}
 		case "path":
-			// Browsers take a cookie named __Host- only for /.
+			// Browsers accept a __Host- cookie only with Path=/.
 			at := pathOutside(x.req.Route, value)
 			if at != value && !strings.HasPrefix(strings.ToLower(cookie), "__host-") {
 				part = " Path=" + cmp.Or(strings.TrimSuffix(at, "/"), "/")
@@ -263,7 +274,7 @@ func (x *exchange) cookieOutside(cookie string) string {
 	return strings.Join(kept, ";")
 }
 
-// isForeign reports whether a domain is the application's, and not the user's.
+// isForeign reports whether domain matches the application's internal host but not the external host.
 func (x *exchange) isForeign(domain string) bool {
 	return !inDomain(x.req.Host, domain) && (inDomain(addressOf("", x.hostFor()).host, domain) ||
 		slices.ContainsFunc(x.route.addresses, func(own address) bool { return inDomain(own.host, domain) }))
@@ -273,10 +284,10 @@ func inDomain(host, domain string) bool {
 	return host == domain || strings.HasSuffix(host, "."+domain)
 }
 
-// address is a host in lower case and a port.
+// address is a lowercase host and a port.
 type address struct{ host, port string }
 
-// addressOf reads the authority of a URL.
+// addressOf parses the authority of a URL. The port defaults to the scheme's standard port.
 func addressOf(scheme, authority string) address {
 	u := url.URL{Host: authority}
 	return address{strings.ToLower(u.Hostname()), cmp.Or(u.Port(), usualPort(scheme))}

@@ -43,7 +43,7 @@ func (l *lastSeen) recent(now time.Time) bool {
 	return at != 0 && now.Sub(time.Unix(0, at)).Abs() < warnFor
 }
 
-// loadWarnings names the routes whose requests were recently shed, or ran into a loop.
+// loadWarnings returns a warning for each route whose requests were recently shed or ran into a loop.
 func (p *Proxy) loadWarnings(now time.Time) (out []*iapmeshv1.Warning) {
 	current := p.plan.Load()
 	if current == nil {

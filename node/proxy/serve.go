@@ -20,26 +20,27 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/inflow"
 )
 
-// The bounds of connections. There is none on how long a request or an answer may take: streams are what
-// applications make them.
+// Connection limits. There is no limit on the duration of a request or response, because applications decide
+// how long their streams last.
 const (
 	headWait = 10 * time.Second
 	idleWait = 120 * time.Second
 	maxHead  = 64 << 10
-	lastUse  = 5 * time.Second // how long a node that stops waits for the next request on a connection
+	lastUse  = 5 * time.Second // how long a stopping node waits for a connection's next request
 	cutWait  = time.Second
 )
 
-// errStopping is why a request ends that has had its time.
+// errStopping is the cause with which requests are canceled when the shutdown grace period has passed.
 var errStopping = fault.New(fault.Unavailable, "the node stops")
 
-// Leave has users go to other nodes, before Run's context ends. During the delay nothing changes, and load
-// balancers notice that the node is not ready. Then it accepts no more connections, on l or from other nodes,
-// and each answer closes its own. It returns when no client uses a connection any more, after 10 s at the
-// latest. Without a delay, it waits only for requests, for 5 s at most, and not for idle connections.
+// Leave drains the proxy so that users move to other nodes. Call it before canceling Run's context. It first
+// serves normally for the given delay, so that load balancers notice that the node is not ready. It then
+// stops accepting connections, both on l and from other nodes, and closes each connection after its next
+// response. It returns when no connection is in use, or after at most 10s. If delay is zero, it waits only
+// for requests in progress, for at most 5s, and not for idle connections.
 func (p *Proxy) Leave(ctx context.Context, l net.Listener, delay time.Duration) {
 	_ = wait.Sleep(ctx, delay)
-	drain.StopAccepting(l) // Run may not have begun
+	drain.StopAccepting(l) // Run may not have started yet
 	var idle time.Duration
 	if delay > 0 {
 		idle = lastUse
@@ -54,7 +55,8 @@ func (p *Proxy) Leave(ctx context.Context, l net.Listener, delay time.Duration) 
 	servers.Wait()
 }
 
-// tlsConfig has clients asked for a certificate as long as a service could have one.
+// tlsConfig returns the TLS configuration for users' connections. It requests a client certificate whenever a
+// service may have one.
 func (p *Proxy) tlsConfig() *tls.Config {
 	base := &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: p.cfg.Certificates.GetCertificate,
 		NextProtos: []string{"h2", "http/1.1"}}
@@ -76,18 +78,21 @@ func (p *Proxy) tlsConfig() *tls.Config {
 	return config
 }
 
-// Run serves HTTPS (TLS 1.2 or later; HTTP/1.1 and HTTP/2) on the listener until ctx ends. Then it takes no
-// more requests, gives those under way a few seconds, and ends what is left: WebSockets with code 1001.
+// Run serves HTTPS (TLS 1.2 or later; HTTP/1.1 and HTTP/2) on l until ctx is canceled. It then stops
+// accepting requests, gives those in progress a few seconds to finish, and aborts the rest. WebSockets are
+// closed with code 1001.
 func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 	if p.cfg.Certificates == nil {
 		return fault.New(fault.Invalid, "proxy: Certificates are required to serve")
 	}
+
 	checking, stop := context.WithCancel(context.WithoutCancel(ctx))
 	var checks sync.WaitGroup
 	checks.Go(func() { p.checkHealth(checking) })
 	checks.Go(func() { p.logins.Run(checking) })
 	defer checks.Wait()
 	defer stop()
+
 	s := &http.Server{
 		Handler:           http.HandlerFunc(p.serveUser),
 		TLSConfig:         p.tlsConfig(),
@@ -97,16 +102,18 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			return context.WithValue(ctx, connKey{}, c.(*tls.Conn).NetConn())
 		},
-		// It would leave connections open after an "OPTIONS *" that ends unclearly.
+		// The default handler would leave the connection open after an "OPTIONS *" request with ambiguous
+		// framing.
 		DisableGeneralOptionsHandler: true,
 		HTTP2: &http.HTTP2Config{
 			MaxReceiveBufferPerStream: inflow.Window,
-			// An upload may fill 1 MB if its application does not read. This leaves room for others of the same user.
-			MaxReceiveBufferPerConnection: 4<<20 - 1, // the most that is valid
+			// An upload that its application does not read can fill 1 MB. This size leaves room for the same user's
+			// other requests.
+			MaxReceiveBufferPerConnection: 4<<20 - 1, // the maximum allowed
 			// A connection keeps a buffer for the largest frame that it has received. The default is 1 MiB.
-			MaxReadFrameSize: 16 << 10, // the least that is valid
+			MaxReadFrameSize: 16 << 10, // the minimum allowed
 		},
-		// Handshakes that scanners break off, mostly.
+		// Most of these errors are handshakes that scanners abort.
 		ErrorLog: slog.NewLogLogger(p.cfg.Logger.Handler(), slog.LevelDebug),
 	}
 	p.offerEntrance(ctx, s)
@@ -121,7 +128,8 @@ func (p *Proxy) Run(ctx context.Context, l net.Listener) error {
 
 type connKey struct{}
 
-// serveUser serves a request that came to Run. Over HTTP/1.1, a short answer is one write anyway.
+// serveUser serves a request received by Run. It batches writes only for HTTP/2, because a short HTTP/1.1
+// response is a single write anyway.
 func (p *Proxy) serveUser(w http.ResponseWriter, r *http.Request) {
 	if !r.ProtoAtLeast(1, 1) {
 		p.serveHTTP10(w, r)
@@ -134,7 +142,8 @@ func (p *Proxy) serveUser(w http.ResponseWriter, r *http.Request) {
 	p.ServeHTTP(w, r)
 }
 
-// serve serves by a server until ctx ends, as Run says. Accept is the server's method for the listener.
+// serve runs s until ctx is canceled, and then shuts it down as described for Run. The accept function must
+// run the server's accept loop on the listener.
 func (p *Proxy) serve(
 	ctx context.Context, l net.Listener, s *http.Server, accept func(*drain.Server) error,
 ) error {
@@ -142,6 +151,7 @@ func (p *Proxy) serve(
 	defer cut(nil)
 	all := &server{Context: base}
 	s.BaseContext = func(net.Listener) context.Context { return all }
+
 	handler := s.Handler
 	s.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		all.open.Add(1)
@@ -151,19 +161,20 @@ func (p *Proxy) serve(
 		}
 		handler.ServeHTTP(w, r)
 	})
+
 	all.conns = drain.New(s, l)
 	p.servers.Store(all.conns, nil)
 	defer p.servers.Delete(all.conns)
-	// The cut ends hijacked connections too: a server does not know them any more.
+	// Canceling the base context also closes hijacked connections, which the server no longer tracks.
 	err := all.conns.Run(ctx, func() error { return accept(all.conns) }, func() { cut(errStopping) })
 	if err != nil {
 		return fmt.Errorf("serve users on %s: %w", l.Addr(), err)
 	}
-	all.open.Wait() // each says why it ends, and is recorded
+	all.open.Wait() // let each request report why it ended and write its audit record
 	return nil
 }
 
-// draining reports whether the server that got a request is about to stop.
+// draining reports whether the server that received r is about to stop.
 func draining(r *http.Request) bool {
 	s, ok := r.Context().Value(serverKey{}).(*server)
 	return ok && s.conns != nil && s.conns.Draining()

@@ -9,21 +9,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// source is where a request comes from.
+// source identifies where a request comes from.
 type source struct {
-	client  netip.Addr // the user's address, as far as it can be believed
-	peer    netip.Addr // the other end of the connection
-	text    string     // of the peer
-	trusted bool       // the peer is one of Settings.trusted_proxies or .ingresses
+	client  netip.Addr // the user's address, according to trusted proxies
+	peer    netip.Addr // the connection's remote address
+	text    string     // peer formatted as a string
+	trusted bool       // the peer is in Settings.trusted_proxies or Settings.ingresses
 }
 
-// sourceOf reads the peer and, if it is a trusted proxy, the chain before it: from the right, the first
-// address that is none.
+// sourceOf determines the source of r. If the peer is a trusted proxy, the client is the rightmost address in
+// X-Forwarded-For that is not a trusted proxy.
 func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 	at, err := netip.ParseAddrPort(r.RemoteAddr)
 	if err != nil {
-		return source{} // no address: policy refuses
+		return source{} // policies deny a request without an address
 	}
+
 	s := source{peer: at.Addr().Unmap().WithZone("")}
 	s.client = s.peer
 	if at.Addr().Is4() { // netip accepts only the canonical spelling
@@ -31,9 +32,11 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 	} else {
 		s.text = s.peer.String()
 	}
+
 	if !within(trusted, s.peer) {
 		return s
 	}
+
 	s.trusted = true
 	lines := r.Header["X-Forwarded-For"]
 	for i := len(lines) - 1; i >= 0; i-- {
@@ -41,7 +44,7 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 		for j := len(parts) - 1; j >= 0; j-- {
 			addr, err := forwardedAddr(parts[j])
 			if err != nil {
-				return s // what a trusted proxy did not understand either says nothing
+				return s // stop at an entry that a trusted proxy could not have parsed either
 			}
 			s.client = addr.Unmap().WithZone("")
 			if !within(trusted, s.client) {
@@ -52,8 +55,8 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 	return s
 }
 
-// forwardedAddr reads an element of X-Forwarded-For: an address, which may have a port, as from Azure, or
-// brackets.
+// forwardedAddr parses an element of X-Forwarded-For. The address may be in brackets or have a port, as Azure
+// sends it.
 func forwardedAddr(text string) (netip.Addr, error) {
 	text = strings.TrimSpace(text)
 	if addr, err := netip.ParseAddr(text); err == nil {
@@ -79,8 +82,8 @@ func within(prefixes []netip.Prefix, a netip.Addr) bool {
 	return false
 }
 
-// forwardedFor is the X-Forwarded-For that the application gets: the chain of a trusted proxy, or the peer
-// alone.
+// forwardedFor returns the X-Forwarded-For value for the application. It is the peer's address, appended to
+// the incoming chain only if the peer is a trusted proxy.
 func (s source) forwardedFor(r *http.Request) string {
 	if prior := r.Header["X-Forwarded-For"]; s.trusted && len(prior) > 0 {
 		return strings.Join(prior, ", ") + ", " + s.text
@@ -88,7 +91,8 @@ func (s source) forwardedFor(r *http.Request) string {
 	return s.text
 }
 
-// ClientIP is the user's address, as far as the view's settings let it be believed; invalid if there is none.
+// ClientIP returns the user's address, trusting only the proxies listed in the view's settings. The result is
+// invalid if there is no address.
 func ClientIP(r *http.Request, view *state.View) netip.Addr {
 	if view == nil {
 		return sourceOf(r, nil).client
@@ -105,7 +109,7 @@ func trustedBy(c *resource.Configuration) []netip.Prefix {
 
 func prefixes(texts []string) (out []netip.Prefix) {
 	for _, text := range texts {
-		if prefix, err := netip.ParsePrefix(text); err == nil { // Settings were validated
+		if prefix, err := netip.ParsePrefix(text); err == nil { // Settings are already validated
 			out = append(out, prefix)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// serveSSH is the gateway of ssh://.
+// serveSSH is the gateway for ssh:// upstreams.
 func (p *Proxy) serveSSH(s *gateway.Stream) error {
 	return sshgateway.Serve(s, sshgateway.Keys{
 		Host: func() (ssh.Signer, error) { return p.sshKeys().HostKey(p.cfg.Views.Load()) },
@@ -21,8 +21,9 @@ func (p *Proxy) serveSSH(s *gateway.Stream) error {
 	})
 }
 
-// checkGateway ends an SSH connection that allows more or records less than its route now does, or that still
-// records input. One connection can start programs for days.
+// checkGateway returns an error, which ends an SSH connection, if the connection allows more or records less
+// than the current route does, or still records input when the route does not. This is needed because one
+// connection can keep starting programs for days.
 func (x *exchange) checkGateway(route *resource.Route) error {
 	then := x.req.Route
 	if then.SSH == nil {
@@ -41,13 +42,14 @@ func (x *exchange) checkGateway(route *resource.Route) error {
 	return nil
 }
 
-// sshRouteChanged reports whether checkGateway ends the connection, so that a new one may well be allowed.
+// sshRouteChanged reports whether checkGateway rejects the connection under the current route, in which case
+// a new connection may well be allowed.
 func (x *exchange) sshRouteChanged() bool {
 	route := x.p.cfg.Views.Load().Config.Route(x.req.Route.Name)
 	return route != nil && x.checkGateway(route) != nil
 }
 
-// probeSSH is the probe of ssh://.
+// probeSSH is the login probe for ssh:// upstreams.
 func (p *Proxy) probeSSH(ctx context.Context, t *probe.Trial) error {
 	return sshgateway.Probe(ctx, t, func() (ssh.Signer, error) {
 		return p.sshKeys().CA(p.cfg.Views.Load(), t.Route)

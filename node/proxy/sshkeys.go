@@ -7,11 +7,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/sshca"
 )
 
-// sshKeys opens this node's SSH CA and the host key.
+// sshKeys returns the accessor for this node's SSH CAs and host key.
 func (p *Proxy) sshKeys() sshca.Keys { return sshca.Keys{Node: p.cfg.Node, Secrets: p.cfg.Secrets} }
 
-// serveSSHHostKey tells "iapmesh ssh-config" the public host key. No proxy serves the CAs: a stolen one could
-// hand out its own.
+// serveSSHHostKey serves the public host key to "iapmesh ssh-config". Proxies never serve the CA keys,
+// because a compromised proxy could substitute its own.
 func (x *exchange) serveSSHHostKey() {
 	if x.in.Method != http.MethodGet && x.in.Method != http.MethodHead {
 		x.refuse(badMethod)

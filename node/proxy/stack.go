@@ -1,11 +1,11 @@
 package proxy
 
-// growStack makes the stack of a goroutine as large as a request needs. HTTP/2 has a new goroutine for each
-// request. Go would copy its stack several times while it grows, with more and more on it.
+// growStack grows the goroutine's stack to the size that a request needs, in one step. HTTP/2 starts a new
+// goroutine for each request, and the runtime would otherwise copy its increasingly full stack several times.
 //
 //go:noinline
 func growStack(i int) byte {
-	if i >= 0 { // always: the call reserves the whole frame, and returning here avoids zeroing it
+	if i >= 0 { // always true; the call reserves the whole frame, and returning here avoids zeroing it
 		return 0
 	}
 

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// stepUpsOf are the ways in which a new sign-in would lift a denial, which may be nil.
+// stepUpsOf returns the step-up sign-ins that would lift the denial d, which may be nil.
 func stepUpsOf(d *gate.Denial) []identity.StepUp {
 	if d == nil {
 		return nil
@@ -18,12 +18,13 @@ func stepUpsOf(d *gate.Denial) []identity.StepUp {
 	return d.StepUps
 }
 
-// remedy tells the user of a program what they can do about a denial; empty if they can do nothing.
+// remedy returns a plain-text explanation of what the user can do about a denial, or "" if there is nothing.
 func (x *exchange) remedy(d *gate.Denial) string {
 	var texts []string
 	switch ways := stepUpsOf(d); {
 	case len(ways) == 0:
-	case x.req.Caller.Session.Client != "": // its tokens are of one consent, and need a new one
+	// An OAuth client's tokens are tied to one consent, so it needs a new one.
+	case x.req.Caller.Session.Client != "":
 		texts = append(texts, stepup.Link(ways[0], x.stepUpLink(d)))
 	case x.program == nil && fromBrowser(x.in):
 		texts = append(texts, "This requires "+stepup.Needs(ways[0])+". Open "+x.stepUpLink(d)+
@@ -37,8 +38,8 @@ func (x *exchange) remedy(d *gate.Denial) string {
 	return strings.Join(texts, " ")
 }
 
-// stepUpLink is where the user of a program begins the sign-in that would lift a denial; empty if none would.
-// It does not lead to the address of the request, which may be no page.
+// stepUpLink returns the URL at which the user starts the step-up sign-in that would lift a denial, or "" if
+// there is none. The sign-in does not return to the request's URL, which may not be a page.
 func (x *exchange) stepUpLink(d *gate.Denial) string {
 	ways := stepUpsOf(d)
 	if len(ways) == 0 {
@@ -56,18 +57,20 @@ func (x *exchange) routeHome() string {
 	return (&url.URL{Path: "/" + strings.Trim(x.req.Route.Path, "/")}).EscapedPath()
 }
 
-// offerStepUp adds to the page of a denial the button for the sign-in that would lift it.
+// offerStepUp adds a button to a denial page for the step-up sign-in that would lift the denial.
 func (x *exchange) offerStepUp(m *page.Message) {
 	ways := stepUpsOf(x.denial)
 	if len(ways) == 0 {
 		return
 	}
+
 	if onlyReads(x.in.Method) {
 		stepup.Offer(m, x.called(), ways, func(way identity.StepUp) string {
 			return x.signInAgain(url.Values{identity.StepUpParameter: {way.String()}})
 		})
 		return
 	}
+
 	stepup.Offer(m, x.called(), ways, func(way identity.StepUp) string {
 		query := url.Values{identity.StepUpParameter: {way.String()}, "rd": {x.routeHome()}}
 		return ownPrefix + "sign_in?" + query.Encode()
@@ -80,9 +83,9 @@ func (x *exchange) offerStepUp(m *page.Message) {
 	}
 }
 
-// pointToStepUp names the page with the button to an ingress that drops the page of a refusal. The status
-// stays 403: after a 401, some ingresses lead to a sign-in of their own choice, which would come back here
-// for ever.
+// pointToStepUp sets Location to the step-up page for an ingress that discards the body of a refusal. The
+// status stays 403, because after a 401 some ingresses start a sign-in of their own choosing, which would
+// return here in an endless loop.
 func (x *exchange) pointToStepUp() {
 	ways := stepUpsOf(x.denial)
 	if x.ingress != authRequest || len(ways) == 0 || !navigates(x.in) {

@@ -12,9 +12,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 )
 
-// originForm changes "GET https://host/path", which clients send to proxies, into "GET /path" (RFC 9112
-// §3.2.2). net/http has taken the host from it, and not from the Host header. target.Parse refuses all
-// others.
+// originForm converts an absolute-form request such as "GET https://host/path", which clients send to
+// proxies, to "GET /path" (RFC 9112 §3.2.2). net/http has already taken the host from the URL rather than
+// from the Host header. Any other form is left for target.Parse to reject.
 func originForm(r *http.Request) {
 	rest, ok := strings.CutPrefix(r.RequestURI, "https://"+r.URL.Host)
 	if !ok || r.URL.Host == "" || r.URL.Host != r.Host {
@@ -26,8 +26,9 @@ func originForm(r *http.Request) {
 	r.RequestURI, r.URL.Scheme, r.URL.Host = rest, "", ""
 }
 
-// destinationOf reads where a WebDAV request copies or moves to (RFC 4918 §10.3): a URL or a path on
-// the same host. Whoever may not write there by its address must not do so by this header.
+// destinationOf parses the destination of a WebDAV COPY or MOVE request (RFC 4918 §10.3), which must be a URL
+// or path on the same host. The destination is needed so that a user cannot use this header to write to a
+// path that they cannot access directly.
 func destinationOf(r *http.Request, host string) (target.Path, error) {
 	to := r.Header["Destination"]
 	if len(to) == 0 || r.Method != "COPY" && r.Method != "MOVE" {
@@ -47,13 +48,14 @@ func destinationOf(r *http.Request, host string) (target.Path, error) {
 	return t, nil
 }
 
-// hostOf returns the host that a request is for, in lower case, without port and final dot.
+// hostOf returns the request's host in lowercase, without the port and any trailing dot.
 func hostOf(r *http.Request) (string, error) {
-	for _, h := range r.Header["Host"] { // HTTP/2 keeps a Host beside :authority
+	for _, h := range r.Header["Host"] { // HTTP/2 keeps a Host header in addition to :authority
 		if !strings.EqualFold(h, r.Host) {
 			return "", fault.New(fault.Invalid, "Host and :authority differ")
 		}
 	}
+
 	host := r.Host
 	if strings.HasPrefix(host, "[") {
 		address, _, ok := strings.Cut(host[1:], "]")
@@ -62,10 +64,12 @@ func hostOf(r *http.Request) (string, error) {
 		}
 		return strings.ToLower(address), nil
 	}
+
 	host, port, _ := strings.Cut(host, ":")
 	if len(port) > 5 || strings.Trim(port, "0123456789") != "" {
 		return "", fault.New(fault.Invalid, "Host: invalid port")
 	}
+
 	host = strings.TrimSuffix(host, ".")
 	if host == "" || len(host) > 253 {
 		return "", fault.New(fault.Invalid, "Host: is required")

@@ -15,16 +15,18 @@ import (
 type Target struct {
 	Config upstream.Config
 	Routes []string // sorted
-	// Try checks it once: see upstream.Pool.Try. If it fails, the node goes on checking, and warns.
+	// Try checks the target once; see upstream.Pool.Try. If the check fails, the node keeps checking and raises
+	// a warning.
 	Try func(context.Context) (status int, err error)
-	// LogIn is nil unless the mesh logs in there. It tries each account of the route for the administrator
-	// caller, and gives each this time. The account of Kubernetes and MCP is empty. It stops at an error that
-	// the other accounts would have, too.
+	// LogIn tries to log in to each of the route's accounts on behalf of the administrator caller, with limit
+	// as the timeout for each. For Kubernetes and MCP, the account name is empty. It stops at an error that
+	// would also affect the other accounts. LogIn is nil unless the mesh logs in to the target.
 	LogIn func(ctx context.Context, caller string, limit time.Duration) map[string]error
 }
 
-// Targets lists the targets of the routes that this node serves. An HTTP upstream has one for each route and
-// host. Other upstreams have one for all routes that connect alike, unless the mesh logs in there.
+// Targets returns the targets of the routes that this node serves. An HTTP upstream has one target per route
+// and host. Any other upstream has one target shared by all routes with the same connection settings, unless
+// the mesh logs in to it.
 func (p *Proxy) Targets() []*Target {
 	served := p.served()
 	slices.SortFunc(served, func(a, b *routePlan) int { return cmp.Compare(a.route.Name, b.route.Name) })
@@ -67,7 +69,8 @@ func (rp *routePlan) checkedHosts() []string {
 	return slices.Sorted(maps.Keys(rp.http.Hosts))
 }
 
-// configsOf lists the upstreams of a route, and the proxies of other regions over which it leads.
+// configsOf returns the configurations of a route's upstreams, and of the other regions' proxies through
+// which the route is relayed.
 func (p *Proxy) configsOf(rp *routePlan) (all []upstream.Config) {
 	for _, u := range rp.upstreams.Upstreams() {
 		if u.IsNode() && !p.cfg.DialsOut {

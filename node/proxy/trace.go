@@ -15,8 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/tracing"
 )
 
-// traced reports whether tracing is on, and then x.span is set. The span is made at its first use, because
-// its trace depends on who sends the request. It starts with the request all the same.
+// traced reports whether tracing is enabled, and if so ensures that x.span is set. The span is created on
+// first use, because its trace depends on who sent the request. Its start time is still the start of the
+// request.
 func (x *exchange) traced() bool {
 	if x.span == nil && x.p.cfg.Tracer != nil {
 		caller := tracing.Anonymous
@@ -31,7 +32,8 @@ func (x *exchange) traced() bool {
 	return x.span != nil
 }
 
-// passTrace makes the span the parent of a request with these headers. It reports whether tracing is on.
+// passTrace injects the span into the outgoing headers h as the parent span. It reports whether tracing is
+// enabled.
 func (x *exchange) passTrace(h http.Header) bool {
 	if !x.traced() {
 		return false
@@ -40,7 +42,7 @@ func (x *exchange) passTrace(h http.Header) bool {
 	return true
 }
 
-// traceID is the id of the trace that the application gets; empty if there is none.
+// traceID returns the trace ID that the application receives, or "" if there is none.
 func (x *exchange) traceID() string {
 	if x.traced() {
 		return x.span.SpanContext().TraceID().String()
@@ -58,29 +60,34 @@ func (x *exchange) traceID() string {
 	return id
 }
 
-// endSpan describes the request by https://opentelemetry.io/docs/specs/semconv/http/http-spans/#http-server.
-// More people read traces than the audit log. So a span has no path, query, header, user or address of the
-// client: the request id leads to the audit record.
+// endSpan sets the span's attributes according to
+// https://opentelemetry.io/docs/specs/semconv/http/http-spans/#http-server and ends the span. More people can
+// read traces than the audit log, so a span omits the path, query, headers, user and client address. Its
+// request ID leads to the audit record.
 func (x *exchange) endSpan(now time.Time) {
 	if !x.traced() || !x.span.IsRecording() {
 		return
 	}
+
 	name, method := "HTTP", "_OTHER"
 	switch x.req.Method {
 	case http.MethodGet, http.MethodHead, http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete,
 		http.MethodOptions, http.MethodConnect, http.MethodTrace:
 		name, method = x.req.Method, x.req.Method
 	}
+
 	version := strconv.Itoa(x.in.ProtoMajor)
 	if x.in.ProtoMajor == 1 {
 		version += "." + strconv.Itoa(x.in.ProtoMinor)
 	}
+
 	all := append(make([]attribute.KeyValue, 0, 12),
 		semconv.HTTPRequestMethodKey.String(method), semconv.URLScheme("https"),
 		attribute.String("iapmesh.request_id", x.req.ID), attribute.String("iapmesh.decision", x.decision()))
-	if !x.asked() && x.req.Caller.Via == nil { // else it is not the version that the client uses
+	if !x.asked() && x.req.Caller.Via == nil { // otherwise this is not the client's HTTP version
 		all = append(all, semconv.NetworkProtocolVersion(version))
 	}
+
 	if x.route != nil {
 		path := cmp.Or(x.req.Route.Path, "/")
 		name += " " + path
@@ -93,13 +100,15 @@ func (x *exchange) endSpan(now time.Time) {
 	if x.refusal != "" {
 		all = append(all, attribute.String("iapmesh.refusal", x.refusal))
 	}
-	if x.w.status != 0 { // else the client has left
+
+	if x.w.status != 0 { // zero means that the client disconnected
 		all = append(all, semconv.HTTPResponseStatusCode(x.w.status))
 	}
 	if x.w.status >= http.StatusInternalServerError {
 		all = append(all, semconv.ErrorTypeKey.String(strconv.Itoa(x.w.status)))
 		x.span.SetStatus(codes.Error, "")
 	}
+
 	x.span.SetName(name)
 	x.span.SetAttributes(all...)
 	x.span.End(trace.WithTimestamp(now))

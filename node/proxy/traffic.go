@@ -55,7 +55,7 @@ type loginWatcher struct {
 	authorized, loggedIn, failed bool
 }
 
-// watchLogin must be called after s.OnLogin is set.
+// watchLogin installs a loginWatcher on s and returns it. It must be called after s.OnLogin is set.
 func watchLogin(s *gateway.Stream) *loginWatcher {
 	w, next := &loginWatcher{Permit: s.Permit}, s.OnLogin
 	s.Permit = w

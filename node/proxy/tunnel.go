@@ -14,18 +14,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A user's program reaches a TCP application through a WebSocket, which package internal/tunnel describes. To
-// the configuration, the policies and the audit log, the whole connection is one request: CONNECT to the path
-// of the route (resource.TunnelPrefix). It is decided and renewed like every other stream.
+// A user's client reaches a TCP application through a WebSocket, as described in package internal/tunnel. The
+// configuration, policies and audit log treat the whole connection as one CONNECT request to the route's path
+// (resource.TunnelPrefix). It is authorized and renewed like any other stream.
 
-// wantsTunnel checks a request to a TCP application; if it is none, it answers.
+// wantsTunnel reports whether the request is a valid attempt to open a tunnel to a TCP application. If it
+// returns false, it has written a response.
 func (x *exchange) wantsTunnel() bool {
 	port := x.req.Path.Clean[len(resource.TunnelPrefix):]
 	r := x.req.View.Config.Match(x.req.Host, x.req.Path.Clean)
 	switch {
 	case x.req.Path.Raw != x.req.Path.Clean || r == nil || port == "" || r.TCPPort() != port:
 		x.refuse(notFound)
-	case x.in.Header.Get(tunnel.HeaderGateways) == tunnel.WhichGateway: // before the client opens a port
+	// The client asks this before it opens a local port.
+	case x.in.Header.Get(tunnel.HeaderGateways) == tunnel.WhichGateway:
 		h := x.w.Header()
 		x.mark(h)
 		h.Set("Cache-Control", "no-store")
@@ -33,7 +35,7 @@ func (x *exchange) wantsTunnel() bool {
 		x.w.WriteHeader(http.StatusNoContent)
 	case !opensWebSocket(x.in) || x.in.Method != http.MethodGet:
 		x.refuse(tcpOnly)
-	case fromBrowser(x.in): // no page may connect, not even with the user's session
+	case fromBrowser(x.in): // web pages must not connect, even with the user's session
 		x.refuse(notForPages)
 	case r.Gateway() != "" && !lists(x.in.Header[tunnel.HeaderGateways], r.Gateway()):
 		x.refuse(oldClient)
@@ -46,8 +48,8 @@ func (x *exchange) wantsTunnel() bool {
 
 func (x *exchange) isTunnel() bool { return x.req.Method == gate.MethodConnect }
 
-// noRoute is the answer where there is no web application. It does not say which ports there are, because
-// strangers get it, too.
+// noRoute returns the answer for a URL that has no web application. It does not list the host's TCP ports,
+// because unauthenticated clients also receive it.
 func (x *exchange) noRoute() answer {
 	if x.req.View.Config.HasRoute(x.req.Host, func(r *resource.Route) bool { return r.TCPPort() != "" }) {
 		return tcpOnly
@@ -55,7 +57,7 @@ func (x *exchange) noRoute() answer {
 	return x.unroutedMCP()
 }
 
-// connect connects the client to the application, until both have sent everything or the permission ends.
+// connect tunnels between the client and the application until both have finished sending or the permit ends.
 func (x *exchange) connect(ctx context.Context) {
 	c, u, err := x.group().Dial(ctx, x.upstream)
 	x.upstream, x.sent = u, err == nil && c != nil
@@ -63,28 +65,31 @@ func (x *exchange) connect(ctx context.Context) {
 	case err != nil:
 		x.unanswered(err)
 		return
-	case c == nil: // a node of another region connects
+	case c == nil: // a node in another region makes the connection
 		u.Done()
 		x.relay(ctx)
 		return
 	}
 	defer c.Close()
 	x.slot.StartStream()
+
 	scheme := x.req.Route.Gateway()
 	serve := x.p.gateways[scheme]
 	if scheme != "" && serve == nil {
 		x.refuse(noGateway)
 		return
 	}
+
 	x.mark(x.w.Header())
 	ws, err := websocket.Accept(upgrading{&x.w}, x.in, nil)
 	if err != nil {
 		x.finishHandshake(serve, c)
-		return // it has answered
+		return // Accept has already written the response
 	}
+
 	tcp := c.(*net.TCPConn)
 	t := tunnel.Tunnel{WebSocket: ws, Lost: func() {
-		_ = tcp.SetLinger(0) // a reset, so that the application does not take a part for the whole
+		_ = tcp.SetLinger(0) // send a reset, so that the application does not mistake partial data for complete
 		c.Close()
 	}}
 	if serve != nil {
@@ -95,11 +100,13 @@ func (x *exchange) connect(ctx context.Context) {
 			x.outcome.Reason = "the application broke the connection: " + err.Error()
 		}
 	}
+
 	x.w.received.Store(t.Received.Load())
 	x.w.bytes.Store(t.Sent.Load())
 }
 
-// upgrading has what is written to a WebSocket pass through hijacked, which must know where its frames end.
+// upgrading routes buffered WebSocket writes through the hijacked connection, which must track frame
+// boundaries.
 type upgrading struct{ *writer }
 
 func (w upgrading) Hijack() (net.Conn, *bufio.ReadWriter, error) {

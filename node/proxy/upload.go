@@ -12,7 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
 
-// bodyBufferCost covers a copy buffer of this size, and as many unread bytes.
+// prepaidBytes is the size of the copy buffer, and also the number of unread bytes, that bodyBufferCost
+// already covers.
 const prepaidBytes = bodyBufferCost / 2
 
 var (
@@ -24,25 +25,26 @@ var (
 		text:  "Too much data is waiting for it, so this upload was interrupted."}
 )
 
-// upload is a long request body that is forwarded while it arrives. It charges the memory that the body
-// really holds to the route. An HTTP/2 window cannot be taken back, so the request is shed if the window
-// fills while the route has no room.
+// upload is a long request body that is forwarded as it arrives. It charges the route for the memory that the
+// body actually holds. An HTTP/2 flow-control window cannot be revoked, so the request is shed if the window
+// fills while the route has no capacity.
 type upload struct {
 	io.ReadCloser
 	x       *exchange
 	cancel  context.CancelCauseFunc
 	stream  inflow.Stream
-	metered bool // stream is set
+	metered bool // whether stream is set
 
 	mu             sync.Mutex
 	received, read int64
-	unread         shed.Buffer // in the HTTP/2 server
+	unread         shed.Buffer // bytes buffered in the HTTP/2 server
 	copying        shed.Buffer // the transport's buffer: an HTTP/2 frame of up to 512 KiB
 	open           bool        // the request has become an open stream, whose fixed buffers are measured
 	ended          bool
 }
 
-// newUpload returns nil unless the request has a long body that is still to be read.
+// newUpload returns an upload for the request, or nil unless the request has a long body that has not been
+// read yet.
 func newUpload(x *exchange) *upload {
 	if !isLong(x.in.ContentLength) || x.in.GetBody != nil {
 		return nil
@@ -54,7 +56,7 @@ func newUpload(x *exchange) *upload {
 	return u
 }
 
-// start begins to charge. The returned context ends if the upload is shed.
+// start starts charging for received bytes. The returned context is canceled if the upload is shed.
 func (u *upload) start(ctx context.Context) context.Context {
 	ctx, u.cancel = context.WithCancelCause(ctx)
 	if u.metered {
@@ -73,7 +75,7 @@ func (u *upload) noteReceived(total int64) {
 	}
 }
 
-// backlog is what has arrived but was not read.
+// backlog returns the number of bytes that have arrived but have not been read.
 func (u *upload) backlog() int64 { return u.received - u.read }
 
 func (u *upload) Read(p []byte) (int, error) {
@@ -124,7 +126,7 @@ func (u *upload) wroteRequest(httptrace.WroteRequestInfo) {
 	u.copying.Resize(0)
 }
 
-// startStream corresponds to Slot.StartStream. Unread bytes still count as waiting.
+// startStream is the upload's counterpart of Slot.StartStream. Unread bytes still count as waiting.
 func (u *upload) startStream() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -133,7 +135,7 @@ func (u *upload) startStream() {
 	u.copying.Resize(0)
 }
 
-// shed ends the request, and frees its unread bytes without waiting for the handler.
+// shed cancels the request and frees its unread bytes without waiting for the handler.
 func (u *upload) shed() {
 	u.x.noteShed(u.x.p.cfg.Now())
 	u.cancel(errUploadShed)

@@ -17,36 +17,38 @@ import (
 )
 
 const (
-	// reviewEvery is the shortest time between two reviews of the secrets, which are decrypted for it.
+	// reviewEvery is the minimum interval between reviews of the secrets, because each review decrypts them.
 	reviewEvery = 5 * time.Second
-	// maxCauses leaves room in a report for one more warning, which counts the rest.
+	// maxCauses limits the number of separate warnings. It leaves room in a report for one more warning that
+	// summarizes the rest.
 	maxCauses = 15
 )
 
-// need is something of this node's that routes cannot be served without.
+// need is a resource that this node must have in order to serve certain routes, such as a secret.
 type need struct{ use, secret string }
 
-// needsSpool is the need for room in the audit log.
-var needsSpool = need{use: "spool"} // never written
+// needsSpool is the need for free space in the audit log.
+var needsSpool = need{use: "spool"} // never modified
 
-// needs has what the served routes need, and what of it is missing. The zero value works.
+// needs tracks what the served routes need, and which needs are unmet. The zero value is ready to use.
 type needs struct {
-	mu       sync.Mutex // guards all
+	mu       sync.Mutex // guards all fields
 	view     *state.View
 	reviewed time.Time
 	routes   map[need][]string // sorted
 	missing  map[need]upstream.Failure
 }
 
-// Warnings says why this node would refuse the users of some routes now, whether or not any have come: a
-// secret cannot be used, or the audit log takes no records. Routes with the same cause share a warning.
-// It also names the routes whose requests were recently shed, or ran into a loop, and those whose
-// rules take a load balancer for the user.
+// Warnings reports why this node would currently refuse the users of some routes, even if no request has
+// arrived: a secret is unusable, or the audit log cannot be written. Routes with the same cause share a
+// warning. It also reports routes whose requests were recently shed or ran into a loop, and routes whose
+// rules mistake a load balancer's address for the user's.
 func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 	view, now, n := p.cfg.Views.Load(), p.cfg.Now(), &p.needs
 	if view == nil {
 		return nil
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.view != view && (n.view == nil || now.Sub(n.reviewed).Abs() >= reviewEvery) {
@@ -55,6 +57,7 @@ func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 	if len(n.routes[needsSpool]) > 0 {
 		n.note(needsSpool, p.cfg.Spool.Healthy(), now)
 	}
+
 	var rest, restSecrets []string
 	for _, of := range slices.SortedFunc(maps.Keys(n.missing), func(a, b need) int {
 		return cmp.Or(cmp.Compare(a.secret, b.secret), cmp.Compare(a.use, b.use))
@@ -66,23 +69,26 @@ func (p *Proxy) Warnings() (out []*iapmeshv1.Warning) {
 		default:
 			w := health.RouteWarning(n.routes[of], f.Err.Error())
 			w.Code, w.Since = diag.WarnRouteAudit, state.Stamp(f.Since)
-			if of != needsSpool { // the secret precedes the other routes, which may be cut off
+			if of != needsSpool { // list the secret before the other routes, in case the list is truncated
 				w.Code, w.Objects = diag.WarnRouteSecret, slices.Insert(w.Objects, 1, diag.Secret.Ref(of.secret))
 			}
 			out = append(out, w)
 		}
 	}
+
 	if len(rest) > 0 {
 		slices.Sort(rest)
 		w := health.RouteWarning(slices.Compact(rest), "additional secrets cannot be used")
 		w.Code, w.Objects = diag.WarnRouteSecret, append(w.Objects, diag.Secret.Refs(restSecrets...)...)
 		out = append(out, w)
 	}
+
 	out = append(out, clientaddr.RuleWarnings(view.Config.Routes, p.UntrustedForwarders())...)
 	return append(out, p.loadWarnings(now)...)
 }
 
-// review opens each secret that a served route needs here, as a request would; needs.mu is held.
+// review decrypts each secret that a served route needs on this node, as a request would. The caller must
+// hold p.needs.mu.
 func (p *Proxy) review(view *state.View, now time.Time) {
 	n := &p.needs
 	n.view, n.reviewed, n.routes = view, now, map[need][]string{}
@@ -98,18 +104,20 @@ func (p *Proxy) review(view *state.View, now time.Time) {
 			n.routes[of] = append(n.routes[of], name)
 		}
 	}
+
 	for _, routes := range n.routes {
 		slices.Sort(routes)
 	}
 	maps.DeleteFunc(n.missing, func(of need, _ upstream.Failure) bool { return n.routes[of] == nil })
 }
 
-// secretsOf has a function for each secret that this node gives to the application of a route. If it only
-// passes requests on to another region, it needs none.
+// secretsOf returns a check function for each secret that this node sends to a route's application. A node
+// that only relays the route to another region needs no secrets.
 func (p *Proxy) secretsOf(rp *routePlan, view *state.View) map[need]func() error {
 	if len(rp.members) == 0 {
 		return nil
 	}
+
 	out := map[need]func() error{}
 	for _, m := range rp.members {
 		if secret := m.ClientCertificate; secret != "" {
@@ -133,10 +141,11 @@ func (p *Proxy) secretsOf(rp *routePlan, view *state.View) map[need]func() error
 			return nil
 		}
 	}
+
 	return out
 }
 
-// note keeps since when something is missing; mu is held.
+// note records whether a need is met, and since when it has been unmet. The caller must hold n.mu.
 func (n *needs) note(of need, err error, now time.Time) {
 	if err == nil {
 		delete(n.missing, of)

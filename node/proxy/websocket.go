@@ -16,11 +16,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// server is the context of all requests to an http.Server. It ends with the server.
+// server is the base context of all requests to an http.Server. It is canceled when the server stops.
 type server struct {
 	context.Context
-	open  sync.WaitGroup // requests, also WebSockets whose handlers have returned
-	conns *drain.Server  // nil if others run the server
+	open  sync.WaitGroup // open requests, including WebSockets whose handlers have returned
+	conns *drain.Server  // nil if this package does not run the server
 }
 
 type serverKey struct{}
@@ -36,11 +36,12 @@ func serverOf(ctx context.Context) *server {
 	if s, ok := ctx.Value(serverKey{}).(*server); ok {
 		return s
 	}
-	return &server{Context: context.WithoutCancel(ctx)} // one that others run
+	return &server{Context: context.WithoutCancel(ctx)} // a server that this package does not run
 }
 
-// outlive connects the client to the application until one of them leaves or the permission ends. It returns
-// before that, so that the handler does, too: net/http would keep its buffers for each WebSocket.
+// outlive relays a WebSocket between the client and the application until either disconnects or the permit
+// ends. It relays in the background so that the handler can return, because net/http would otherwise keep its
+// buffers for each WebSocket.
 func (x *exchange) outlive(detach func() bool) {
 	accepted, app := x.accepted, x.accepted.Body.(io.ReadWriteCloser)
 	user, rw, err := x.w.Hijack()
@@ -50,10 +51,12 @@ func (x *exchange) outlive(detach func() bool) {
 		x.refuse(badGateway.after(err))
 		return
 	}
+
 	detach()
 	x.accepted, accepted.Body = nil, nil
-	accepted.Request = nil                    // the answer to a POST would get a Content-Length
-	early, _ := rw.Peek(rw.Reader.Buffered()) // sent by a client that did not wait for the answer
+	accepted.Request = nil // otherwise the response to a POST would get a Content-Length
+
+	early, _ := rw.Peek(rw.Reader.Buffered()) // sent by a client that did not wait for the response
 	x.w.received.Add(int64(len(early)))
 	_, err = app.Write(early)
 	if err := errors.Join(err, accepted.Write(rw), rw.Flush()); err != nil {
@@ -61,11 +64,13 @@ func (x *exchange) outlive(detach func() bool) {
 		app.Close()
 		return
 	}
-	x.w.outlives, x.w.ResponseWriter = true, nil // which has the buffers of the connection
+
+	x.w.outlives, x.w.ResponseWriter = true, nil // dropping the ResponseWriter frees the connection's buffers
 	stop := x.whenOver(func() { app.Close() })
 	var toApp sync.WaitGroup
 	user, stopWarnings := x.warnTerminal(user, accepted.Header, early)
 	toApp.Go(func() { x.p.join(app, user) })
+
 	serverOf(x.ctx).open.Go(func() {
 		defer x.done()
 		x.p.join(user, app)
@@ -77,11 +82,11 @@ func (x *exchange) outlive(detach func() bool) {
 	})
 }
 
-// smallBuffer is the size of the buffer in each direction of a WebSocket on which little is sent.
+// smallBuffer is the buffer size for each direction of a WebSocket with little traffic.
 const smallBuffer = 1 << 10
 
-// join copies until there is no more, or until one of them is closed. It borrows a large buffer while much is
-// on its way.
+// join copies in one direction until EOF or until either side is closed. It borrows a large buffer from the
+// pool only while traffic is heavy.
 func (p *Proxy) join(to, from io.ReadWriteCloser) {
 	small := make([]byte, smallBuffer)
 	buffer := small
@@ -92,6 +97,7 @@ func (p *Proxy) join(to, from io.ReadWriteCloser) {
 				err = failed
 			}
 		}
+
 		half, ok := to.(interface{ CloseWrite() error })
 		switch {
 		case errors.Is(err, io.EOF) && ok && half.CloseWrite() == nil:
@@ -109,8 +115,8 @@ func (p *Proxy) join(to, from io.ReadWriteCloser) {
 	}
 }
 
-// Hijack hands the connection over, for WebSockets. It is closed when the exchange's context ends: a client
-// that reads nothing would otherwise keep it open.
+// Hijack takes over the connection, for WebSockets. The connection is closed when the exchange's context is
+// canceled, because a client that stops reading could otherwise keep it open.
 func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	if !w.clear(gate.Outcome{}) {
 		return nil, nil, errWithheld
@@ -130,17 +136,17 @@ func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	return h, rw, nil
 }
 
-// hijacked counts what passes through a connection that is no longer HTTP.
+// hijacked wraps a hijacked connection and counts the bytes that pass through it.
 type hijacked struct {
 	net.Conn
 	w    *writer
 	stop func() bool
-	said sync.Once // why the connection ends
-	// Only a WebSocket has frames, and is told why it ends.
+	said sync.Once // sends the close reason only once
+	// webSocket is set for a WebSocket. Only a WebSocket has frames and receives a close reason.
 	webSocket bool
 
 	mu     sync.Mutex
-	frames frames // to the client; guarded by mu
+	frames frames // frames sent to the client; guarded by mu
 }
 
 func (h *hijacked) Read(b []byte) (int, error) {
@@ -165,7 +171,8 @@ func (h *hijacked) Close() error {
 	return h.end()
 }
 
-// end closes the connection. A client that has lost its permission, or whose node stops, is told so.
+// end closes the connection. If the permit has ended or the node is stopping, it first sends a WebSocket
+// client the reason.
 func (h *hijacked) end() error {
 	h.said.Do(func() {
 		if cause := h.w.x.permit.Err(); cause != nil && h.webSocket {
@@ -177,7 +184,7 @@ func (h *hijacked) end() error {
 
 const (
 	closeTimeout    = 500 * time.Millisecond
-	closeFrame      = 0x88 // the last fragment, opcode 8
+	closeFrame      = 0x88 // FIN bit and opcode 8
 	goingAway       = 1001 // RFC 6455 §7.4.1
 	policyViolation = 1008
 )
@@ -192,7 +199,7 @@ func closeCode(cause error) uint16 {
 // sendClose sends a Close frame with the reason, so that scripts can tell the end of a session from a broken
 // connection. It sends nothing if the application is in the middle of a frame.
 func (h *hijacked) sendClose(code uint16, reason string) {
-	_ = h.SetDeadline(time.Now().Add(closeTimeout)) // also for a write that is stuck and holds mu
+	_ = h.SetDeadline(time.Now().Add(closeTimeout)) // also unblocks a stuck write that holds mu
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if !h.frames.between() {
@@ -202,10 +209,11 @@ func (h *hijacked) sendClose(code uint16, reason string) {
 	if _, err := h.Conn.Write(append(frame, reason...)); err != nil || h.CloseWrite() != nil {
 		return
 	}
-	_, _ = io.Copy(io.Discard, h.Conn) // to close with unread bytes is a reset, which can destroy the frame
+	_, _ = io.Copy(io.Discard, h.Conn) // closing with unread data sends a reset, which could discard the frame
 }
 
-// CloseWrite closes only the direction to the client, if the connection supports that.
+// CloseWrite shuts down the writing side of the connection if that is supported, and otherwise closes the
+// connection.
 func (h *hijacked) CloseWrite() error {
 	if c, ok := h.Conn.(interface{ CloseWrite() error }); ok {
 		return c.CloseWrite()
@@ -213,8 +221,8 @@ func (h *hijacked) CloseWrite() error {
 	return h.Conn.Close()
 }
 
-// frames finds where the frames that a WebSocket server sends begin and end (RFC 6455 §5.2). It reads only
-// their headers.
+// frames tracks the frame boundaries in the data that a WebSocket server sends (RFC 6455 §5.2). It parses
+// only frame headers.
 type frames struct {
 	left   uint64 // bytes of the payload that have not been sent
 	header []byte // the part of a header that has been sent

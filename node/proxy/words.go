@@ -8,12 +8,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// application stands for what people call the application.
+// application is the placeholder in page titles that is replaced with the application's display name.
 const application = "APPLICATION"
 
-// words are what a person reads, where programs get an answer's title and text. Without Text, it is the
-// answer's.
-// They never change.
+// pageMessages maps answer codes to the messages shown on HTML error pages. Other clients receive the
+// answer's own title and text. A message without Text uses the answer's text. The map is never modified.
 var words = map[string]page.Message{
 	denied.code: {Title: "You do not have access to " + application, Ask: "To get access, ask"},
 	stale.code: {Title: application + " is temporarily unavailable from this region",
@@ -43,7 +42,7 @@ var siteIsOffline = page.Message{Title: application + " is offline",
 
 const lostOnTheWay = "You have access, but there was no response from the network where the application runs."
 
-// called is what people call the application. Only who is signed in learns its title.
+// called returns the application's name for error pages. Only signed-in users see its real title.
 func (x *exchange) called() string {
 	if x.route == nil || x.req.Caller.Session == nil && x.req.Caller.Foreign == nil {
 		return "This application"
@@ -51,8 +50,8 @@ func (x *exchange) called() string {
 	return x.req.Route.Called()
 }
 
-// branded is the writer for a page. Only who is signed in gets the logo: it is large, and the host may be
-// nobody's.
+// branded returns the writer for an error page. Only signed-in users get the organization's logo, because it
+// is large and the requested host may not belong to the mesh.
 func (x *exchange) branded() http.ResponseWriter {
 	if x.req.Caller.Session == nil && x.req.Caller.Foreign == nil || x.req.View.Config.Settings == nil {
 		return &x.w
@@ -61,7 +60,8 @@ func (x *exchange) branded() http.ResponseWriter {
 	return page.WithBrand(&x.w, owner.Name, owner.LogoURL)
 }
 
-// sayDenied says what the owner of the application wrote about it, and nothing of why a policy refused.
+// fillDenied fills in a denial page. It shows the owner's description of the application, but never the
+// reason for the policy's denial.
 func (x *exchange) sayDenied(m *page.Message, text string) {
 	who := "You are signed in, but your identity provider did not send an email address."
 	if email := x.req.Caller.Session.Identity.Email; email != "" {
@@ -72,7 +72,7 @@ func (x *exchange) sayDenied(m *page.Message, text string) {
 	}
 	m.Text = []string{strings.TrimSpace(who + " " + x.req.Route.ForWhom())}
 	m.Contact = x.req.View.Config.ContactOf(x.req.Route)
-	if text != denied.text { // the groups are not known
+	if text != denied.text { // the user's groups are unknown
 		m.Text = append(m.Text, text)
 	}
 	m.Links = []page.Link{
@@ -81,7 +81,8 @@ func (x *exchange) sayDenied(m *page.Message, text string) {
 	}
 }
 
-// sayProviders says how the user has signed in, and how they can sign in here.
+// fillProviders fills in a page that shows which identity provider the user signed in with, and which
+// providers this route accepts.
 func (x *exchange) sayProviders(m *page.Message) {
 	accepted := x.req.Route.IdentityProviders
 	m.Text = []string{"You are signed in with " + x.req.Caller.Foreign.Identity.Provider() + ". " + x.called() +
@@ -90,7 +91,8 @@ func (x *exchange) sayProviders(m *page.Message) {
 		URL: x.signInAgain(url.Values{})}
 }
 
-// portal leads to what the user may open. An unknown host has no such page itself.
+// portal returns a link to the list of the user's applications. The link points to the sign-in host, because
+// an unknown host has no such page.
 func (x *exchange) portal() []page.Link {
 	if at := x.onSignInHost("routes"); at != "" {
 		return []page.Link{{Text: "Show your applications", URL: at}}

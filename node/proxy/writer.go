@@ -11,19 +11,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// writer is the only way to the user, and counts what is sent. If the request has a permit, it lets nothing
-// out before Permit.Sync allows it.
+// writer is the http.ResponseWriter through which all output to the user passes. It counts the bytes sent. If
+// the request has a permit, writer sends nothing until Permit.Sync allows it.
 type writer struct {
 	http.ResponseWriter
 	x        *exchange
 	status   int
-	bytes    atomic.Int64 // a hijacked connection is written by another goroutine
+	bytes    atomic.Int64 // atomic because another goroutine writes a hijacked connection
 	received atomic.Int64
 	began    atomic.Bool
 	shed     atomic.Bool // the response was dropped to stay within the memory budget
-	expect   int64       // bytes of the answer, if its length is known
-	withheld bool        // the user got a refusal in place of the response
-	outlives bool        // it is a WebSocket that stays open when the handler returns
+	expect   int64       // length of the response body, if known
+	withheld bool        // a refusal was sent instead of the response
+	outlives bool        // the request is a WebSocket that stays open after the handler returns
 
 	mu       sync.Mutex
 	released bool // other goroutines may no longer set deadlines
@@ -31,8 +31,8 @@ type writer struct {
 
 var errWithheld = errors.New("the response may not be sent")
 
-// sync returns nil if the response may begin. A refusal may, once its record is on disk: it may have to say
-// that access has ended.
+// sync returns nil if the response may start. A refusal may always start, because its record is already on
+// disk and it may need to report that access has ended.
 func (w *writer) sync(expected gate.Outcome) error {
 	if w.x.permit == nil || w.x.refusal != "" {
 		return nil
@@ -40,8 +40,8 @@ func (w *writer) sync(expected gate.Outcome) error {
 	return w.x.permit.Sync(expected)
 }
 
-// clear reports whether the response may begin. If not, it sends a refusal instead, and drops all that is
-// written later.
+// clear reports whether the response may start. If not, it sends a refusal instead, and later writes are
+// discarded.
 func (w *writer) clear(expected gate.Outcome) bool {
 	if w.status != 0 {
 		return !w.withheld
@@ -59,7 +59,7 @@ func (w *writer) clear(expected gate.Outcome) bool {
 	return false
 }
 
-// begin sends the head of the final response, and reports whether its body may follow.
+// begin sends the headers of the final response, and reports whether the body may follow.
 func (w *writer) begin(status int, expected gate.Outcome) bool {
 	if !w.clear(expected) {
 		return false
@@ -70,16 +70,17 @@ func (w *writer) begin(status int, expected gate.Outcome) bool {
 		x.addRenewed(w.Header())
 		x.restrictCaching(w.Header(), status)
 		x.body.early = x.body.duplex && x.in.ProtoMajor == 1 && !x.body.read.Load()
-		// The node may have begun to stop while the application worked.
+		// The node may have started draining while the application was handling the request.
 		last := x.in.ProtoMajor == 1 && status != http.StatusSwitchingProtocols && draining(x.in)
-		// Another proxy writes its own framing, over a connection that nothing in between can read.
-		// If its body is still arriving, net/http would hold the response back to keep that connection.
+		// Framing from another proxy is safe, because that proxy writes it over a connection that no intermediary
+		// can read. But if the body is still arriving, net/http would delay the response in order to keep the
+		// connection.
 		framed := x.req.Caller.Via != nil && x.body.read.Load()
 		if last || x.body.early || !framed && endsUnclearly(x.in) {
 			w.Header().Set("Connection", "close")
 		}
 		if x.in.ProtoMajor == 2 && !x.handedOver && x.in.Body != nil {
-			_ = x.in.Body.Close() // or a client that does not read the response could keep a full window here
+			_ = x.in.Body.Close() // otherwise a client that never reads could pin a full window of data
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -95,9 +96,10 @@ func (w *writer) WriteHeader(status int) {
 	}
 }
 
-// endsUnclearly reports whether another server could see the end of an HTTP/1 request elsewhere. Whatever
-// follows it on the connection may not count as a request (RFC 9112 §6.1). net/http removes Content-Length if
-// there is Transfer-Encoding, and Transfer-Encoding from HTTP/1.0, and does not say so.
+// endsUnclearly reports whether an HTTP/1 request's framing may be ambiguous, so that another server could
+// disagree about where it ends. Data that follows it on the connection must not be treated as a request (RFC
+// 9112 §6.1). The check is conservative because net/http silently removes Content-Length if there is a
+// Transfer-Encoding, and removes Transfer-Encoding from HTTP/1.0 requests.
 func endsUnclearly(r *http.Request) bool { return len(r.TransferEncoding) > 0 || !r.ProtoAtLeast(1, 1) }
 
 func (w *writer) Write(b []byte) (int, error) {
@@ -109,12 +111,13 @@ func (w *writer) Write(b []byte) (int, error) {
 	}
 	n, err := w.ResponseWriter.Write(b)
 	if total := w.bytes.Add(int64(n)); err == nil && total < w.expect {
-		err = http.NewResponseController(w.ResponseWriter).Flush() // more will come, nobody knows when
+		err = http.NewResponseController(w.ResponseWriter).Flush() // the rest may take arbitrarily long to arrive
 	}
 	return n, err
 }
 
-// FlushError is what http.ResponseController calls. A flush sends the head, too.
+// FlushError flushes the response, sending the headers first if necessary. It is called by
+// http.ResponseController.
 func (w *writer) FlushError() error {
 	if w.status == 0 {
 		w.WriteHeader(http.StatusOK)
@@ -125,15 +128,16 @@ func (w *writer) FlushError() error {
 // Unwrap lets http.ResponseController reach the connection.
 func (w *writer) Unwrap() http.ResponseWriter { return w.ResponseWriter }
 
-// release keeps other goroutines away from the connection: a response must not be touched once its handler
-// has returned, and a refusal must not be cut.
+// release stops other goroutines from setting deadlines on the connection. A response must not be touched
+// after its handler has returned, and a refusal must not be interrupted.
 func (w *writer) release() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.released = true
 }
 
-// unlessReleased lets another goroutine than the handler's set deadlines.
+// unlessReleased calls set unless release has been called. It lets goroutines other than the handler set
+// deadlines safely.
 func (w *writer) unlessReleased(set func(*http.ResponseController)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -142,17 +146,17 @@ func (w *writer) unlessReleased(set func(*http.ResponseController)) {
 	}
 }
 
-// Interrupt implements gate.Protocol. Nothing else would end a read from a client that is stuck, or a write
-// to it.
+// Interrupt implements gate.Protocol. It sets deadlines, which are the only way to unblock a read from or a
+// write to a stuck client.
 func (x *exchange) Interrupt() {
 	x.w.unlessReleased(func(c *http.ResponseController) {
 		until := time.Now()
 		_, finishes := x.protocol.(finisher)
-		if !finishes || !x.body.read.Load() { // after it, net/http takes the client for gone
+		if !finishes || !x.body.read.Load() { // after a read deadline, net/http treats the client as disconnected
 			_ = c.SetReadDeadline(until)
 		}
 		if finishes || isGRPC(x.in.Header) {
-			until = until.Add(cutWait) // for endCall
+			until = until.Add(cutWait) // leave time for endCall to write
 		}
 		if x.w.began.Load() {
 			_ = c.SetWriteDeadline(until)

@@ -10,25 +10,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// ACME says from which CA the mesh obtains certificates. Whoever sets it agrees to the CA's terms.
+// ACME configures the CA from which the mesh obtains certificates. Setting it implies agreement to the CA's
+// terms.
 type ACME struct {
 	DirectoryURL string `json:"directory_url,omitempty" yaml:"directory_url"` // default: Let's Encrypt
-	Email        string `json:"email,omitempty" yaml:"email"`                 // whom the CA writes to
-	// For which hosts; default: those of all routes and of sign-in.
+	Email        string `json:"email,omitempty" yaml:"email"`                 // contact address for the CA
+	// Hosts lists the hosts to obtain certificates for. The default is all route and sign-in hosts.
 	Hosts []string `json:"hosts,omitempty" yaml:"hosts"`
-	// PEM: who has signed the certificate of the directory's own server; default: the system's roots.
+	// CA holds the PEM certificates used to verify the ACME server. The default is the system's roots.
 	CA string `json:"ca,omitempty" yaml:"ca"`
-	// For a CA that issues certificates only to its customers.
+	// ExternalAccount is needed for a CA that issues certificates only to its customers.
 	ExternalAccount ExternalAccount `json:"external_account,omitzero" yaml:"external_account"`
 }
 
-// ExternalAccount is what a CA gives a customer for an external account binding (RFC 8555, section 7.3.4).
+// ExternalAccount holds the credentials that a CA issues to a customer for external account binding (RFC
+// 8555, section 7.3.4).
 type ExternalAccount struct {
 	KeyID   string    `json:"key_id,omitempty" yaml:"key_id"`
-	HMACKey SecretRef `json:"hmac_key,omitzero" yaml:"hmac_key"` // in base64url
+	HMACKey SecretRef `json:"hmac_key,omitzero" yaml:"hmac_key"` // base64url-encoded
 }
 
-// Directory is the URL of the CA's directory.
+// Directory returns the URL of the CA's ACME directory.
 func (a *ACME) Directory() string {
 	return cmp.Or(a.DirectoryURL, "https://acme-v02.api.letsencrypt.org/directory")
 }
@@ -37,6 +39,7 @@ func (a *ACME) validate() []error {
 	if a == nil {
 		return nil
 	}
+
 	var errs []error
 	if a.DirectoryURL != "" && !validIssuer(a.DirectoryURL) {
 		errs = append(errs, diag.FieldError("acme.directory_url",
@@ -60,12 +63,14 @@ func (a *ACME) validate() []error {
 	return errs
 }
 
-// ACMEHosts are the names for which the mesh obtains certificates, sorted: those that acme names, or those of
-// routes and of sign-in. With wildcards, which need DNS-01, names are left out that a wildcard covers.
+// ACMEHosts returns the sorted names for which the mesh obtains certificates: acme.hosts if it is set, and
+// otherwise the route and sign-in hosts. If wildcards is true, which requires DNS-01, names that a wildcard
+// covers are omitted.
 func (c *Configuration) ACMEHosts(wildcards bool) []string {
 	if c.Settings != nil && c.Settings.ACME != nil && len(c.Settings.ACME.Hosts) > 0 {
 		return slices.Compact(slices.Sorted(slices.Values(c.Settings.ACME.Hosts)))
 	}
+
 	hosts := map[string]bool{}
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
@@ -81,6 +86,7 @@ func (c *Configuration) ACMEHosts(wildcards bool) []string {
 	if h := c.Settings.DeviceHost(); h != "" {
 		hosts[h] = true
 	}
+
 	maps.DeleteFunc(hosts, func(h string, _ bool) bool {
 		label, domain, _ := strings.Cut(h, ".")
 		if label == "*" {

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// entraContextID matches the IDs that an authentication context of Entra ID can have.
+// entraContextID matches valid IDs of Entra ID authentication contexts.
 var entraContextID = lazy.MustCompile(`^c[1-9][0-9]?$`)
 
 // entraACRWarnings finds the acr values that a step-up cannot obtain from Entra ID, which has authentication
@@ -32,7 +32,8 @@ func (c *Configuration) entraACRWarnings() (warnings []RuleWarning) {
 			inRules = append(inRules, item.ACR...)
 		}
 
-		// It is not known whose users a Cedar policy is about, so any other provider may be the one it means.
+		// It is unknown which provider's users a Cedar policy targets, so check it only if all of the route's
+		// providers are Entra ID.
 		if !slices.ContainsFunc(r.IdentityProviders, func(name string) bool { return !c.usesAuthContexts(name) }) {
 			inCedar := slices.DeleteFunc(slices.Clone(c.Policy.Demands(r.Name).ACR), func(class string) bool {
 				return slices.Contains(inRules, class)
@@ -43,8 +44,9 @@ func (c *Configuration) entraACRWarnings() (warnings []RuleWarning) {
 	return warnings
 }
 
-// entraACRWarning checks the classes of one rule for the users of these providers. A rule for several
-// providers may list classes for the others, as long as it also has a context for Entra ID.
+// entraACRWarning checks one rule's authentication classes against the given providers, and returns a warning
+// or "". A rule for several providers may list classes for the other providers, as long as it also lists an
+// Entra ID context.
 func (c *Configuration) entraACRWarning(providers, classes []string) string {
 	entra := slices.DeleteFunc(slices.Clone(providers), func(name string) bool {
 		return !c.usesAuthContexts(name)
@@ -68,7 +70,7 @@ func (c *Configuration) usesAuthContexts(provider string) bool {
 	return p != nil && !p.UsesSAML() && identity.UsesAuthContexts(p.Product(), p.OIDC.Issuer)
 }
 
-// providersOf lists the identity providers of a route whose users a rule can match.
+// providersOf returns the identity providers of a route whose users a rule can match.
 func providersOf(r *Route, item policy.Item) []string {
 	return slices.DeleteFunc(slices.Clone(r.IdentityProviders), func(name string) bool {
 		return !mayMatch(item, name)

@@ -90,7 +90,7 @@ func applicationKeys(c *Configuration, r *Route) (own, matching []applicationKey
 	return own, matching
 }
 
-// upstreamAddress returns the same text for http://App and h2c://app:80/.
+// upstreamAddress returns a normalized address, which is the same for http://App and h2c://app:80/.
 func upstreamAddress(u Upstream) string {
 	at, err := url.Parse(u.URL)
 	switch {

@@ -15,17 +15,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// BasePrefix begins the comment in which a file names the hash of a resource as its writer read it.
+// BasePrefix starts the YAML comment that records a resource's hash at the time when the file's author read
+// the resource.
 const BasePrefix = "# base: "
 
-// ExportPrefix begins the comment that identifies the export which a resource comes from. Each run of
-// "iapmesh get -o yaml" has an ID of its own: 16 hexadecimal digits.
+// ExportPrefix starts the YAML comment that identifies the export from which a resource came. Each run of
+// "iapmesh get -o yaml" has its own ID of 16 hexadecimal digits.
 const ExportPrefix = "# export: "
 
 var exportID = lazy.MustCompile(`^[0-9a-f]{16}$`)
 
-// Bases returns the hashes of the BasePrefix comments by kind/name, as ApplyRequest takes them. docs is what
-// Parse read from data. A comment belongs to the document below it. Errors: Invalid.
+// Bases returns the hashes in the BasePrefix comments, keyed by kind/name as in ApplyRequest. The docs must
+// be the result of parsing data with Parse. A comment applies to the document below it. All errors are
+// Invalid.
 func Bases(file string, data []byte, docs []Document) (map[string][]byte, error) {
 	found, err := commentsWith(BasePrefix, file, data, docs)
 	if err != nil {
@@ -46,8 +48,8 @@ func Bases(file string, data []byte, docs []Document) (map[string][]byte, error)
 	return bases, nil
 }
 
-// Exports is Bases for the IDs of the ExportPrefix comments. A line with any other text after the prefix is
-// an ordinary comment.
+// Exports is like Bases, but returns the IDs in the ExportPrefix comments. A line with anything other than an
+// ID after the prefix is an ordinary comment.
 func Exports(file string, data []byte, docs []Document) (map[string]string, error) {
 	found, err := commentsWith(ExportPrefix, file, data, docs)
 	if err != nil {
@@ -63,15 +65,15 @@ func Exports(file string, data []byte, docs []Document) (map[string]string, erro
 	return exports, nil
 }
 
-// comment is a line of a file that begins with a given prefix.
+// comment is a line of a file that starts with a given prefix.
 type comment struct {
 	line  int
-	text  string // after the prefix
+	text  string // the text after the prefix
 	above string // kind/name of the next document; empty at the end of the file
 }
 
 func commentsWith(prefix, file string, data []byte, docs []Document) ([]comment, error) {
-	begins := make([]int, len(docs)) // lines, rising as Parse goes through the file
+	begins := make([]int, len(docs)) // first line of each document, in ascending order
 	for i, d := range docs {
 		_, line, _ := strings.Cut(strings.TrimPrefix(d.Source, file), ":")
 		begins[i], _ = strconv.Atoi(line)
@@ -100,8 +102,9 @@ func commentsWith(prefix, file string, data []byte, docs []Document) ([]comment,
 	return found, nil
 }
 
-// Diff compares two states of a resource, each JSON or empty. It returns the lines of a unified diff of their
-// YAML, without the head: each begins with @, +, - or a space. There are none if both are the same.
+// Diff compares two versions of a resource, each of which is JSON or empty. It returns the lines of a unified
+// diff of their YAML, without the header, so each line starts with @, +, - or a space. The result is empty if
+// the versions are equal.
 func Diff(before, after []byte) ([]string, error) {
 	before, err := strictyaml.FromJSON(before)
 	if err != nil {
@@ -110,7 +113,7 @@ func Diff(before, after []byte) ([]string, error) {
 	if after, err = strictyaml.FromJSON(after); err != nil {
 		return nil, err
 	}
-	const head = 3 // lines
+	const head = 3 // lines in the diff header
 	lines := strings.Split(strings.TrimSuffix(string(diff.Diff("", before, "", after)), "\n"), "\n")
 	return lines[min(head, len(lines)):], nil
 }

@@ -14,18 +14,19 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Configuration is one whole, consistent set of resources, compiled: what one manifest says. It is immutable.
+// Configuration is the compiled form of a complete, consistent set of resources, as listed in one manifest.
+// It is immutable.
 type Configuration struct {
-	Digest    [32]byte // of the manifest
+	Digest    [32]byte // digest of the manifest
 	Settings  *Settings
 	Providers map[string]*IdentityProvider
 	Services  map[string]*Service
-	Routes    []*Route // by name
+	Routes    []*Route // sorted by name
 	Policy    *policy.Set
 	table     map[string][]place // host → routes, longest path first
 	wildcards []wildcard         // longest suffix first
-	fleets    map[string]*fleet  // by the names of the routes that list their servers
-	docs      map[Ref]Document   // what it was compiled from, as regions
+	fleets    map[string]*fleet  // routes that list their servers, by name
+	docs      map[Ref]Document   // docs and regions are the inputs to Compile
 	regions   []string
 	slipCache *slipCache
 
@@ -33,14 +34,14 @@ type Configuration struct {
 	DelegatedZones  map[string]*ZoneEditors    // the zones that have editors, by name
 
 	DeviceAuthorities map[string]*DeviceAuthority // by name
-	DeviceCAs         []DeviceCA                  // of all of them
+	DeviceCAs         []DeviceCA                  // the CAs of all DeviceAuthorities
 }
 
-// place is where a route begins on a host.
+// place is the path prefix at which a route is mounted on a host.
 type place struct {
 	route  *Route
 	prefix string
-	folded string // by policy.Fold
+	folded string // prefix as normalized by policy.Fold
 }
 
 type wildcard struct {
@@ -48,15 +49,15 @@ type wildcard struct {
 	places []place
 }
 
-// Compile checks documents together (references, hosts, policies) and compiles them. regions are the names
-// that the mesh knows; all problems are returned at once. Those about what a document needs and nobody has
-// are NotFound in the list, the others Invalid.
+// Compile validates a set of documents together (references, hosts and policies) and compiles them. The
+// regions argument lists the regions that the mesh knows. All problems are returned in one error. In its
+// list, references to something missing are NotFound, and all other problems are Invalid.
 func Compile(docs []Document, regions []string) (*Configuration, error) {
 	return compileAfter(nil, docs, regions)
 }
 
-// Recompile is Compile, and gives the same result. It is faster, because it takes the rules of unchanged
-// routes from c, which may be nil. If nothing has changed, it returns c.
+// Recompile returns the same result as Compile, but is faster because it reuses the rules of unchanged routes
+// from c, which may be nil. If nothing has changed, it returns c.
 func (c *Configuration) Recompile(docs []Document, regions []string) (*Configuration, error) {
 	if c == nil {
 		return Compile(docs, regions)
@@ -83,10 +84,10 @@ func (c *Configuration) isOf(docs []Document, regions []string) bool {
 	return len(seen) == len(docs)
 }
 
-// Document returns a resource that c was compiled from; the zero Document if it has none of that name.
+// Document returns the source document of a resource, or the zero Document if c has no such resource.
 func (c *Configuration) Document(ref Ref) Document { return c.docs[ref] }
 
-// Documents returns all that the configuration was compiled from, sorted.
+// Documents returns all documents that c was compiled from, sorted.
 func (c *Configuration) Documents() []Document {
 	return slices.SortedFunc(maps.Values(c.docs), func(a, b Document) int { return a.Ref().Compare(b.Ref()) })
 }
@@ -99,6 +100,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	hashes := make(map[Ref][32]byte, len(docs))
 	src := policy.Source{Reach: c.reach}
 	var errs []error
+
 	for _, d := range docs {
 		if _, twice := hashes[d.Ref()]; twice {
 			errs = append(errs, fault.New(fault.Invalid, "duplicate %s", d.Ref()))
@@ -134,9 +136,11 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 			src.Services = append(src.Services, policy.Service{Name: s.Name, Groups: s.Groups})
 		}
 	}
+
 	c.Digest = Digest(hashes)
 	slices.SortFunc(c.Routes, func(a, b *Route) int { return strings.Compare(a.Name, b.Name) })
 	c.index()
+
 	errs = append(errs, c.checkRoutes()...)
 	errs = append(errs, c.noteAccountClaims()...)
 	errs = append(errs, c.checkServices()...)
@@ -145,6 +149,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	errs = append(errs, c.checkTemporary()...)
 	errs = append(errs, c.noteDevices()...)
 	errs = append(errs, checkDelegatedZones(c)...)
+
 	src.Regions, src.AnyCase = knownRegions(c, regions), c.AnyCase()
 	src.Routes = make([]policy.Route, 0, len(c.Routes))
 	for _, r := range c.Routes {
@@ -156,6 +161,7 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 			FleetHosts: r.fleetHosts(), Allow: r.Allow, Deny: r.Deny, File: r.file, Line: r.line,
 		})
 	}
+
 	set, err := earlier.Recompile(src)
 	if err != nil {
 		errs = append(errs, err)
@@ -163,11 +169,12 @@ func compileAfter(earlier *policy.Set, docs []Document, regions []string) (*Conf
 	if err := errors.Join(errs...); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
+
 	c.Policy = set
 	return c, nil
 }
 
-// Check finds what is wrong with a document whatever else the configuration has.
+// Check returns the problems that the document has regardless of the rest of the configuration.
 func (d Document) Check() error {
 	_, err := Compile([]Document{d}, nil)
 	return errors.Join(slices.DeleteFunc(fault.List(err),
@@ -177,9 +184,9 @@ func (d Document) Check() error {
 func (c *Configuration) checkRoutes() []error {
 	var errs []error
 	owner := make(map[string]string, len(c.Routes)) // host + path → route
-	alike := make(map[string]*Route, len(c.Routes)) // the same, with the path as policy.Fold spells it
+	alike := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
 	claimed := map[string]*Route{}                  // lowercase name in claim_headers → its route
-	framed := map[string]*Route{}                   // host → a route with the frame_origins of all there
+	framed := map[string]*Route{}                   // host → a route whose frame_origins all its routes share
 	for _, r := range c.Routes {
 		for h := range r.Assertion.ClaimHeaders {
 			claimed[strings.ToLower(h)] = r
@@ -251,8 +258,8 @@ func (c *Configuration) checkRoutes() []error {
 	return errs
 }
 
-// framedOtherwise returns a route on a host of r that has other frame_origins; nil if there is none. It notes
-// in framed the hosts that have none, so that the routes of a host are not compared each with each.
+// frameConflict returns a route on host whose frame_origins differ from r's, or nil if there is none. It
+// records hosts without a conflict in framed, to avoid comparing all pairs of a host's routes.
 func (c *Configuration) framedOtherwise(r *Route, host string, framed map[string]*Route) *Route {
 	if r.TCPPort() != "" || framed[host] != nil && slices.Equal(framed[host].FrameOrigins, r.FrameOrigins) {
 		return nil
@@ -311,6 +318,7 @@ func (c *Configuration) index() {
 			}
 		}
 	}
+
 	longestFirst := func(a, b place) int { return len(b.prefix) - len(a.prefix) }
 	for _, places := range c.table {
 		slices.SortStableFunc(places, longestFirst)
@@ -322,14 +330,15 @@ func (c *Configuration) index() {
 	slices.SortFunc(c.wildcards, func(a, b wildcard) int { return len(b.suffix) - len(a.suffix) })
 }
 
-// Match returns the route of a host (lower case, no port) and a canonical path: an exact host before a
-// wildcard, then the longest prefix of whole segments; nil if there is none.
+// Match returns the route for a host (lowercase, without a port) and a canonical path, or nil if there is
+// none. An exact host takes precedence over a wildcard. Among a host's routes, the longest prefix of whole
+// path segments wins.
 func (c *Configuration) Match(host, path string) *Route {
 	return c.match(host, func(at place) bool { return under(path, at.prefix) })
 }
 
-// LeadsElsewhere reports whether r's application may take the path for one that belongs to another route, or
-// to none. r is what Match returned for it.
+// LeadsElsewhere reports whether r's application might interpret path as a path that belongs to another route
+// or to no route. The route r must be the result of Match for path.
 func (c *Configuration) LeadsElsewhere(r *Route, host, path string) bool {
 	if r.ExactPaths {
 		return false
@@ -338,10 +347,10 @@ func (c *Configuration) LeadsElsewhere(r *Route, host, path string) bool {
 	return c.match(host, func(at place) bool { return under(as, at.folded) }) != r
 }
 
-// PageOf returns another route that has the page of which r's application may take the path for another
-// format, as /admin.json is one of /admin; nil if there is none. Whoever may not open that page must not get
-// it by r, and others need the path: /admin.js may be a script of that page. r is what Match returned for the
-// path.
+// PageOf returns the other route that owns the page of which path may be an alternative format, or nil if
+// there is none. For example, r's application may serve /admin.json as a format of /admin. Users who cannot
+// open that page must not get it through r. The path cannot simply be blocked, because /admin.js may be a
+// script that the page's users need. The route r must be the result of Match for path.
 func (c *Configuration) PageOf(r *Route, host, path string) *Route {
 	as := policy.Fold(path)
 	page := policy.WithoutFormat(as)
@@ -350,22 +359,22 @@ func (c *Configuration) PageOf(r *Route, host, path string) *Route {
 	}
 	other := c.match(host, func(at place) bool { return under(page, at.folded) })
 	if other == nil || other == r || !sameApplication(r, other) {
-		return nil // it can be another format only if one application serves both
+		return nil // the path can be another format only if one application serves both routes
 	}
 	return other
 }
 
-// HasRoute reports whether a host has a route that fits.
+// HasRoute reports whether host has a route for which fits returns true.
 func (c *Configuration) HasRoute(host string, fits func(*Route) bool) bool {
 	return c.match(host, func(at place) bool { return fits(at.route) }) != nil
 }
 
-// Reaches reports whether requests to a host can lead to a route. A route with the exact host can hide one
-// with a wildcard.
+// Reaches reports whether requests to host can reach r. A route with an exact host can shadow a route with a
+// wildcard.
 func (c *Configuration) Reaches(host string, r *Route) bool { return c.Match(host, r.prefix()) == r }
 
-// sameApplication reports whether one application may serve both routes. For a route without upstreams, it
-// assumes so.
+// sameApplication reports whether one application may serve both routes. It assumes so if either route has no
+// upstreams.
 func sameApplication(a, b *Route) bool {
 	if a.AnswersItself() || b.AnswersItself() {
 		return false
@@ -402,8 +411,9 @@ func first(places []place, fits func(place) bool) *Route {
 	return nil
 }
 
-// under reports whether a path begins with the segments of a prefix. No website has the paths of TCP
-// applications: the one for which a host is exact must not hide those of a wildcard.
+// under reports whether path starts with the whole segments of prefix. The root prefix excludes the tunnel
+// paths of TCP applications, so that a website with an exact host does not shadow the TCP routes of a
+// wildcard.
 func under(path, prefix string) bool {
 	if prefix == "/" {
 		return !strings.HasPrefix(path, TunnelPrefix)
@@ -411,7 +421,7 @@ func under(path, prefix string) bool {
 	return strings.HasPrefix(path, prefix) && (len(path) == len(prefix) || path[len(prefix)] == '/')
 }
 
-// Route returns the route of that name; nil if there is none.
+// Route returns the route with the given name, or nil if there is none.
 func (c *Configuration) Route(name string) *Route {
 	i, ok := slices.BinarySearchFunc(c.Routes, name,
 		func(r *Route, n string) int { return strings.Compare(r.Name, n) })
@@ -421,7 +431,8 @@ func (c *Configuration) Route(name string) *Route {
 	return c.Routes[i]
 }
 
-// Provider returns the provider that a route signs in with: its first; an error says that it has none.
+// Provider returns the identity provider that a route uses for sign-in, which is the first in its list. It
+// returns an error if the route has none.
 func (c *Configuration) Provider(r *Route) (*IdentityProvider, error) {
 	if len(r.IdentityProviders) == 0 {
 		return nil, fault.New(fault.Invalid, "route %s has no identity provider", r.Name)
@@ -429,5 +440,5 @@ func (c *Configuration) Provider(r *Route) (*IdentityProvider, error) {
 	return c.Providers[r.IdentityProviders[0]], nil
 }
 
-// Source says where the route was written, for people.
+// Source returns the file and line at which the route was defined, for use in messages.
 func (r *Route) Source() string { return fmt.Sprintf("%s:%d", r.file, r.line) }

@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// Console says where administrators open the web console, and which groups (<idp>/<group>) and people
-// (email:<idp>/<address>) have which role there. Without hosts there is no console.
+// Console configures the hosts of the web console, and which groups (<idp>/<group>) and people
+// (email:<idp>/<address>) have each role. If Hosts is empty, the console is disabled.
 type Console struct {
 	Hosts     []string `json:"hosts,omitempty" yaml:"hosts"`
 	Viewers   []string `json:"viewers,omitempty" yaml:"viewers"`
@@ -35,14 +35,15 @@ type Console struct {
 	Devices []string `json:"devices,omitempty" yaml:"devices,filled,one"`
 }
 
-// The range of Console.MFA. A session ends when its MFA is too old, so a shorter time would leave no time to
-// work.
+// The allowed range of Console.MFA. A session ends when its MFA is too old, so a lower minimum would leave no
+// time to work.
 const (
 	minConsoleMFA = 5 * time.Minute
 	maxConsoleMFA = 24 * time.Hour
 )
 
-// maxConsoleGroups keeps a session of the console, which lists its user's groups among these, in one cookie.
+// maxConsoleGroups limits the groups that have a console role. A console session lists which of them its user
+// belongs to, and must fit in one cookie.
 const maxConsoleGroups = 12
 
 func (c Console) validate() []error {
@@ -74,12 +75,14 @@ func (c Console) validate() []error {
 	return append(errs, checkClasses("console.acr", c.ACR)...)
 }
 
-// checkConsole refuses a host that proxies serve, too. Browsers send cookies to all ports of a host, so a
-// stolen proxy would get the sessions of administrators.
+// checkConsole validates the console's settings against the rest of the configuration. It rejects a console
+// host that proxies also serve, because browsers send cookies to every port of a host, and so a compromised
+// proxy would receive administrators' sessions.
 func (c *Configuration) checkConsole() []error {
 	if c.Settings == nil {
 		return nil
 	}
+
 	var errs []error
 	for _, h := range c.Settings.Console.Hosts {
 		user := "sign-in"
@@ -91,6 +94,7 @@ func (c *Configuration) checkConsole() []error {
 		errs = append(errs, diag.FieldError("console.hosts", ": proxies serve %s for %s, so they would see "+
 			"administrators' sessions: use a dedicated host for the console", h, user))
 	}
+
 	for _, name := range c.Settings.Console.Devices {
 		if c.DeviceAuthorities[name] == nil {
 			errs = append(errs, fault.New(fault.NotFound, "console.devices: there is no DeviceAuthority %.80q%s",
@@ -110,7 +114,7 @@ func checkEditorGroups(c *Configuration) (errs []error) {
 	return errs
 }
 
-// check refuses temporary groups, unknown providers, and Services that could never sign in.
+// check rejects temporary groups, unknown providers, and Services that could never sign in.
 func (r RoleEntries) check(c *Configuration, field string) (errs []error) {
 	for _, group := range r.Groups() {
 		if c.IsTemporary(group) { // an owner could make themselves an administrator
@@ -140,8 +144,8 @@ func (r RoleEntries) check(c *Configuration, field string) (errs []error) {
 	return errs
 }
 
-// AdminTokens returns the rules by which a Service can sign in as an administrator. It leaves out every rule
-// whose tokens a proxy could see or forge.
+// AdminTokens returns the token rules with which a Service can sign in as an administrator. It omits every
+// rule whose tokens a proxy could see or forge.
 func (c *Configuration) AdminTokens(s *Service) []PlatformToken {
 	return slices.DeleteFunc(slices.Clone(s.Tokens), func(t PlatformToken) bool {
 		return c.whyNotForAdmins(t) != ""

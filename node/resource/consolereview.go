@@ -126,8 +126,8 @@ func (c *Configuration) unprovenConsoleRequirements(ch Change) (warnings []strin
 	return warnings
 }
 
-// warnings finds entries that do not match whom they seem to. c must have Settings, and old has the entries
-// before the change.
+// warnings reports entries that do not match the users whom they appear to match. The configuration c must
+// have Settings, and old holds the entries from before the change.
 func (r RoleEntries) warnings(c *Configuration, ch Change, old []string) []string {
 	warnings := append(r.missedPersonWarnings(c.Policy, ch, old), r.customClaimWarnings(c.Providers)...)
 	for _, group := range r {
@@ -143,7 +143,8 @@ func (r RoleEntries) warnings(c *Configuration, ch Change, old []string) []strin
 	return warnings
 }
 
-// anyBranchWarnings finds the Services in the groups that let a job on any branch change target.
+// anyBranchWarnings warns about Services in the given groups whose token rules allow a CI job on any branch
+// to change target.
 func anyBranchWarnings(c *Configuration, groups []string, target string) (warnings []string) {
 	for _, s := range c.servicesIn(groups...) {
 		for i, t := range s.Tokens {

@@ -34,7 +34,8 @@ func (e roleEntry) isValidEmail() bool {
 		!strings.Contains(e.name, "*")
 }
 
-// hasAddress ignores only ASCII case, as policies do. Unicode folding would equate the Kelvin sign with k.
+// hasAddress reports whether the entry names the given provider and email address. Like policies, it ignores
+// only ASCII case, because Unicode folding would equate the Kelvin sign with k.
 func (e roleEntry) hasAddress(provider, address string) bool {
 	return address != "" && e.provider == provider && spelling.Lower(e.name) == spelling.Lower(address)
 }

@@ -9,11 +9,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Decide applies the route's identity providers, its policies, and other spellings of the path. It is the one
-// function by which proxies decide, and by which their answers are predicted. It does no I/O.
+// Decide authorizes a request, taking into account the route's identity providers, its policies and
+// alternative spellings of the path. Both proxies and access predictions use this one function. It does no
+// I/O.
 //
-// route is what Match returned for the request. barred says why the caller may not use another route,
-// whatever its policies say; it may be nil.
+// The route must be the result of Match for the request. The optional barred function returns an error if the
+// caller may not use another route, regardless of that route's policies.
 func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Route) error) policy.Decision {
 	provider := r.Principal.Provider()
 	foreign := route.Address(&r)
@@ -41,13 +42,13 @@ func (c *Configuration) Decide(route *Route, r policy.Request, barred func(*Rout
 		d.Reason += "; this route needs a sign-in with " + strings.Join(route.IdentityProviders, " or ") +
 			", not " + provider
 	case route.HasPersonalAccounts() && len(d.Policies) == 0 && route.RefusesLogin(&r) != "":
-		d.Refused, d.Reason = true, "refused: "+route.RefusesLogin(&r) // no rule would help
+		d.Refused, d.Reason = true, "refused: "+route.RefusesLogin(&r) // no rule could allow it
 	}
 	return d
 }
 
-// RefusesAccount says why an account is none that this route lists; empty if it is, or if the account is
-// empty. RefusesLogin also knows personal accounts.
+// RefusesAccount returns a reason if the route does not list account. It returns "" if the account is listed
+// or empty. Unlike RefusesLogin, it does not consider personal accounts.
 func (r *Route) RefusesAccount(account string) string {
 	if account == "" || r.Gateway() == "" || r.SSH != nil && slices.Contains(r.SSH.Accounts, account) {
 		return ""
@@ -58,16 +59,17 @@ func (r *Route) RefusesAccount(account string) string {
 	return "the account is not in " + r.Gateway() + ".accounts"
 }
 
-// RefusesAge reports whether a node with a view of this age refuses the requests of the route. A negative age
-// is not known.
+// RefusesAge reports whether a node whose view has the given age refuses the route's requests. A negative age
+// means that the age is unknown.
 func (r *Route) RefusesAge(age time.Duration) bool {
 	return r.MaxStaleness > 0 && (age < 0 || age > time.Duration(r.MaxStaleness)) && r.DenyStale()
 }
 
-// DecideAcrossRegions is Decide for the whole way of a request. The proxy of r.Region decides first. If only
-// other regions can reach the application, a proxy there decides again; one region that allows is enough.
-// Each proxy decides about a connection before it has an account, and only the last one learns the account.
-// hasProxy reports whether a region has a proxy. If it is nil, none has.
+// DecideAcrossRegions is like Decide, but covers every proxy that the request passes through. The proxy in
+// r.Region decides first. If only other regions can reach the application, a proxy there decides again, and
+// it is enough for one such region to allow the request. Each proxy authorizes a connection before its
+// account is known, and only the last proxy learns the account. The hasProxy function reports whether a
+// region has a proxy. If it is nil, no region has one.
 func (c *Configuration) DecideAcrossRegions(
 	route *Route, r policy.Request, hasProxy func(region string) bool,
 ) policy.Decision {
@@ -76,12 +78,14 @@ func (c *Configuration) DecideAcrossRegions(
 	if hasProxy == nil || len(upstreams) == 0 || slices.ContainsFunc(upstreams, near) {
 		return c.decideLast(route, r)
 	}
+
 	opening := r
 	opening.Operation.Account = ""
 	first := c.Decide(route, opening, nil)
 	if !first.Allow {
 		return first
 	}
+
 	var d policy.Decision
 	for _, u := range upstreams {
 		r.Region = u.Region
@@ -97,7 +101,7 @@ func (c *Configuration) DecideAcrossRegions(
 	return d
 }
 
-// decideLast is Decide at the proxy that connects to the application.
+// decideLast returns the decision of the proxy that connects to the application.
 func (c *Configuration) decideLast(route *Route, r policy.Request) policy.Decision {
 	d := c.Decide(route, r, nil)
 	if !d.Allow || r.Operation.Account == "" || !c.Policy.CedarReadsAccounts(route.Name) {
@@ -111,9 +115,9 @@ func (c *Configuration) decideLast(route *Route, r policy.Request) policy.Decisi
 	return d
 }
 
-// Address makes a request one to this route. A user of an identity provider that the route does not take
-// counts as not signed in there; the result reports this. For Kubernetes, the method may change, and for
-// SSH, the account.
+// Address adapts request to this route. A user of an identity provider that the route does not accept becomes
+// anonymous, in which case Address returns true. It may also change the method for Kubernetes, and the
+// account for SSH.
 func (r *Route) Address(request *policy.Request) (foreign bool) {
 	request.Route, request.Operation = r.Name, r.OperationOf(request)
 	if r.Kubernetes != nil {
@@ -126,13 +130,13 @@ func (r *Route) Address(request *policy.Request) (foreign bool) {
 	return true
 }
 
-// Elsewhere decides as if the application took the path of a request for one of another route. It allows
-// where there is none. It is the last step of Decide, and has the same arguments.
+// Elsewhere authorizes a request as if the application interpreted its path as belonging to another route. If
+// there is no such route, it allows the request. It is the last step of Decide and takes the same arguments.
 func (c *Configuration) Elsewhere(route *Route, r policy.Request, barred func(*Route) error) policy.Decision {
 	return c.elsewhere(route, &r, barred)
 }
 
-// elsewhere changes the request.
+// elsewhere implements Elsewhere. It modifies r.
 func (c *Configuration) elsewhere(
 	route *Route, r *policy.Request, barred func(*Route) error,
 ) policy.Decision {
@@ -140,13 +144,15 @@ func (c *Configuration) elsewhere(
 		return policy.Decision{Reason: "the application may take the path for another spelling of it, which is " +
 			"another route's"}
 	}
+
 	page := c.PageOf(route, r.Host, r.Path)
 	if page == nil {
 		return policy.Decision{Allow: true}
 	}
+
 	const format = "the application may take the path for another format of a page of route "
 	if has := page.Operations(); has != (policy.Operations{}) && has != route.Operations() {
-		// Its rules would take every call for a request without a tool.
+		// That route's rules would treat every call as a request without a tool.
 		return policy.Decision{Reason: format + page.Name + ", which has another protocol"}
 	}
 	if barred != nil {
@@ -154,6 +160,7 @@ func (c *Configuration) elsewhere(
 			return policy.Decision{Reason: err.Error()}
 		}
 	}
+
 	page.Address(r)
 	d := c.Policy.Decide(r)
 	d.Reason = format + page.Name + ": " + d.Reason

@@ -17,17 +17,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// DeviceAuthority is the CA with which an MDM gives certificates to managed devices. Rules name it in
-// devices.
+// DeviceAuthority is the CA with which an MDM issues certificates to managed devices. Rules refer to it in
+// their devices field.
 type DeviceAuthority struct {
 	Kind string `json:"kind" yaml:"kind"`
 	Name string `json:"name" yaml:"name"`
-	// PEM. Only what one of these has issued itself counts, and nothing of a CA below them.
+	// CA holds the CA certificates in PEM. Only certificates issued directly by one of them are accepted, not
+	// certificates from a subordinate CA.
 	CA string `json:"ca" yaml:"ca"`
-	// The part of a certificate that names its device; default DeviceByCommonName.
+	// ID selects the certificate field that identifies the device. The default is DeviceByCommonName.
 	ID string `json:"id,omitempty" yaml:"id"`
-	// Where the revocation lists are, one for each CA that issues, and optionally their delta CRLs. Empty: no
-	// list is looked at.
+	// CRLURL lists the URLs of the revocation lists: one for each issuing CA, and optionally their delta CRLs.
+	// If empty, no revocation list is checked.
 	CRLURL []string `json:"crl_url,omitempty" yaml:"crl_url,filled,one"`
 }
 
@@ -39,17 +40,19 @@ const (
 	DeviceBySerial     = "serial"
 )
 
-// maxDeviceCAs bounds the certificates and the lists of one authority.
+// maxDeviceCAs limits the number of CA certificates, and of revocation lists, per authority.
 const maxDeviceCAs = 8
 
 // DeviceCA is one certificate of a DeviceAuthority.
 type DeviceCA struct {
 	Authority   *DeviceAuthority
 	Certificate *x509.Certificate
-	Fingerprint string // see identity.Device.CA. It stays when the CA renews its certificate with the same key
+	// Fingerprint is compared with identity.Device.CA. It does not change when the CA renews its certificate
+	// with the same key.
+	Fingerprint string
 }
 
-// Ref names the authority.
+// Ref returns the authority's kind and name.
 func (a *DeviceAuthority) Ref() Ref { return Ref{"DeviceAuthority", a.Name} }
 
 func (a *DeviceAuthority) setSource(string, int) {}
@@ -71,7 +74,8 @@ func (a *DeviceAuthority) validate() error {
 	return errors.Join(validHead(a.Ref(), a.Kind), err, errors.Join(p...))
 }
 
-// CAs parses the certificates. It skips nothing: a damaged one would lock devices out without a word.
+// CAs parses the CA certificates. It fails rather than skip a corrupt certificate, which would silently lock
+// devices out.
 func (a *DeviceAuthority) CAs() ([]DeviceCA, error) {
 	var out []DeviceCA
 	for block, rest := pem.Decode([]byte(a.CA)); block != nil; block, rest = pem.Decode(rest) {
@@ -89,6 +93,7 @@ func (a *DeviceAuthority) CAs() ([]DeviceCA, error) {
 		sum := sha256.Sum256(c.RawSubjectPublicKeyInfo)
 		out = append(out, DeviceCA{Authority: a, Certificate: c, Fingerprint: hex.EncodeToString(sum[:])})
 	}
+
 	switch n := strings.Count(a.CA, "-----BEGIN"); {
 	case strings.TrimSpace(a.CA) == "":
 		return nil, diag.FieldError("ca", ": is required: specify the CA that issues the device certificates")
@@ -102,7 +107,8 @@ func (a *DeviceAuthority) CAs() ([]DeviceCA, error) {
 	return out, nil
 }
 
-// DeviceCAOf returns the CA that has issued a device's certificate; nil if its authority no longer has it.
+// DeviceCAOf returns the CA that issued a device's certificate, or nil if the device's authority no longer
+// lists that CA.
 func (c *Configuration) DeviceCAOf(d *identity.Device) *DeviceCA {
 	i := slices.IndexFunc(c.DeviceCAs, func(ca DeviceCA) bool {
 		return ca.Fingerprint == d.CA && ca.Authority.Name == d.Authority
@@ -113,7 +119,7 @@ func (c *Configuration) DeviceCAOf(d *identity.Device) *DeviceCA {
 	return &c.DeviceCAs[i]
 }
 
-// DeviceHost is the host name of DeviceURL; empty if there is none. Settings may be nil.
+// DeviceHost returns the host name in DeviceURL, or "" if there is none. The receiver may be nil.
 func (s *Settings) DeviceHost() string {
 	if s == nil || s.DeviceURL == "" {
 		return ""
@@ -134,7 +140,7 @@ func (s *Settings) validateDeviceURL() error {
 		return diag.FieldError("device_url", " %.200q: must have the form https://HOST or https://HOST:PORT, "+
 			"in lower case", s.DeviceURL)
 	}
-	u, _ := url.Parse(s.DeviceURL) // validOrigin has seen it
+	u, _ := url.Parse(s.DeviceURL) // already checked by validOrigin
 	if s.ForSignIn(host) && (u.Port() == "" || u.Port() == "443") {
 		return diag.FieldError("device_url", " %.200q: users sign in at this address: use a separate port "+
 			"or host that points to the proxies' listen.device", s.DeviceURL)
@@ -142,12 +148,12 @@ func (s *Settings) validateDeviceURL() error {
 	return nil
 }
 
-// noteDevices fills in DeviceCAs, and checks what authorities and rules refer to.
+// noteDevices fills in DeviceCAs, and validates the references in device authorities and rules.
 func (c *Configuration) noteDevices() (errs []error) {
 	authorities := slices.Sorted(maps.Keys(c.DeviceAuthorities))
 	owner := map[string]string{} // fingerprint → authority
 	for _, name := range authorities {
-		cas, _ := c.DeviceAuthorities[name].CAs() // validate has seen them
+		cas, _ := c.DeviceAuthorities[name].CAs() // already checked by validate
 		for _, ca := range cas {
 			if other := owner[ca.Fingerprint]; other != "" && other != name {
 				errs = append(errs, Ref{"DeviceAuthority", name}.errorf(fault.Invalid,
@@ -162,6 +168,7 @@ func (c *Configuration) noteDevices() (errs []error) {
 				"add device_url to Settings: browsers present their certificates at that URL"))
 		}
 	}
+
 	for _, r := range c.Routes {
 		if host := c.Settings.DeviceHost(); slices.Contains(r.Hosts, host) && !c.Settings.ForSignIn(host) {
 			errs = append(errs, r.Ref().errorf(fault.Invalid,

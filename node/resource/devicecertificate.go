@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// DeviceOf returns the device that a certificate names. The caller has seen the proof of its key. Only a CA
-// of a DeviceAuthority counts as its issuer: none of the system's, and none that the client has sent along.
-// It does not look at revocations. The error is Denied.
+// DeviceOf verifies a certificate and returns the device that it identifies. The caller must have verified
+// that the client holds the private key. Only a DeviceAuthority's CA is accepted as the issuer, not a system
+// root or a certificate sent by the client. DeviceOf does not check revocation. All errors are Denied.
 func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identity.Device, error) {
 	refuse := func(why error) (*identity.Device, error) {
 		return nil, fault.New(fault.Denied, "certificate %.100q: %w", leaf.Subject, why)
@@ -21,9 +21,11 @@ func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identi
 	switch {
 	case leaf.IsCA:
 		return refuse(fault.New(fault.Denied, "it is that of a CA"))
-	case !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth): // Verify would accept one without any
+	// Verify accepts a certificate without any usage.
+	case !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageClientAuth):
 		return refuse(fault.New(fault.Denied, "it lacks the extended key usage clientAuth"))
 	}
+
 	why := fault.New(fault.Denied, "no DeviceAuthority has its issuer %.100q", leaf.Issuer)
 	for _, ca := range c.DeviceCAs {
 		if !bytes.Equal(leaf.RawIssuer, ca.Certificate.RawSubject) {
@@ -36,6 +38,7 @@ func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identi
 		if why != nil {
 			continue
 		}
+
 		d := &identity.Device{Authority: ca.Authority.Name, ID: ca.Authority.idOf(leaf), CA: ca.Fingerprint,
 			Serial: leaf.SerialNumber.Text(16), Until: leaf.NotAfter}
 		if d.ID == "" {
@@ -47,6 +50,7 @@ func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identi
 				"it has no %s, which DeviceAuthority/%s takes as the device's id%s",
 				cmp.Or(ca.Authority.ID, DeviceByCommonName), d.Authority, hint))
 		}
+
 		if ca.Certificate.NotAfter.Before(d.Until) {
 			d.Until = ca.Certificate.NotAfter
 		}
@@ -58,7 +62,7 @@ func (c *Configuration) DeviceOf(leaf *x509.Certificate, now time.Time) (*identi
 	return refuse(why)
 }
 
-// idOf is empty if the certificate lacks the part that names its device.
+// idOf returns the device ID in leaf, or "" if the certificate lacks the configured field.
 func (a *DeviceAuthority) idOf(leaf *x509.Certificate) string {
 	switch a.ID {
 	case DeviceBySerial:
@@ -70,7 +74,7 @@ func (a *DeviceAuthority) idOf(leaf *x509.Certificate) string {
 		return leaf.DNSNames[0]
 	case DeviceByURI:
 		for _, uri := range leaf.URIs {
-			if uri.Scheme != "tag" { // by one of these, Intune names the user
+			if uri.Scheme != "tag" { // Intune uses a tag URI to identify the user
 				return uri.String()
 			}
 		}

@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// EntranceAddress returns host:port for the entrance as Settings and node.yaml name it. The port is 443
-// unless the text has one.
+// EntranceAddress converts an entrance setting from Settings or node.yaml to host:port. The port defaults to
+// 443.
 func EntranceAddress(text string) (string, error) {
 	host, port, err := net.SplitHostPort(text)
 	if err != nil {

@@ -10,25 +10,25 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// A fleet is a route with many SSH servers. Its hosts are wildcards, and the label in the place of the *
-// names the server. Its upstreams list the servers, or its only upstream is a template.
+// A fleet is a route with many SSH servers. Its hosts are wildcards, and the label that matches the * is the
+// server's name. Its upstreams either list the servers or consist of a single template.
 
-// AnyServer as Upstream.Server makes the upstream a template: the typed name takes the place of the * in its
-// URL, and the server must prove the result with a certificate.
+// AnyServer, used as Upstream.Server, makes the upstream a template. The server name that the user typed
+// replaces the * in the URL, and the server must present a certificate for the resulting host name.
 const AnyServer = "*"
 
-// NoSuchServer is the reason of a decision about a name that a fleet does not have.
+// NoSuchServer is the reason given for denying a request to a server that a fleet does not have.
 const NoSuchServer = "refused: " + noSuchServer
 
 const noSuchServer = "the route has no such server"
 
-// IsFleet reports whether the route has many servers.
+// IsFleet reports whether the route is a fleet of SSH servers.
 func (r *Route) IsFleet() bool { return len(r.Upstreams) > 0 && r.Upstreams[0].Server != "" }
 
 // ListsServers reports whether the route is a fleet without a template.
 func (r *Route) ListsServers() bool { return r.IsFleet() && r.Upstreams[0].Server != AnyServer }
 
-// Example returns a host of the route with a name in the place of its wildcard.
+// Example returns host with an example name substituted for its wildcard.
 func (r *Route) Example(host string) string {
 	name := "any"
 	if r.ListsServers() {
@@ -37,7 +37,7 @@ func (r *Route) Example(host string) string {
 	return strings.Replace(host, "*", name, 1)
 }
 
-// fleet is the index of a route that lists its servers.
+// fleet indexes the servers of a route that lists them.
 type fleet struct {
 	byName map[string]*Upstream
 	hosts  []string // sorted
@@ -55,8 +55,8 @@ func newFleet(r *Route) *fleet {
 	return f
 }
 
-// Server returns the upstream of a fleet for one of its hosts; false if it has no such server. That of a
-// template has the name in its URL.
+// Server returns a fleet's upstream for host, or false if the fleet has no such server. For a template, the
+// server's name is substituted into the URL.
 func (c *Configuration) Server(r *Route, host string) (Upstream, bool) {
 	name := policy.ServerOf(host)
 	if f := c.fleets[r.Name]; f != nil && f.byName[name] != nil {
@@ -70,8 +70,8 @@ func (c *Configuration) Server(r *Route, host string) (Upstream, bool) {
 	return u, true
 }
 
-// HostsOf returns the hosts of a route, and for one that lists its servers, those of each server. The result
-// must not be changed. That of a fleet is sorted.
+// HostsOf returns the hosts of a route or, if the route lists its servers, the hosts of all those servers.
+// The result is sorted for a fleet. The caller must not modify it.
 func (c *Configuration) HostsOf(r *Route) []string {
 	switch {
 	case r.ListsServers():
@@ -82,7 +82,7 @@ func (c *Configuration) HostsOf(r *Route) []string {
 	return r.Hosts
 }
 
-// upstreamsAt returns those that can get a request for a host.
+// upstreamsAt returns the upstreams of r that can receive a request for host.
 func (c *Configuration) upstreamsAt(r *Route, host string) []Upstream {
 	if !r.IsFleet() {
 		return r.Upstreams
@@ -98,7 +98,7 @@ func (c *Configuration) lacksServer(r *Route, host string) bool {
 	return r.IsFleet() && len(c.upstreamsAt(r, host)) == 0
 }
 
-// fleetHosts is policy.Route.FleetHosts.
+// fleetHosts returns the value for policy.Route.FleetHosts.
 func (r *Route) fleetHosts() []string {
 	if !r.IsFleet() {
 		return nil
@@ -114,6 +114,7 @@ func (r *Route) validateFleet(p *problems) {
 		p.at("upstreams", ": server is only for ssh://")
 		return
 	}
+
 	for _, host := range r.Hosts {
 		if !strings.HasPrefix(host, "*.") {
 			p.at("hosts", ": %.80q: the upstreams set server, so the host needs a wildcard that stands for the "+
@@ -124,6 +125,7 @@ func (r *Route) validateFleet(p *problems) {
 		p.at("health",
 			": cannot be used with server, because proxies do not run health checks on a fleet's servers")
 	}
+
 	named, machines := map[string]int{}, map[string]int{}
 	for i, u := range r.Upstreams {
 		if u.Weight != 0 {
@@ -161,18 +163,19 @@ func (r *Route) validateTemplate(p *problems, i int) {
 	}
 	at, err := url.Parse(r.Upstreams[i].URL)
 	if err != nil {
-		return // validateUpstreams says so
+		return // reported by validateUpstreams
 	}
 	host := at.Hostname()
 	top := host[strings.LastIndex(host, ".")+1:]
-	// A name that ends with a number is an address, and the user would choose a part of it.
+	// A host that ends with a number is an IP address, part of which the user could then choose.
 	if !strings.HasPrefix(host, "*.") || validHost(host) != nil || top < "a" {
 		p.at(upstreamField(i, "url"), ` %.200q: with server: "*", it must be a domain in lower case that begins `+
 			"with *., such as ssh://*.prod.internal:22", r.Upstreams[i].URL)
 	}
 }
 
-// unknownServers finds the names in allow rules that no listed server has. Those of a deny are slips.
+// unknownServers warns about server names in allow rules that match no listed server. Unknown names in deny
+// rules are reported as typos instead.
 func (c *Configuration) unknownServers() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
 		for _, text := range r.unknownServers() {

@@ -13,44 +13,49 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Schemes of upstreams whose protocol a node reads. Users reach them as they reach tcp:// upstreams.
+// Schemes of the upstreams whose protocol a node parses in a gateway. Users connect to them in the same way
+// as to tcp:// upstreams.
 const (
 	SchemeSSH      = scheme.SSH
 	SchemePostgres = scheme.Postgres
 	SchemeMySQL    = scheme.MySQL
 )
 
-// SSH belongs to a route with ssh:// upstreams.
+// SSH configures a route with ssh:// upstreams.
 type SSH struct {
-	// To which users can log in, if a policy allows it.
+	// Accounts lists the accounts that users can log in to, if a policy allows it.
 	Accounts []string `json:"accounts" yaml:"accounts"`
-	// Rules can also allow each user their own account; nil: they cannot.
+	// PersonalAccounts, if set, lets rules grant each user their own account.
 	PersonalAccounts *PersonalAccounts `json:"personal_accounts,omitempty" yaml:"personal_accounts"`
-	// Users may connect to other ports through the server, as with ssh -L.
+	// Forward allows local port forwarding through the server, as with ssh -L.
 	Forward bool `json:"forward,omitempty" yaml:"forward"`
-	// Users may let the server use their SSH agent, as with ssh -A.
+	// ForwardAgent allows SSH agent forwarding, as with ssh -A.
 	ForwardAgent bool `json:"forward_agent,omitempty" yaml:"forward_agent"`
-	// Users may have a port on the server's loopback address lead to their computer, as with ssh -R.
+	// ForwardRemote allows forwarding a port on the server's loopback address to the user's computer, as with
+	// ssh -R.
 	ForwardRemote bool `json:"forward_remote,omitempty" yaml:"forward_remote"`
-	// Users may not use SFTP, and so neither scp since OpenSSH 9.0.
+	// RefuseSFTP forbids SFTP, and therefore also scp in OpenSSH 9.0 and later.
 	RefuseSFTP bool `json:"refuse_sftp,omitempty" yaml:"refuse_sftp"`
-	// Users may not start a shell without a terminal, as ssh HOST <script does.
+	// ShellNeedsTerminal forbids starting a shell without a terminal, as in ssh HOST <script.
 	ShellNeedsTerminal bool `json:"shell_needs_terminal,omitempty" yaml:"shell_needs_terminal"`
 }
 
-// Postgres belongs to a route with a postgres:// upstream.
+// Postgres configures a route with a postgres:// upstream.
 type Postgres struct {
-	// Role as which users can log in, if a policy allows it: name of the secret with its password.
+	// Accounts maps each role that users can log in as, if a policy allows it, to the name of the secret that
+	// holds its password.
 	Accounts map[string]string `json:"accounts" yaml:"accounts"`
 }
 
-// MySQL belongs to a route with a mysql:// upstream, which may also be MariaDB.
+// MySQL configures a route with a mysql:// upstream, which may also be MariaDB.
 type MySQL struct {
-	// Account as which users can log in, if a policy allows it: name of the secret with its password.
+	// Accounts maps each account that users can log in as, if a policy allows it, to the name of the secret
+	// that holds its password.
 	Accounts map[string]string `json:"accounts" yaml:"accounts"`
 }
 
-// Gateway returns the scheme of the route's upstreams if a node reads their protocol; otherwise nothing.
+// Gateway returns the scheme of the route's upstreams if a node runs a gateway for their protocol, and ""
+// otherwise.
 func (r *Route) Gateway() string {
 	if len(r.Upstreams) == 0 || !r.Upstreams[0].tunnel().Gateway {
 		return ""
@@ -58,7 +63,7 @@ func (r *Route) Gateway() string {
 	return r.Upstreams[0].tunnelScheme()
 }
 
-// Accounts lists the accounts of ssh or mysql, or the roles of postgres.
+// Accounts returns the route's SSH or MySQL accounts, or its PostgreSQL roles.
 func (r *Route) Accounts() []string {
 	if r.SSH != nil {
 		return r.SSH.Accounts
@@ -66,8 +71,8 @@ func (r *Route) Accounts() []string {
 	return slices.Sorted(maps.Keys(r.AccountSecrets()))
 }
 
-// AccountSecrets has the name of the secret with the password of each account; nil if the mesh logs in
-// without passwords. The map must not be changed.
+// AccountSecrets maps each account to the name of the secret that holds its password. It returns nil if the
+// mesh logs in without passwords. The caller must not modify the map.
 func (r *Route) AccountSecrets() map[string]string {
 	if r.Postgres != nil {
 		return r.Postgres.Accounts
@@ -78,12 +83,12 @@ func (r *Route) AccountSecrets() map[string]string {
 	return nil
 }
 
-// HostKeys parses HostKey. Each key is one of the server, or a CA of its certificates.
+// HostKeys parses HostKey. Each key is either the server's host key or a CA that signs its host certificates.
 func (u Upstream) HostKeys() (keys []ssh.PublicKey, err error) {
 	for line := range strings.Lines(strings.TrimSpace(u.HostKey)) {
 		key, _, options, _, err := ssh.ParseAuthorizedKey([]byte(line))
 		if _, certificate := key.(*ssh.Certificate); err != nil || certificate || len(options) > 0 {
-			return nil, errHostKey // without the line, which may be of a private key
+			return nil, errHostKey // do not quote the line, which may be part of a private key
 		}
 		keys = append(keys, key)
 	}
@@ -98,7 +103,7 @@ var errHostKey = diag.FieldError("host_key", hostKeyRule)
 const hostKeyRule = ": must be the public key of the server or of its CA, " +
 	"as in /etc/ssh/ssh_host_ed25519_key.pub: \"ssh-ed25519 AAAA…\". For multiple keys, put one on each line"
 
-// maxAccount is the length in bytes that PostgreSQL keeps of a name.
+// maxAccount is the length in bytes to which PostgreSQL truncates names.
 const maxAccount = 63
 
 func (r *Route) validateGateway(p *problems) {
@@ -106,6 +111,7 @@ func (r *Route) validateGateway(p *problems) {
 	if len(r.Upstreams) > 0 {
 		first = r.Upstreams[0]
 	}
+
 	scheme := r.Gateway()
 	for i, u := range r.Upstreams {
 		if _, err := u.HostKeys(); scheme == SchemeSSH && err != nil {
@@ -118,6 +124,7 @@ func (r *Route) validateGateway(p *problems) {
 				"client_certificate", tlsSchemes("and"))
 		}
 	}
+
 	if r.SSH != nil && scheme != SchemeSSH {
 		p.at("ssh", ": only for ssh:// upstreams")
 	}
@@ -127,6 +134,7 @@ func (r *Route) validateGateway(p *problems) {
 	if r.MySQL != nil && scheme != SchemeMySQL {
 		p.at("mysql", ": only for a mysql:// upstream")
 	}
+
 	isPublic := func(it policy.Item) bool { return it.Anyone }
 	if i := slices.IndexFunc(r.Allow, isPublic); i >= 0 && r.needsSignIn() {
 		p.at(element("allow", i), ": anyone: cannot be used with %s://, because the node would log in on behalf "+
@@ -135,6 +143,7 @@ func (r *Route) validateGateway(p *problems) {
 	if why := first.tunnel().OneUpstream; why != "" && len(r.Upstreams) > 1 {
 		p.at("upstreams", ": only one is allowed with %s://, because %s", scheme, why)
 	}
+
 	r.validatePersonalAccounts(p)
 	if scheme != "" && len(r.AccountsInRules()) == 0 {
 		p.at(scheme+".accounts", ": at least one is required with %s://", scheme)
@@ -150,10 +159,11 @@ func (r *Route) validateGateway(p *problems) {
 	}
 }
 
-// needsSignIn reports whether no policy can open the route to anyone. The older gateways only warn of that.
+// needsSignIn reports whether the route requires sign-in even if a policy allows anyone. The gateways other
+// than MySQL, which are older, only warn about such a policy.
 func (r *Route) needsSignIn() bool { return r.MySQL != nil }
 
-// accountSigns are those that accounts in a rule can have, too.
+// accountSigns is the punctuation allowed in account names. Rules accept the same characters.
 const accountSigns = `_-./:@$+\`
 
 func notInAccount(r rune) bool {

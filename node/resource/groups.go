@@ -13,8 +13,8 @@ import (
 
 const maxSeparator = 8 // bytes
 
-// AnyCase lists the identity providers whose groups match in any letter case, sorted. GitHub ignores the
-// case, and sends the spelling that the owner of an organization chose.
+// AnyCase returns the sorted names of the identity providers whose groups match case-insensitively. GitHub
+// ignores case, but sends the spelling that an organization's owner chose.
 func (c *Configuration) AnyCase() (providers []string) {
 	for name, p := range c.Providers {
 		if p.Preset == GitHub {
@@ -25,7 +25,7 @@ func (c *Configuration) AnyCase() (providers []string) {
 	return providers
 }
 
-// separator returns the field that names a separator of groups for the provider's protocol, and its value.
+// separator returns the name and value of the groups separator field for the provider's protocol.
 func (p *IdentityProvider) separator() (field, separator string) {
 	if p.UsesSAML() {
 		return "saml.groups_separator", p.SAML.GroupsSeparator
@@ -48,10 +48,10 @@ func (p *IdentityProvider) validateSeparator() error {
 	return nil
 }
 
-// doubtSplit doubts a group that has the separator of its provider.
+// checkSplit returns a warning if a group's name contains the provider's separator, and so can never match.
 func (p *IdentityProvider) doubtSplit(group spelling.Name) string {
 	field, separator := p.separator()
-	// Before the last slash may be a tenant, which is not split.
+	// Skip everything up to the last slash, which may be a tenant and is not split.
 	if separator != "" && strings.Contains(group.Text[strings.LastIndexByte(group.Text, '/')+1:], separator) {
 		return fmt.Sprintf("%s: it matches nobody, because %s splits groups at %q", group, field, separator)
 	}

@@ -14,23 +14,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// Images are part of the configuration, and pages show them as data URLs in img elements. There, a browser
-// runs no script of an image and loads nothing that it names. An address of another server is refused,
-// because that server would learn when each user opens the page.
+// Images are embedded in the configuration, and pages show them as data URLs in img elements, where browsers
+// neither run an image's scripts nor load the resources that it references. External URLs are rejected,
+// because their server would learn when each user opens the page.
 
-// Organization is who runs the mesh, as its pages show it.
+// Organization is the name and logo of the mesh's operator, as shown on its pages.
 type Organization struct {
 	Name string `json:"name,omitempty" yaml:"name"`
 	Logo string `json:"logo,omitempty" yaml:"logo"` // the text of an SVG file, or a data URL
 }
 
-// Limits of an image, in bytes of its text. Pages contain them.
+// Size limits for images, in bytes of encoded text. They are small because pages embed the images.
 const (
 	maxLogo = 64 << 10
 	maxIcon = 16 << 10
 )
 
-// An icon that is no image is a few characters. One emoji can have 35 bytes.
+// Limits for a text icon, which is a few characters long. A single emoji can take 35 bytes.
 const (
 	maxIconCharacters = 3
 	maxIconText       = 40
@@ -38,10 +38,10 @@ const (
 
 const svgType = "image/svg+xml"
 
-// LogoURL returns the logo as a data URL of an image; empty if there is none.
+// LogoURL returns the logo as a data URL, or "" if there is none.
 func (o Organization) LogoURL() string { return imageURL(o.Logo) }
 
-// IconURL returns the icon as a data URL of an image; empty if there is none, or if it is a text.
+// IconURL returns the icon as a data URL, or "" if there is no icon or it is a text icon.
 func (r *Route) IconURL() string { return imageURL(r.Icon) }
 
 func imageURL(text string) string {
@@ -71,8 +71,8 @@ func validIcon(text string) error {
 	return err
 }
 
-// isShort reports whether a text fits into the square of an icon. Accents, skin tones and what is joined to
-// an emoji take no room.
+// isShort reports whether text is short enough to serve as an icon. Accents, skin tones and characters joined
+// to an emoji do not count toward the length.
 func isShort(text string) bool {
 	const joiner = '\u200d'
 	characters := 0
@@ -107,11 +107,12 @@ func validImage(field, text string, limit int) error {
 	return nil
 }
 
-// decodeImage reads the text of an SVG file, or a data URL. The content decides the media type.
+// decodeImage decodes SVG source or a data URL. It detects the media type from the content.
 func decodeImage(text string) (mediaType string, data []byte, err error) {
 	if text = trimText(text); strings.HasPrefix(text, "<") {
 		return svgType, []byte(text), nil
 	}
+
 	head, encoded, found := strings.Cut(text, ";base64,")
 	if !found || !strings.HasPrefix(head, "data:image/") {
 		return "", nil, errNoImage
@@ -119,6 +120,7 @@ func decodeImage(text string) (mediaType string, data []byte, err error) {
 	if data, err = base64.StdEncoding.DecodeString(strings.Join(strings.Fields(encoded), "")); err != nil {
 		return "", nil, fmt.Errorf("the base64 text is damaged or incomplete: %w", err)
 	}
+
 	has := func(at int, magic string) bool { return bytes.HasPrefix(data[min(at, len(data)):], []byte(magic)) }
 	switch {
 	case has(0, "\x89PNG\r\n\x1a\n") && bytes.Contains(data, []byte("IEND")):
@@ -136,13 +138,15 @@ func decodeImage(text string) (mediaType string, data []byte, err error) {
 // trimText removes white space and a byte order mark.
 func trimText(text string) string { return strings.TrimSpace(strings.TrimPrefix(text, "\ufeff")) }
 
-// checkSVG refuses what a browser would not draw, and what would run or be loaded if a user opened the image
-// in a tab of its own.
+// checkSVG rejects an SVG that browsers would not render, or that would run scripts or load resources if a
+// user opened it in its own tab.
 func checkSVG(data []byte) error {
 	root := xml.Name{Space: "http://www.w3.org/2000/svg", Local: "svg"}
 	decoder, first := xml.NewDecoder(bytes.NewReader(data)), true
-	// Drawing programs declare ISO-8859-1 for files that have only ASCII. Other bytes are still refused.
+	// Drawing programs declare ISO-8859-1 even for ASCII-only files. Non-ASCII bytes in that encoding are still
+	// rejected.
 	decoder.CharsetReader = func(_ string, r io.Reader) (io.Reader, error) { return r, nil }
+
 	for {
 		token, err := decoder.Token()
 		if errors.Is(err, io.EOF) && !first {
@@ -155,6 +159,7 @@ func checkSVG(data []byte) error {
 		if !ok {
 			continue
 		}
+
 		if first && element.Name != root {
 			return fmt.Errorf("must begin with <svg xmlns=%q>, or browsers do not show it", root.Space)
 		}

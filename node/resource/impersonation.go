@@ -7,11 +7,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// ImpersonateUser is the header by which Kubernetes learns the user. Without it, a request acts with the
-// route's own credential, which may impersonate anybody.
+// ImpersonateUser is the header that identifies the user to Kubernetes. Without it, a request acts with the
+// route's own credential, which may impersonate any user.
 const ImpersonateUser = "Impersonate-User"
 
-// ImpersonatedClaim is the claim that the route puts into ImpersonateUser; empty if there is none.
+// ImpersonatedClaim returns the claim that the route sends in ImpersonateUser, or "" if there is none.
 func (r *Route) ImpersonatedClaim() string {
 	for header, claim := range r.Assertion.ClaimHeaders {
 		if strings.EqualFold(header, ImpersonateUser) {
@@ -21,13 +21,14 @@ func (r *Route) ImpersonatedClaim() string {
 	return ""
 }
 
-// FitsHeader reports whether a name is not empty, and arrives unchanged as the value of a header.
+// FitsHeader reports whether name is non-empty and can be sent unchanged as a header value.
 func FitsHeader(name string) bool {
 	return name != "" && strings.TrimSpace(name) == name && !strings.ContainsFunc(name, unicode.IsControl)
 }
 
-// cannotImpersonate says why the route has no value for ImpersonateUser; empty: no reason is known. A proxy
-// also refuses for other empty values, which predictions do not know.
+// cannotImpersonate returns the reason why the route has no value for ImpersonateUser, or "" if no reason is
+// known. A proxy also refuses a request whose value is empty for other reasons, which predictions cannot
+// detect.
 func (r *Route) cannotImpersonate(request *policy.Request) string {
 	switch claim := r.ImpersonatedClaim(); {
 	case claim == "" && r.Kubernetes == nil:

@@ -15,57 +15,60 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// IdentityProvider is where users prove who they are.
+// IdentityProvider configures an SSO service that authenticates users.
 type IdentityProvider struct {
 	Kind   string `json:"kind" yaml:"kind"`
 	Name   string `json:"name" yaml:"name"`
 	Preset string `json:"preset,omitempty" yaml:"preset"` // see Preset
 	OIDC   OIDC   `json:"oidc,omitzero" yaml:"oidc"`
-	SAML   SAML   `json:"saml,omitzero" yaml:"saml"` // instead of OIDC
+	SAML   SAML   `json:"saml,omitzero" yaml:"saml"` // an alternative to OIDC
 
 	// MFAACR lists the authentication classes that count as MFA, for a provider that does not report MFA in
 	// amr. A step-up for MFA requests them, in this order.
 	MFAACR []string `json:"mfa_acr,omitempty" yaml:"mfa_acr,filled,one"`
 
 	SharedSignals SharedSignals `json:"shared_signals,omitzero" yaml:"shared_signals"`
-	// SCIMToken is the bearer token with which the provider reports disabled accounts by SCIM. Empty: SCIM is
-	// off.
+	// SCIMToken is the bearer token with which the provider reports disabled accounts over SCIM. If empty, SCIM
+	// is disabled.
 	SCIMToken SecretRef `json:"scim_token,omitzero" yaml:"scim_token"`
 
-	accountClaims string // see AccountClaims; one on each line
+	accountClaims string // newline-separated; see AccountClaims
 }
 
-// OIDC is an OpenID Connect provider, or GitHub.
+// OIDC configures an OpenID Connect provider, or GitHub.
 type OIDC struct {
 	Issuer       string    `json:"issuer" yaml:"issuer"`
 	ClientID     string    `json:"client_id" yaml:"client_id"`
 	ClientSecret SecretRef `json:"client_secret,omitzero" yaml:"client_secret"`
-	// The claims with the user's groups and e-mail address; default groups and email. A dot leads to a claim
-	// within another: realm_access.roles.
+	// GroupsClaim and EmailClaim name the claims that hold the user's groups and email address. The defaults
+	// are groups and email. A dot selects a nested claim, as in realm_access.roles.
 	GroupsClaim string   `json:"groups_claim,omitempty" yaml:"groups_claim"`
 	EmailClaim  string   `json:"email_claim,omitempty" yaml:"email_claim"`
 	Scopes      []string `json:"scopes,omitempty" yaml:"scopes"` // default openid, email, profile
-	// AlwaysAskUserInfo is for providers that say only there that an e-mail address is not verified.
+	// AlwaysAskUserInfo makes the mesh always query the UserInfo endpoint. It is for providers that report an
+	// unverified email address only there.
 	AlwaysAskUserInfo bool `json:"always_ask_userinfo,omitempty" yaml:"always_ask_userinfo"`
-	// AccessType says whether the mesh asks for offline access; default: see IdentityProvider.AsksOffline.
+	// AccessType specifies whether the mesh requests offline access. For the default, see
+	// IdentityProvider.AsksOffline.
 	AccessType string `json:"access_type,omitempty" yaml:"access_type"`
-	// PEM; default: the system's roots.
+	// CA holds the PEM certificates used to verify the provider. The default is the system's roots.
 	CA string `json:"ca,omitempty" yaml:"ca"`
-	// MicrosoftGraph is where the groups are asked for that Entra ID leaves out of a token:
-	// https://graph.microsoft.com, or a national cloud's. The user's access token is sent there.
+	// MicrosoftGraph is the URL from which to fetch the groups that Entra ID omits from a token:
+	// https://graph.microsoft.com, or the equivalent in a national cloud. The user's access token is sent to
+	// this URL.
 	MicrosoftGraph string `json:"microsoft_graph,omitempty" yaml:"microsoft_graph"`
-	// GroupsSeparator stands between the groups that the provider sends in one text.
+	// GroupsSeparator is the delimiter between groups, for a provider that sends them in a single string.
 	GroupsSeparator string `json:"groups_separator,omitempty" yaml:"groups_separator"`
 }
 
-const maxClaim = 256 // bytes of a claim's name
+const maxClaim = 256 // maximum length of a claim's name, in bytes
 
-// SecretRef names a secret that was set apart, by `iapmesh set secret NAME`.
+// SecretRef refers to a secret that is stored separately with `iapmesh set secret NAME`.
 type SecretRef struct {
 	Secret string `json:"secret" yaml:"secret"`
 }
 
-// Policy is Cedar text.
+// Policy is a resource that holds Cedar policies.
 type Policy struct {
 	Kind  string `json:"kind" yaml:"kind"`
 	Name  string `json:"name" yaml:"name"`
@@ -74,88 +77,93 @@ type Policy struct {
 	file string
 }
 
-// Schedule is a named span of the week, evaluated in its own time zone.
+// Schedule is a named weekly time window, evaluated in its own time zone.
 type Schedule struct {
 	Kind     string   `json:"kind" yaml:"kind"`
 	Name     string   `json:"name" yaml:"name"`
 	TimeZone string   `json:"time_zone" yaml:"time_zone"` // IANA name
 	Days     []string `json:"days" yaml:"days,null"`      // mon … sun
-	From     string   `json:"from" yaml:"from"`           // 15:04
+	From     string   `json:"from" yaml:"from"`           // formatted as 15:04
 	To       string   `json:"to" yaml:"to"`
 }
 
-// Settings hold for the whole mesh; there is one, named mesh.
+// Settings holds the mesh-wide settings. There is only one Settings resource, named mesh.
 type Settings struct {
 	Kind string `json:"kind" yaml:"kind"`
 	Name string `json:"name" yaml:"name"`
-	// Of sessions and assertions; an https URL.
+	// Issuer is the issuer of sessions and assertions. It must be an https URL.
 	Issuer            string   `json:"issuer" yaml:"issuer"`
-	SignInHost        string   `json:"sign_in_host" yaml:"sign_in_host"` // the one host of sign-in
+	SignInHost        string   `json:"sign_in_host" yaml:"sign_in_host"` // the single host where users sign in
 	SignInReturnHosts []string `json:"sign_in_return_hosts,omitempty" yaml:"sign_in_return_hosts"`
-	// Lists of hosts: who signs in to one gets a session on each.
+	// SignInTogether lists groups of hosts. Signing in to one host creates a session on every host in its
+	// group.
 	SignInTogether       [][]string   `json:"sign_in_together,omitempty" yaml:"sign_in_together"`
 	JWKSMaxAge           Duration     `json:"jwks_max_age,omitzero" yaml:"jwks_max_age"`
 	SessionKeyRotation   Duration     `json:"session_key_rotation,omitzero" yaml:"session_key_rotation"`
 	AssertionKeyRotation Duration     `json:"assertion_key_rotation,omitzero" yaml:"assertion_key_rotation"`
 	Session              SessionTimes `json:"session,omitzero" yaml:"session"`
-	// How long an SSH CA signs before the next one is published. Zero: it is rotated only by command.
+	// SSHCARotation is how long an SSH CA signs certificates before its successor is published. If zero, the CA
+	// is only rotated manually.
 	SSHCARotation Duration `json:"ssh_ca_rotation,omitzero" yaml:"ssh_ca_rotation"`
-	// Of what the mesh holds in common; 0s turns the schedule off.
+	// These are the rotation intervals of the mesh's shared keys. A value of 0s disables scheduled rotation.
 	CARotation        *Duration `json:"ca_rotation,omitempty" yaml:"ca_rotation"`
 	GroupKeyRotation  *Duration `json:"group_key_rotation,omitempty" yaml:"group_key_rotation"`
 	GossipKeyRotation *Duration `json:"gossip_key_rotation,omitempty" yaml:"gossip_key_rotation"`
 
 	Regions []string `json:"regions,omitempty" yaml:"regions"`
-	// CIDRs whose X-Forwarded-For counts.
+	// TrustedProxies lists the CIDRs whose X-Forwarded-For header is trusted.
 	TrustedProxies []string `json:"trusted_proxies,omitempty" yaml:"trusted_proxies"`
-	// CIDRs that may ask whether a request may pass. Their X-Forwarded-For counts, too.
+	// Ingresses lists the CIDRs that may send forward authentication checks. Their X-Forwarded-For header is
+	// trusted too.
 	Ingresses []string `json:"ingresses,omitempty" yaml:"ingresses"`
-	// How long browsers remember to open the hosts only by HTTPS.
+	// HSTS is how long browsers remember to use only HTTPS for the mesh's hosts.
 	HSTS Duration `json:"hsts,omitzero" yaml:"hsts"`
-	// A second administrator for keys that grant control.
+	// ControlKeyApproval requires a second administrator to approve keys that grant the control role.
 	ControlKeyApproval bool `json:"control_key_approval,omitempty" yaml:"control_key_approval"`
-	// Whom people ask about access, and if they cannot sign in.
+	// Contact tells users whom to ask for access, or for help if they cannot sign in.
 	Contact string `json:"contact,omitempty" yaml:"contact"`
-	// The name and the logo on all pages.
+	// Organization is the name and logo shown on all pages.
 	Organization Organization `json:"organization,omitzero" yaml:"organization"`
-	// How the mesh obtains certificates for the hosts. Nil: each node has files.
+	// ACME configures how the mesh obtains certificates for its hosts. If nil, each node uses certificate
+	// files.
 	ACME *ACME `json:"acme,omitempty" yaml:"acme"`
-	// Where administrators open the web console, and who may.
+	// Console configures the web console's hosts and who may use it.
 	Console Console `json:"console,omitzero" yaml:"console"`
-	// The name at which proxies with dial_out reach the mesh, over the port for users. Empty: they cannot.
+	// Entrance is the host name at which proxies with dial_out connect to the mesh, on the user-facing port. If
+	// empty, they cannot connect.
 	Entrance string `json:"entrance,omitempty" yaml:"entrance"`
-	// Where browsers show the certificate of their device. It leads to listen.device of the proxies.
+	// DeviceURL is the URL at which browsers present their device certificates. It must point to the proxies'
+	// listen.device.
 	DeviceURL string `json:"device_url,omitempty" yaml:"device_url"`
 }
 
-// The defaults of Settings.
+// Defaults and limits for Settings.
 const (
 	DefaultJWKSMaxAge  = 60 * time.Second
 	DefaultKeyRotation = 24 * time.Hour
 	minKeyRotation     = time.Minute
 
-	// Longer than a provisioning key or an administrator's certificate lives, both of which keep a root.
+	// DefaultCARotation is longer than the lifetime of a provisioning key or an administrator's certificate,
+	// both of which keep a root CA in use.
 	DefaultCARotation        = 365 * 24 * time.Hour
 	DefaultGroupKeyRotation  = 30 * 24 * time.Hour
 	DefaultGossipKeyRotation = 24 * time.Hour
 	minCARotation            = 24 * time.Hour
 )
 
-// Ref implementations name each resource.
-
-// Ref names the provider.
+// Ref returns the provider's kind and name.
 func (p *IdentityProvider) Ref() Ref { return Ref{"IdentityProvider", p.Name} }
 
-// Ref names the policy.
+// Ref returns the policy's kind and name.
 func (p *Policy) Ref() Ref { return Ref{"Policy", p.Name} }
 
-// Ref names the schedule.
+// Ref returns the schedule's kind and name.
 func (s *Schedule) Ref() Ref { return Ref{"Schedule", s.Name} }
 
-// Ref names the zone.
+// Ref returns the zone's kind and name.
 func (z *Zone) Ref() Ref { return Ref{"Zone", z.Name} }
 
-// Ref names the settings.
+// Ref returns the kind and name of the settings.
 func (s *Settings) Ref() Ref { return Ref{"Settings", s.Name} }
 
 func (p *IdentityProvider) setSource(string, int) {}
@@ -166,7 +174,7 @@ func (p *Policy) setSource(file string, _ int)    { p.file = file }
 
 func (p *IdentityProvider) validate() error {
 	errs := []error{validHead(p.Ref(), p.Kind), p.validateSignals(), p.validateSeparator(), p.validateMFAACR()}
-	// Audit records name who acts for the mesh so.
+	// Audit records use these names as prefixes for the mesh's own actors.
 	reserved := []string{"admin", "node", "key", "leader", "provider", identity.ServiceProvider}
 	if slices.Contains(reserved, p.Name) {
 		errs = append(errs, diag.FieldError("name",
@@ -176,9 +184,11 @@ func (p *IdentityProvider) validate() error {
 		errs = append(errs, diag.FieldError("name", " %q: the name of an identity provider must not "+
 			"contain a dot", p.Name))
 	}
+
 	if p.UsesSAML() {
 		return errors.Join(append(errs, p.validateSAML())...)
 	}
+
 	special, known := presets[p.Preset]
 	if !known && p.Preset != "" {
 		errs = append(errs, diag.FieldError("preset", " %.40q: unknown preset%s", p.Preset,
@@ -191,6 +201,7 @@ func (p *IdentityProvider) validate() error {
 		errs = append(errs, diag.FieldError("oidc.issuer",
 			" %.200q: must be an https URL without query, fragment or user", p.OIDC.Issuer))
 	}
+
 	if p.OIDC.ClientID == "" {
 		errs = append(errs, diag.FieldError("oidc.client_id", ": is required"))
 	}
@@ -205,6 +216,7 @@ func (p *IdentityProvider) validate() error {
 		errs = append(errs, diag.FieldError("oidc.microsoft_graph",
 			": requires the groups claim: remove oidc.groups_claim %.60q", p.OIDC.GroupsClaim))
 	}
+
 	if len(p.OIDC.GroupsClaim) > maxClaim || len(p.OIDC.EmailClaim) > maxClaim {
 		errs = append(errs, diag.FieldError("oidc.groups_claim", ", oidc.email_claim: expected at "+
 			"most %d bytes",
@@ -213,6 +225,7 @@ func (p *IdentityProvider) validate() error {
 	if t := p.OIDC.AccessType; t != "" && t != AccessOffline && t != AccessOnline {
 		errs = append(errs, diag.FieldError("oidc.access_type", " %.40q: choose offline or online", t))
 	}
+
 	if p.Preset == GitHub && p.OIDC.ClientSecret.Secret == "" {
 		errs = append(errs, diag.FieldError("oidc.client_secret", ": is required for GitHub"))
 	}
@@ -228,7 +241,7 @@ func validIssuer(s string) bool {
 		!strings.ContainsAny(s, "?#")
 }
 
-// validOrigin accepts https://HOST or https://HOST:PORT.
+// validOrigin reports whether s has the form https://HOST or https://HOST:PORT.
 func validOrigin(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && validIssuer(s) && strings.TrimSuffix(u.Path, "/") == ""
@@ -244,7 +257,7 @@ func (p *Policy) validate() error {
 
 func (s *Schedule) validate() error {
 	errs := []error{validHead(s.Ref(), s.Kind)}
-	// Local is each machine's own: two nodes would decide differently.
+	// The Local time zone varies by machine, so two nodes could make different decisions.
 	if _, err := time.LoadLocation(s.TimeZone); err != nil || s.TimeZone == "" || s.TimeZone == "Local" {
 		errs = append(errs, diag.FieldError("time_zone", " %.40q: must be an IANA name such as Europe/Paris",
 			s.TimeZone))
@@ -273,6 +286,7 @@ func (s *Settings) validate() error {
 					"sign_in_host", h))
 		}
 	}
+
 	errs = append(errs, oneLine("contact", s.Contact))
 	errs = append(errs, s.Organization.validate()...)
 	errs = append(errs, s.validateTogether()...)
@@ -282,11 +296,13 @@ func (s *Settings) validate() error {
 		_, err := EntranceAddress(s.Entrance)
 		errs = append(errs, err)
 	}
+
 	errs = append(errs, s.Session.validate(), s.validateDeviceURL())
 	if s.JWKSMaxAge != 0 && (s.JWKSMaxAge < Duration(time.Second) || s.JWKSMaxAge > Duration(time.Hour)) {
 		errs = append(errs, diag.FieldError("jwks_max_age", " %s: must be 1s to 1h",
 			time.Duration(s.JWKSMaxAge)))
 	}
+
 	for _, r := range []struct {
 		field string
 		d     Duration
@@ -310,6 +326,7 @@ func (s *Settings) validate() error {
 				time.Duration(*r.d), r.least))
 		}
 	}
+
 	for _, r := range s.Regions {
 		errs = append(errs, names.ValidRegion(r))
 	}
@@ -327,7 +344,7 @@ func (s *Settings) validate() error {
 	return errors.Join(errs...)
 }
 
-// withDefaults returns settings with every unset span filled in.
+// withDefaults returns a copy of s with defaults filled in for unset durations.
 func (s Settings) withDefaults() Settings {
 	fill := func(d *Duration, v time.Duration) {
 		if *d == 0 {
@@ -341,8 +358,8 @@ func (s Settings) withDefaults() Settings {
 	return s
 }
 
-// SecretRotation says how often the mesh replaces what it holds in common: zero for what is replaced on
-// demand alone. Settings may be nil.
+// SecretRotation returns the rotation intervals of the mesh's CA, group keys and gossip key. Zero means that
+// the key is only rotated on demand. The receiver may be nil.
 func (s *Settings) SecretRotation() (ca, group, gossip time.Duration) {
 	if s == nil {
 		s = &Settings{}

@@ -9,27 +9,28 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// Kubernetes makes a route one to the API server of a cluster, which impersonates the caller there.
+// Kubernetes marks a route as leading to a cluster's API server, where the proxy impersonates the caller.
 type Kubernetes struct {
-	// ProxyToken names one of kubernetes_tokens in the node.yaml of the proxies in the cluster. They send it
-	// in place of a secret of the mesh.
+	// ProxyToken names an entry of kubernetes_tokens in the node.yaml of the proxies in the cluster. They send
+	// that token instead of a secret stored in the mesh.
 	ProxyToken string `json:"proxy_token,omitempty" yaml:"proxy_token"`
 }
 
-// KubernetesConnection returns exec, attach, portforward or proxy if a path of the API of Kubernetes connects
-// the client to a pod, a service or a node; otherwise nothing. The path is decoded and clean. It follows
-// RequestInfoFactory of k8s.io/apiserver.
+// KubernetesConnection returns exec, attach, portforward or proxy if a Kubernetes API path connects the
+// client to a pod, service or node, and "" otherwise. The path must be decoded and clean. The parsing follows
+// RequestInfoFactory in k8s.io/apiserver.
 func KubernetesConnection(path string) string {
 	parts := strings.Split(strings.ToLower(strings.Trim(path, "/")), "/")
 	switch {
-	case parts[0] == "api" && len(parts) > 2: // and a version
+	case parts[0] == "api" && len(parts) > 2: // /api/VERSION
 		parts = parts[2:]
-	case parts[0] == "apis" && len(parts) > 3: // and a group
+	case parts[0] == "apis" && len(parts) > 3: // /apis/GROUP/VERSION
 		parts = parts[3:]
 	default:
 		return ""
 	}
-	if parts[0] == "proxy" { // as old releases wrote it
+
+	if parts[0] == "proxy" { // the form used by old Kubernetes releases
 		return parts[0]
 	}
 	if parts[0] == "namespaces" && len(parts) > 2 {
@@ -41,8 +42,8 @@ func KubernetesConnection(path string) string {
 	return ""
 }
 
-// KubernetesMethod is the method by which policies decide a request to Kubernetes. A connection opens with
-// GET, but can change anything: it counts as POST.
+// KubernetesMethod returns the method that policies see for a Kubernetes request. A request that opens a
+// connection uses GET but can change anything, so it counts as POST.
 func KubernetesMethod(method, path string) string {
 	if KubernetesConnection(path) != "" {
 		return KubernetesConnectionMethod(method)
@@ -50,7 +51,7 @@ func KubernetesMethod(method, path string) string {
 	return method
 }
 
-// KubernetesConnectionMethod is KubernetesMethod for a request that is known to open a connection.
+// KubernetesConnectionMethod is like KubernetesMethod, but for a request that is known to open a connection.
 func KubernetesConnectionMethod(method string) string {
 	if method == http.MethodGet || method == http.MethodHead || method == http.MethodOptions {
 		return http.MethodPost
@@ -62,6 +63,7 @@ func (r *Route) validateKubernetes(p *problems) {
 	if r.Kubernetes == nil {
 		return
 	}
+
 	if len(r.Upstreams) == 0 {
 		p.at("kubernetes", ": the API server must be in upstreams, because an ingress cannot forward this route")
 	}
@@ -69,6 +71,7 @@ func (r *Route) validateKubernetes(p *problems) {
 	if r.MCP != nil {
 		p.at("kubernetes", " and mcp are mutually exclusive")
 	}
+
 	if strings.Trim(r.Path, "/") != "" || r.UpstreamPath != "" {
 		p.at("path", " and upstream_path: cannot be used with kubernetes: give each cluster its own host")
 	}
@@ -90,6 +93,7 @@ func (r *Route) validateProxyToken(p *problems) {
 		return
 	}
 	*p = append(*p, validName("kubernetes.proxy_token", r.Kubernetes.ProxyToken))
+
 	for i, u := range r.Upstreams {
 		if !strings.HasPrefix(u.URL, "https://") || u.Region == "" {
 			p.at(element("upstreams", i), ": kubernetes.proxy_token requires an https:// URL and the region of the "+
@@ -100,6 +104,7 @@ func (r *Route) validateProxyToken(p *problems) {
 				"kubernetes.proxy_token: the connection is configured in the proxies' node.yaml")
 		}
 	}
+
 	for _, headers := range []map[string]string{r.RequestHeaders, r.SecretHeaders} {
 		for h := range headers {
 			if strings.EqualFold(h, "Authorization") {

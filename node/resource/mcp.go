@@ -9,14 +9,16 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// MCP marks a route as a server of the Model Context Protocol, and says which clients users may authorize.
-// Programs on the user's computer need no entry.
+// MCP marks a route as a Model Context Protocol server, and specifies which clients users may authorize.
+// Clients that run on the user's computer need not be listed.
 type MCP struct {
-	// Of other clients, each exactly as the client sends it.
+	// RedirectURIs lists the redirect URIs of all other clients, each exactly as the client sends it.
 	RedirectURIs []string `json:"redirect_uris,omitempty" yaml:"redirect_uris"`
-	// From which nodes fetch client ID metadata documents; with a port if it is not 443.
+	// MetadataHosts lists the hosts from which nodes fetch client ID metadata documents. Each includes a port
+	// unless it is 443.
 	MetadataHosts []string `json:"metadata_hosts,omitempty" yaml:"metadata_hosts"`
-	// The server's endpoint is /. Path cannot say that, because / is its default.
+	// AtRoot indicates that the server's endpoint is /. The route's Path cannot express this, because / is its
+	// default.
 	AtRoot bool `json:"at_root,omitempty" yaml:"at_root"`
 }
 
@@ -45,7 +47,7 @@ func (d Document) Replacing(old Document) Document {
 	return d
 }
 
-// mcpEndpoint returns the fields Endpoint and ConventionalEndpoints of a policy.Route.
+// mcpEndpoint returns the values for the Endpoint and ConventionalEndpoints fields of a policy.Route.
 func (c *Configuration) mcpEndpoint(r *Route) (path string, conventional bool) {
 	if r.MCP == nil || r.lacksEndpoint() && !c.docs[r.Ref()].ConventionalEndpoints {
 		return "", false
@@ -53,7 +55,7 @@ func (c *Configuration) mcpEndpoint(r *Route) (path string, conventional bool) {
 	return r.prefix(), !r.MCP.AtRoot
 }
 
-// endpointWarnings warns of each route that has tool rules and names no endpoint.
+// endpointWarnings returns a warning for each route that has tool rules but specifies no endpoint.
 func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 	hasTools := func(item policy.Item) bool { return len(item.Tools) > 0 }
 	for _, r := range c.Routes {
@@ -78,10 +80,11 @@ func (c *Configuration) endpointWarnings() (out []RuleWarning) {
 	return out
 }
 
-// MaxRedirectURI is the length in bytes that the redirect URI of an MCP client may have.
+// MaxRedirectURI is the maximum length of an MCP client's redirect URI, in bytes.
 const MaxRedirectURI = 512
 
-// browserSchemes are those that a browser opens itself, other than https. No code may be sent there.
+// browserSchemes lists the URL schemes, other than https, that a browser handles itself. An authorization
+// code must never be sent to them.
 var browserSchemes = []string{"about", "blob", "data", "file", "ftp", "http", "javascript", "vbscript", "ws",
 	"wss"}
 
@@ -89,6 +92,7 @@ func (r *Route) validateMCP(p *problems) {
 	if r.MCP == nil {
 		return
 	}
+
 	if len(r.Upstreams) == 0 {
 		p.at("mcp", ": requires upstreams, because a node must inspect each call. An ingress cannot "+
 			"forward this route")
@@ -96,6 +100,7 @@ func (r *Route) validateMCP(p *problems) {
 	if r.MCP.AtRoot && r.prefix() != "/" {
 		p.at("mcp.at_root", ": cannot be used with path %.80q, which is the endpoint", r.Path)
 	}
+
 	for _, uri := range r.MCP.RedirectURIs {
 		u, err := url.Parse(uri)
 		if err != nil || len(uri) > MaxRedirectURI || strings.ContainsAny(uri, "#* ") || u.User != nil ||
@@ -105,6 +110,7 @@ func (r *Route) validateMCP(p *problems) {
 				"or *, of at most %d bytes. http://localhost does not need an entry", uri, MaxRedirectURI)
 		}
 	}
+
 	for _, h := range r.MCP.MetadataHosts {
 		host, port, found := strings.Cut(h, ":")
 		if validHost(host) != nil || strings.HasPrefix(host, "*") ||

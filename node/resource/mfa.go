@@ -27,7 +27,8 @@ func checkClasses(field string, classes []string) (errs problems) {
 	return errs
 }
 
-// mfaACRWarnings finds mfa_acr values that the provider never sends, or that stand for a password alone.
+// mfaACRWarnings finds mfa_acr values that the provider never sends, or that represent password-only
+// authentication.
 func mfaACRWarnings(c *Configuration, p *IdentityProvider) []string {
 	if len(p.MFAACR) > 0 && !p.CanReauthenticate() {
 		return []string{"mfa_acr: it has no effect, because " + p.Name + " does not report how users signed in"}
@@ -51,7 +52,7 @@ func countsAsMFA(c *Configuration, who identity.Identity) bool {
 		slices.ContainsFunc(who.ACR, func(class string) bool { return slices.Contains(p.MFAACR, class) })
 }
 
-// requirementWarnings finds the callers of a route who can never meet the requirement of a forbid.
+// requirementWarnings warns about a route's callers who can never meet the requirement of a forbid policy.
 func requirementWarnings(c *Configuration, r *Route) (warnings []string) {
 	if c.Policy == nil { // the Terraform provider reviews single resources without a configuration
 		return nil

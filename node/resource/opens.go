@@ -8,15 +8,15 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Opened is what a temporary group opens at one route, in words for its approvers.
+// Opened describes, for approvers, the access that a temporary group grants on one route.
 type Opened struct {
 	Route  string   `json:"route"`
 	Title  string   `json:"title"`
-	Rights []string `json:"rights"` // one for each rule, such as "SSH as root". Deny rules can take from them
+	Rights []string `json:"rights"` // one per rule, such as "SSH as root"; deny rules may restrict them
 }
 
-// Opens describes the routes whose policies name the temporary group of this name, and the Kubernetes
-// clusters that are told the group anyway.
+// Opens describes the access that the named temporary group grants. It covers the routes whose policies
+// mention the group, and the Kubernetes clusters that receive the group even if no policy mentions it.
 func (c *Configuration) Opens(name string) (all []Opened) {
 	group := []string{identity.TemporaryPrefix + name}
 	for _, r := range c.Routes {
@@ -36,7 +36,8 @@ func (c *Configuration) Opens(name string) (all []Opened) {
 	return all
 }
 
-// right says what a policy allows at the route. It also names what the policy does not limit.
+// right describes what a policy allows on the route. It also spells out what the policy leaves unrestricted,
+// such as "all tools".
 func (r *Route) right(o policy.Opening) string {
 	var what string
 	switch {
@@ -71,7 +72,7 @@ func (r *Route) operationsText(o policy.Opening) string {
 	return "all methods and paths"
 }
 
-// accountsText names the accounts of the route that a rule lists; all of them if it lists none.
+// accountsText describes the route's accounts that match listed, or all of its accounts if listed is nil.
 func (r *Route) accountsText(listed []string) string {
 	var names []string
 	for _, account := range r.AccountsInRules() {
@@ -87,6 +88,7 @@ func (r *Route) accountsText(listed []string) string {
 			names = append(names, account)
 		}
 	}
+
 	if len(names) == 0 {
 		return "no account"
 	}

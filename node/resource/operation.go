@@ -12,12 +12,13 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Operations says whether the route's protocol has tools and accounts. Every other place asks here.
+// Operations reports whether the route's protocol has tools, accounts and servers. It is the single source of
+// this information.
 func (r *Route) Operations() policy.Operations {
 	return policy.Operations{Tools: r.MCP != nil, Accounts: r.Gateway() != "", Servers: r.IsFleet()}
 }
 
-// whoHas says which routes have an attribute, as Operations does.
+// routesWith returns a message that says which routes have an attribute. It must agree with Operations.
 func whoHas(attribute string) string {
 	if attribute == "tool" {
 		return "only a route with mcp has tools"
@@ -25,7 +26,8 @@ func whoHas(attribute string) string {
 	return "only a route with ssh, postgres or mysql has accounts"
 }
 
-// validateOperations refuses rules that could not do what they say. No older release has stored these keys.
+// validateOperations rejects rules that restrict tools or accounts that the route cannot have. Rejecting them
+// is safe, because no older release stored these keys.
 func (r *Route) validateOperations(p *problems) {
 	has := r.Operations()
 	check := func(list string, items []policy.Item) {
@@ -45,9 +47,10 @@ func (r *Route) validateOperations(p *problems) {
 	check("deny", r.Deny)
 }
 
-// reviewOperations finds Cedar policies that read a tool or account which their routes do not have. That is
-// an error if the policy names one route, and one of the two is changed. A policy for a zone or for all
-// routes may be written before its routes. It also finds rules for tools without an endpoint.
+// reviewOperations finds Cedar policies that read a tool or account that their routes do not have. This is an
+// error if the policy names a single route and either the policy or the route has changed. Otherwise it is a
+// warning, because a policy for a zone or for all routes may be written before its routes. It also finds tool
+// rules on routes without an endpoint.
 func (c *Configuration) reviewOperations(changed func(Ref) bool) (findings finding.List, errs []error) {
 	warnings := c.endpointWarnings()
 	for _, m := range c.Policy.Misfits() {
@@ -61,7 +64,7 @@ func (c *Configuration) reviewOperations(changed func(Ref) bool) (findings findi
 	return findingsOf(diag.FindingRuleProtocol, warnings), errs
 }
 
-// misfitWarnings is reviewOperations for what is stored.
+// misfitWarnings is like reviewOperations, but for the stored configuration, where all findings are warnings.
 func (c *Configuration) misfitWarnings() (out []RuleWarning) {
 	for _, m := range c.Policy.Misfits() {
 		out = append(out, misfitWarning(m))
@@ -78,7 +81,8 @@ func misfitWarning(m policy.Misfit) RuleWarning {
 		fmt.Sprintf("%s reads context.%s, but %s: %s", m.ID, m.Attribute, where, whoHas(m.Attribute))}
 }
 
-// unknownAccounts finds those in allow rules that the route does not list. Those of a deny are slips.
+// unknownAccounts warns about accounts in allow rules that the route does not list. Unknown accounts in deny
+// rules are reported as typos instead.
 func (r *Route) unknownAccounts() (texts []string) {
 	if r.Gateway() == "" {
 		return nil
@@ -96,7 +100,7 @@ func (r *Route) unknownAccounts() (texts []string) {
 	return texts
 }
 
-// fitsOne reports whether a sorted list has a name, or one with the prefix before its *.
+// fitsOne reports whether the sorted list contains name or, if name ends in *, an element with that prefix.
 func fitsOne(name string, list []string) bool {
 	head, isPrefix := strings.CutSuffix(name, "*")
 	at, found := slices.BinarySearch(list, head)

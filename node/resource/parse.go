@@ -12,17 +12,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// ErrNoResource is in the error of Parse for a file that is empty or has only comments.
+// ErrNoResource is wrapped in the error that Parse returns for a file that is empty or contains only
+// comments.
 var ErrNoResource = errors.New("no resources found")
 
-// Parse reads the documents of one mesh.yaml, strictly: an unknown field is an error with its line and
-// column. It returns many problems at once; file is only named in them.
+// Parse strictly parses the documents in one mesh.yaml file. An unknown field is an error, reported with its
+// line and column. The returned error may list several problems. The file name is used only in messages.
 func Parse(file string, data []byte) ([]Document, error) {
 	var docs []Document
 	var errs []error
 	seen := map[Ref]string{}
 	limits := strictyaml.Limits{File: MaxFile, Document: MaxRouteSpec, Documents: MaxResources,
 		Fewer: fewerResources}
+
 	for d, err := range strictyaml.Documents(file, data, limits) {
 		if len(errs) >= strictyaml.MaxProblems {
 			errs = append(errs, fault.New(fault.Invalid, "%s: too many problems: the rest was not checked", file))
@@ -44,6 +46,7 @@ func Parse(file string, data []byte) ([]Document, error) {
 		seen[doc.Ref()] = doc.Source
 		docs = append(docs, doc)
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		return nil, fault.Wrap(fault.Invalid, err)
 	}
@@ -61,6 +64,7 @@ func parseOne(d strictyaml.Document) (Document, error) {
 		return Document{}, errors.Join(d.Hint(),
 			fault.New(fault.Invalid, "%s: kind is missing: must be one of %s", source, known))
 	}
+
 	spec, err := NewSpec(kind)
 	if err != nil {
 		return Document{}, diag.At(source, err)
@@ -68,6 +72,7 @@ func parseOne(d strictyaml.Document) (Document, error) {
 	if err := compat.Decode(compat.MeshFile, d, spec); err != nil {
 		return Document{}, fault.About(err, diag.Resource(kind).Ref(cmp.Or(d.Text("name"), spec.Ref().Name)))
 	}
+
 	spec.setSource(d.File, d.Line)
 	doc, err := NewDocument(spec, source)
 	if err != nil {

@@ -15,19 +15,22 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// PersonalAccounts says which account is a user's own. Rules call it policy.OwnAccount.
+// PersonalAccounts specifies how a user's own account name is derived. Rules refer to that account as
+// policy.OwnAccount.
 type PersonalAccounts struct {
-	// The identity provider. Users of others have no personal account.
+	// Provider is the identity provider whose users have personal accounts. Users of other providers have none.
 	Provider string `json:"provider" yaml:"provider"`
-	// One of two: ana@DOMAIN has the account ana, or a claim of OpenID Connect or an attribute of SAML names it.
+	// Exactly one of Domain and Claim must be set. With Domain, the user ana@DOMAIN has the account ana. With
+	// Claim, the account name comes from that OpenID Connect claim or SAML attribute.
 	Domain string `json:"domain,omitempty" yaml:"domain"`
 	Claim  string `json:"claim,omitempty" yaml:"claim"`
-	// Further names that are nobody's own. A final * matches a prefix.
+	// SystemAccounts lists additional names that can never be a personal account. A trailing * matches a
+	// prefix.
 	SystemAccounts []string `json:"system_accounts,omitempty" yaml:"system_accounts"`
 }
 
-// systemAccounts are those of operating systems, of cloud images, and of common servers. To add one would
-// take a user's account away in an upgrade. Never written.
+// systemAccounts lists the accounts of operating systems, cloud images and common servers. Adding a name
+// could take away a user's account in an upgrade. The list is never modified at run time.
 var systemAccounts = strings.Fields(`
 	root toor admin administrator adm operator wheel sudo superuser daemon bin sys sync games man lp mail news
 	uucp proxy backup list irc gnats halt shutdown ftp guest nobody nfsnobody sshd syslog messagebus dbus
@@ -37,15 +40,15 @@ var systemAccounts = strings.Fields(`
 	www www-data apache httpd nginx tomcat postgres mysql oracle redis mongodb postfix postmaster git
 	gitlab-runner jenkins docker ansible deploy nagios zabbix prometheus iapmesh`)
 
-// personalName is stricter than any system: some take Root for root, a number for a user id, or _apt for
-// one of their own.
+// personalName matches valid personal account names. It is stricter than any operating system, because some
+// treat Root as root, a number as a user ID, or _apt as a system account.
 var personalName = lazy.MustCompile(`^[a-z][a-z0-9._-]{0,31}$`)
 
-// manyTenants matches the issuers of Entra ID that take accounts of every company.
+// manyTenants matches the multi-tenant Entra ID issuers, which accept accounts from any organization.
 var manyTenants = lazy.MustCompile(
 	`^https://login\.[^/]*microsoftonline\.[^/]+/(common|organizations)(/|$)`)
 
-// maxAccountClaims is how many claims of one provider a session carries.
+// maxAccountClaims is the maximum number of one provider's account claims that a session carries.
 //
 // A session carries the account claim's name, so switching a route to another claim cannot reuse old values.
 const maxAccountClaims = 4
@@ -60,7 +63,7 @@ func (r *Route) personalAccounts() *PersonalAccounts {
 // HasPersonalAccounts reports whether rules can grant policy.OwnAccount.
 func (r *Route) HasPersonalAccounts() bool { return r.personalAccounts() != nil }
 
-// AccountsInRules is Accounts, with policy.OwnAccount if the route has it.
+// AccountsInRules returns Accounts, plus policy.OwnAccount if the route has personal accounts.
 func (r *Route) AccountsInRules() []string {
 	if !r.HasPersonalAccounts() {
 		return r.Accounts()
@@ -68,7 +71,7 @@ func (r *Route) AccountsInRules() []string {
 	return append(slices.Clone(r.Accounts()), policy.OwnAccount)
 }
 
-// OwnAccount returns the personal account of a user, or else why they have none.
+// OwnAccount returns a user's personal account, or the reason why they have none.
 func (r *Route) OwnAccount(who *identity.Identity) (name, why string) {
 	p := r.personalAccounts()
 	switch {
@@ -86,13 +89,14 @@ func (r *Route) OwnAccount(who *identity.Identity) (name, why string) {
 			return "", "they have no verified address at " + p.Domain
 		}
 	}
+
 	if why := r.refusesOwnName(name); why != "" {
 		return "", why
 	}
 	return name, ""
 }
 
-// refusesOwnName says why a name is nobody's personal account; empty if it can be one.
+// refusesOwnName returns the reason why name cannot be a personal account, or "" if it can.
 func (r *Route) refusesOwnName(name string) string {
 	named := func(pattern string) bool {
 		head, isPrefix := strings.CutSuffix(spelling.Lower(pattern), "*")
@@ -111,7 +115,8 @@ func (r *Route) refusesOwnName(name string) string {
 	return ""
 }
 
-// OperationOf returns that of a request as the rules of this route get it.
+// OperationOf returns the request's operation as this route's rules see it, with the user's personal account
+// replaced by policy.OwnAccount.
 func (r *Route) OperationOf(request *policy.Request) policy.Operation {
 	op := request.Operation
 	op.OwnName = ""
@@ -124,7 +129,8 @@ func (r *Route) OperationOf(request *policy.Request) policy.Operation {
 	return op
 }
 
-// RefusesLogin is RefusesAccount for one user. The request must have passed Address.
+// RefusesLogin is like RefusesAccount, but also accepts the user's personal account. The request must already
+// have been passed to Address.
 func (r *Route) RefusesLogin(request *policy.Request) string {
 	op, who := request.Operation, &request.Principal
 	why := r.RefusesAccount(op.Account)
@@ -143,8 +149,9 @@ func (r *Route) RefusesLogin(request *policy.Request) string {
 	return why + ", and the user's own is " + name
 }
 
-// standsForOwners reports whether somebody is invented, as for "anybody in this group", and nothing is known
-// that would keep them from an account. No login can use this: it needs a real name.
+// standsForOwners reports whether who is a hypothetical user, such as "anybody in this group", who could have
+// a personal account as far as is known. A real login cannot exploit this, because it needs a real account
+// name.
 func (r *Route) standsForOwners(who *identity.Identity) bool {
 	p := r.personalAccounts()
 	return who.Subject == p.Provider+"/?" &&
@@ -157,12 +164,14 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	if own == nil {
 		return
 	}
+
 	for i, item := range r.Allow {
 		if len(r.SSH.Accounts) == 0 && !slices.Contains(item.Accounts, policy.OwnAccount) {
 			p.at(element("allow", i), " grants no account, because ssh.accounts is empty: add accounts: [%s]",
 				policy.OwnAccount)
 		}
 	}
+
 	if !slices.Contains(r.IdentityProviders, own.Provider) {
 		p.at(field+".provider", " %.80q: must be one of the route's identity_providers%s", own.Provider,
 			names.Suggest(own.Provider, r.IdentityProviders))
@@ -175,6 +184,7 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	case len(own.Claim) > maxClaim || strings.TrimSpace(own.Claim) != own.Claim || oneLine("", own.Claim) != nil:
 		p.at(field+".claim", " %.80q: must be the name of one claim", own.Claim)
 	}
+
 	for _, name := range own.SystemAccounts {
 		if !personalName.MatchString(strings.TrimSuffix(name, "*")) {
 			p.at(field+".system_accounts", " %+.80q: no personal account can have this name. Use a lowercase name, "+
@@ -183,8 +193,8 @@ func (r *Route) validatePersonalAccounts(p *problems) {
 	}
 }
 
-// AccountClaims lists the claims from which routes take personal accounts. It is nil for a provider that is
-// not from a Configuration.
+// AccountClaims returns the claims from which routes derive personal accounts. It returns nil for a provider
+// that is not part of a Configuration.
 func (p *IdentityProvider) AccountClaims() []string {
 	if p.accountClaims == "" {
 		return nil
@@ -192,7 +202,7 @@ func (p *IdentityProvider) AccountClaims() []string {
 	return strings.Split(p.accountClaims, "\n")
 }
 
-// noteAccountClaims gives the providers their AccountClaims.
+// noteAccountClaims sets each provider's AccountClaims from the routes.
 func (c *Configuration) noteAccountClaims() (errs []error) {
 	for _, r := range c.Routes {
 		own := cmp.Or(r.personalAccounts(), &PersonalAccounts{})
@@ -200,6 +210,7 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 		if own.Claim == "" || had == nil || slices.Contains(had.AccountClaims(), own.Claim) {
 			continue
 		}
+
 		why := ""
 		switch {
 		case had.Preset == GitHub:
@@ -214,7 +225,9 @@ func (c *Configuration) noteAccountClaims() (errs []error) {
 				diag.FieldError("ssh.personal_accounts.claim", ": %s", why)))
 			continue
 		}
-		had.accountClaims = strings.Join(append(had.AccountClaims(), own.Claim), "\n") // withPreset has copied it
+
+		// Safe to modify: withPreset made a copy.
+		had.accountClaims = strings.Join(append(had.AccountClaims(), own.Claim), "\n")
 	}
 	return errs
 }

@@ -9,9 +9,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// The presets that code refers to.
+// Names of the presets that need special handling in code.
 const (
-	GitHub   = "github" // the one provider that speaks no OpenID Connect, but OAuth and its own API
+	GitHub   = "github" // the only provider that uses OAuth and its own API instead of OpenID Connect
 	Google   = "google"
 	Keycloak = "keycloak"
 	Authelia = "authelia"
@@ -24,33 +24,39 @@ const (
 	AccessOnline  = "online"
 )
 
-// Preset is what is special about an identity provider. What a resource says itself counts first.
+// Preset holds the defaults and quirks of an identity provider product. Explicit settings in the resource
+// take precedence.
 type Preset struct {
-	Issuer      string // default; empty: each customer has their own, such as Like
+	Issuer      string // default issuer; empty if each customer has their own, for which Like is an example
 	Like        string
-	Scopes      []string // default; groups is left out where the provider does not know it
+	Scopes      []string // default scopes; without groups if the provider does not support it
 	GroupsClaim string
 	Graph       string // see OIDC.MicrosoftGraph
-	SignOut     string // path of the end_session_endpoint after the issuer, if the discovery document has none
-	// To revoke one refresh token ends all that the user has for this client: their other browsers, too.
+	SignOut     string // end_session_endpoint path under the issuer, if discovery omits it
+	// OneGrant indicates that revoking one refresh token revokes all of the user's tokens for this client,
+	// including those of their other browsers.
 	OneGrant bool
 }
 
-// presets has a row for each provider, with its source. It is never written.
+// presets holds the Preset of each supported provider, with a link to its source. It is never modified.
 var presets = map[string]Preset{
-	// https://developers.google.com/identity/openid-connect/openid-connect: no groups, no sign-out.
+	// Google supports neither groups nor sign-out.
+	//
+	// https://developers.google.com/identity/openid-connect/openid-connect
+	//
 	// https://developers.google.com/identity/protocols/oauth2/web-server#tokenrevoke
 	Google: {Issuer: "https://accounts.google.com", OneGrant: true},
 	// https://learn.microsoft.com/entra/identity-platform/v2-protocols-oidc
 	"entra": {Like: "https://login.microsoftonline.com/TENANT-ID/v2.0", Graph: "https://graph.microsoft.com"},
-	// https://developer.okta.com/docs/guides/customize-tokens-groups-claim: an organization's own server lists
-	// groups for this scope alone, and a custom server does not know it.
+	// Okta's org authorization server returns groups only with the groups scope, which a custom server does not
+	// support. See https://developer.okta.com/docs/guides/customize-tokens-groups-claim
 	"okta": {Like: "https://ORGANIZATION.okta.com", Scopes: []string{"openid", "email", "profile", "groups"}},
-	// https://www.keycloak.org/docs/latest/server_admin/#_protocol-mappers: realm roles are there in each realm,
-	// a claim with groups has to be made first.
+	// Every realm has realm roles, whereas a groups claim must be configured first. See
+	// https://www.keycloak.org/docs/latest/server_admin/#_protocol-mappers
 	Keycloak: {Like: "https://HOST/realms/REALM", GroupsClaim: "realm_access.roles", OneGrant: true},
-	// https://auth0.com/docs/secure/tokens/json-web-tokens/create-custom-claims: nobody can set a claim groups.
-	// https://auth0.com/docs/authenticate/login/logout/log-users-out-of-auth0: older tenants hide the endpoint.
+	// Auth0 does not allow a custom claim named groups, and older tenants do not advertise the sign-out
+	// endpoint. See https://auth0.com/docs/secure/tokens/json-web-tokens/create-custom-claims,
+	// https://auth0.com/docs/authenticate/login/logout/log-users-out-of-auth0 and
 	// https://auth0.com/docs/secure/tokens/refresh-tokens/revoke-refresh-tokens
 	"auth0": {Like: "https://TENANT.auth0.com/", GroupsClaim: "https://iapmesh/groups", SignOut: "oidc/logout",
 		OneGrant: true},
@@ -63,31 +69,33 @@ var presets = map[string]Preset{
 	GitHub: {Issuer: "https://github.com", Scopes: []string{"read:user", "user:email", "read:org"}},
 }
 
-// PresetNames lists the names that preset may have.
+// PresetNames returns the valid values of the preset field.
 func PresetNames() []string { return slices.Sorted(maps.Keys(presets)) }
 
-// Special returns what is special about the provider; nothing without a preset.
+// Special returns the provider's Preset, or the zero value if it has none.
 func (p *IdentityProvider) Special() Preset { return presets[p.Preset] }
 
 var keycloakIssuer = lazy.MustCompile(`^https://[^/]+(/[^/]+)?/realms/[^/]+$`)
 
-// Product names the provider's software as a preset does. Without a preset, Google and Keycloak are known by
-// their issuers: what keeps the wrong user out must not depend on one. Empty: it is not known.
+// Product returns the preset name of the provider's software, or "" if it is unknown. Without a preset, it
+// recognizes Google and Keycloak by their issuers, because the checks that keep the wrong user out must not
+// depend on a preset being set.
 func (p *IdentityProvider) Product() string {
 	switch issuer := strings.TrimSuffix(p.OIDC.Issuer, "/"); {
 	case p.Preset != "":
 		return p.Preset
 	case issuer == presets[Google].Issuer:
 		return Google
-	case keycloakIssuer.MatchString(issuer) && !strings.Contains(issuer, "/oauth2/realms/"): // ForgeRock's
+	case keycloakIssuer.MatchString(issuer) && !strings.Contains(issuer, "/oauth2/realms/"): // exclude ForgeRock
 		return Keycloak
 	}
 	return ""
 }
 
-// AsksOffline reports whether the mesh asks for offline access, if the provider has it. By default it does
-// not at Google, where each sign-in would ask for consent, nor at Keycloak, which has refresh tokens without
-// it, and would end the user's session for other applications (github.com/keycloak/keycloak/issues/36921).
+// AsksOffline reports whether the mesh requests offline access, if the provider supports it. The default is
+// true, except for Google and Keycloak. Google would ask for consent at every sign-in. Keycloak issues
+// refresh tokens without it, and would end the user's session for other applications
+// (github.com/keycloak/keycloak/issues/36921).
 func (p *IdentityProvider) AsksOffline() bool {
 	if p.OIDC.AccessType != "" {
 		return p.OIDC.AccessType == AccessOffline
@@ -95,12 +103,12 @@ func (p *IdentityProvider) AsksOffline() bool {
 	return slices.Contains(p.OIDC.Scopes, "offline_access") || p.Product() != Google && p.Product() != Keycloak
 }
 
-// withPreset returns the provider with what its preset adds.
+// withPreset returns a copy of the provider with its preset's defaults applied.
 func (p *IdentityProvider) withPreset() *IdentityProvider {
 	out, special := *p, p.Special()
 	o := &out.OIDC
 	o.Issuer = cmp.Or(o.Issuer, special.Issuer)
-	// Microsoft Graph knows no other claim, and a national cloud has its own.
+	// Microsoft Graph supports only the default groups claim, and national clouds have their own Graph URLs.
 	if o.GroupsClaim == "" && strings.HasPrefix(o.Issuer, "https://login.microsoftonline.com/") {
 		o.MicrosoftGraph = cmp.Or(o.MicrosoftGraph, special.Graph)
 	}
@@ -108,9 +116,9 @@ func (p *IdentityProvider) withPreset() *IdentityProvider {
 	return &out
 }
 
-// CanReauthenticate reports whether the provider can be asked for a user's credentials again, and says when
-// the user gave them. GitHub has no id token, Dex 2.45.1 sends no auth_time, and Google takes no such
-// request (https://developers.google.com/identity/siwg/security-bundle).
+// CanReauthenticate reports whether the provider can be made to prompt for a user's credentials again, and
+// reports when the user entered them. GitHub has no ID token, Dex 2.45.1 sends no auth_time, and Google does
+// not support such a request (https://developers.google.com/identity/siwg/security-bundle).
 func (p *IdentityProvider) CanReauthenticate() bool {
 	return p.Product() != GitHub && p.Product() != Google && p.Product() != Dex
 }

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// providerWarnings names the settings of a resource that cannot work with an identity provider as it is.
+// providerWarnings warns about settings of a resource that cannot work with the configured identity
+// providers.
 func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless []string) (warnings []string) {
 	switch s := spec.(type) {
 	case *IdentityProvider:
@@ -51,6 +52,7 @@ func (c *Configuration) providerWarnings(spec Spec, named []mention, groupless [
 		}
 		warnings = append(warnings, requirementWarnings(c, s)...)
 	}
+
 	for _, m := range named {
 		if m.Kind == spelling.Group && slices.Contains(groupless, m.provider()) {
 			effect := "the rule denies all Google users: list the users in emails"
@@ -81,7 +83,7 @@ func (c *Configuration) groupless() (names []string) {
 	return names
 }
 
-// mayMatch reports whether an item can be about users of a provider.
+// mayMatch reports whether a rule can match users of a provider.
 func mayMatch(item policy.Item, provider string) bool {
 	named := slices.Concat(item.Groups, item.Users)
 	return len(named) == 0 ||
@@ -94,7 +96,7 @@ func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 	o := &p.OIDC
 	lacks := func(scopes ...string) bool {
 		return len(o.Scopes) > 0 && !slices.ContainsFunc(o.Scopes, func(have string) bool {
-			return slices.Contains(scopes, have[strings.LastIndex(have, "/")+1:]) // some are written as URLs
+			return slices.Contains(scopes, have[strings.LastIndex(have, "/")+1:]) // some scopes are written as URLs
 		})
 	}
 	warn := func(is bool, text string) {
@@ -102,6 +104,7 @@ func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 			warnings = append(warnings, text)
 		}
 	}
+
 	switch p.Product() {
 	case GitHub:
 		warn(o.GroupsClaim+o.EmailClaim+o.MicrosoftGraph+o.AccessType != "",
@@ -117,6 +120,7 @@ func (p *IdentityProvider) ineffectiveSettings() (warnings []string) {
 	case Dex:
 		warn(lacks("groups") && o.GroupsClaim == "", "oidc.scopes: without groups, Dex sends no groups")
 	}
+
 	warn(o.MicrosoftGraph != "" && p.Preset != GitHub && lacks("User.Read", "user.read", ".default"),
 		"oidc.scopes: without User.Read, groups cannot be looked up for users in more than 200 groups")
 	warn(o.AccessType == AccessOnline && slices.Contains(o.Scopes, "offline_access"),

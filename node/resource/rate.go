@@ -8,20 +8,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxRate bounds the number of a Rate, whatever its unit.
+// maxRate is the maximum number of requests in a Rate, regardless of its unit.
 const maxRate = 1_000_000
 
-// Rate is a number of requests in a second, a minute or an hour, written as "10/s", "60/m" or "1000/h". The
-// zero Rate is no limit.
+// Rate is a number of requests per second, minute or hour, written as "10/s", "60/m" or "1000/h". The zero
+// Rate means no limit.
 type Rate struct {
 	requests int
 	unit     string
 }
 
-// Requests is the number; 0 if there is no limit.
+// Requests returns the number of requests per period, or 0 if there is no limit.
 func (r Rate) Requests() int { return r.requests }
 
-// Period is the time of the unit; 0 if there is no limit.
+// Period returns the duration of the rate's unit, or 0 if there is no limit.
 func (r Rate) Period() time.Duration {
 	switch r.unit {
 	case "s":
@@ -34,7 +34,7 @@ func (r Rate) Period() time.Duration {
 	return 0
 }
 
-// String is the rate as mesh.yaml has it; empty if there is no limit.
+// String formats the rate as in mesh.yaml. It returns "" if there is no limit.
 func (r Rate) String() string {
 	if r.requests == 0 {
 		return ""
@@ -42,10 +42,11 @@ func (r Rate) String() string {
 	return strconv.Itoa(r.requests) + "/" + r.unit
 }
 
-// MarshalText writes what String returns.
+// MarshalText implements encoding.TextMarshaler, using the same format as String.
 func (r Rate) MarshalText() ([]byte, error) { return []byte(r.String()), nil }
 
-// UnmarshalText reads a rate. Each has one spelling: no sign, space or leading zero. An error is Invalid.
+// UnmarshalText parses a rate. It accepts only the canonical form, with no sign, spaces or leading zeros. All
+// errors are Invalid.
 func (r *Rate) UnmarshalText(b []byte) error {
 	number, unit, _ := strings.Cut(string(b), "/")
 	requests, err := strconv.Atoi(number)

@@ -11,17 +11,21 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// reach says which requests a route can get. A test compares it with what a proxy's parser lets through.
+// reach describes which requests the named route can receive. A test checks it against what a proxy's parser
+// accepts.
 func (c *Configuration) reach(name string) policy.Reach {
 	r := c.Route(name)
 	inside := r.prefix()
 	if r.UpstreamPath != "" {
 		inside = "/" + strings.Trim(r.UpstreamPath, "/")
 	}
+
 	kind := fmt.Sprint(r.prefix(), r.Kubernetes != nil, r.AllowPaths)
-	if r.MCP != nil || c.sharesHost(r) { // its tools, and what others take from it, are its own
+	// Its tools, and the paths that other routes take from it, are unique to it.
+	if r.MCP != nil || c.sharesHost(r) {
 		kind = r.Name
 	}
+
 	return policy.Reach{
 		Hosts: c.HostsOf(r), Path: r.prefix(), UpstreamPath: inside, Providers: r.IdentityProviders,
 		Accounts: r.AccountsInRules(), Kind: kind, Method: r.methodObstacle,
@@ -47,7 +51,8 @@ func (c *Configuration) reach(name string) policy.Reach {
 	}
 }
 
-// asRequesters returns an invented user in each group that may request their temporary groups.
+// asRequesters returns copies of a hypothetical user, one for each combination of groups that may request the
+// user's temporary groups.
 func (c *Configuration) asRequesters(who identity.Identity) []identity.Identity {
 	users := []identity.Identity{who}
 	for _, name := range who.Temporary {
@@ -71,7 +76,8 @@ func (c *Configuration) asRequesters(who identity.Identity) []identity.Identity 
 	return users
 }
 
-// withOwnAccounts adds a copy of each invented user for each name of a personal account that they can have.
+// withOwnAccounts appends a copy of each hypothetical user for each of the personal account names that the
+// user could have.
 func (r *Route) withOwnAccounts(users []identity.Identity, names []string) []identity.Identity {
 	own := r.personalAccounts()
 	if own == nil {
@@ -79,7 +85,7 @@ func (r *Route) withOwnAccounts(users []identity.Identity, names []string) []ide
 	}
 
 	for _, user := range users {
-		// An address that a rule names stays as it is.
+		// Do not change an email address that a rule specifies.
 		anyAddress := strings.HasSuffix(user.Email, ".invalid") || user.Email == "anybody@"+own.Domain
 		for _, name := range names {
 			switch {
@@ -96,13 +102,14 @@ func (r *Route) withOwnAccounts(users []identity.Identity, names []string) []ide
 	return users
 }
 
-// maxRequesterCombinations matters only for a Cedar rule that asks for several temporary groups at once.
+// maxRequesterCombinations limits the users that asRequesters expands. It matters only for a Cedar rule that
+// requires several temporary groups at once.
 const maxRequesterCombinations = 64
 
-// sharesHost reports whether other routes may get requests for a host of r.
+// sharesHost reports whether other routes may receive requests for one of r's hosts.
 func (c *Configuration) sharesHost(r *Route) bool {
 	for _, host := range r.Hosts {
-		if len(c.table[host]) != 1 { // a wildcard has none
+		if len(c.table[host]) != 1 { // a wildcard host has no entry in the table
 			return true
 		}
 	}
@@ -130,6 +137,7 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 	case r.prefix() != "/" && !under(path, r.prefix()):
 		return certain("the route only receives paths under " + r.prefix())
 	}
+
 	// In these cases a rule still matches other spellings of the path, unless the route has exact_paths.
 	switch {
 	case under(path, "/.iapmesh") || under(path, "/.well-known/iapmesh"):
@@ -145,7 +153,7 @@ func (c *Configuration) addressObstacle(r *Route, host, path string) policy.Obst
 
 var percentEscape = lazy.MustCompile(`%[[:xdigit:]]{2}`)
 
-// refusesPath says why policies never see a path at this route; empty if they can.
+// refusesPath returns the reason why this route's policies can never see path, or "" if they can.
 func (r *Route) refusesPath(path string) string {
 	if strings.Contains(path, ";") && !r.Permits("semicolon") {
 		return "nodes refuse a path with a semicolon, unless allow_paths has semicolon"
@@ -178,7 +186,7 @@ func (r *Route) methodObstacle(method, path string) policy.Obstacle {
 	return policy.Obstacle{}
 }
 
-// servesMethod is target.ServesMethod, which this package cannot import.
+// servesMethod duplicates target.ServesMethod, which this package cannot import.
 func servesMethod(method string) bool {
 	return strings.Trim(method, "ABCDEFGHIJKLMNOPQRSTUVWXYZ-_") == "" && method != http.MethodConnect &&
 		method != http.MethodTrace && method != "TRACK"

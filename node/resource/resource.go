@@ -1,8 +1,8 @@
-// Package resource holds the kinds of mesh.yaml: it parses them strictly, validates each and all together,
-// and compiles a whole set into one immutable Configuration, the routing table and the policies included. It
-// does no I/O and reads no clock.
+// Package resource defines the resource kinds of mesh.yaml. It parses them strictly, validates them
+// individually and as a set, and compiles a complete set into an immutable Configuration, which includes the
+// routing table and the policies. It does no I/O and does not read the clock.
 //
-// What travels and is hashed is a resource's canonical JSON; YAML is only how people write it.
+// Resources are transmitted and hashed as canonical JSON. YAML is only the format in which people write them.
 package resource
 
 import (
@@ -23,18 +23,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
-// MaxSpec bounds one resource's canonical JSON, and MaxFile one mesh.yaml. A route may list all staff, so it
-// has a limit of its own: one that leaves room in a commit of the store.
+// Size limits in bytes. MaxSpec applies to one resource's canonical JSON, and MaxFile to one mesh.yaml. A
+// route may list every employee, so it has a higher limit, MaxRouteSpec, which still fits in one commit to
+// the store.
 const (
 	MaxSpec      = 256 << 10
 	MaxRouteSpec = 768 << 10
 	MaxFile      = 8 << 20
 )
 
-// MaxResources bounds one configuration.
+// MaxResources is the maximum number of resources in a configuration.
 const MaxResources = 5000
 
-// CheckCount refuses a number of resources that no mesh can have. The error is Exhausted.
+// CheckCount returns an Exhausted error if the number of resources exceeds MaxResources.
 func CheckCount(resources int) error {
 	if resources > MaxResources {
 		return fault.New(fault.Exhausted, "too many resources (%d; the "+
@@ -57,12 +58,12 @@ func checkSize(ref Ref, spec []byte) error {
 	return nil
 }
 
-// Ref names a resource.
+// Ref identifies a resource by its kind and name.
 type Ref struct{ Kind, Name string }
 
 func (r Ref) String() string { return r.Kind + "/" + r.Name }
 
-// Compare orders references as their texts are ordered.
+// Compare orders references in the same way as their String values.
 func (r Ref) Compare(other Ref) int {
 	if r.Kind == other.Kind {
 		return strings.Compare(r.Name, other.Name)
@@ -73,11 +74,11 @@ func (r Ref) Compare(other Ref) int {
 // Spec is one resource of any kind.
 type Spec interface {
 	Ref() Ref
-	validate() error // the resource alone; all problems at once
+	validate() error // checks this resource in isolation and returns all problems
 	setSource(file string, line int)
 }
 
-// Document is a resource as it was read: its spec, its canonical JSON, the hash of that, and where it stood.
+// Document is a parsed resource together with its canonical JSON, its hash and its source location.
 type Document struct {
 	Spec   Spec
 	JSON   []byte
@@ -90,10 +91,10 @@ type Document struct {
 	ConventionalEndpoints bool
 }
 
-// Ref names the document's resource.
+// Ref returns the kind and name of the document's resource.
 func (d Document) Ref() Ref { return d.Spec.Ref() }
 
-// NewSpec makes an empty spec of a kind.
+// NewSpec returns an empty spec of the given kind.
 func NewSpec(kind string) (Spec, error) {
 	switch kind {
 	case "Route":
@@ -124,7 +125,7 @@ func Kinds() []string {
 		"TemporaryGroup", "Zone"}
 }
 
-// CanonicalKind resolves what a person types ("route", "routes", "IdentityProvider") to a kind.
+// CanonicalKind resolves user input, such as "route", "routes" or "IdentityProvider", to a kind.
 func CanonicalKind(s string) (string, error) {
 	for _, k := range Kinds() {
 		if l := strings.ToLower(s); l == strings.ToLower(k) || l == strings.ToLower(k)+"s" ||
@@ -157,7 +158,8 @@ func (r Ref) errorf(kind fault.Kind, format string, args ...any) error {
 	return fault.About(err, diag.Resource(r.Kind).Ref(r.Name))
 }
 
-// HashOf is the hash by which a manifest names a resource: SHA-256 over kind, name and canonical JSON.
+// HashOf returns the hash that identifies a resource in a manifest: the SHA-256 of its kind, name and
+// canonical JSON.
 func HashOf(ref Ref, spec []byte) [32]byte {
 	h := sha256.New()
 	fmt.Fprintf(h, "iapmesh/resource/v1\n%s\n%s\n", ref.Kind, ref.Name)
@@ -165,8 +167,8 @@ func HashOf(ref Ref, spec []byte) [32]byte {
 	return [32]byte(h.Sum(nil))
 }
 
-// FromJSON decodes a resource from its canonical JSON, strictly, and validates it again: what the state holds
-// is not trusted more than what a person wrote.
+// FromJSON strictly decodes a resource from its canonical JSON and validates it again, because stored state
+// is no more trusted than user input.
 func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 	if err := checkSize(ref, spec); err != nil {
 		return Document{}, err
@@ -175,6 +177,7 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 	if err != nil {
 		return Document{}, err
 	}
+
 	dec := json.NewDecoder(strings.NewReader(string(spec)))
 	dec.DisallowUnknownFields()
 	if err := dec.Decode(s); err != nil {
@@ -186,15 +189,16 @@ func FromJSON(ref Ref, spec []byte, source string) (Document, error) {
 	if s.Ref() != ref {
 		return Document{}, fault.New(fault.Invalid, "%s: its spec belongs to %s", ref, s.Ref())
 	}
+
 	if file, line, ok := strings.Cut(source, ":"); ok {
-		n, _ := strconv.Atoi(line) // a source without a line is only less helpful
+		n, _ := strconv.Atoi(line) // a missing line number only makes messages less helpful
 		s.setSource(file, n)
 	}
 	return NewDocument(s, source)
 }
 
-// validHead checks what every resource begins with. The kind is part of what is hashed, so that it has one
-// spelling.
+// validHead validates the kind and name that every resource has. The kind must match exactly, because it is
+// part of the hashed JSON.
 func validHead(ref Ref, kind string) error {
 	if kind != ref.Kind {
 		return fault.New(fault.Invalid, "kind %.40q: must be %s", kind, ref.Kind)
@@ -206,13 +210,13 @@ func validName(field, name string) error {
 	return fault.About(names.Valid(field, name), diag.Field.Ref(field))
 }
 
-// Duration is a time span, written as Go writes it ("30s", "12h"). Zero is unset.
+// Duration is a time.Duration that is encoded in Go's syntax, such as "30s" or "12h". Zero means unset.
 type Duration time.Duration
 
-// MarshalText writes it as Go does.
+// MarshalText formats d like time.Duration.String.
 func (d Duration) MarshalText() ([]byte, error) { return []byte(time.Duration(d).String()), nil }
 
-// UnmarshalText reads Go's durations, days and weeks; negative spans are refused.
+// UnmarshalText parses Go's duration syntax, extended with days and weeks. It rejects negative durations.
 func (d *Duration) UnmarshalText(b []byte) error {
 	v, err := units.Duration(string(b))
 	if err != nil || v < 0 {
@@ -222,7 +226,7 @@ func (d *Duration) UnmarshalText(b []byte) error {
 	return nil
 }
 
-// Digest is the manifest's content hash: over the sorted references and hashes of its resources.
+// Digest returns a manifest's content hash, computed over the sorted references and hashes of its resources.
 func Digest(hashes map[Ref][32]byte) [32]byte {
 	refs := slices.SortedFunc(maps.Keys(hashes), Ref.Compare)
 	h := sha256.New()

@@ -24,40 +24,42 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Review makes the checks that a stored resource may fail, because an older release took it. Every new check
-// belongs here: one in validate or Compile would keep a node from loading what is stored.
+// Review runs the checks that a stored resource may fail because an older release accepted it. Every new
+// check belongs here, because a new check in validate or Compile would keep nodes from loading the stored
+// configuration.
 //
-// docs are those that c was compiled from. The problems of changed resources are the error (Invalid); those
-// of the others are warnings, as is all that is only unlikely. known are users who have signed in, if any.
+// The docs must be the documents that c was compiled from. Problems in changed resources are returned as an
+// Invalid error. Problems in other resources, and anything that is merely suspicious, are returned as
+// warnings. The optional known argument lists users who have signed in.
 func (c *Configuration) Review(
 	docs []Document, changed func(Ref) bool, known []identity.Identity,
 ) (warnings []string, err error) {
 	return c.ReviewChange(Change{Docs: docs, Changed: changed, Known: known})
 }
 
-// Change has the arguments of [Configuration.Review], and what only the leader knows.
+// Change holds the arguments of [Configuration.Review], plus information that only the leader has.
 type Change struct {
 	Docs    []Document
 	Changed func(Ref) bool
 	Known   []identity.Identity
-	Before  *Configuration // nil: all that a changed resource has is new
-	Now     time.Time      // zero: no rule has ended
-	Again   bool           // also doubt the spelling of names in resources that have not changed
+	Before  *Configuration // if nil, everything in a changed resource counts as new
+	Now     time.Time      // if zero, no rule counts as expired
+	Again   bool           // also check the spelling of names in unchanged resources
 }
 
-// ReviewChange is Review, but it refuses a value of a deny or forbid only if the change adds it.
+// ReviewChange is like Review, but rejects a value in a deny or forbid only if the change adds it.
 func (c *Configuration) ReviewChange(ch Change) (warnings []string, err error) {
 	findings, err := c.ReviewFindings(ch)
 	return finding.Texts(findings), err
 }
 
-// ReviewFindings is [Configuration.ReviewChange] with structured results.
+// ReviewFindings is like [Configuration.ReviewChange], but returns structured results.
 func (c *Configuration) ReviewFindings(ch Change) (finding.List, error) {
 	return c.ReviewContext(context.Background(), ch)
 }
 
-// ReviewContext is [Configuration.ReviewFindings] with a context. If ctx ends, it finishes the resource that
-// it is analyzing, and returns no findings and an Unavailable error.
+// ReviewContext is like [Configuration.ReviewFindings], but can be canceled. If ctx is canceled, it finishes
+// the resource that it is analyzing, and returns no findings and an Unavailable error.
 func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.List, error) {
 	docs, changed, known, wrong := ch.Docs, ch.Changed, ch.Known, map[nameIn]bool{}
 	users, written := c.namesOfUsers(known, docs), spelling.NewKnown(c.AnyCase()...)
@@ -96,6 +98,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				}
 				continue
 			}
+
 			v, seen := verdicts[m.Name]
 			if !seen {
 				v = c.judge(m, users, written)
@@ -106,6 +109,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 				wrong[nameIn{d.Ref(), m.Text}] = true
 				continue
 			}
+
 			doubt := cmp.Or(c.doubt(d.Spec, m), v.doubt, m.personAsGroup(d.Spec, users))
 			if doubt == "" && (ch.Again || changed(d.Ref())) {
 				doubt = m.Typo(users)
@@ -133,7 +137,7 @@ func (c *Configuration) ReviewContext(ctx context.Context, ch Change) (finding.L
 	return append(out, doubts...), fault.Wrap(fault.Invalid, errors.Join(append(errs, refusals...)...))
 }
 
-// namesOfUsers returns the users' names, as far as a review of the documents needs them.
+// namesOfUsers returns the names of known users, limited to those that are relevant to a review of docs.
 func (c *Configuration) namesOfUsers(users []identity.Identity, docs []Document) *spelling.Known {
 	if len(users) == 0 {
 		return spelling.NewKnown(c.AnyCase()...)
@@ -167,23 +171,25 @@ func (r *Route) impossiblePorts() (warnings []string) {
 	return warnings
 }
 
-// privateKey finds one in canonical JSON, with the name of its field.
+// privateKey matches a PEM private key in canonical JSON, and captures the name of its field.
 var privateKey = lazy.MustCompile(`"([\w-]{1,128})":\[?"(?:[^"\\]|\\.)*-----BEGIN [A-Z0-9 ]*PRIVATE KEY`)
 
-// pemMistakes finds private keys, and certificates that would be left out.
+// pemMistakes reports private keys in the document, and certificates that would be skipped as unreadable.
 func (d Document) pemMistakes() []error {
 	var p problems
-	if bytes.Contains(d.JSON, []byte("PRIVATE KEY")) { // the expression is slow
+	if bytes.Contains(d.JSON, []byte("PRIVATE KEY")) { // a fast check, because the regular expression is slow
 		for _, m := range privateKey.Compiled().FindAllSubmatch(d.JSON, -1) {
 			p.at(string(m[1]), " contains a private key: include only certificates. The configuration is not secret "+
 				"and old revisions are kept, so replace the key if it was ever applied")
 		}
 	}
+
 	check := func(field, text string) {
 		if why := keypair.Unreadable([]byte(text)); why != "" {
 			p.at(field, ": %s", why)
 		}
 	}
+
 	switch s := d.Spec.(type) {
 	case *Route:
 		for i, u := range s.Upstreams {
@@ -204,19 +210,20 @@ func (d Document) pemMistakes() []error {
 	return p
 }
 
-// noCertificate is the problem of a field ca that has no certificate.
+// noCertificate returns the error for a ca field that contains no certificate.
 func noCertificate(field, text string) error {
 	return diag.FieldError(field, ": %s",
 		strings.TrimSuffix("no PEM certificate found: "+keypair.Unreadable([]byte(text)), ": "))
 }
 
-// mention is a name, and the field that has it.
+// mention is a name together with the field in which it appears.
 type mention struct {
 	spelling.Name
 	field string
 }
 
-// provider is that of a user or group; empty for other names, and for the groups of services.
+// provider returns the identity provider of a user or group name. It returns "" for other names and for
+// groups of services.
 func (m mention) provider() string {
 	provider, _, _ := strings.Cut(m.Text, "/")
 	if m.Kind != spelling.Group && m.Kind != spelling.User || provider == identity.ServiceProvider {
@@ -225,7 +232,7 @@ func (m mention) provider() string {
 	return provider
 }
 
-// mentions lists all places where a resource names somebody.
+// mentions returns every name of a user, group, email address, domain or claim value in a resource.
 func mentions(spec Spec) (all []mention) {
 	add := func(field string, kind spelling.Kind, texts []string) {
 		for _, text := range texts {
@@ -241,6 +248,7 @@ func mentions(spec Spec) (all []mention) {
 			add(at, spelling.Domain, it.Domains)
 		}
 	}
+
 	switch s := spec.(type) {
 	case *Route:
 		rules("allow", s.Allow)
@@ -270,13 +278,13 @@ func mentions(spec Spec) (all []mention) {
 	return all
 }
 
-// verdict is what is wrong or unlikely about a name, wherever it stands.
+// verdict is the error or warning about a name, independent of where the name appears.
 type verdict struct {
 	err   error
 	doubt string
 }
 
-// judge also adds the name to those that are written, unless it is wrong.
+// judgeName returns the verdict on a name. Unless the name is invalid, it also adds the name to written.
 func (c *Configuration) judge(m mention, users, written *spelling.Known) verdict {
 	if err := c.checkName(m, users); err != nil {
 		return verdict{err: err}
@@ -286,8 +294,9 @@ func (c *Configuration) judge(m mention, users, written *spelling.Known) verdict
 	return verdict{doubt: doubt}
 }
 
-// checkName refuses what cannot be a name, unless a user really has it, and a provider that the mesh does not
-// have. While it has none, nobody can sign in, and the provider may follow: that is left to doubt.
+// checkName rejects a malformed name, unless a known user actually has it, and a name with an unknown
+// provider. If the mesh has no providers yet, no one can sign in and the provider may be added later, so
+// nameWarning only warns about it.
 func (c *Configuration) checkName(m mention, users *spelling.Known) error {
 	if err := m.Check(); err != nil && !users.Has(m.Name) {
 		return err
@@ -300,13 +309,14 @@ func (c *Configuration) checkName(m mention, users *spelling.Known) error {
 		names.Suggest(provider, slices.Sorted(maps.Keys(c.Providers))))
 }
 
-// doubt says why a name is unlikely in this resource, or with its provider.
+// nameWarning returns a warning if a name is unlikely to match in this resource or with its provider, and ""
+// otherwise.
 func (c *Configuration) doubt(spec Spec, m mention) string {
 	provider := m.provider()
 	if provider != "" && c.Providers[provider] == nil {
 		return fmt.Sprintf("%s: there is no IdentityProvider %.80q", m.Name, provider)
 	}
-	if r, ok := spec.(*Route); ok && strings.HasPrefix(m.field, "allow") { // reviewSlips has the denies
+	if r, ok := spec.(*Route); ok && strings.HasPrefix(m.field, "allow") { // reviewSlips covers deny rules
 		if len(r.IdentityProviders) > 0 && provider != "" && !r.Takes(provider) { // see also missingProvider
 			return fmt.Sprintf("%s: it matches nobody, because %s is not among the route's identity_providers",
 				m.Name, provider)
@@ -318,7 +328,7 @@ func (c *Configuration) doubt(spec Spec, m mention) string {
 	return ""
 }
 
-// writtenOtherwise doubts a group that the configuration spells in two ways.
+// spelledTwoWays returns a warning if the configuration spells a group in two different ways.
 func (m mention) writtenOtherwise(users, written *spelling.Known) string {
 	if other := written.Alike(m.Name); m.Kind == spelling.Group && other != "" && !users.Has(m.Name) {
 		return fmt.Sprintf("%s: the configuration also has %+.120q, which is a different group", m.Name, other)
@@ -326,7 +336,8 @@ func (m mention) writtenOtherwise(users, written *spelling.Known) string {
 	return ""
 }
 
-// personAsGroup warns about a route's group that is a known user's address, and has no known members.
+// personAsGroup warns about a route's group whose name is a known user's email address and that has no known
+// members.
 func (m mention) personAsGroup(spec Spec, users *spelling.Known) string {
 	_, isRoute := spec.(*Route)
 	if !isRoute || m.Kind != spelling.Group || users.Has(m.Name) || users.AccountOf(m.Name) == "" {

@@ -28,7 +28,8 @@ func validHost(h string) error {
 	return nil
 }
 
-// reservedHeaders may not be set by a route: they steer the connection, or belong to us.
+// reservedHeaders lists the headers that a route may not set, because they control the connection or belong
+// to the mesh.
 var reservedHeaders = []string{
 	"Connection", "Content-Encoding", "Content-Length", "Content-Type", "Cookie", "Destination", "Expect",
 	"Forwarded", "Host", "Keep-Alive", "Origin", "Set-Cookie", "Te", "Trailer", "Transfer-Encoding", "Upgrade",
@@ -36,7 +37,7 @@ var reservedHeaders = []string{
 	"X-Request-Id", "X-Script-Name",
 }
 
-// claims are what a claim header can say.
+// claims lists the claims that a claim header can carry.
 var claims = []string{"subject", "email", "groups", "name", "user"}
 
 func (r *Route) validate() error {
@@ -61,7 +62,7 @@ func (r *Route) validate() error {
 	return errors.Join(*p...)
 }
 
-// problems collects what is wrong with a resource.
+// problems collects a resource's validation errors.
 type problems []error
 
 func (p *problems) add(format string, args ...any) {
@@ -83,7 +84,7 @@ func (p *problems) oneOf(field, got string, known ...string) {
 	}
 }
 
-const maxWords = 250 // bytes of a text for people
+const maxWords = 250 // maximum length of a human-readable field, in bytes
 
 func oneLine(field, text string) error {
 	if len(text) > maxWords || strings.ContainsFunc(text, unicode.IsControl) {
@@ -92,7 +93,7 @@ func oneLine(field, text string) error {
 	return nil
 }
 
-// validateAddress checks which requests the route takes: its hosts and its path.
+// validateAddress validates the route's hosts and paths.
 func (r *Route) validateAddress(p *problems) {
 	if len(r.Hosts) == 0 {
 		p.at("hosts", ": at least one is required")
@@ -102,6 +103,7 @@ func (r *Route) validateAddress(p *problems) {
 			p.at("hosts", ": %w", err)
 		}
 	}
+
 	if r.Path != "" && !plainPath(r.Path) {
 		p.at("path", " %.80q: must start with / and contain only plain segments", r.Path)
 	}
@@ -111,10 +113,11 @@ func (r *Route) validateAddress(p *problems) {
 	if r.UpstreamPath != "" && !plainPath(r.UpstreamPath) {
 		p.at("upstream_path", " %.80q: must start with / and contain only plain segments", r.UpstreamPath)
 	}
+
 	for _, path := range r.AllowPaths {
 		p.oneOf("allow_paths", path, PathForms()...)
 
-		// These gateways tell by the path what a request does, so it must have one meaning.
+		// These protocols infer a request's operation from its path, so the path must be unambiguous.
 		if (path == formEncodedPercent || path == formNonUTF8) && (r.MCP != nil || r.Kubernetes != nil) {
 			p.at("allow_paths", ": %s cannot be used with mcp or kubernetes", path)
 		}
@@ -127,13 +130,14 @@ func plainPath(path string) bool {
 		!slices.ContainsFunc(strings.Split(path, "/"), func(s string) bool { return s == "." || s == ".." })
 }
 
-// validateUpstreams checks where requests go.
+// validateUpstreams validates the route's upstreams and their health check.
 func (r *Route) validateUpstreams(p *problems) {
 	if r.Health != "" && r.Health != "tcp" && r.Health != HealthPassive &&
 		(r.TCPPort() != "" || r.Health != "grpc" && !plainPath(r.Health)) {
 		p.at("health", " %.80q: must be a path such as /healthz, grpc, tcp or passive; for %s:// upstreams, "+
 			"it must be tcp or passive", r.Health, cmp.Or(r.Gateway(), schemeTCP))
 	}
+
 	for i, u := range r.Upstreams {
 		// Older nodes cannot load a route without the port, so it has no default.
 		withPort := strings.TrimSuffix(u.URL, "/") + ":" + scheme.Of(u.URL).Port
@@ -146,6 +150,7 @@ func (r *Route) validateUpstreams(p *problems) {
 				"A path belongs in the route's path or upstream_path", u.URL,
 				scheme.Listed(scheme.Scheme.Tunnel, "or", "http", "https", "h2c"))
 		}
+
 		if u.Weight < 0 || u.Weight > 100 {
 			p.at(upstreamField(i, "weight"), " %d: must be between 1 and 100", u.Weight)
 		}
@@ -155,6 +160,7 @@ func (r *Route) validateUpstreams(p *problems) {
 				tlsSchemes("and", "https"))
 		}
 		u.validateVerify(p, i)
+
 		if u.Region != "" {
 			*p = append(*p, fault.About(names.ValidRegion(u.Region), diag.Field.Ref(upstreamField(i, "region"))))
 		}
@@ -179,7 +185,7 @@ func (u Upstream) validateVerify(p *problems, i int) {
 	}
 }
 
-// validateHost checks the Host that the application gets.
+// validateHost validates the Host header that is sent to the application.
 func (r *Route) validateHost(p *problems) {
 	host, port, found := strings.Cut(r.Host, ":")
 	if r.Host != "" && (!hostRule.MatchString(host) || strings.HasPrefix(host, "*") || len(host) > 253 ||
@@ -188,7 +194,7 @@ func (r *Route) validateHost(p *problems) {
 	}
 }
 
-// validateAnswer checks what the route answers without an application.
+// validateAnswer validates the route's redirect and fixed response.
 func (r *Route) validateAnswer(p *problems) {
 	if r.AnswersItself() && len(r.Upstreams) > 0 || r.Redirect != "" && r.Answer != (Answer{}) {
 		p.at("upstreams", ", redirect and answer are mutually exclusive")
@@ -199,6 +205,7 @@ func (r *Route) validateAnswer(p *problems) {
 	if strings.ContainsFunc(r.Answer.ContentType, unicode.IsControl) {
 		p.at("answer.content_type", ": must be one line")
 	}
+
 	if r.Redirect == "" {
 		return
 	}
@@ -223,7 +230,7 @@ func plainURL(s string) bool {
 			(u.Scheme == schemeTCP || Upstream{URL: s}.tunnelScheme() != "") && plainPort(u.Port()))
 }
 
-// validateAnswers checks when the route answers although something is old or cannot be recorded.
+// validateAnswers validates the route's staleness and audit settings.
 func (r *Route) validateAnswers(p *problems) {
 	p.oneOf("on_stale", r.OnStale, "deny", "allow")
 	if r.OnStale != "" && r.MaxStaleness == 0 {
@@ -233,6 +240,7 @@ func (r *Route) validateAnswers(p *problems) {
 		p.at("max_staleness", " %s: must be at least 2s (nodes refresh their view each second)",
 			time.Duration(r.MaxStaleness))
 	}
+
 	p.oneOf("audit.durable", r.Audit.Durable, "before_answer", "before_forward", "after_answer")
 	if r.AfterAnswer() && (r.TCPPort() != "" || r.MCP != nil || r.Kubernetes != nil) {
 		p.at("audit.durable", ": after_answer is only for plain HTTP routes; use before_answer")
@@ -246,13 +254,14 @@ func (r *Route) validateAnswers(p *problems) {
 	}
 }
 
-// validateOrigins checks which pages of other hosts may send requests.
+// validateOrigins validates the route's cross-origin settings.
 func (r *Route) validateOrigins(p *problems) {
 	p.oneOf("cross_origin", r.CrossOrigin, "refuse_websockets", "refuse", "allow")
 	if len(r.FrameOrigins) > 0 && r.CrossOrigin != "" && r.CrossOrigin != "refuse" {
 		p.at("cross_origin", ": must be refuse with frame_origins, because browsers then send the session cookie "+
 			"with requests from any website")
 	}
+
 	for i, o := range slices.Concat(r.TrustedOrigins, r.CORS.Origins, r.FrameOrigins) {
 		field := "trusted_origins"
 		if i -= len(r.TrustedOrigins); i >= 0 {
@@ -271,7 +280,7 @@ func (r *Route) validateOrigins(p *problems) {
 	}
 }
 
-// validateAssertion checks the headers that tell the application who calls.
+// validateAssertion validates the headers that identify the caller to the application.
 func (r *Route) validateAssertion(p *problems) {
 	p.oneOf("assertion.groups", r.Assertion.Groups, "matched", "all", "none")
 	for _, header := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
@@ -280,6 +289,7 @@ func (r *Route) validateAssertion(p *problems) {
 			p.at("assertion.claim_headers", ".%.60s %.40q%s", header, claim, names.Suggest(claim, claims))
 		}
 	}
+
 	set := map[string]bool{}
 	for _, h := range r.claimHeaderNames() {
 		canonical := textproto.CanonicalMIMEHeaderKey(h)
@@ -336,7 +346,7 @@ func (r *Route) requestHeaders() []string {
 	return all
 }
 
-const maxHeader = 4 << 10 // bytes of a header that a route sets
+const maxHeader = 4 << 10 // maximum length of a header value that a route sets, in bytes
 
 func (r *Route) claimHeaderNames() []string {
 	names := slices.AppendSeq(slices.Clone(r.Assertion.Headers), maps.Keys(r.Assertion.ClaimHeaders))
@@ -344,7 +354,7 @@ func (r *Route) claimHeaderNames() []string {
 	return names
 }
 
-// settable reports whether a route may set a header. The name is canonical.
+// settable reports whether a route may set the header with the canonical name h.
 func settable(h string) bool {
 	return validHeader(h) && !slices.Contains(reservedHeaders, h) && !strings.HasPrefix(h, "Proxy-") &&
 		!strings.HasPrefix(h, "X-Iapmesh-") && !strings.HasPrefix(h, "Sec-")

@@ -2,17 +2,17 @@ package resource
 
 import "github.com/iapmesh/iapmesh/internal/diag/finding"
 
-// RuleWarning is about a rule that is in force and is unlikely to do what its author meant.
+// RuleWarning describes an active rule that is unlikely to do what its author intended.
 type RuleWarning struct {
-	Resource Ref    // that has the rule
-	Text     string // without the resource: "deny[0]: …"
+	Resource Ref    // the resource that contains the rule
+	Text     string // the message without the resource, such as "deny[0]: …"
 }
 
-// String is the warning as apply and status show it.
+// String formats the warning as apply and status show it.
 func (w RuleWarning) String() string { return w.Resource.String() + ": " + w.Text }
 
-// ruleChecks are all checks of which status warns, the most serious first. Each depends on the configuration
-// alone, so its result can be kept until that changes. Never written.
+// ruleChecks lists all checks whose warnings appear in the status, most serious first. Each depends only on
+// the configuration, so its result can be cached until the configuration changes. The list is never modified.
 var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).anonymousLogins,
 	(*Configuration).severalServers,
@@ -26,7 +26,8 @@ var ruleChecks = []func(*Configuration) []RuleWarning{
 	(*Configuration).addressClaimWarnings,
 }
 
-// RuleWarnings lists what status says about the rules. It reads all of them: keep the result.
+// RuleWarnings returns the rule warnings that the status shows. It analyzes every rule, so callers should
+// cache the result.
 func (c *Configuration) RuleWarnings() (all []RuleWarning) {
 	for _, check := range ruleChecks {
 		all = append(all, check(c)...)

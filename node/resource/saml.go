@@ -11,22 +11,24 @@ import (
 // SAML is a SAML 2.0 identity provider.
 type SAML struct {
 	MetadataURL string `json:"metadata_url,omitempty" yaml:"metadata_url"`
-	Metadata    string `json:"metadata,omitempty" yaml:"metadata"`   // XML, instead of an address
-	EntityID    string `json:"entity_id,omitempty" yaml:"entity_id"` // which one, if the metadata describes several
-	// PEM, for metadata_url; default: the system's roots.
+	Metadata    string `json:"metadata,omitempty" yaml:"metadata"` // inline XML, instead of MetadataURL
+	// EntityID selects the provider if the metadata describes several.
+	EntityID string `json:"entity_id,omitempty" yaml:"entity_id"`
+	// CA holds the PEM certificates used to verify metadata_url. The default is the system's roots.
 	CA string `json:"ca,omitempty" yaml:"ca"`
-	// The names of attributes; default: the NameID for the subject, and for the others what is usual.
+	// These fields name the SAML attributes to read. By default, the subject is the NameID, and the others use
+	// the conventional attribute names.
 	SubjectAttribute string `json:"subject_attribute,omitempty" yaml:"subject_attribute"`
 	EmailAttribute   string `json:"email_attribute,omitempty" yaml:"email_attribute"`
 	NameAttribute    string `json:"name_attribute,omitempty" yaml:"name_attribute"`
 	GroupsAttribute  string `json:"groups_attribute,omitempty" yaml:"groups_attribute"`
-	// GroupsSeparator stands between the groups that the provider sends in one value.
+	// GroupsSeparator is the delimiter between groups, for a provider that sends them in a single value.
 	GroupsSeparator string `json:"groups_separator,omitempty" yaml:"groups_separator"`
-	// NameIDFormat is the short name of the format that the mesh asks for; default: the provider decides.
+	// NameIDFormat is the short name of the format that the mesh requests. By default, the provider decides.
 	NameIDFormat string `json:"name_id_format,omitempty" yaml:"name_id_format"`
 }
 
-// nameIDFormats are those of SAML 2.0 Core §8.3, by their short names. It is never written.
+// nameIDFormats maps short names to the NameID formats of SAML 2.0 Core §8.3. It is never modified.
 var nameIDFormats = map[string]string{
 	"persistent":  "urn:oasis:names:tc:SAML:2.0:nameid-format:persistent",
 	"transient":   "urn:oasis:names:tc:SAML:2.0:nameid-format:transient",
@@ -34,7 +36,7 @@ var nameIDFormats = map[string]string{
 	"unspecified": "urn:oasis:names:tc:SAML:1.1:nameid-format:unspecified",
 }
 
-// NameIDFormatURI returns the URI of NameIDFormat; empty if there is none.
+// NameIDFormatURI returns the URI for NameIDFormat, or "" if there is none.
 func (s SAML) NameIDFormatURI() string { return nameIDFormats[s.NameIDFormat] }
 
 // UsesSAML reports whether the provider speaks SAML rather than OpenID Connect.
@@ -52,6 +54,7 @@ func (p *IdentityProvider) validateSAML() error {
 		errs = append(errs, diag.FieldError("saml.metadata_url",
 			" %.200q: must be an https URL without fragment or user", p.SAML.MetadataURL))
 	}
+
 	if p.SAML.CA != "" && !x509.NewCertPool().AppendCertsFromPEM([]byte(p.SAML.CA)) {
 		errs = append(errs, noCertificate("saml.ca", p.SAML.CA))
 	}
@@ -69,8 +72,8 @@ func (p *IdentityProvider) validateSAML() error {
 	return errors.Join(errs...)
 }
 
-// validEndpoint reports whether s is an https URL without fragment or user. It may have a query, in which
-// Entra ID and Google name the application.
+// validEndpoint reports whether s is an https URL without a fragment or user. A query is allowed, because
+// Entra ID and Google use it to identify the application.
 func validEndpoint(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && u.Scheme == "https" && u.Hostname() != "" && u.User == nil && u.Fragment == ""

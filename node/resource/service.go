@@ -17,30 +17,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/token/claimrule"
 )
 
-// Service is a program that calls applications by itself: a job, or a part of another application.
+// Service is a workload that calls applications without a user, such as a job or part of another application.
 type Service struct {
 	Kind   string   `json:"kind" yaml:"kind"`
 	Name   string   `json:"name" yaml:"name"`
 	Groups []string `json:"groups,omitempty" yaml:"groups"`
-	// By which tokens its platform says who it is. Any of them counts.
+	// Tokens lists the platform tokens that authenticate the service. Any one of them is sufficient.
 	Tokens []PlatformToken `json:"tokens,omitempty" yaml:"tokens"`
 }
 
-// PlatformToken says which tokens of a platform belong to a service: those of an OpenID Connect issuer with
-// certain claims, or those of a SPIFFE ID.
+// PlatformToken specifies which of a platform's tokens belong to a service: either tokens from an OpenID
+// Connect issuer with certain claims, or tokens for a SPIFFE ID.
 type PlatformToken struct {
-	Issuer string `json:"issuer,omitempty" yaml:"issuer"` // as the claim iss names it
-	// Claim: its value, or one of several. A dot leads to a claim within another: kubernetes.io.namespace. A
-	// value may end in /* or :*.
+	Issuer string `json:"issuer,omitempty" yaml:"issuer"` // must match the iss claim
+	// Claims maps each required claim to its accepted values. A dot selects a nested claim, as in
+	// kubernetes.io.namespace. A value may end in /* or :*.
 	Claims map[string][]string `json:"claims,omitempty" yaml:"claims,filled,one"`
-	// Instead of Issuer and Claims; it may end in /*. It also counts in a client certificate.
+	// SPIFFE is a SPIFFE ID, used instead of Issuer and Claims. It may end in /*. It is also accepted in a
+	// client certificate.
 	SPIFFE string `json:"spiffe,omitempty" yaml:"spiffe"`
 
-	// Where the platform's public keys are, as ParsePlatformKeys reads them; by default where the issuer's
-	// discovery document says.
+	// KeysURL is the location of the platform's public keys, in a format that ParsePlatformKeys accepts. By
+	// default, it is taken from the issuer's discovery document.
 	KeysURL string `json:"keys_url,omitempty" yaml:"keys_url"`
 	CA      string `json:"ca,omitempty" yaml:"ca"`     // PEM, for https; default: the system's roots
-	Keys    string `json:"keys,omitempty" yaml:"keys"` // the keys themselves, instead of KeysURL
+	Keys    string `json:"keys,omitempty" yaml:"keys"` // inline keys, instead of KeysURL
 
 	// AdminOnly limits the rule to "iapmesh admin login". Proxies ignore it.
 	AdminOnly bool `json:"admin_only,omitempty" yaml:"admin_only"`
@@ -53,7 +54,7 @@ func (s *Service) HasOnlyAdminTokens() bool {
 		!slices.ContainsFunc(s.Tokens, func(t PlatformToken) bool { return !t.AdminOnly })
 }
 
-// Ref names the service.
+// Ref returns the service's kind and name.
 func (s *Service) Ref() Ref { return Ref{"Service", s.Name} }
 
 func (s *Service) setSource(string, int) {}
@@ -80,10 +81,12 @@ func (t *PlatformToken) validate(p *problems, at string) {
 	default:
 		t.validateClaims(p, at)
 	}
+
 	if t.AdminOnly && (t.SPIFFE != "" || t.Claims["aud"] != nil) {
 		p.at(at+".admin_only", ": administrators cannot sign in with spiffe or claims.aud: use issuer and other "+
 			"claims. The audience is always iapmesh:admin@TRUST-DOMAIN")
 	}
+
 	if t.Keys != "" {
 		if t.KeysURL != "" || t.CA != "" {
 			p.at(at+".keys", ": remove keys_url and ca: the mesh does not fetch keys when they are in the "+
@@ -93,6 +96,7 @@ func (t *PlatformToken) validate(p *problems, at string) {
 			p.at(at+".keys", ": %w", err)
 		}
 	}
+
 	if t.KeysURL != "" && !validEndpoint(t.KeysURL) {
 		p.at(at+".keys_url", " %.200q: must be an https URL without fragment or user", t.KeysURL)
 	}
@@ -120,6 +124,7 @@ func (t *PlatformToken) validateClaims(p *problems, at string) {
 		p.at(at+".claims", ": is required to identify which tokens from %s belong to the service", t.Issuer)
 		return
 	}
+
 	for _, claim := range slices.Sorted(maps.Keys(t.Claims)) {
 		if claim == "" || len(claim) > maxClaim || len(t.Claims[claim]) == 0 {
 			p.at(at+".claims", ": %.60q: expected a claim name of at most %d bytes and a value", claim, maxClaim)
@@ -130,13 +135,14 @@ func (t *PlatformToken) validateClaims(p *problems, at string) {
 			}
 		}
 	}
+
 	if owners := claimrule.MissingOwner(t.Issuer, t.Claims); len(owners) > 0 {
 		p.at(at+".claims", ": anyone can get tokens from %s: restrict whose tokens are accepted with one of "+
 			"these claims: %s", t.Issuer, strings.Join(owners, ", "))
 	}
 }
 
-// TrustDomain is that of the SPIFFE ID; zero if the token has none.
+// TrustDomain returns the trust domain of the SPIFFE ID, or the zero value if there is no SPIFFE ID.
 func (t *PlatformToken) TrustDomain() spiffeid.TrustDomain {
 	id, _ := spiffeid.FromString(strings.TrimSuffix(t.SPIFFE, "/*"))
 	return id.TrustDomain()
@@ -145,11 +151,11 @@ func (t *PlatformToken) TrustDomain() spiffeid.TrustDomain {
 // PlatformKeys are the public keys of a platform.
 type PlatformKeys struct {
 	Tokens       []jose.JSONWebKey
-	Certificates []*x509.Certificate // of the CAs that sign client certificates; of SPIFFE alone
+	Certificates []*x509.Certificate // CAs that sign client certificates; only for SPIFFE
 }
 
-// ParsePlatformKeys reads a JSON Web Key Set (RFC 7517) or, if there is a trust domain, its SPIFFE bundle.
-// Keys of unknown types are left out.
+// ParsePlatformKeys parses a JSON Web Key Set (RFC 7517) or, if domain is set, that trust domain's SPIFFE
+// bundle. It skips keys of unknown types.
 func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformKeys, error) {
 	out := &PlatformKeys{}
 	if !domain.IsZero() {
@@ -175,6 +181,7 @@ func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformK
 			}
 		}
 	}
+
 	if slices.ContainsFunc(out.Tokens, func(k jose.JSONWebKey) bool { return !k.IsPublic() }) {
 		return nil, fault.New(fault.Invalid, "contains a private key: replace that key, and publish "+
 			"only public keys")
@@ -185,7 +192,8 @@ func ParsePlatformKeys(domain spiffeid.TrustDomain, document []byte) (*PlatformK
 	return out, nil
 }
 
-// checkServices refuses services of which nobody could tell whose token it is.
+// checkServices rejects Services that have identical token rules, because a token could then belong to
+// either.
 func (c *Configuration) checkServices() []error {
 	var errs []error
 	owner := map[string]string{}

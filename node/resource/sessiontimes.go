@@ -8,17 +8,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// SessionTimes say how long users stay signed in (docs/decisions/0033). Zero means the default, but for
-// Offline, where nil does.
+// SessionTimes configures how long users stay signed in (docs/decisions/0033). A zero value selects the
+// default, except for Offline, where nil does.
 type SessionTimes struct {
-	Token Duration `json:"token,omitzero" yaml:"token"` // the longest life of one token; default 1 h
-	// How often the provider is asked again; default 1 h.
+	Token Duration `json:"token,omitzero" yaml:"token"` // maximum lifetime of one token; default 1h
+	// Recheck is how often the identity provider is consulted again. The default is 1h.
 	Recheck Duration  `json:"recheck,omitzero" yaml:"recheck"`
-	Max     Duration  `json:"max,omitzero" yaml:"max"` // from the sign-in on; default 12 h
+	Max     Duration  `json:"max,omitzero" yaml:"max"` // maximum time since sign-in; default 12h
 	Offline *Duration `json:"offline,omitempty" yaml:"offline"`
 }
 
-// The defaults of SessionTimes, and the longest of each.
+// Defaults and limits for SessionTimes.
 const (
 	MaxTokenLife       = time.Hour
 	MaxSession         = 12 * time.Hour
@@ -50,6 +50,7 @@ func (s SessionTimes) validate() error {
 				t.min, t.max))
 		}
 	}
+
 	if o := s.Offline; o != nil && (*o < 0 || *o > Duration(MaxSession)) {
 		errs = append(errs, diag.FieldError("session.offline", " %s: choose 0s to %s", time.Duration(*o),
 			MaxSession))
@@ -57,8 +58,8 @@ func (s SessionTimes) validate() error {
 	return errors.Join(errs...)
 }
 
-// keycloakIdle is Keycloak's default "SSO Session Idle". A refresh token that is not used for so long ends,
-// unless it is for offline access.
+// keycloakIdle is Keycloak's default "SSO Session Idle". A refresh token that goes unused for this long
+// expires, unless it is for offline access.
 const keycloakIdle = 30 * time.Minute
 
 // SessionTimesOf returns the times for the users of a provider. Settings must not be nil.

@@ -7,19 +7,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// SharedSignals is a stream of events about users that an identity provider transmits (OpenID Shared Signals
-// Framework 1.0). It sends them to the mesh (RFC 8935), or the leader fetches them (RFC 8936).
+// SharedSignals configures a stream of user events from an identity provider (OpenID Shared Signals Framework
+// 1.0). Either the provider pushes the events to the mesh (RFC 8935), or the leader polls for them (RFC
+// 8936).
 type SharedSignals struct {
-	Issuer      string    `json:"issuer,omitempty" yaml:"issuer"`             // default: that of oidc
-	Audience    string    `json:"audience" yaml:"audience"`                   // aud of the stream's events
-	EndpointURL string    `json:"endpoint_url,omitempty" yaml:"endpoint_url"` // of a transmitter that is polled
-	Token       SecretRef `json:"token,omitzero" yaml:"token"`                // bearer token of either way
+	Issuer string `json:"issuer,omitempty" yaml:"issuer"` // defaults to oidc.issuer
+	// The aud claim of the stream's events.
+	Audience    string `json:"audience" yaml:"audience"`
+	EndpointURL string `json:"endpoint_url,omitempty" yaml:"endpoint_url"` // the transmitter's poll endpoint
+	// Bearer token, for both push and poll.
+	Token SecretRef `json:"token,omitzero" yaml:"token"`
 
-	// Where the leader gets short-lived tokens for EndpointURL, by client credentials (RFC 6749 §4.4).
+	// TokenURL is where the leader obtains short-lived tokens for EndpointURL, using the client credentials
+	// grant (RFC 6749 §4.4).
 	TokenURL     string    `json:"token_url,omitempty" yaml:"token_url"`
 	ClientID     string    `json:"client_id,omitempty" yaml:"client_id"`
 	ClientSecret SecretRef `json:"client_secret,omitzero" yaml:"client_secret"`
-	Scope        string    `json:"scope,omitempty" yaml:"scope"` // names with spaces between them
+	Scope        string    `json:"scope,omitempty" yaml:"scope"` // space-separated
 }
 
 func (p *IdentityProvider) validateSignals() error {
@@ -36,6 +40,7 @@ func (p *IdentityProvider) validateSignals() error {
 		errs = append(errs, diag.FieldError("shared_signals.issuer",
 			" %.200q: must be an https URL without query, fragment or user", issuer))
 	}
+
 	if s.EndpointURL != "" && !validEndpoint(s.EndpointURL) {
 		errs = append(errs, diag.FieldError("shared_signals.endpoint_url",
 			" %.200q: must be an https URL without fragment or user", s.EndpointURL))

@@ -10,15 +10,16 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Allow rules that let no user in. Apply, status and doctor use the same words for them, so that doctor can
-// say each once.
+// This file finds allow rules that admit no user. Apply, status and doctor use the same wording for them, so
+// that doctor can remove duplicates.
 
-// maxMisspelt bounds the groups of a route that Misspelt looks at. Nobody misspells more, and none right.
+// maxMisspelt is the maximum number of groups in a route that Misspelt examines. A route with more groups is
+// unlikely to have misspelled all of them.
 const maxMisspelt = 5
 
 func ofService(name string) bool { return strings.HasPrefix(name, identity.ServiceProvider+"/") }
 
-// namesUser reports whether an item names somebody who must sign in.
+// namesUser reports whether a rule refers to users, who must sign in.
 func namesUser(it policy.Item) bool {
 	ofUser := func(name string) bool { return !ofService(name) }
 	return len(it.Emails)+len(it.Domains) > 0 || slices.ContainsFunc(it.Groups, ofUser) ||
@@ -33,8 +34,8 @@ func (r *Route) isPublic() bool {
 	})
 }
 
-// missingProvider says that an allow rule is for users who cannot sign in; empty if none is. Without
-// certain, the rule may be meant for Services.
+// missingProvider returns a warning if an allow rule is for users who cannot sign in, and "" otherwise. If
+// certain is false, the rule may be meant for Services.
 func (c *Configuration) missingProvider(r *Route) (text string, certain bool) {
 	if len(r.IdentityProviders) > 0 {
 		return "", false
@@ -63,7 +64,8 @@ func (c *Configuration) MissingProviders() (out []RuleWarning) {
 	return out
 }
 
-// onlyServices lists the routes that may lack identity_providers, but that Services can use.
+// onlyServices warns about routes that only Services can use, and that may be missing identity_providers by
+// mistake.
 func (c *Configuration) onlyServices() (out []RuleWarning) {
 	for _, r := range c.Routes {
 		if text, certain := c.missingProvider(r); text != "" && !certain {
@@ -73,11 +75,11 @@ func (c *Configuration) onlyServices() (out []RuleWarning) {
 	return out
 }
 
-// Misspelt lists the routes that admit users only by groups which nobody is known to have, and which each
-// look like a slip for a known one. groups are those of the users who have signed in. It reads all routes:
-// keep the result.
+// Misspelt returns warnings for routes that admit users only through groups that no known user has, each of
+// which looks like a typo of a known group. The groups argument holds the groups of users who have signed in.
+// Misspelt analyzes every route, so callers should cache the result.
 func (c *Configuration) Misspelt(groups map[string]bool) (out []RuleWarning) {
-	var known *spelling.Known // it is costly, and most meshes never need it
+	var known *spelling.Known // built lazily: it is expensive, and most meshes never need it
 	for _, r := range c.Routes {
 		named := c.admittedGroups(r)
 		if len(named) == 0 || slices.ContainsFunc(named, func(m mention) bool { return groups[m.Text] }) {
@@ -86,6 +88,7 @@ func (c *Configuration) Misspelt(groups map[string]bool) (out []RuleWarning) {
 		if known == nil {
 			known = spelling.KnownGroups(groups, c.AnyCase()...)
 		}
+
 		var doubts []string
 		for _, m := range named {
 			if doubt := m.Slip(known); doubt != "" {
@@ -99,12 +102,13 @@ func (c *Configuration) Misspelt(groups map[string]bool) (out []RuleWarning) {
 	return out
 }
 
-// admittedGroups are the groups by which the allow rules admit users; nil if they also admit users in
-// another way, or by many groups.
+// admittedGroups returns the groups through which the allow rules admit users. It returns nil if the rules
+// also admit users in another way, or list more than maxMisspelt groups.
 func (c *Configuration) admittedGroups(r *Route) (named []mention) {
 	if len(r.IdentityProviders) == 0 || r.isPublic() {
 		return nil
 	}
+
 	for i, it := range r.Allow {
 		if it.Authenticated || len(it.Groups) == 0 && namesUser(it) {
 			return nil

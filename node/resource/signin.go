@@ -12,14 +12,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-// ForSignIn reports whether a host serves nothing but sign-in: the sign-in host and the return hosts.
-// Settings may be nil.
+// ForSignIn reports whether host is reserved for sign-in, as the sign-in host or a return host. The receiver
+// may be nil.
 func (s *Settings) ForSignIn(host string) bool {
 	return s != nil && (host == s.SignInHost || slices.Contains(s.SignInReturnHosts, host))
 }
 
-// ReturnHost returns the host for sign-in that can set a cookie for an application's host, and the domain of
-// that cookie. Both are empty if there is none. The sign-in host comes first.
+// ReturnHost returns the sign-in or return host that can set a cookie for an application's host, and that
+// cookie's domain. It prefers the sign-in host. Both results are empty if there is no such host.
 func (s *Settings) ReturnHost(app string) (host, domain string) {
 	for _, host := range append([]string{s.SignInHost}, s.SignInReturnHosts...) {
 		if domain := sharedDomain(host, app); domain != "" {
@@ -29,16 +29,16 @@ func (s *Settings) ReturnHost(app string) (host, domain string) {
 	return "", ""
 }
 
-// Warnings says what of a configuration works, but is less safe than it could be.
+// Warnings describes the parts of a configuration that work, but are less secure than they could be.
 func (c *Configuration) Warnings() []string { return finding.Texts(c.SignInFindings()) }
 
-// SignInFindings is [Configuration.Warnings] with structured results.
+// SignInFindings is like [Configuration.Warnings], but returns structured results.
 func (c *Configuration) SignInFindings() finding.List {
 	out := findingsOf(diag.FindingAnonymousLogin, c.anonymousLogins())
 	for _, r := range c.Routes {
 		for _, h := range r.Hosts {
 			h = strings.TrimPrefix(h, "*.")
-			// A TCP application has no scripts. Names under .localhost are those of a development mesh.
+			// A TCP application has no scripts, and names under .localhost belong to a development mesh.
 			if len(r.IdentityProviders) == 0 || r.TCPPort() != "" || strings.HasSuffix("."+h, ".localhost") {
 				continue
 			}
@@ -53,7 +53,8 @@ func (c *Configuration) SignInFindings() finding.List {
 	return out
 }
 
-// sharedDomain is the smallest domain of two hosts for which browsers take cookies; empty if there is none.
+// sharedDomain returns the most specific common domain of two hosts for which browsers accept cookies, or ""
+// if there is none.
 func sharedDomain(a, b string) string {
 	site, err := publicsuffix.EffectiveTLDPlusOne(a)
 	other, otherErr := publicsuffix.EffectiveTLDPlusOne(b)
@@ -69,10 +70,11 @@ func sharedDomain(a, b string) string {
 	return a
 }
 
-// maxTogether is how many hosts a browser can visit in one sign-in: it gives up after 20 redirects.
+// maxTogether is the maximum number of hosts that a browser can visit in one sign-in, because browsers give
+// up after 20 redirects.
 const maxTogether = 4
 
-// SignedInWith returns the hosts on which a user gets a session, too, who signs in to host.
+// SignedInWith returns the other hosts on which a user gets a session by signing in to host.
 func (s *Settings) SignedInWith(host string) []string {
 	for _, list := range s.SignInTogether {
 		if i := slices.Index(list, host); i >= 0 {
@@ -104,8 +106,8 @@ func (s *Settings) validateTogether() []error {
 	return errs
 }
 
-// SignInRoute returns the route that says who can sign in to a host of sign_in_together: of those with
-// identity providers, the one with the shortest path. It is nil if there is none.
+// SignInRoute returns the route that determines who can sign in to a host in sign_in_together, or nil if
+// there is none. It is the route with the shortest path among the host's routes that have identity providers.
 func (c *Configuration) SignInRoute(host string) *Route {
 	for _, at := range slices.Backward(c.table[host]) {
 		if len(at.route.IdentityProviders) > 0 {

@@ -18,13 +18,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxSlips bounds what is said about the denies of one resource.
+// maxSlips limits the number of warnings about one resource's deny rules.
 const maxSlips = 10
 
-// slipCache keeps what policy.Set.Slips has found in a configuration, for requests at any time.
+// slipCache caches the likely rule mistakes that policy.Set.Slips found in a configuration. The results do
+// not depend on the current time.
 type slipCache struct {
 	slips memo[[]policy.Slip]
-	void  memo[[]policy.Slip] // of policy.Set.VoidConditions
+	void  memo[[]policy.Slip] // results of policy.Set.VoidConditions
 
 	// These keep the progress of an interrupted review, so that a caller who timed out can succeed by retrying.
 	voidByRoute routeMemo[[]policy.Slip]
@@ -47,7 +48,7 @@ func (m *memo[T]) get(ctx context.Context, search func() T) T {
 	return found
 }
 
-// routeMemo has a memo for each route's name.
+// routeMemo holds one memo per route name.
 type routeMemo[T any] struct{ memos sync.Map }
 
 func (m *routeMemo[T]) get(route string, search func() T) T {
@@ -58,7 +59,7 @@ func (m *routeMemo[T]) get(route string, search func() T) T {
 // policiesPerSearch is how many Policies share one search, which has to classify all routes first.
 const policiesPerSearch = 16
 
-// searchSlips is policy.Set.Slips in steps. Like the other searches, it stops early if ctx ends.
+// searchSlips runs policy.Set.Slips in batches. Like the other searches, it stops early if ctx is canceled.
 func (c *Configuration) searchSlips(
 	ctx context.Context, owners []policy.Owner, since time.Time,
 ) (found []policy.Slip) {
@@ -82,10 +83,10 @@ func (c *Configuration) searchSlips(
 	return found
 }
 
-// slips returns those of all denies and forbids. It takes from before, which may be nil, what the change
-// cannot have affected.
+// slips returns the likely mistakes in all deny rules and forbid policies. It reuses the results of before,
+// which may be nil, for routes that the change cannot have affected.
 func (c *Configuration) slips(ctx context.Context, before *Configuration) []policy.Slip {
-	if c.slipCache == nil { // it was not compiled
+	if c.slipCache == nil { // c was not compiled
 		return nil
 	}
 	if before == c || before != nil && before.slipCache == nil {
@@ -99,6 +100,7 @@ func (c *Configuration) slips(ctx context.Context, before *Configuration) []poli
 				owners = append(owners, ownerOf(ref))
 			}
 		}
+
 		found := c.searchSlips(ctx, owners, time.Time{})
 		if before != nil {
 			for _, s := range before.slips(ctx, nil) {
@@ -112,13 +114,14 @@ func (c *Configuration) slips(ctx context.Context, before *Configuration) []poli
 	})
 }
 
-// affectedSince returns a function that reports whether a route, or the requests that it gets, may have
-// changed.
+// affectedSince returns a function that reports whether a route, or the set of requests that it receives, may
+// differ from before.
 func (c *Configuration) affectedSince(before *Configuration) func(*Route) bool {
 	if before == nil {
 		return func(*Route) bool { return true }
 	}
-	paths, others := map[string][]string{}, false // by host: where changed routes begin
+
+	paths, others := map[string][]string{}, false // paths maps each host to the prefixes of its changed routes
 	for _, pair := range [][2]*Configuration{{c, before}, {before, c}} {
 		for ref, d := range pair[0].docs {
 			if pair[1].docs[ref].Hash == d.Hash {
@@ -137,10 +140,12 @@ func (c *Configuration) affectedSince(before *Configuration) func(*Route) bool {
 			}
 		}
 	}
+
 	return func(r *Route) bool {
 		own := policy.Fold(r.prefix())
 		nested := func(path string) bool { return strings.HasPrefix(path, own) || strings.HasPrefix(own, path) }
-		// Without identity providers, it counts whether any policy allows something.
+		// For a route without identity providers, the result depends on whether any policy allows something, so a
+		// change to any other kind of resource affects it.
 		return others && len(r.IdentityProviders) == 0 || before.docs[r.Ref()].Hash != c.docs[r.Ref()].Hash ||
 			slices.ContainsFunc(r.Hosts, func(host string) bool { return slices.ContainsFunc(paths[host], nested) })
 	}
@@ -162,14 +167,15 @@ func refOf(o policy.Owner) Ref {
 
 func byResource(a, b policy.Slip) int { return refOf(a.Owner).Compare(refOf(b.Owner)) }
 
-// nameIn is a name in a resource.
+// nameIn identifies a name within a resource.
 type nameIn struct {
 	resource Ref
 	text     string
 }
 
-// reviewSlips refuses the values of denies and forbids that a change adds, that provably match no request,
-// and that look like mistakes. It warns of all other slips. wrong are names that already have a message.
+// reviewSlips rejects values in deny rules and forbid policies that the change adds, that provably match no
+// request, and that look like mistakes. It warns about all other likely mistakes. The wrong argument holds
+// the names that have already been reported.
 func (c *Configuration) reviewSlips(
 	ctx context.Context, ch Change, wrong map[nameIn]bool,
 ) (out finding.List, errs []error) {
@@ -180,10 +186,12 @@ func (c *Configuration) reviewSlips(
 			owners = append(owners, s.Owner)
 		}
 	}
+
 	var stored map[policy.Owner]map[string]bool
 	if ch.Before != nil {
 		stored = ch.Before.Policy.Values(slices.Compact(owners))
 	}
+
 	var refused, doubted, superseded []policy.Slip
 	for _, s := range slips {
 		ref := refOf(s.Owner)
@@ -198,6 +206,7 @@ func (c *Configuration) reviewSlips(
 			doubted = append(doubted, s)
 		}
 	}
+
 	for _, w := range slipTexts(refused) {
 		field := "deny"
 		if w.Resource.Kind == "Policy" {
@@ -211,8 +220,8 @@ func (c *Configuration) reviewSlips(
 		slipFindings(diag.FindingWiderRule, c.openPaths(ctx, ch))), errs
 }
 
-// slipsAt is slips, but the rules of changed resources must match a request that is still to come. That the
-// others end at some time is what they were written for.
+// slipsAt is like slips, but also requires the rules of changed resources to match some future request. Rules
+// in unchanged resources are exempt, because they were written to expire eventually.
 func (c *Configuration) slipsAt(ctx context.Context, ch Change) []policy.Slip {
 	slips := c.slips(ctx, ch.Before)
 	if ch.Now.IsZero() {
@@ -229,7 +238,7 @@ func (c *Configuration) slipsAt(ctx context.Context, ch Change) []policy.Slip {
 	return append(slices.DeleteFunc(slices.Clone(slips), isTimed), c.searchSlips(ctx, timed, ch.Now)...)
 }
 
-// slipWarnings are about stored denies and forbids.
+// slipWarnings returns warnings about the stored deny rules and forbid policies.
 func (c *Configuration) slipWarnings() []RuleWarning {
 	misspelt, wrong := c.misspeltDenies()
 	said := func(s policy.Slip) bool { return s.Once || wrong[nameIn{refOf(s.Owner), s.Literal}] }
@@ -237,8 +246,8 @@ func (c *Configuration) slipWarnings() []RuleWarning {
 	return append(slipTexts(slips), slipTexts(misspelt)...)
 }
 
-// misspeltDenies finds the names in denies and Cedar policies that Review refuses. A user could have any
-// name, so they are no slips to policy.
+// misspeltDenies finds the names in deny rules and Cedar policies that Review rejects. Package policy does
+// not report them, because it assumes that a user could have any name.
 func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]bool) {
 	wrong = map[nameIn]bool{}
 	nobody, verdicts := spelling.NewKnown(), map[spelling.Name]error{}
@@ -249,6 +258,7 @@ func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]
 		} else if ref.Kind != "Policy" {
 			continue
 		}
+
 		for _, m := range mentions(spec) {
 			err, known := verdicts[m.Name]
 			switch {
@@ -265,6 +275,7 @@ func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]
 			}
 		}
 	}
+
 	slices.SortStableFunc(found, byResource)
 	return found, wrong
 }
@@ -299,7 +310,8 @@ func slipTexts(slips []policy.Slip) (out []RuleWarning) {
 	return out
 }
 
-// slipFindings is slipTexts with structured results. Shortening never hides that a rule is unproven.
+// slipFindings is like slipTexts, but returns structured results. Truncating the list never hides that a rule
+// is unproven.
 func slipFindings(code string, slips []policy.Slip) (out finding.List) {
 	for shown, omitted := range perResource(slips) {
 		found := findingsOf(code, slipTexts(slices.Concat(shown, omitted)))

@@ -14,9 +14,9 @@ import (
 )
 
 // reviewSSH returns the warnings about fleets and personal accounts that depend on the change or on the known
-// users, and that status therefore does not show.
+// users. The status does not show these warnings.
 func (c *Configuration) reviewSSH(ch Change) (warnings []RuleWarning) {
-	// Many routes have the same personal_accounts, and there may be many users.
+	// Cache the results, because many routes share the same personal_accounts and there may be many users.
 	bySource := map[[3]string]string{}
 
 	for _, r := range c.Routes {
@@ -44,15 +44,15 @@ func (c *Configuration) reviewSSH(ch Change) (warnings []RuleWarning) {
 	return warnings
 }
 
-// uncheckedServers names the servers that a change adds to the deny rules of a fleet with a template. Such a
-// fleet has no list of servers, so a misspelt name cannot be told from a correct one, and the warning is
-// given only once. before may be nil.
+// uncheckedServers warns about server names that a change adds to the deny rules of a fleet with a template.
+// Such a fleet has no list of servers, so a misspelled name cannot be detected. The warning is given only
+// once, when the name is added. The before argument may be nil.
 func (r *Route) uncheckedServers(before *Configuration) (warnings []RuleWarning) {
 	if !r.IsFleet() || r.ListsServers() {
 		return nil
 	}
 
-	// A name that an allow has too was spelt the same way twice.
+	// A name that also appears in an allow rule was spelled the same way twice, so it is probably correct.
 	accepted := append(serversIn(r.Allow), AnyServer)
 	if before != nil && before.Route(r.Name) != nil {
 		accepted = append(accepted, serversIn(before.Route(r.Name).Deny)...)
@@ -82,7 +82,8 @@ func serversIn(items []policy.Item) (servers []string) {
 	return servers
 }
 
-// addressClaimWarnings finds personal_accounts whose claim is an e-mail address, which no account can be.
+// addressClaimWarnings finds personal_accounts whose claim is an email address, which is never a valid
+// account name.
 func (c *Configuration) addressClaimWarnings() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
 		if own := r.personalAccounts(); own != nil && c.holdsAddress(own) {
@@ -100,7 +101,7 @@ func (c *Configuration) holdsAddress(own *PersonalAccounts) bool {
 		return false
 	}
 
-	// The attributes of SAML are often URIs that end with the name.
+	// SAML attributes are often URIs that end with the attribute's name.
 	name := strings.ToLower(own.Claim[strings.LastIndex(own.Claim, "/")+1:])
 	if slices.Contains([]string{"email", "mail", "emailaddress", "upn", "userprincipalname"}, name) {
 		return true
@@ -110,8 +111,8 @@ func (c *Configuration) holdsAddress(own *PersonalAccounts) bool {
 	return p != nil && (own.Claim == p.OIDC.EmailClaim || own.Claim == p.SAML.EmailAttribute)
 }
 
-// doubtByUsers returns a warning if known users show what the domain or claim yields, and none of them gets
-// an account name from it.
+// warnByUsers returns a warning if some known users have a value for the domain or claim, but none of those
+// values yields an account name.
 func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
 	seen := map[string]bool{} // domains, or values of the claim
 	for i := range users {
@@ -120,7 +121,7 @@ func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
 			continue
 		}
 
-		value := who.Claims[p.Claim] // a sign-in from before the route was applied lacks it
+		value := who.Claims[p.Claim] // missing in sign-ins from before the route was applied
 		if p.Claim == "" {
 			value = domainOf(who.Email)
 		}
@@ -145,8 +146,8 @@ func (p *PersonalAccounts) doubtByUsers(users []identity.Identity) string {
 		p.Provider, p.Domain, names.Suggest(p.Domain, values))
 }
 
-// doubtDomain returns a warning if the domain of personal_accounts is one typo away from a domain of the
-// mesh's own hosts. That needs no users, so it also works in a new mesh.
+// domainTypo returns a warning if the domain of personal_accounts is one typo away from a domain of the
+// mesh's own hosts. The check needs no known users, so it also works in a new mesh.
 func (c *Configuration) doubtDomain(r *Route, users []identity.Identity) string {
 	domain := r.personalAccounts().Domain
 	if domain == "" {

@@ -8,10 +8,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// checkOneServer returns an error if the upstreams of an SSH route may be different machines. A proxy takes
-// any upstream for any host, and the user sees the same host key for all.
+// checkOneServer returns an error if the upstreams of an SSH route may be different machines. A proxy may
+// pick any upstream for any host, and the user sees the same host key for all of them.
 //
-// An equal host_key alone proves nothing: it may be a CA, or the key of a cloned disk.
+// A matching host_key is not enough, because it may be a CA or the key of a cloned disk.
 func (r *Route) checkOneServer() error {
 	if r.Gateway() != SchemeSSH || r.IsFleet() {
 		return nil
@@ -27,9 +27,9 @@ func (r *Route) checkOneServer() error {
 	return nil
 }
 
-// mixesUpServers reports whether an SSH route has several host names and upstreams with no host key in
-// common. Users and rules then take each name for one machine, but any name reaches any machine. A pool
-// behind one name, or one server with several addresses, does not have this problem.
+// mixesUpServers reports whether an SSH route has several host names, and upstreams with no host key in
+// common. Users and rules then assume that each name is one machine, but any name can reach any machine. A
+// pool behind one name, or one server with several addresses, does not have this problem.
 func (r *Route) mixesUpServers() bool {
 	if len(r.Hosts) == 1 && !strings.HasPrefix(r.Hosts[0], "*") {
 		return false
@@ -46,14 +46,14 @@ func (r *Route) mixesUpServers() bool {
 
 func (u Upstream) hostKeySet() map[string]bool {
 	set := map[string]bool{}
-	keys, _ := u.HostKeys() // validate has refused the error
+	keys, _ := u.HostKeys() // validate has already rejected invalid keys
 	for _, key := range keys {
 		set[string(key.Marshal())] = true
 	}
 	return set
 }
 
-// severalServers is checkOneServer for what is stored.
+// severalServers runs checkOneServer on every route of the stored configuration.
 func (c *Configuration) severalServers() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
 		if err := r.checkOneServer(); err != nil {

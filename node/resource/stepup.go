@@ -8,9 +8,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// StepUps returns the ways in which a new sign-in would get a refused user in, those that ask least first. No
-// way asks for more than another one does. allowed decides the request again for the user as they would be
-// then. It is not called for a route whose policies do not look at the sign-in.
+// StepUps returns the step-up sign-ins that would give a denied user access, least demanding first. It omits
+// a step-up whose requirements include all requirements of another. The allowed function re-evaluates the
+// request for the user as they would be after the step-up. It is not called if the route's policies do not
+// depend on how the user signed in.
 func (c *Configuration) StepUps(
 	route *Route, who identity.Identity, now time.Time, allowed func(identity.Identity) bool,
 ) []identity.StepUp {
@@ -18,6 +19,7 @@ func (c *Configuration) StepUps(
 	if provider == nil {
 		return nil
 	}
+
 	levels, classes, devices := []identity.StepUp{{}}, [][]string{nil}, [][]string{nil}
 	if demands.Authentication && provider.CanReauthenticate() {
 		levels = append(levels, identity.StepUp{Fresh: true}, identity.StepUp{Fresh: true, MFA: true})
@@ -28,6 +30,7 @@ func (c *Configuration) StepUps(
 	if demands.Device && len(c.DeviceAuthorities) > 0 {
 		devices = append(devices, slices.Sorted(maps.Keys(c.DeviceAuthorities)))
 	}
+
 	var ways []identity.StepUp
 	for _, authorities := range devices {
 		for _, acr := range classes {
@@ -45,7 +48,8 @@ func (c *Configuration) StepUps(
 	return ways
 }
 
-// hasWay reports whether one of the ways needs no more than this authentication, class and device.
+// hasWay reports whether one of ways requires no more than the given authentication level, class and device
+// authority.
 func hasWay(ways []identity.StepUp, wish identity.StepUp, class, authority string) bool {
 	return slices.ContainsFunc(ways, func(w identity.StepUp) bool {
 		return (!w.Fresh || wish.Fresh) && (!w.MFA || wish.MFA) &&
@@ -54,8 +58,8 @@ func hasWay(ways []identity.StepUp, wish identity.StepUp, class, authority strin
 	})
 }
 
-// narrow keeps those classes and authorities of a wish that help. Authorities that need the same classes
-// share a way, so that each pair within a way helps.
+// narrow splits wish into step-ups that contain only the classes and authorities that help. Authorities that
+// need the same classes share a step-up, so every combination within a step-up helps.
 func narrow(wish identity.StepUp, helps func(class, authority string) bool) (ways []identity.StepUp) {
 	for _, authority := range orNone(wish.Devices) {
 		classes := slices.DeleteFunc(slices.Clone(orNone(wish.ACR)), func(class string) bool {
@@ -64,10 +68,12 @@ func narrow(wish identity.StepUp, helps func(class, authority string) bool) (way
 		if len(classes) == 0 {
 			continue
 		}
+
 		way := identity.StepUp{Fresh: wish.Fresh, MFA: wish.MFA}
 		if wish.ACR != nil {
 			way.ACR = classes[:min(len(classes), identity.MaxChoices)]
 		}
+
 		i := slices.IndexFunc(ways, func(w identity.StepUp) bool {
 			return slices.Equal(w.ACR, way.ACR) && len(w.Devices) < identity.MaxChoices
 		})
@@ -81,7 +87,7 @@ func narrow(wish identity.StepUp, helps func(class, authority string) bool) (way
 	return ways
 }
 
-// orNone makes an empty list one choice, of nothing.
+// orNone returns choices, or a single empty choice if the list is empty.
 func orNone(choices []string) []string {
 	if len(choices) == 0 {
 		return []string{""}
@@ -89,8 +95,9 @@ func orNone(choices []string) []string {
 	return choices
 }
 
-// steppedUp is the user after a sign-in that has brought no more than was wished for. A new authentication
-// has neither the class nor the factors of the old one. The device stays with the browser.
+// steppedUp returns the user's identity after a sign-in that provides exactly what wish requests. A fresh
+// authentication keeps neither the class nor the MFA status of the previous one. The device is kept, because
+// it belongs to the browser.
 func steppedUp(
 	who identity.Identity, wish identity.StepUp, class, authority string, now time.Time,
 ) identity.Identity {

@@ -12,11 +12,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/scheme"
 )
 
-// TunnelPrefix begins the path at which a node connects to a TCP application; the port follows.
+// TunnelPrefix, followed by a port, is the path at which a node connects to a TCP application.
 const TunnelPrefix = "/.iapmesh/tcp/"
 
-// TCPPort returns the port of a TCP application, by which users name it: that of its upstreams. It is empty
-// for a route that serves HTTP.
+// TCPPort returns the port by which users identify a TCP application, which is the port of its upstreams. It
+// returns "" for an HTTP route.
 func (r *Route) TCPPort() string {
 	if len(r.Upstreams) == 0 {
 		return ""
@@ -26,13 +26,15 @@ func (r *Route) TCPPort() string {
 
 const schemeTCP = scheme.TCP
 
-// tunnel is the scheme of an upstream that users reach through a tunnel; zero for one of HTTP.
+// tunnel returns the scheme of an upstream that users reach through a tunnel, or the zero Scheme for an HTTP
+// upstream.
 func (u Upstream) tunnel() scheme.Scheme { return scheme.Of(u.URL) }
 
-// tunnelScheme is the name of that.
+// tunnelScheme returns the name of the upstream's tunnel scheme, or "" for an HTTP upstream.
 func (u Upstream) tunnelScheme() string { return u.tunnel().Name }
 
-// tlsSchemes lists the schemes that start TLS within their protocol, after others.
+// tlsSchemes formats a list for error messages: others, followed by the schemes that start TLS within their
+// protocol.
 func tlsSchemes(conjunction string, others ...string) string {
 	return scheme.Listed(func(s scheme.Scheme) bool { return s.StartsTLS }, conjunction, others...)
 }
@@ -43,7 +45,7 @@ func (u Upstream) tcpPort() string {
 	}
 	at, err := url.Parse(u.URL)
 	if err != nil {
-		return "" // it is refused
+		return "" // validation rejects such a URL
 	}
 	return at.Port()
 }
@@ -53,7 +55,8 @@ func plainPort(port string) bool {
 	return err == nil && n > 0 && port[0] != '0'
 }
 
-// tcpFields are those of a route that users reach through a tunnel. All others are about HTTP.
+// tcpFields lists the fields allowed in a route that users reach through a tunnel. All other fields apply
+// only to HTTP.
 var tcpFields = append(scheme.Gateways(), "kind", "name", "hosts", "upstreams", "identity_providers", "allow",
 	"deny", "zone", "sensitivity", "tags", "max_staleness", "on_stale", "audit", "connect_timeout", "health",
 	"title", "description", "for", "contact", "icon", "rate", "idle_timeout")
@@ -88,9 +91,11 @@ func (r *Route) validateTCP(p *problems) {
 			p.at(upstreamField(i, "ca"), ": cannot be used with an ssh:// upstream: put the SSH host CA in host_key")
 		}
 	}
+
 	if port == "" {
 		return
 	}
+
 	const about = ": cannot be used with %s:// upstreams, because it applies only to HTTP"
 	var fields map[string]json.RawMessage
 	data, err := json.Marshal(r)
@@ -100,11 +105,13 @@ func (r *Route) validateTCP(p *problems) {
 	if err != nil {
 		p.add("%w", err)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		if !slices.Contains(tcpFields, name) {
 			p.at(name, about, scheme)
 		}
 	}
+
 	for _, item := range slices.Concat(r.Allow, r.Deny) {
 		if len(item.Methods) > 0 {
 			p.at("methods", about, scheme)

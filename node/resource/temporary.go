@@ -13,28 +13,30 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/names"
 )
 
-// TemporaryGroup is a group in which a user is for a while, after somebody has approved their request.
-// Policies name it temporary/NAME.
+// TemporaryGroup is a group that a user joins for a limited time, after their request has been approved.
+// Policies refer to it as temporary/NAME.
 type TemporaryGroup struct {
-	Kind        string   `json:"kind" yaml:"kind"`
-	Name        string   `json:"name" yaml:"name"`
-	Description string   `json:"description,omitempty" yaml:"description"` // for users
-	Requesters  []string `json:"requesters" yaml:"requesters"`             // groups of identity providers
-	Approvers   []string `json:"approvers,omitempty" yaml:"approvers"`     // the same
-	// Every request is approved at once.
+	Kind        string `json:"kind" yaml:"kind"`
+	Name        string `json:"name" yaml:"name"`
+	Description string `json:"description,omitempty" yaml:"description"` // shown to users
+	// Identity provider groups that may request.
+	Requesters []string `json:"requesters" yaml:"requesters"`
+	// Identity provider groups that may approve.
+	Approvers []string `json:"approvers,omitempty" yaml:"approvers"`
+	// SelfApproval approves every request immediately.
 	SelfApproval bool     `json:"self_approval,omitempty" yaml:"self_approval"`
-	Max          Duration `json:"max" yaml:"max"` // of one request
+	Max          Duration `json:"max" yaml:"max"` // maximum duration of one membership
 	Webhook      Webhook  `json:"webhook,omitzero" yaml:"webhook"`
-	// An approver's second factor is at most this old. Zero: none is needed.
+	// ApproverMFA is the maximum age of an approver's MFA. If zero, MFA is not required.
 	ApproverMFA Duration `json:"approver_mfa,omitzero" yaml:"approver_mfa"`
-	// So many different people must approve a request: 1 or 2. Zero means 1.
+	// Approvals is the number of different people who must approve a request: 1 or 2. Zero means 1.
 	Approvals int `json:"approvals,omitempty" yaml:"approvals"`
 }
 
-// Webhook says where new requests are announced.
+// Webhook specifies where notifications of new requests are sent.
 type Webhook struct {
-	Secret string `json:"secret" yaml:"secret"`           // the name of the secret that has the URL
-	Format string `json:"format,omitempty" yaml:"format"` // WebhookTeams; otherwise that of Slack
+	Secret string `json:"secret" yaml:"secret"`           // name of the secret that holds the URL
+	Format string `json:"format,omitempty" yaml:"format"` // WebhookTeams, or Slack's format by default
 }
 
 // WebhookTeams is the format of Microsoft Teams Workflows.
@@ -43,19 +45,19 @@ const WebhookTeams = "teams"
 // Limits of a TemporaryGroup.
 const (
 	MaxMembership   = 7 * 24 * time.Hour
-	maxGroupsOfRole = 50 // in requesters, and in approvers
+	maxGroupsOfRole = 50 // applies to requesters and approvers separately
 	maxApprovals    = 2
 
 	minApproverMFA = time.Minute // an approver needs time to read the request, and clocks differ
 	maxApproverMFA = 24 * time.Hour
 )
 
-// Ref names the group.
+// Ref returns the group's kind and name.
 func (g *TemporaryGroup) Ref() Ref { return Ref{"TemporaryGroup", g.Name} }
 
 func (g *TemporaryGroup) setSource(string, int) {}
 
-// groupLists are the fields that name groups.
+// groupLists returns the fields that list groups, keyed by field name.
 func (g *TemporaryGroup) groupLists() map[string][]string {
 	return map[string][]string{"requesters": g.Requesters, "approvers": g.Approvers}
 }
@@ -78,6 +80,7 @@ func (g *TemporaryGroup) validate() error {
 			}
 		}
 	}
+
 	if len(g.Requesters) == 0 {
 		p.at("requesters", ": list at least one group whose users may request access")
 	}
@@ -87,6 +90,7 @@ func (g *TemporaryGroup) validate() error {
 	if limit := time.Duration(g.Max); limit < time.Second || limit > MaxMembership {
 		p.at("max", ": is required, and must be between 1s and 7d")
 	}
+
 	switch age := time.Duration(g.ApproverMFA); {
 	case age == 0:
 	case g.SelfApproval:
@@ -95,12 +99,14 @@ func (g *TemporaryGroup) validate() error {
 	case age < minApproverMFA || age > maxApproverMFA:
 		p.at("approver_mfa", ": must be between 1m and 24h")
 	}
+
 	switch {
 	case g.Approvals < 0 || g.Approvals > maxApprovals:
 		p.at("approvals", ": must be 1 or 2")
 	case g.Approvals != 0 && g.SelfApproval:
 		p.at("approvals", ": has no effect with self_approval, which needs no approver: remove one of them")
 	}
+
 	if g.Webhook != (Webhook{}) {
 		p = append(p, validName("webhook.secret", g.Webhook.Secret))
 		p.oneOf("webhook.format", g.Webhook.Format, "slack", WebhookTeams)
@@ -110,13 +116,15 @@ func (g *TemporaryGroup) validate() error {
 	return errors.Join(validHead(g.Ref(), g.Kind), oneLine("description", g.Description), errors.Join(p...))
 }
 
-// notPermanent says why a temporary group cannot be named where rights are given away.
+// notPermanent returns the error for a temporary group that is used in a field that can grant access to
+// others.
 func notPermanent(group string) error {
 	return fault.New(fault.Invalid, "%.80q is a temporary group, so its members could extend their own "+
 		"access: use a group from an identity provider", group)
 }
 
-// checkTemporary checks what temporary groups refer to. It finds nothing in a configuration without one.
+// checkTemporary validates the references in temporary groups. It never fails for a configuration without
+// temporary groups.
 func (c *Configuration) checkTemporary() (errs []error) {
 	for _, name := range slices.Sorted(maps.Keys(c.TemporaryGroups)) {
 		g := c.TemporaryGroups[name]
@@ -134,13 +142,14 @@ func (c *Configuration) checkTemporary() (errs []error) {
 	return errs
 }
 
-// IsTemporary reports whether a group has the form of a temporary one. It has not if an identity provider has
-// that name, which older releases allow.
+// IsTemporary reports whether group has the form temporary/NAME. It returns false if an identity provider is
+// named temporary, which older releases allow.
 func (c *Configuration) IsTemporary(group string) bool {
 	return strings.HasPrefix(group, identity.TemporaryPrefix) && c.Providers[identity.TemporaryProvider] == nil
 }
 
-// CheckTemporary returns an error (NotFound) unless there is a TemporaryGroup for temporary/NAME.
+// CheckTemporary returns NotFound unless a TemporaryGroup exists for group, which has the form
+// temporary/NAME.
 func (c *Configuration) CheckTemporary(group string) error {
 	if name := strings.TrimPrefix(group, identity.TemporaryPrefix); c.TemporaryGroups[name] == nil {
 		return fault.New(fault.NotFound, "there is no TemporaryGroup %.80q%s", name,
@@ -149,13 +158,13 @@ func (c *Configuration) CheckTemporary(group string) error {
 	return nil
 }
 
-// MayAsk reports whether a user is among the requesters of the temporary group of this name.
+// MayAsk reports whether a user is among the requesters of the named temporary group.
 func (c *Configuration) MayAsk(who *identity.Identity, name string) bool {
 	g := c.TemporaryGroups[name]
 	return g != nil && c.inAny(who, g.Requesters)
 }
 
-// MayApprove reports whether a user is among the approvers of the temporary group of this name.
+// MayApprove reports whether a user is among the approvers of the named temporary group.
 func (c *Configuration) MayApprove(who *identity.Identity, name string) bool {
 	g := c.TemporaryGroups[name]
 	return g != nil && c.inAny(who, g.Approvers)
@@ -164,12 +173,13 @@ func (c *Configuration) MayApprove(who *identity.Identity, name string) bool {
 // NeedsTwo reports whether two people must approve a request.
 func (g *TemporaryGroup) NeedsTwo() bool { return g.Approvals > 1 }
 
-// NeedsFactor reports whether an approver must give a second factor before they approve a request.
+// NeedsFactor reports whether an approver must complete MFA before approving a request.
 func (g *TemporaryGroup) NeedsFactor(approver *identity.Identity, now time.Time) bool {
 	if g.ApproverMFA == 0 {
 		return false
 	}
-	age := now.Sub(approver.AuthTime).Abs() // the provider's clock may be ahead. Centuries if it is not known
+	// The provider's clock may be ahead. If AuthTime is unknown, the age is centuries.
+	age := now.Sub(approver.AuthTime).Abs()
 	return !approver.HasMFA() || age > time.Duration(g.ApproverMFA)
 }
 
@@ -177,8 +187,8 @@ func (c *Configuration) inAny(who *identity.Identity, groups []string) bool {
 	return slices.ContainsFunc(groups, func(named string) bool { return c.Policy.InGroup(who.Groups, named) })
 }
 
-// Askable lists the temporary groups that the policies of a route name and for which a user may ask, sorted,
-// each as temporary/NAME.
+// Askable returns the temporary groups that a route's policies mention and that the user may request. The
+// result is sorted, and each name has the form temporary/NAME.
 func (c *Configuration) Askable(who *identity.Identity, route string) (groups []string) {
 	for name := range c.TemporaryGroups {
 		if c.MayAsk(who, name) {
@@ -189,7 +199,7 @@ func (c *Configuration) Askable(who *identity.Identity, route string) (groups []
 	return c.Policy.Matched(route, groups)
 }
 
-// RoutesOf lists the routes whose policies name the temporary group of this name.
+// RoutesOf returns the routes whose policies mention the named temporary group.
 func (c *Configuration) RoutesOf(name string) (routes []*Route) {
 	group := []string{identity.TemporaryPrefix + name}
 	for _, r := range c.Routes {
@@ -200,7 +210,7 @@ func (c *Configuration) RoutesOf(name string) (routes []*Route) {
 	return routes
 }
 
-// Asserted returns those of a user's groups that the application of a route is told.
+// Asserted returns the subset of a user's groups that is sent to a route's application.
 func (c *Configuration) Asserted(route *Route, groups []string) []string {
 	switch route.Assertion.Groups {
 	case "all":

@@ -7,15 +7,15 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// voidWarnings are about allow rules whose conditions have no effect.
+// voidWarnings returns warnings about allow rules whose conditions have no effect.
 func (c *Configuration) voidWarnings() []RuleWarning {
 	return slipTexts(c.voidConditions(context.Background(), nil))
 }
 
-// voidConditions returns the findings for all routes. It takes from before, which may be nil, those that the
-// change cannot have affected.
+// voidConditions finds the ineffective conditions in all routes. It reuses the results of before, which may
+// be nil, for routes that the change cannot have affected.
 func (c *Configuration) voidConditions(ctx context.Context, before *Configuration) []policy.Slip {
-	if c.slipCache == nil { // it was not compiled
+	if c.slipCache == nil { // c was not compiled
 		return nil
 	}
 
@@ -44,8 +44,8 @@ func (c *Configuration) voidConditions(ctx context.Context, before *Configuratio
 	})
 }
 
-// openPaths returns the findings of policy.Set.OpenPaths for a change. They rest on a guess at the author's
-// intent, so they stay out of status and doctor, where a warning counts as a fault.
+// openPaths returns the findings of policy.Set.OpenPaths for a change. They are based on a guess at the
+// author's intent, so they are left out of status and doctor, where a warning counts as a fault.
 func (c *Configuration) openPaths(ctx context.Context, ch Change) []policy.Slip {
 	if c.slipCache == nil || ch.Again {
 		return nil
@@ -70,7 +70,7 @@ func (c *Configuration) openPaths(ctx context.Context, ch Change) []policy.Slip 
 	return found
 }
 
-// hasOpenPaths reports whether openPaths can have a finding for a route although nothing changes.
+// hasOpenPaths reports whether openPaths can return a finding for a route even if nothing changes.
 func (c *Configuration) hasOpenPaths(route string) bool {
 	return c.slipCache.openRoutes.get(route, func() bool {
 		return len(c.Policy.OpenPaths(route, c.Policy, nil)) > 0

@@ -11,14 +11,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Widenings says where c lets in more than the configuration before it did, in ways that are easily missed:
-// a route becomes public, a Policy with a forbid is gone, or requests fall to another route. before may be
-// nil.
+// Widenings describes where c allows more than before did, in ways that are easy to miss: a route becomes
+// public, a Policy with a forbid is deleted, or requests fall through to another route. The before argument
+// may be nil.
 func (c *Configuration) Widenings(before *Configuration) []string {
 	return finding.Texts(c.WideningFindings(before))
 }
 
-// WideningFindings is [Configuration.Widenings] with structured results.
+// WideningFindings is like [Configuration.Widenings], but returns structured results.
 func (c *Configuration) WideningFindings(before *Configuration) (warnings finding.List) {
 	if before == nil {
 		before = &Configuration{}
@@ -26,6 +26,7 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 	if c.Digest == before.Digest {
 		return nil
 	}
+
 	for _, r := range c.Routes {
 		if code, how := c.becomesPublic(r, before); how != "" {
 			warnings = append(warnings, finding.New(code, r.Ref().String()+" "+how, diag.Route.Ref(r.Name)))
@@ -34,6 +35,7 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 	for _, old := range before.Routes {
 		warnings = append(warnings, c.fallsThrough(old, before)...)
 	}
+
 	kept := slices.DeleteFunc(slices.Clone(before.Routes), func(r *Route) bool { return c.Route(r.Name) == nil })
 	deleted := before.textsOn(kept, true, func(ref Ref) bool {
 		return c.docs[ref].Spec == nil && !c.hasCedarOf(before.docs[ref])
@@ -46,7 +48,7 @@ func (c *Configuration) WideningFindings(before *Configuration) (warnings findin
 	return warnings
 }
 
-// hasCedarOf reports whether a Policy has the text of a document, as it does after a rename.
+// hasCedarOf reports whether any Policy in c has the same Cedar text as old, as happens after a rename.
 func (c *Configuration) hasCedarOf(old Document) bool {
 	was, _ := old.Spec.(*Policy)
 	for _, d := range c.docs {
@@ -57,7 +59,7 @@ func (c *Configuration) hasCedarOf(old Document) bool {
 	return false
 }
 
-// exposure is what a route allows without a sign-in. r may be nil.
+// exposure returns what a route allows without a sign-in. The route may be nil.
 func (c *Configuration) exposure(r *Route) policy.Exposure {
 	if r == nil || r.cannotImpersonate(&policy.Request{Anonymous: true}) != "" {
 		return policy.Exposure{}
@@ -65,15 +67,18 @@ func (c *Configuration) exposure(r *Route) policy.Exposure {
 	return c.Policy.Exposure(r.Name)
 }
 
-// becomesPublic completes a sentence about a route that allows more without a sign-in; empty if it does not.
+// becomesPublic describes how r allows more without a sign-in than it did before. The text continues a
+// sentence that starts with the route's name, and is empty if r does not allow more.
 func (c *Configuration) becomesPublic(r *Route, before *Configuration) (code, text string) {
 	now := c.exposure(r)
 	if len(now.Permits()) == 0 {
 		return "", ""
 	}
+
 	old := before.Route(r.Name)
 	was := before.exposure(old)
 	permits, forbids := now.Beyond(was)
+
 	var why []string
 	if len(permits) > 0 {
 		why = append(why, "by "+someOf(permits))
@@ -85,6 +90,7 @@ func (c *Configuration) becomesPublic(r *Route, before *Configuration) (code, te
 		return diag.FindingRoutePublic,
 			"becomes public: it allows requests from anyone, without a sign-in (" + strings.Join(why, "; ") + ")"
 	}
+
 	for _, host := range r.Hosts {
 		if !slices.Contains(old.Hosts, host) || !under(r.prefix(), old.prefix()) {
 			why = append(why, "now at "+r.place(host))
@@ -97,8 +103,8 @@ func (c *Configuration) becomesPublic(r *Route, before *Configuration) (code, te
 		"is public, and may now allow more requests without a sign-in (" + strings.Join(why, "; ") + ")"
 }
 
-// fallsThrough finds the places of a deleted or moved route that now belong to a route for a shorter path or
-// a wildcard. The rules of the old route no longer protect them.
+// fallsThrough finds the addresses of a deleted or moved route that are now served by a route with a shorter
+// path or a wildcard. The old route's rules no longer protect them.
 func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warnings finding.List) {
 	if c.docs[old.Ref()].Hash == before.docs[old.Ref()].Hash {
 		return nil
@@ -109,8 +115,9 @@ func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warning
 			continue
 		}
 		if heir.prefix() == old.prefix() && slices.Contains(heir.Hosts, host) {
-			continue // it has taken this very place, as after a new name: becomesPublic looks at that
+			continue // an exact replacement, as after a rename; becomesPublic checks that
 		}
+
 		code, how := diag.FindingAddressRerouted, "falls under different rules"
 		if len(c.exposure(heir).Permits()) > 0 {
 			code, how = diag.FindingAddressPublic, "may become public"
@@ -123,7 +130,7 @@ func (c *Configuration) fallsThrough(old *Route, before *Configuration) (warning
 	return warnings
 }
 
-// place is where the route begins on one of its hosts, for people.
+// place returns the route's address on one of its hosts, for use in messages.
 func (r *Route) place(host string) string {
 	if port := r.TCPPort(); port != "" {
 		return host + ":" + port
@@ -131,13 +138,13 @@ func (r *Route) place(host string) string {
 	return host + r.prefix()
 }
 
-// MissingPolicies warns of each Policy of c that is not in somebody's files, and has a permit for one of the
-// routes there. They may think that they have deleted it.
+// MissingPolicies warns about each Policy of c that is not in the user's files but has a permit for a route
+// that is. The user may wrongly believe that they have deleted the Policy.
 func (c *Configuration) MissingPolicies(inFiles func(Ref) bool) []string {
 	return finding.Texts(c.MissingPolicyFindings(inFiles))
 }
 
-// MissingPolicyFindings is [Configuration.MissingPolicies] with structured results.
+// MissingPolicyFindings is like [Configuration.MissingPolicies], but returns structured results.
 func (c *Configuration) MissingPolicyFindings(inFiles func(Ref) bool) (warnings finding.List) {
 	routes := slices.DeleteFunc(slices.Clone(c.Routes), func(r *Route) bool { return !inFiles(r.Ref()) })
 	missing := c.textsOn(routes, false, func(ref Ref) bool { return !inFiles(ref) })
@@ -159,8 +166,8 @@ func policyFinding(code, text, name string, routes []string) finding.List {
 	return finding.List{f}
 }
 
-// textsOn returns, by the name of each wanted Policy, some of the routes to which a forbid or else a permit
-// of it may apply.
+// textsOn maps the name of each wanted Policy to some of the routes that it may apply to. It considers the
+// Policy's forbids if forbid is true, and its permits otherwise.
 func (c *Configuration) textsOn(routes []*Route, forbid bool, wanted func(Ref) bool) map[string][]string {
 	found, open := map[string][]string{}, map[string]bool{}
 	for ref := range c.docs {
@@ -168,6 +175,7 @@ func (c *Configuration) textsOn(routes []*Route, forbid bool, wanted func(Ref) b
 			open[ref.Name] = true
 		}
 	}
+
 	for _, r := range routes {
 		if len(open) == 0 {
 			break
@@ -182,7 +190,7 @@ func (c *Configuration) textsOn(routes []*Route, forbid bool, wanted func(Ref) b
 	return found
 }
 
-// maxNamed is how many routes or rules one warning names.
+// maxNamed is the maximum number of routes or rules that one warning lists.
 const maxNamed = 5
 
 func someOf(names []string) string {
@@ -192,15 +200,15 @@ func someOf(names []string) string {
 	return strings.Join(names, ", ")
 }
 
-// anonymousLogins warns of SSH and PostgreSQL routes that need no sign-in. The node logs in for the caller,
-// so the server asks for no credential either.
+// anonymousLogins warns about SSH and PostgreSQL routes that need no sign-in. The node logs in on the
+// caller's behalf, so the server does not ask the caller for a credential either.
 func (c *Configuration) anonymousLogins() (warnings []RuleWarning) {
 	for _, r := range c.Routes {
 		if r.Gateway() == "" || r.needsSignIn() {
 			continue
 		}
 		rules := c.exposure(r).Permits()
-		for i, item := range r.Allow { // also one that a deny hides for now
+		for i, item := range r.Allow { // include rules that a deny currently overrides
 			if id := fmt.Sprintf("%s#%d", r.Name, i); item.Anyone && !slices.Contains(rules, id) {
 				rules = append(rules, id)
 			}

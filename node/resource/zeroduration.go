@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// zeroDuration is a field in which a duration of zero means the same as leaving the field out, although it
-// reads like "at once" or "without a limit".
+// zeroDuration describes a field for which a zero duration is the same as omitting the field, although a
+// reader might expect it to mean "immediately" or "unlimited".
 type zeroDuration struct {
 	kind, parent, key string
 	effect            string // completes "0s is the same as leaving the field out, so"
@@ -19,7 +19,8 @@ type zeroDuration struct {
 
 const usesDefault = "the default applies. Set the duration that you want"
 
-// zeroDurations is never written. A test checks it against all durations of all kinds.
+// zeroDurations lists all such fields. A test checks it against every duration field of every kind. It is
+// never modified.
 var zeroDurations = []zeroDuration{
 	{"TemporaryGroup", "", "approver_mfa", "approvers do not need MFA. The strictest value is 1m"},
 	{"Route", "", "max_staleness", "a node serves the route no matter how stale its view is. The " +
@@ -38,23 +39,24 @@ var zeroDurations = []zeroDuration{
 	{"Settings", "session", "max", usesDefault},
 }
 
-// zeroApprovals is a number with the same problem: zero reads like "needs no approval". It is never written.
+// zeroApprovals describes a numeric field with the same problem: zero looks like "needs no approval". It is
+// never modified.
 var zeroApprovals = zeroDuration{"TemporaryGroup", "", "approvals",
 	"each request needs one approval. To grant access without approval, use self_approval"}
 
-// FileWarnings returns the warnings about a mesh.yaml that only its text shows, each with its position: the
-// values that are written as zero, such as "approver_mfa: 0s". Canonical JSON omits such a field, so the
+// FileWarnings returns warnings, with their positions, about values in a mesh.yaml that are written as zero,
+// such as "approver_mfa: 0s". Only the file's text shows them: canonical JSON omits such a field, so the
 // leader cannot warn about it. Errors in the file are left to [Parse].
 func FileWarnings(file string, data []byte) []string { return finding.Texts(FileFindings(file, data)) }
 
-// FileFindings is [FileWarnings] with structured results.
+// FileFindings is like [FileWarnings], but returns structured results.
 func FileFindings(file string, data []byte) (warnings finding.List) {
 	text, _ := usertext.Decode(data)
 	fields := slices.DeleteFunc(append(slices.Clone(zeroDurations), zeroApprovals), func(z zeroDuration) bool {
 		return !regexp.MustCompile(z.key + `["']?\s*:\s*["']?[-+.]?0`).Match(text)
 	})
 	if len(fields) == 0 {
-		return nil // most files are not parsed a second time
+		return nil // avoids parsing most files a second time
 	}
 
 	limits := strictyaml.Limits{File: MaxFile, Document: MaxRouteSpec}

@@ -23,11 +23,11 @@ type Zone struct {
 	Editors *ZoneEditors `json:"editors,omitempty" yaml:"editors"`
 }
 
-// ZoneEditors says who may edit the routes of a zone, and within which bounds.
+// ZoneEditors specifies who may edit a zone's routes, and within which limits.
 type ZoneEditors struct {
 	// Groups names the editors in the syntax of Console.Owners, such as okta/shop-leads or service/shop-ci.
 	Groups []string `json:"groups" yaml:"groups"`
-	// Hosts are the names and wildcards that belong to this zone alone.
+	// Hosts lists the host names and wildcards that belong exclusively to this zone.
 	Hosts             []string        `json:"hosts" yaml:"hosts"`
 	Upstreams         []ZoneUpstreams `json:"upstreams,omitempty" yaml:"upstreams"`
 	IdentityProviders []string        `json:"identity_providers,omitempty" yaml:"identity_providers"`
@@ -39,7 +39,7 @@ type ZoneEditors struct {
 // ZoneUpstreams lists the addresses in one region that editors may use as upstreams.
 type ZoneUpstreams struct {
 	Region string `json:"region" yaml:"region"`
-	// To has CIDRs, which admit only literal addresses, and host names in which each label may end in "*".
+	// To lists CIDRs, which match only literal addresses, and host names, in which each label may end in "*".
 	To []string `json:"to" yaml:"to"`
 }
 
@@ -91,7 +91,8 @@ func (e *ZoneEditors) validate(p *problems) {
 	}
 }
 
-// checkDelegatedZones checks what the zones refer to, and that nothing outside a zone uses its hosts.
+// checkDelegatedZones validates the references in delegated zones, and checks that nothing outside a zone
+// uses its hosts.
 func checkDelegatedZones(c *Configuration) (errs []error) {
 	if len(c.DelegatedZones) == 0 {
 		return nil
@@ -136,7 +137,7 @@ func checkDelegatedZones(c *Configuration) (errs []error) {
 type hostUse struct {
 	host, field string
 	by          Ref
-	zone        string // the only zone that may have the host; empty if none may
+	zone        string // the only zone that may own the host; empty if none may
 }
 
 func hostUses(c *Configuration) (uses []hostUse) {
@@ -181,7 +182,7 @@ func hostUses(c *Configuration) (uses []hostUse) {
 			if s.ACME != nil {
 				add("", "acme.directory_url", hostOfURL(s.ACME.DirectoryURL))
 			}
-		case *IdentityProvider: // whoever serves an issuer's keys can sign in as anyone
+		case *IdentityProvider: // anyone who serves an issuer's keys can sign in as any user
 			add("", "oidc.issuer", hostOfURL(s.OIDC.Issuer))
 			add("", "saml.metadata_url", hostOfURL(s.SAML.MetadataURL))
 			add("", "oidc.microsoft_graph", hostOfURL(s.OIDC.MicrosoftGraph))
