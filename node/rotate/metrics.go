@@ -7,7 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// newFailures makes the counter of failed attempts, and the gauge of what is overdue.
+// newFailures returns the counter of failed rotation attempts. It also registers the gauge of overdue
+// rotations.
 func newFailures(r prometheus.Registerer, of *Rotator) *prometheus.CounterVec {
 	if r != nil {
 		r.MustRegister(overdue{of, prometheus.NewDesc("iapmesh_key_rotation_overdue_seconds",
@@ -20,7 +21,8 @@ func newFailures(r prometheus.Registerer, of *Rotator) *prometheus.CounterVec {
 	}, []string{"secret_store", "step"})
 }
 
-// overdue tells from the view of now, for each job, for how long its key has been due.
+// overdue is a Prometheus collector that reports how long each job's key has been overdue, according to the
+// current view.
 type overdue struct {
 	*Rotator
 	desc *prometheus.Desc

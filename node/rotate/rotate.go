@@ -1,15 +1,16 @@
-// Package rotate replaces the provisioning keys that this node rotates by schedule, and stores the secrets
-// of the new keys in a secret store. See docs/decisions/0019-a-rotation-has-two-steps.md.
+// Package rotate rotates the provisioning keys assigned to this node on a schedule, and writes the new keys'
+// secrets to a secret store. See docs/decisions/0019-a-rotation-has-two-steps.md.
 //
-// A rotation has five steps, and each can be repeated. The node generates the secret, and stores it
-// encrypted on its disk. It proposes the public key to the leader; no node can join with the new key yet.
-// The secret store takes the secret. The leader activates the new key and retires the old one, in one
-// commit. The node deletes its copy. If a step fails, the node tries again with the same secret, also after
-// a restart. Until the leader's commit, the old key works as before.
+// A rotation has five idempotent steps. The node generates the secret and saves it, encrypted, on its disk.
+// It proposes the public key to the leader; no node can join with the new key yet. It writes the secret to
+// the secret store. The leader activates the new key and retires the old key in one commit. Finally, the node
+// deletes its copy. If a step fails, the node retries with the same secret, even after a restart. The old key
+// keeps working until the leader's commit.
 //
-// Invariants. A secret is encrypted on disk before anybody else gets it, and leaves this node only through
-// its secret store. There is one secret for each key that is replaced. The leader decides whether this node
-// may rotate a key, and when (keyring.ProposeSuccessor, keyring.CompleteRotation).
+// The package maintains these invariants. A secret is encrypted on disk before it is sent anywhere, and it
+// leaves this node only through the secret store. Each replaced key has exactly one successor secret. The
+// leader decides whether and when this node may rotate a key (keyring.ProposeSuccessor,
+// keyring.CompleteRotation).
 package rotate
 
 import (
@@ -38,41 +39,41 @@ import (
 	"github.com/iapmesh/iapmesh/node/secretstore"
 )
 
-// leader is what rotation needs of whoever leads.
+// leader is the part of the leader's API that rotation needs.
 type leader interface {
 	ProposeSuccessor(ctx context.Context, key string, public ed25519.PublicKey) error
 	CompleteRotation(ctx context.Context, key, successor string) error
 }
 
-// Job is a key that this node rotates, and where its secrets go.
+// Job is a key that this node rotates, together with the store that receives its secrets.
 type Job struct {
-	Key         string // name, or id of the key or of one before it
+	Key         string // the key's name, or the ID of the key or a predecessor
 	Kind        secretstore.Kind
 	SecretStore secretstore.Store
 }
 
-// Config is what a Rotator stands on.
+// Config configures a Rotator.
 type Config struct {
-	Node       string // this node's id
+	Node       string // this node's ID
 	Jobs       []Job
 	Leader     leader
-	Keyring    func() *keyring.Snapshot // of the newest view; nil while there is none
-	Changed    func() <-chan struct{}   // closed with the next view
+	Keyring    func() *keyring.Snapshot // returns the latest view's keyring, or nil if there is none yet
+	Changed    func() <-chan struct{}   // returns a channel that is closed on the next view
 	Sealer     *seal.Sealer
-	Dir        string                               // this node's own; made if it is not there
-	WriteFile  func(path string, data []byte) error // atomic, durable, mode 0600
+	Dir        string                               // this node's private directory; created if missing
+	WriteFile  func(path string, data []byte) error // must be atomic and durable, with mode 0600
 	Now        func() time.Time
-	Clock      *clock.Clock // says how far Now can be relied on; nil: one that begins now
+	Clock      *clock.Clock // tracks how far Now can be trusted; if nil, a new clock is used
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: no metrics
+	Registerer prometheus.Registerer // if nil, no metrics are registered
 }
 
-// The times of a rotation.
+// Timeouts and intervals of a rotation.
 const (
-	callTimeout = 30 * time.Second // of one call to the leader
-	lookEvery   = time.Minute      // the clock may have been set
+	callTimeout = 30 * time.Second // for one call to the leader
+	lookEvery   = time.Minute      // maximum sleep, because the clock may have been changed
 	firstRetry  = time.Second
-	lastRetry   = 45 * time.Second // with its jitter, the warning ends within a minute of a repair
+	lastRetry   = 45 * time.Second // so that, with jitter, the warning clears within a minute of a fix
 )
 
 // Rotator rotates the keys of its jobs.
@@ -81,24 +82,24 @@ type Rotator struct {
 	store    store
 	failures *prometheus.CounterVec // by secret store and step
 	mu       sync.Mutex
-	failing  map[string]Failure // by a job's key as it is configured; guarded by mu
+	failing  map[string]Failure // keyed by Job.Key; guarded by mu
 }
 
-// Failure is a key whose rotation does not succeed.
+// Failure describes a key whose rotation is failing.
 type Failure struct {
-	Key   string // id
+	Key   string // the key's ID
 	Error string
-	Since time.Time // of the first attempt that failed
+	Since time.Time // time of the first failed attempt
 }
 
-// Failing lists them, by key.
+// Failing returns the keys whose rotation is failing, sorted by key ID.
 func (r *Rotator) Failing() []Failure {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.SortedFunc(maps.Values(r.failing), func(a, b Failure) int { return cmp.Compare(a.Key, b.Key) })
 }
 
-// note remembers how an attempt ended.
+// note records the result of a rotation attempt.
 func (r *Rotator) note(ref, key string, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -113,7 +114,7 @@ func (r *Rotator) note(ref, key string, err error) {
 	r.failing[ref] = Failure{key, err.Error(), since}
 }
 
-// New makes a Rotator.
+// New returns a Rotator. It creates c.Dir if necessary.
 func New(c Config) (*Rotator, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return nil, fault.New(fault.Invalid, "rotate: %w", err)
@@ -125,8 +126,8 @@ func New(c Config) (*Rotator, error) {
 	return r, nil
 }
 
-// Run works until ctx ends. Each job has its own pace: a secret store that hangs keeps no other key from its
-// rotation.
+// Run rotates keys until ctx is canceled. Jobs run independently, so a hanging secret store does not delay
+// the rotation of other keys.
 func (r *Rotator) Run(ctx context.Context) error {
 	r.store.dropOthers(r.Jobs, r.Logger)
 	var g errgroup.Group
@@ -136,21 +137,21 @@ func (r *Rotator) Run(ctx context.Context) error {
 			return nil
 		})
 	}
-	g.Go(func() error { <-ctx.Done(); return nil }) // a node without jobs runs on
+	g.Go(func() error { <-ctx.Done(); return nil }) // keep running even without jobs
 	return g.Wait()
 }
 
-// job is a Job at work.
+// job is the state of a running Job.
 type job struct {
 	Job
 	r      *Rotator
 	logger *slog.Logger
-	// Successor whose secret the secret store has taken; after a restart, which may be under another secret
-	// store, it takes it again.
+	// stored is the ID of the successor whose secret has been written to the secret store. After a restart, the
+	// secret is written again, because the configured store may have changed.
 	stored    string
-	completed string // key whose rotation the leader has completed, until the view shows it
-	epoch     uint64 // of the view in which that rotation began
-	said      string // last said about why there is nothing to do
+	completed string // ID of a key whose completed rotation is not in the view yet
+	epoch     uint64 // epoch of the view in which that rotation started
+	said      string // the last idle state logged, to avoid repeating it
 }
 
 func (j *job) run(ctx context.Context) {
@@ -161,6 +162,7 @@ func (j *job) run(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
+
 		j.r.note(j.Key, seen.id, err)
 		if err == nil {
 			failures = 0
@@ -175,11 +177,12 @@ func (j *job) run(ctx context.Context) {
 				pause.Round(time.Millisecond).String(),
 				"attempts", failures)
 		}
+
 		j.await(ctx, seen, pause)
 	}
 }
 
-// await waits until the time is over, or what the view says of the key is another thing than what was seen.
+// await blocks until wait has elapsed, or until the key's state in the view differs from seen.
 func (j *job) await(ctx context.Context, seen mark, wait time.Duration) {
 	over := time.After(wait)
 	for {
@@ -197,12 +200,12 @@ func (j *job) await(ctx context.Context, seen mark, wait time.Duration) {
 	}
 }
 
-// jitter returns d, give or take a fifth.
+// jitter returns d with a random deviation of up to 20% in either direction.
 func jitter(d time.Duration) time.Duration {
 	return d + time.Duration((rand.Float64()-0.5)*0.4*float64(d)) //nolint:gosec // jitter, no secret
 }
 
-// mark is what of a key's record makes another attempt worth it at once.
+// mark holds the parts of a key's record that trigger an immediate new attempt when they change.
 type mark struct {
 	found              bool
 	id, rotator        string
@@ -230,17 +233,18 @@ func (j *job) mark() mark {
 	return m
 }
 
-// current is the key that a job means now: the last of those that succeeded each other.
+// current returns the key that ref currently refers to, which is the last key in its chain of successors.
 func current(keys *keyring.Snapshot, ref string) (*keyring.Key, error) {
 	k, err := keys.FindKey(ref)
 	for err == nil && k.Successor != "" && keys.Keys[k.Successor] != nil {
-		// A chain has no loops: a key's id is of its public half, which is there before its successor's.
+		// The chain cannot loop, because a key's ID is derived from its public key, which exists before its
+		// successor's.
 		k = keys.Keys[k.Successor]
 	}
 	return k, err
 }
 
-// stepError says in which step a rotation failed.
+// stepError records the step in which a rotation failed.
 type stepError struct {
 	step string
 	err  error
@@ -249,7 +253,7 @@ type stepError struct {
 func (e *stepError) Error() string { return e.step + ": " + e.err.Error() }
 func (e *stepError) Unwrap() error { return e.err }
 
-// step takes the key's rotation as far as it goes, and says how long there is nothing to do.
+// step advances the key's rotation as far as possible, and returns how long to wait before the next call.
 func (j *job) step(ctx context.Context) (time.Duration, error) {
 	r, keys := j.r, j.r.Keyring()
 	if keys == nil {
@@ -262,14 +266,15 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 	}
 
 	if k.ID == j.completed && keys.Revision.Epoch == j.epoch {
-		return lookEvery, nil // the view is behind
+		return lookEvery, nil // the view has not caught up yet
 	}
-	j.completed = "" // a restore can make that key the current one again
+	j.completed = "" // a restore can make that key current again
 
 	if !k.Scheduled() || k.Rotator != r.Node {
 		j.say(k)
 		return lookEvery, nil
 	}
+
 	p, err := r.store.load(k.ID)
 	if errors.Is(err, fileformat.ErrNewer) {
 		return 0, &stepError{"prepare", err}
@@ -279,14 +284,16 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 			"error", err)
 		p = nil
 	}
+
 	now := r.Clock.Confirmed()
 	if due := keyring.RotationDue(*k, now); !due && (p == nil || keys.Keys[p.secret.ID()] == nil) {
 		j.say(k)
 		if next := keyring.NextRotation(*k).Sub(now); next > 0 {
 			return min(lookEvery, next), nil
 		}
-		return lookEvery, nil // suspended, or succeeded: there is nothing to wait for but a change
+		return lookEvery, nil // suspended or already replaced, so just wait for a change
 	}
+
 	if p == nil {
 		if p, err = r.prepare(j.Key, k.ID, keys); err != nil {
 			return 0, &stepError{"prepare", err}
@@ -295,17 +302,18 @@ func (j *job) step(ctx context.Context) (time.Duration, error) {
 	if err := j.hand(ctx, k.ID, p); err != nil {
 		return 0, err
 	}
+
 	j.completed, j.epoch = k.ID, keys.Revision.Epoch
 	j.said = ""
 	j.logger.Info("key rotated", "key", k.ID, "successor", p.secret.ID())
 	if err := r.store.remove(k.ID); err != nil {
 		j.logger.Warn("cannot delete the secret of a finished rotation", "key", k.ID, "error",
-			err) // settle tries again
+			err) // settle will retry
 	}
 	return lookEvery, nil
 }
 
-// prepare makes a secret and puts it on disk.
+// prepare generates a successor's secret and saves it on disk.
 func (r *Rotator) prepare(ref, predecessor string, keys *keyring.Snapshot) (*pending, error) {
 	authority := keys.ActiveAuthority()
 	if authority == nil {
@@ -315,15 +323,15 @@ func (r *Rotator) prepare(ref, predecessor string, keys *keyring.Snapshot) (*pen
 	if err != nil {
 		return nil, err
 	}
-	if keys.Keys[predecessor].Token != nil { // the successor inherits the rule
+	if keys.Keys[predecessor].Token != nil { // the successor inherits the token rule
 		secret = secret.AsPublic()
 	}
 	p := &pending{ref: ref, predecessor: predecessor, secret: secret}
 	return p, r.store.save(p)
 }
 
-// hand proposes a successor, has its secret stored, and completes the rotation. The leader says yes again to
-// what it has said yes to.
+// handOver proposes a successor, writes its secret to the secret store, and completes the rotation. It is
+// safe to retry, because the leader's operations are idempotent.
 func (j *job) hand(ctx context.Context, key string, p *pending) error {
 	if err := j.call(ctx, "propose", func(ctx context.Context) error {
 		return j.r.Leader.ProposeSuccessor(ctx, key, p.secret.PublicKey())
@@ -351,7 +359,7 @@ func (j *job) call(ctx context.Context, step string, f func(context.Context) err
 	return nil
 }
 
-// say logs why there is nothing to do, once.
+// logIdle logs why the job has nothing to do, unless it has already logged the same state.
 func (j *job) say(k *keyring.Key) {
 	line := fmt.Sprint(k.ID, k.Rotator, k.RotateEvery)
 	if line == j.said {

@@ -17,14 +17,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// pending is a successor whose rotation is under way.
+// pending is a successor key whose rotation is in progress.
 type pending struct {
-	ref         string // of the job
+	ref         string // the job's Key
 	predecessor string
 	secret      keyring.ProvisioningSecret
 }
 
-// entry is a pending rotation as it is sealed.
+// entry is the on-disk form of a pending rotation, before encryption.
 type entry struct {
 	Version     int    `json:"version"`
 	Ref         string `json:"ref"`
@@ -37,7 +37,8 @@ const (
 	maxEntry    = 4 << 10
 )
 
-// store keeps pending rotations, one file for each predecessor, sealed for this node and that key.
+// store persists pending rotations, one file per predecessor. Each file's encryption is bound to this node
+// and that key.
 type store struct {
 	dir, node string
 	sealer    *seal.Sealer
@@ -66,16 +67,17 @@ func (s store) save(p *pending) error {
 	return s.write(s.path(p.predecessor), sealed)
 }
 
-// plainID reports whether an id of a key is one: it becomes a file's name.
+// plainID reports whether id is a well-formed key ID, and therefore safe to use as a file name.
 func plainID(id string) bool {
 	return len(id) == 16 && strings.Trim(id, "abcdefghijklmnopqrstuvwxyz234567") == ""
 }
 
-// load reads the pending rotation of a key; nil if there is none.
+// load reads a key's pending rotation. It returns nil if there is none.
 func (s store) load(predecessor string) (*pending, error) {
 	if !plainID(predecessor) {
 		return nil, fault.New(fault.Internal, "key %.40q: not a key ID", predecessor)
 	}
+
 	path := s.path(predecessor)
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -84,6 +86,7 @@ func (s store) load(predecessor string) (*pending, error) {
 	if err == nil && info.Size() > maxEntry {
 		err = fault.New(fault.Internal, "it has %d bytes", info.Size())
 	}
+
 	var sealed []byte
 	if err == nil {
 		sealed, err = os.ReadFile(path)
@@ -91,6 +94,7 @@ func (s store) load(predecessor string) (*pending, error) {
 	if err != nil {
 		return nil, fault.New(fault.Internal, "pending rotation of %s: %w", predecessor, err)
 	}
+
 	plain, err := s.sealer.Open(sealed, s.context(predecessor))
 	if err != nil {
 		return nil, err
@@ -98,7 +102,7 @@ func (s store) load(predecessor string) (*pending, error) {
 	return parseEntry(plain, predecessor)
 }
 
-// parseEntry reads what save sealed. Its errors quote nothing.
+// parseEntry decodes the plaintext that save wrote. Its errors never quote the contents.
 func parseEntry(plain []byte, predecessor string) (*pending, error) {
 	if err := fileformat.CheckJSON(plain, 1); err != nil {
 		return nil, fmt.Errorf("pending rotation of %s: %w", predecessor, err)
@@ -122,7 +126,7 @@ func (s store) remove(predecessor string) error {
 	return nil
 }
 
-// all yields what is on disk; what cannot be read is left to the job that comes to it.
+// all yields the pending rotations on disk. It skips unreadable files, which the job that needs them handles.
 func (s store) all(yield func(*pending) bool) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
@@ -139,7 +143,7 @@ func (s store) all(yield func(*pending) bool) {
 	}
 }
 
-// dropOthers deletes the secrets of jobs that are configured no more.
+// dropOthers deletes the secrets of jobs that are no longer configured.
 func (s store) dropOthers(jobs []Job, logger *slog.Logger) {
 	for p := range s.all {
 		if !slices.ContainsFunc(jobs, func(j Job) bool { return j.Key == p.ref }) {
@@ -148,7 +152,7 @@ func (s store) dropOthers(jobs []Job, logger *slog.Logger) {
 	}
 }
 
-// settle deletes the secrets of a job whose rotation is over, one way or the other.
+// settle deletes a job's secrets whose rotation has either completed or been abandoned.
 func (s store) settle(ref string, keys *keyring.Snapshot, logger *slog.Logger) {
 	for p := range s.all {
 		if p.ref != ref {

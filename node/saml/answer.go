@@ -15,9 +15,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The attributes that identity providers send by default: Entra ID and AD FS
-// (schemas.…), Shibboleth and others with the names of LDAP (urn:oid:…), Okta, Google and Keycloak as their
-// guides advise. They are never written.
+// The default attribute names for a user's email address and name. Entra ID and AD FS use the schemas.… URIs,
+// Shibboleth and others use LDAP names (urn:oid:…), and Okta, Google and Keycloak use the names that their
+// guides recommend. The lists are never modified.
 var (
 	emails = []string{"email", "mail", "urn:oid:0.9.2342.19200300.100.1.3", "urn:oid:1.2.840.113549.1.9.1",
 		"http://schemas.xmlsoap.org/ws/2005/05/identity/claims/emailaddress"}
@@ -26,7 +26,8 @@ var (
 		"http://schemas.xmlsoap.org/ws/2005/05/identity/claims/name"}
 )
 
-// methods says how the user proved who they are, as in an ID token (RFC 8176). It is never written.
+// methods maps SAML authentication classes to the authentication methods used in ID tokens (RFC 8176). It is
+// never modified.
 var methods = map[string]string{
 	"urn:oasis:names:tc:SAML:2.0:ac:classes:Password":                                "pwd",
 	"urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport":              "pwd",
@@ -36,22 +37,23 @@ var methods = map[string]string{
 	"http://schemas.microsoft.com/claims/multipleauthn":                              "mfa",
 }
 
-// methodsAttribute is where Entra ID and AD FS list all methods. The AuthnContextClassRef may name only the
-// password (https://learn.microsoft.com/entra/identity-platform/single-sign-on-saml-protocol).
+// methodsAttribute is the attribute in which Entra ID and AD FS list all authentication methods. Their
+// AuthnContextClassRef may mention only the password
+// (https://learn.microsoft.com/entra/identity-platform/single-sign-on-saml-protocol).
 const methodsAttribute = "http://schemas.microsoft.com/claims/authnmethodsreferences"
 
-// Answer is what a provider says about a user, after verification.
+// Answer is the verified content of a provider's SAML response about a user.
 type Answer struct {
 	Session    Session
-	at         time.Time // when the user signed in there
-	class      string    // of that authentication: its AuthnContextClassRef
+	at         time.Time // when the user signed in at the provider
+	class      string    // the authentication's AuthnContextClassRef
 	methods    []string
 	attributes map[string][]string
-	elements   []*etree.Element // the attributes again, with the child elements of their values
-	unread     error            // why there may be more attributes than these
+	elements   []*etree.Element // the attributes as XML, including their values' child elements
+	unread     error            // if set, why elements may be incomplete
 }
 
-// Session is a user's session at the provider, with all that a request to end it must have.
+// Session identifies a user's session at the provider. It holds everything that a logout request needs.
 type Session struct {
 	NameID    string `json:"n"`
 	Format    string `json:"f,omitempty"`
@@ -60,13 +62,14 @@ type Session struct {
 	Index     string `json:"i,omitempty"`
 }
 
-// Digest tells the session from all others of the provider, whose indexes may be small numbers that many
-// users share. It is empty if the provider did not name the session.
+// Digest returns a value that is unique among the provider's sessions. The session index is not enough,
+// because it may be a small number that many users share. Digest returns "" if the provider sent no session
+// index.
 func (s Session) Digest() string {
 	if s.Index == "" {
 		return ""
 	}
-	sum := sha256.Sum256([]byte(s.NameID + "\x00" + s.Index)) // XML has no NUL
+	sum := sha256.Sum256([]byte(s.NameID + "\x00" + s.Index)) // XML cannot contain NUL
 	return hex.EncodeToString(sum[:])
 }
 
@@ -77,6 +80,7 @@ func newAnswer(assertion *saml.Assertion) (*Answer, error) {
 	}
 	a := &Answer{attributes: map[string][]string{}, Session: Session{NameID: unindent(id.Value),
 		Format: id.Format, Qualifier: id.NameQualifier, For: id.SPNameQualifier}}
+
 	for _, s := range assertion.AuthnStatements {
 		a.at, a.Session.Index, a.class = s.AuthnInstant, s.SessionIndex, ""
 		if class := s.AuthnContext.AuthnContextClassRef; class != nil {
@@ -84,6 +88,7 @@ func newAnswer(assertion *saml.Assertion) (*Answer, error) {
 			a.addMethod(class.Value)
 		}
 	}
+
 	for _, s := range assertion.AttributeStatements {
 		for _, attribute := range s.Attributes {
 			values := a.attributes[attribute.Name]
@@ -96,6 +101,7 @@ func newAnswer(assertion *saml.Assertion) (*Answer, error) {
 			a.attributes[attribute.Name] = values
 		}
 	}
+
 	for _, uri := range a.attributes[methodsAttribute] {
 		a.addMethod(uri)
 	}
@@ -108,8 +114,8 @@ func (a *Answer) addMethod(uri string) {
 	}
 }
 
-// unindent removes the line ends and indentation around a text. Spaces alone stay: "ana " may be another user
-// than "ana".
+// unindent removes the line breaks and indentation around text. It keeps surrounding spaces that have no line
+// break, because "ana " may be a different user from "ana".
 func unindent(text string) string {
 	if rest := strings.TrimLeft(text, whiteSpace); strings.Contains(text[:len(text)-len(rest)], "\n") {
 		text = rest
@@ -120,13 +126,14 @@ func unindent(text string) string {
 	return text
 }
 
-// Claims returns what the answer says about the user, as the claims of an ID token. There is no claim groups
-// if the groups are not known: [Answer.Groups] says why.
+// Claims returns the user's information as the JSON claims of an ID token. The groups claim is omitted if the
+// groups are unknown; [Answer.Groups] returns the reason.
 func (a *Answer) Claims(spec *resource.SAML) ([]byte, error) {
 	claims := map[string]any{"auth_time": a.at.Unix(), "amr": a.methods}
 	if a.class != "" {
 		claims["acr"] = a.class
 	}
+
 	switch values := a.attributes[spec.SubjectAttribute]; {
 	case spec.SubjectAttribute != "" && len(values) != 1:
 		return nil, fault.New(fault.Unauthenticated, "saml: attribute %.100q has %d values, must have one: check "+
@@ -140,6 +147,7 @@ func (a *Answer) Claims(spec *resource.SAML) ([]byte, error) {
 	default:
 		claims["sub"] = a.Session.NameID
 	}
+
 	email := a.first(spec.EmailAttribute, emails)
 	if email == "" && spec.EmailAttribute == "" && a.Session.Format == string(saml.EmailAddressNameIDFormat) {
 		email = a.Session.NameID
@@ -153,6 +161,7 @@ func (a *Answer) Claims(spec *resource.SAML) ([]byte, error) {
 	if found, err := a.Groups(spec); err == nil {
 		claims["groups"] = found
 	}
+
 	out, err := json.Marshal(claims)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "saml: claims: %w", err)
@@ -160,7 +169,7 @@ func (a *Answer) Claims(spec *resource.SAML) ([]byte, error) {
 	return out, nil
 }
 
-// Only returns the value of an attribute, unless it has none or several.
+// Only returns the value of an attribute if it has exactly one value, and "" otherwise.
 func (a *Answer) Only(attribute string) string {
 	if values := a.attributes[attribute]; len(values) == 1 {
 		return values[0]
@@ -168,7 +177,8 @@ func (a *Answer) Only(attribute string) string {
 	return ""
 }
 
-// first returns the first value of the chosen attribute or, if none is chosen, of the usual ones.
+// first returns the first non-empty value of the chosen attribute or, if chosen is empty, of the usual
+// attributes.
 func (a *Answer) first(chosen string, usual []string) string {
 	if chosen != "" {
 		usual = []string{chosen}

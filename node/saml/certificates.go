@@ -5,8 +5,8 @@ import (
 	"encoding/base64"
 )
 
-// SigningCertificates returns the certificates whose keys verify the provider's answers. It leaves out those
-// that are so malformed that only their key could be read.
+// SigningCertificates returns the certificates whose keys verify the provider's responses. It omits
+// certificates that are so malformed that only their key could be read.
 func (p *Provider) SigningCertificates() (out []*x509.Certificate) {
 	for _, role := range p.entity.IDPSSODescriptors {
 		for _, key := range role.KeyDescriptors {

@@ -11,31 +11,34 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-const whiteSpace = " \t\r\n" // of XML
+const whiteSpace = " \t\r\n" // white space as defined by XML
 
-// groupAttributes are the usual names of the attribute with groups, in any letter case. It is never written.
+// groupAttributes lists the usual names of the groups attribute, which are matched case-insensitively. It is
+// never modified.
 var groupAttributes = []string{"groups", "memberOf", "member", "Role", "urn:oid:1.3.6.1.4.1.5923.1.5.1.1",
 	"http://schemas.microsoft.com/ws/2008/06/identity/claims/groups", "http://schemas.xmlsoap.org/claims/Group"}
 
-// groupsElsewhere is what Entra ID sends in place of the groups of a user who is in more than 150
-// (https://learn.microsoft.com/entra/identity-platform/optional-claims).
+// groupsElsewhere is the attribute that Entra ID sends instead of the groups if a user is in more than 150
+// groups (https://learn.microsoft.com/entra/identity-platform/optional-claims).
 const groupsElsewhere = "http://schemas.microsoft.com/claims/groups.link"
 
-// The child elements of a value. They are never written.
+// The child elements that are recognized in an attribute value. The lists are never modified.
 var (
-	// These hold the name of a group, if they are alone.
+	// nameElements hold a group's name. A value must contain exactly one of them.
 	nameElements = []string{"name", "value", "group", "role", "NameID"}
-	// These may stand beside an element name, as Cloudflare Access sends them.
+	// detailElements may accompany a name element, as Cloudflare Access sends them.
 	detailElements = []string{"id", "email", "description"}
 )
 
-// Groups returns the values of the chosen attribute or, if none is chosen, of all usual ones together: with
-// only the first, a policy that denies a group in another one would not apply. An error says why the groups
-// are not known. One value that cannot be read is enough for that, because it may be a group that is denied.
+// Groups returns the values of the configured groups attribute or, if none is configured, of all usual
+// attributes combined. Using only the first would bypass a policy that denies a group listed in another. An
+// error explains why the groups are unknown. A single unreadable value causes an error, because it may be a
+// denied group.
 func (a *Answer) Groups(spec *resource.SAML) ([]string, error) {
 	if a.unread != nil {
 		return nil, a.unread
 	}
+
 	found, sent := []string{}, false
 	for _, attribute := range a.elements {
 		name := attributeName(attribute)
@@ -53,6 +56,7 @@ func (a *Answer) Groups(spec *resource.SAML) ([]string, error) {
 		}
 		found, sent = append(found, groups...), true
 	}
+
 	if !sent {
 		return nil, identity.WithGroupsCause(identity.GroupsNotSent,
 			fault.New(fault.Unauthenticated, "the answer has no attribute with groups: let the provider "+
@@ -87,7 +91,8 @@ func groupsIn(attribute *etree.Element) (groups []string, ok bool) {
 	return groups, textOf(attribute) == ""
 }
 
-// groupName reads one value. The name is empty for a value that is empty or xsi:nil.
+// groupName returns the group name in one attribute value. The name is empty if the value is empty or
+// xsi:nil.
 func groupName(value *etree.Element) (name string, ok bool) {
 	text, inner := textOf(value), value.ChildElements()
 	if len(inner) == 0 {
@@ -105,12 +110,14 @@ func groupName(value *etree.Element) (name string, ok bool) {
 	return name, ok && (name != "" || len(inner) == 1)
 }
 
-// mayHoldName reports whether an XML attribute is something else than a namespace, xsi:type or xsi:nil.
+// mayHoldName reports whether an XML attribute is anything other than a namespace declaration, xsi:type,
+// xsi:nil or Encoding.
 func mayHoldName(a etree.Attr) bool {
 	return a.Space != "xmlns" && a.Key != "xmlns" && a.Key != "type" && a.Key != "nil" && a.Key != "Encoding"
 }
 
-// textOf returns all text directly in an element, also after comments, without the white space around it.
+// textOf returns the text directly inside an element, including text after comments, with surrounding white
+// space removed.
 func textOf(el *etree.Element) string {
 	var text strings.Builder
 	for _, child := range el.Child {

@@ -18,23 +18,25 @@ const (
 	minKeyBits  = 2048
 	certificate = "CERTIFICATE"
 	privateKey  = "PRIVATE KEY"
-	// Providers refuse an expired certificate, and a change takes an administrator's work at each of them.
+	// keyLife is long because providers reject an expired certificate, and an administrator must replace it at
+	// each provider by hand.
 	keyLife = 10 * 365 * 24 * time.Hour
 )
 
-// Key is a private key of the mesh and its certificate, which identity providers have. It signs requests and
-// decrypts answers. It is an RSA key, because SAML cannot encrypt for others.
+// Key is one of the mesh's SAML private keys, with the certificate that identity providers know. It signs
+// requests and decrypts responses. It is an RSA key, because SAML encryption supports no other type.
 type Key struct {
 	private     *rsa.PrivateKey
 	certificate *x509.Certificate
 }
 
-// NewKey makes a key and its certificate, as PEM.
+// NewKey generates a key and its certificate, and returns both in PEM format.
 func NewKey(now time.Time) ([]byte, error) {
 	key, err := rsa.GenerateKey(rand.Reader, keyBits)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "generate a SAML key: %w", err)
 	}
+
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(now.UnixNano()), Subject: pkix.Name{CommonName: "iapmesh"},
 		NotBefore: now.Add(-time.Hour), NotAfter: now.Add(keyLife),
@@ -44,6 +46,7 @@ func NewKey(now time.Time) ([]byte, error) {
 	if err != nil {
 		return nil, fault.New(fault.Internal, "create a SAML certificate: %w", err)
 	}
+
 	private, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return nil, fault.New(fault.Internal, "generate a SAML key: %w", err)
@@ -52,7 +55,8 @@ func NewKey(now time.Time) ([]byte, error) {
 		pem.EncodeToMemory(&pem.Block{Type: certificate, Bytes: der})...), nil
 }
 
-// ParseKey reads a private key and its certificate, in any order. Its errors hold nothing of the key.
+// ParseKey parses a PEM private key and its certificate, in either order. Its errors never contain key
+// material.
 func ParseKey(text []byte) (Key, error) {
 	text, _ = usertext.Secret(text)
 	var k Key
@@ -76,6 +80,7 @@ func ParseKey(text []byte) (Key, error) {
 			k.private = key
 		}
 	}
+
 	if k.private == nil || k.certificate == nil {
 		return Key{}, fault.New(fault.Invalid, "it must contain a PEM-encoded private key and its certificate")
 	}

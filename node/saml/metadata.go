@@ -30,8 +30,8 @@ const (
 	byteOrderMark = "\ufeff"
 )
 
-// entity is an EntityDescriptor, as far as the mesh reads it. All fields are texts, so that no value keeps
-// the rest of a document from being read.
+// entity holds the parts of an EntityDescriptor that the mesh uses. All values are strings, so that one
+// malformed value cannot prevent parsing the rest of the document.
 type entity struct {
 	ID         string `xml:"entityID,attr"`
 	ValidUntil string `xml:"validUntil,attr"`
@@ -66,8 +66,9 @@ func (e entity) speaksSAML2() bool {
 	})
 }
 
-// declaration is removed, because encoding/xml refuses all encodings but UTF-8 and all versions but 1.0.
-var declaration = lazy.MustCompile(`<\?xml\s[^>]*\?>`) // never written
+// declaration matches the XML declaration, which is removed because encoding/xml rejects any encoding other
+// than UTF-8 and any version other than 1.0.
+var declaration = lazy.MustCompile(`<\?xml\s[^>]*\?>`) // never modified
 
 func readEntities(body []byte) (all []entity, err error) {
 	for d := xml.NewDecoder(bytes.NewReader(declaration.Compiled().ReplaceAll(toUTF8(body), nil))); ; {
@@ -78,10 +79,12 @@ func readEntities(body []byte) (all []entity, err error) {
 		if err != nil {
 			return nil, fault.New(fault.Invalid, "it is not SAML metadata: %w", err)
 		}
+
 		start, ok := token.(xml.StartElement)
 		if !ok || start.Name != (xml.Name{Space: metadataSpace, Local: "EntityDescriptor"}) {
 			continue
 		}
+
 		var e entity
 		if err := d.DecodeElement(&e, &start); err != nil {
 			return nil, fault.New(fault.Invalid, "it is not SAML metadata: %w", err)
@@ -91,9 +94,9 @@ func readEntities(body []byte) (all []entity, err error) {
 	}
 }
 
-// toUTF8 goes by the bytes and not by the declaration, which stays when somebody pastes a file into a
-// resource. What is neither UTF-8 nor UTF-16 is read as ISO-8859-1. That is right for the ASCII of
-// certificates and URLs in other encodings, too.
+// toUTF8 converts metadata to UTF-8. It detects the encoding from the bytes, because the XML declaration
+// becomes wrong when a file is pasted into a resource. Input that is neither UTF-8 nor UTF-16 is read as
+// ISO-8859-1, which also preserves the ASCII certificates and URLs of other encodings.
 func toUTF8(body []byte) []byte {
 	var order binary.ByteOrder
 	switch start := string(body[:min(2, len(body))]); {
@@ -110,6 +113,7 @@ func toUTF8(body []byte) []byte {
 		}
 		return text
 	}
+
 	units := make([]uint16, len(body)/2)
 	for i := range units {
 		units[i] = order.Uint16(body[2*i:])
@@ -117,20 +121,21 @@ func toUTF8(body []byte) []byte {
 	return []byte(string(utf16.Decode(units)))
 }
 
-// pemLine is the first or last line of PEM, which some administrators paste with a certificate.
-var pemLine = lazy.MustCompile(`-----(BEGIN|END) CERTIFICATE-----`) // never written
+// pemLine matches the PEM header and footer, which some administrators paste along with a certificate.
+var pemLine = lazy.MustCompile(`-----(BEGIN|END) CERTIFICATE-----`) // never modified
 
-const minRSABits = 1024 // Go verifies with no smaller key
+const minRSABits = 1024 // Go rejects smaller keys
 
-// usableCertificate returns a certificate with the same key that the library can parse, in base64. In
-// metadata, a certificate only carries a key (SAML V2.0 Metadata Interoperability Profile 1.0 §2.5.1), so
-// that a fault in the rest of it, such as a negative serial number, does not count.
+// usableCertificate returns a base64 certificate that the library can parse and that has the same key as the
+// certificate in text. In metadata, a certificate only conveys a key (SAML V2.0 Metadata Interoperability
+// Profile 1.0 §2.5.1), so defects in the rest of it, such as a negative serial number, are ignored.
 func usableCertificate(text string) (string, error) {
 	text = strings.Join(strings.Fields(pemLine.ReplaceAllString(text, "")), "")
 	der, err := base64.RawStdEncoding.DecodeString(strings.TrimRight(text, "="))
 	if err != nil {
 		return "", errors.New("it is not base64")
 	}
+
 	var certificate struct { // RFC 5280 §4.1
 		Signed struct {
 			Version                                      int `asn1:"optional,explicit,tag:0"`
@@ -141,6 +146,7 @@ func usableCertificate(text string) (string, error) {
 	if _, err := asn1.Unmarshal(der, &certificate); err != nil {
 		return "", errors.New("it is not an X.509 certificate")
 	}
+
 	key, err := x509.ParsePKIXPublicKey(certificate.Signed.Key.FullBytes)
 	if err != nil {
 		return "", err
@@ -154,8 +160,9 @@ func usableCertificate(text string) (string, error) {
 	default:
 		return "", errors.New("its key is neither RSA nor ECDSA")
 	}
+
 	if _, err := x509.ParseCertificate(der); err != nil {
-		signer := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // nothing verifies this signature
+		signer := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize)) // this signature is never verified
 		empty := &x509.Certificate{}
 		if der, err = x509.CreateCertificate(rand.Reader, empty, empty, key, signer); err != nil {
 			return "", err

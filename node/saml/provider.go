@@ -16,20 +16,21 @@ import (
 // Provider is the metadata of an identity provider.
 type Provider struct{ *usable }
 
-// usable is what the mesh can use of a provider's metadata. The library gets nothing else, because it refuses
-// all entries for one that it cannot read.
+// usable holds the parts of a provider's metadata that the mesh can use. The library is given only these,
+// because it rejects all entries if it cannot read one of them.
 type usable struct {
 	entity  saml.EntityDescriptor
 	skipped []string
 }
 
-// ParseMetadata reads the metadata of the identity provider with this entity ID. If entityID is empty, the
-// metadata must describe only one. Entries that the mesh cannot use are skipped.
+// ParseMetadata parses the metadata of the identity provider with the given entity ID. If entityID is empty,
+// the metadata must describe exactly one provider. Entries that the mesh cannot use are skipped.
 func ParseMetadata(body []byte, entityID string) (*Provider, error) {
 	all, err := readEntities(body)
 	if err != nil {
 		return nil, err
 	}
+
 	all = slices.DeleteFunc(all, func(e entity) bool {
 		return len(e.Roles) == 0 || entityID != "" && e.ID != entityID
 	})
@@ -43,13 +44,16 @@ func ParseMetadata(body []byte, entityID string) (*Provider, error) {
 	case len(all) == 0:
 		return nil, fault.New(fault.Invalid, "it does not describe an identity provider")
 	}
-	// One that is damaged counts, too: otherwise a fault in the metadata would make the mesh trust another.
+
+	// Count malformed providers too. Otherwise an error in the metadata could make the mesh trust a different
+	// provider.
 	if i := slices.IndexFunc(all, func(e entity) bool { return e.ID != all[0].ID }); i >= 0 {
 		return nil, fault.New(fault.Invalid, "it describes several identity providers: set saml.entity_id to "+
 			"one of them, such as %.200q", all[i].ID)
 	}
+
 	var first error
-	for _, e := range all { // a list that is made of several sources can have a provider twice
+	for _, e := range all { // metadata merged from several sources can list a provider twice
 		p, err := newProvider(e)
 		if err == nil {
 			return p, nil
@@ -64,6 +68,7 @@ func newProvider(e entity) (*Provider, error) {
 	if err := until.UnmarshalText([]byte(strings.TrimSpace(e.ValidUntil))); err != nil {
 		return nil, fault.New(fault.Invalid, "its validUntil %.60q is not a valid time", e.ValidUntil)
 	}
+
 	u := &usable{entity: saml.EntityDescriptor{EntityID: e.ID, ValidUntil: time.Time(until)}}
 	certificates, signIn := 0, 0
 	for _, r := range e.Roles {
@@ -72,6 +77,7 @@ func newProvider(e entity) (*Provider, error) {
 			certificates, signIn = certificates+len(role.KeyDescriptors), signIn+len(role.SingleSignOnServices)
 		}
 	}
+
 	why := ""
 	if len(u.skipped) > 0 {
 		why = ": " + strings.Join(u.skipped, "; ")
@@ -86,7 +92,7 @@ func newProvider(e entity) (*Provider, error) {
 	return &Provider{u}, nil
 }
 
-const maxSkipped = 8 // that are reported
+const maxSkipped = 8 // maximum number of skipped entries to report
 
 func (u *usable) skip(format string, args ...any) {
 	if why := fmt.Sprintf(format, args...); len(u.skipped) < maxSkipped && !slices.Contains(u.skipped, why) {
@@ -103,6 +109,7 @@ func (u *usable) role(r role) (out saml.IDPSSODescriptor, ok bool) {
 	if t := time.Time(until); !t.IsZero() {
 		out.ValidUntil = &t
 	}
+
 	for _, key := range r.Keys {
 		if use := strings.TrimSpace(key.Use); use != "" && use != "signing" {
 			continue
@@ -121,6 +128,7 @@ func (u *usable) role(r role) (out saml.IDPSSODescriptor, ok bool) {
 			out.KeyDescriptors = append(out.KeyDescriptors, d)
 		}
 	}
+
 	for _, format := range r.Formats {
 		out.NameIDFormats = append(out.NameIDFormats, saml.NameIDFormat(strings.TrimSpace(format)))
 	}
@@ -129,12 +137,14 @@ func (u *usable) role(r role) (out saml.IDPSSODescriptor, ok bool) {
 	return out, true
 }
 
-// endpoints returns those to which a browser can be sent. With plain, a redirect may lead to http.
+// endpoints returns the endpoints in all to which a browser can be sent. If plain is set, redirect endpoints
+// may use http.
 func (u *usable) endpoints(purpose string, all []endpoint, plain bool) (out []saml.Endpoint) {
 	for _, e := range all {
 		if !e.forBrowsers() {
 			continue
 		}
+
 		at := saml.Endpoint{Binding: strings.TrimSpace(e.Binding), Location: strings.TrimSpace(e.Location),
 			ResponseLocation: strings.TrimSpace(e.ResponseLocation)}
 		valid := func(address string) bool {
@@ -146,6 +156,7 @@ func (u *usable) endpoints(purpose string, all []endpoint, plain bool) (out []sa
 			}
 			return ok
 		}
+
 		if at.ResponseLocation != "" && !valid(at.ResponseLocation) {
 			at.ResponseLocation = ""
 		}
@@ -156,7 +167,8 @@ func (u *usable) endpoints(purpose string, all []endpoint, plain bool) (out []sa
 	return out
 }
 
-// at returns a copy of the metadata without the roles that have expired, unless all have.
+// at returns a copy of the metadata without the roles that have expired. If all roles have expired, it keeps
+// them all.
 func (u *usable) at(now time.Time) *saml.EntityDescriptor {
 	out := u.entity
 	out.IDPSSODescriptors = slices.DeleteFunc(slices.Clone(out.IDPSSODescriptors),
@@ -167,20 +179,21 @@ func (u *usable) at(now time.Time) *saml.EntityDescriptor {
 	return &out
 }
 
-// EntityID is the provider's own name.
+// EntityID returns the provider's SAML entity ID.
 func (p *Provider) EntityID() string { return p.entity.EntityID }
 
-// SignInURL returns where browsers sign in. Like a sign-in, it prefers the HTTP-Redirect binding.
+// SignInURL returns the provider's sign-in URL. Like Mesh.SignIn, it prefers the HTTP-Redirect binding.
 func (p *Provider) SignInURL() string {
 	sp := saml.ServiceProvider{IDPMetadata: &p.entity}
 	return cmp.Or(sp.GetSSOBindingLocation(saml.HTTPRedirectBinding),
 		sp.GetSSOBindingLocation(saml.HTTPPostBinding))
 }
 
-// Skipped says which entries of the metadata the mesh cannot use, and why.
+// Skipped describes the metadata entries that the mesh cannot use, and why.
 func (p *Provider) Skipped() []string { return slices.Clone(p.skipped) }
 
-// NameIDFormats returns the URIs of the formats that the provider lists. Many list none, or not all.
+// NameIDFormats returns the URIs of the NameID formats that the provider lists. Many providers list none, or
+// only some of those that they support.
 func (p *Provider) NameIDFormats() (formats []string) {
 	for _, role := range p.entity.IDPSSODescriptors {
 		for _, format := range role.NameIDFormats {
@@ -190,7 +203,7 @@ func (p *Provider) NameIDFormats() (formats []string) {
 	return formats
 }
 
-// ValidUntil returns when the metadata no longer counts; zero if the provider sets no limit.
+// ValidUntil returns when the metadata expires, or the zero time if the provider sets no limit.
 func (p *Provider) ValidUntil() time.Time {
 	var last time.Time
 	for _, role := range p.entity.IDPSSODescriptors {
@@ -208,7 +221,7 @@ func (p *Provider) ValidUntil() time.Time {
 	return last
 }
 
-// Expired reports whether the provider says that its metadata no longer counts.
+// Expired reports whether the metadata's validity period has ended.
 func (p *Provider) Expired(now time.Time) bool {
 	until := p.ValidUntil()
 	return !until.IsZero() && !now.Before(until)

@@ -1,12 +1,12 @@
-// Package saml is a SAML 2.0 service provider. It reads the metadata of identity providers, writes requests
-// to them, and verifies their answers. It only reads and writes messages, and has no cookies, sessions or
-// network access.
+// Package saml implements a SAML 2.0 service provider. It parses identity providers' metadata, builds
+// requests to them, and verifies their responses. It only reads and writes messages, and has no cookies,
+// sessions or network access.
 //
-// Invariants. An answer is valid only for the request that it names and at the address to which it was sent.
-// Only the part that a key in the provider's metadata has signed is used. Every message has a size limit
-// before it is parsed.
+// The package maintains these invariants. A response is valid only for the request that it refers to and at
+// the URL to which it was sent. Only content signed by a key in the provider's metadata is used. Every
+// message is checked against a size limit before it is parsed.
 //
-// Package node/login keeps the requests, and policies decide what a user may do.
+// Package node/login tracks the outstanding requests, and policies decide what a user may do.
 package saml
 
 import (
@@ -25,34 +25,35 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxAnswer limits the size of a provider's answer, in bytes. There is room for some thousand groups.
+// MaxAnswer is the maximum size of a provider's response, in bytes. It leaves room for a few thousand groups.
 const MaxAnswer = 512 << 10
 
-// maxTags limits the elements of an answer: anybody can send one, and many small elements take long to parse.
+// maxTags limits the number of XML tags in a response, because anyone can send a response and many small
+// elements are slow to parse.
 const maxTags = 20_000
 
 // Mesh describes the mesh as a service provider.
 type Mesh struct {
-	EntityID string // the address of Metadata
-	Callback string // where answers arrive, by POST
-	SignOut  string // where messages about a sign-out arrive, by GET or POST
-	Keys     []Key  // the first one signs
+	EntityID string // the URL at which Metadata is served
+	Callback string // the URL that receives responses, by POST
+	SignOut  string // the URL that receives logout messages, by GET or POST
+	Keys     []Key  // the first key is used for signing
 	Now      time.Time
 }
 
-// Request asks a provider who the user is.
+// Request holds the parameters of an authentication request to a provider.
 type Request struct {
-	ID    string // the answer names it; begins with a letter or _
-	State string // RelayState: the provider returns it with the answer; at most 80 bytes
-	Force bool   // the user has to prove again who they are
-	// The URI of the format that the NameID must have; empty: the one that is configured at the provider.
+	ID    string // echoed in the response; must start with a letter or _
+	State string // RelayState, returned with the response; at most 80 bytes
+	Force bool   // forces the user to reauthenticate
+	// NameIDFormat is the URI of the required NameID format. If empty, the provider uses its configured format.
 	NameIDFormat string
-	// The authentication must have exactly one of these classes, with spaces between them; empty: any. Read
-	// does not check that.
+	// Classes is a space-separated list of authentication classes, one of which the authentication must match
+	// exactly. If empty, any class is accepted. Read does not check the class.
 	Classes string
 }
 
-// Form is what a browser has to send by POST.
+// Form is an HTML form that the browser must submit by POST.
 type Form struct {
 	Address string
 	Fields  map[string]string
@@ -70,6 +71,7 @@ func (m Mesh) with(p *Provider) (*saml.ServiceProvider, error) {
 	if err != nil {
 		return nil, fault.New(fault.Internal, "saml: sign-out: %w", err)
 	}
+
 	sp := &saml.ServiceProvider{
 		EntityID: m.EntityID, AcsURL: *callback, SloURL: *signOut,
 		Key: m.Keys[0].private, Certificate: m.Keys[0].certificate,
@@ -77,15 +79,16 @@ func (m Mesh) with(p *Provider) (*saml.ServiceProvider, error) {
 		AssertionConsumerServiceBindings: []string{saml.HTTPPostBinding},
 		LogoutBindings:                   []string{saml.HTTPRedirectBinding, saml.HTTPPostBinding},
 		MetadataOmitValidUntil:           true, SignatureVerifier: &verifier{},
-		// Requests then name no format. Keycloak takes "unspecified" as a wish for the user name, whatever its
-		// administrator chose (getNameIdFormat in its SamlProtocol.java).
+		// With this value, requests specify no format. Keycloak would treat an explicit "unspecified" as a
+		// request for the user name, regardless of its configuration (getNameIdFormat in its SamlProtocol.java).
 		AuthnNameIDFormat:       saml.UnspecifiedNameIDFormat,
 		RejectUnknownConditions: true, RejectExpiredIDPMetadata: true,
-		// The metadata says which keys count. Providers leave expired certificates there, as they may
-		// (SAML V2.0 Metadata Interoperability Profile 1.0 §2.6.1).
+		// The metadata determines which keys are valid. Providers may leave expired certificates in it (SAML V2.0
+		// Metadata Interoperability Profile 1.0 §2.6.1).
 		IgnoreCertificateExpiry: true,
-		Clock:                   dsig.NewFakeClockAt(m.Now), // the moment of this request
+		Clock:                   dsig.NewFakeClockAt(m.Now), // the time of this request
 	}
+
 	for _, k := range m.Keys[1:] {
 		sp.DecryptionKeys = append(sp.DecryptionKeys, k.private)
 	}
@@ -95,12 +98,13 @@ func (m Mesh) with(p *Provider) (*saml.ServiceProvider, error) {
 	return sp, nil
 }
 
-// Metadata describes the mesh to identity providers, with all its certificates.
+// Metadata returns the mesh's service provider metadata, including all its certificates.
 func (m Mesh) Metadata() ([]byte, error) {
 	sp, err := m.with(nil)
 	if err != nil {
 		return nil, err
 	}
+
 	about := sp.Metadata()
 	role := &about.SPSSODescriptors[0]
 	own := role.KeyDescriptors
@@ -111,6 +115,7 @@ func (m Mesh) Metadata() ([]byte, error) {
 			role.KeyDescriptors = append(role.KeyDescriptors, d)
 		}
 	}
+
 	body, err := xml.MarshalIndent(about, "", "  ")
 	if err != nil {
 		return nil, fault.New(fault.Internal, "saml: metadata: %w", err)
@@ -118,22 +123,24 @@ func (m Mesh) Metadata() ([]byte, error) {
 	return append([]byte(xml.Header), body...), nil
 }
 
-// SignIn returns where the browser asks the provider who the user is. The form is not nil if the provider
-// takes only forms.
+// SignIn returns the URL that sends an authentication request to the provider. If the provider supports only
+// the HTTP-POST binding, it returns a form instead.
 func (m Mesh) SignIn(p *Provider, r Request) (address string, form *Form, err error) {
 	sp, err := m.with(p)
 	if err != nil {
 		return "", nil, err
 	}
+
 	to, binding := sp.GetSSOBindingLocation(saml.HTTPRedirectBinding), saml.HTTPRedirectBinding
 	if to == "" {
 		to, binding = sp.GetSSOBindingLocation(saml.HTTPPostBinding), saml.HTTPPostBinding
 	}
-	// Unsigned until the rest is set.
+	// Create the request unsigned. It is signed once the remaining fields are set.
 	request, err := sp.MakeAuthenticationRequest(to, saml.HTTPRedirectBinding, saml.HTTPPostBinding)
 	if err != nil {
 		return "", nil, fault.New(fault.Internal, "saml: request: %w", err)
 	}
+
 	request.ID = r.ID
 	if r.NameIDFormat != "" {
 		request.NameIDPolicy.Format = &r.NameIDFormat
@@ -145,6 +152,7 @@ func (m Mesh) SignIn(p *Provider, r Request) (address string, form *Form, err er
 		request.RequestedAuthnContext = &saml.RequestedAuthnContext{Comparison: "exact",
 			AuthnContextClassRefs: strings.Fields(r.Classes)}
 	}
+
 	if binding == saml.HTTPRedirectBinding {
 		at, err := request.Redirect(r.State, sp)
 		if err != nil {
@@ -152,6 +160,7 @@ func (m Mesh) SignIn(p *Provider, r Request) (address string, form *Form, err er
 		}
 		return at.String(), nil, nil
 	}
+
 	if err := sp.SignAuthnRequest(request); err != nil {
 		return "", nil, fault.New(fault.Internal, "saml: request: %w", err)
 	}
@@ -172,7 +181,7 @@ func newForm(to, field string, message *etree.Element, state string) (*Form, err
 	return form, nil
 }
 
-// Read verifies the answer to the request with this id.
+// Read verifies and parses the provider's response to the request with the given ID.
 func (m Mesh) Read(p *Provider, answer, id string) (*Answer, error) {
 	body, err := decode(answer)
 	if err != nil {
@@ -182,6 +191,7 @@ func (m Mesh) Read(p *Provider, answer, id string) (*Answer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	verified := &verifier{}
 	sp.SignatureVerifier = verified
 	assertion, err := sp.ParseXMLResponse(body, []string{id}, sp.AcsURL)
@@ -191,6 +201,7 @@ func (m Mesh) Read(p *Provider, answer, id string) (*Answer, error) {
 	if err != nil {
 		return nil, refused(err)
 	}
+
 	a, err := newAnswer(assertion)
 	if err != nil {
 		return nil, err
@@ -199,13 +210,14 @@ func (m Mesh) Read(p *Provider, answer, id string) (*Answer, error) {
 	return a, nil
 }
 
-// decode returns the XML of an answer. Nothing in SAML needs a document type declaration, and some parsers
-// expand the entities of one.
+// decode returns the XML of a base64-encoded response. It rejects document type declarations, because SAML
+// does not need them and some parsers expand their entities.
 func decode(answer string) ([]byte, error) {
 	if len(answer) > MaxAnswer {
 		return nil, fault.New(fault.Unauthenticated, "saml: the answer has %d bytes, at most %d", len(answer),
 			MaxAnswer)
 	}
+
 	body, err := base64.StdEncoding.DecodeString(answer)
 	if err != nil {
 		return nil, fault.New(fault.Unauthenticated, "saml: the answer is not base64")
@@ -213,6 +225,7 @@ func decode(answer string) ([]byte, error) {
 	if n := bytes.Count(body, []byte("<")); n > maxTags {
 		return nil, fault.New(fault.Unauthenticated, "saml: the answer has %d tags, at most %d", n, maxTags)
 	}
+
 	for rest := body; ; {
 		_, after, found := bytes.Cut(rest, []byte("<!"))
 		if !found {
@@ -225,11 +238,12 @@ func decode(answer string) ([]byte, error) {
 	}
 }
 
-// ErrNoSuchClass says that the provider cannot deliver any of Request.Classes. Providers need not sign such
-// an answer, so it is not verified.
+// ErrNoSuchClass indicates that the provider cannot satisfy any of Request.Classes. Providers need not sign
+// such a response, so it is not verified.
 var ErrNoSuchClass = errors.New("the provider cannot deliver this class of authentication")
 
-// saysNoAuthnContext reads the second level of an answer's status, which the library's error leaves out.
+// saysNoAuthnContext reports whether a response's second-level status code is NoAuthnContext. The library's
+// error omits that code.
 func saysNoAuthnContext(body []byte) bool {
 	var answer struct{ Status saml.Status }
 	if xml.Unmarshal(body, &answer) != nil {
@@ -239,13 +253,15 @@ func saysNoAuthnContext(body []byte) bool {
 	return detail != nil && detail.Value == saml.StatusNoAuthnContext
 }
 
-// errSignature says that no key in the provider's metadata has signed an answer.
+// errSignature indicates that a response is not signed by any key in the provider's metadata.
 var errSignature = errors.New("no key in the provider's metadata has signed this")
 
-// WrongKey reports whether an answer could be valid after the provider's metadata is read again.
+// WrongKey reports whether err means that the response could become valid after reloading the provider's
+// metadata.
 func WrongKey(err error) bool { return errors.Is(err, errSignature) }
 
-// refused returns the reason for a refusal, which the library leaves out of its error's text.
+// refused returns an error with the reason why the library rejected a message, which the library's own error
+// message omits.
 func refused(err error) error {
 	if invalid, ok := errors.AsType[*saml.InvalidResponseError](err); ok {
 		err = invalid.PrivateErr
@@ -256,7 +272,7 @@ func refused(err error) error {
 	return fault.New(fault.Unauthenticated, "saml: %w: %.500s", errSignature, err)
 }
 
-// Issuer returns the entity ID of the provider in an answer, without verifying it.
+// Issuer returns the provider's entity ID from a response, without verifying the response.
 func Issuer(answer string) string {
 	body, err := decode(answer)
 	if err != nil {

@@ -11,11 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// verifier verifies the signatures of one message for the library, and remembers what they cover. The library
-// keeps only the text of an attribute's value, and drops its child elements.
+// verifier verifies the signatures of one message for the library, and remembers the elements that they
+// cover. This is needed because the library keeps only the text of an attribute value and drops its child
+// elements.
 //
 // We parse metadata and groups ourselves, because the library rejects a document over one bad entry and drops
-// child elements, which could hide a group from a deny.
+// child elements, which could hide a group from a deny rule.
 type verifier struct{ signed []*etree.Element }
 
 // VerifySignature implements saml.SignatureVerifier.
@@ -24,8 +25,8 @@ func (v *verifier) VerifySignature(context *dsig.ValidationContext, el *etree.El
 	return err
 }
 
-// VerifySignedElement implements saml.SignedElementVerifier. It tries each key of the metadata, and ignores
-// the certificate that comes with the signature: Go may refuse to parse it, and it proves nothing.
+// VerifySignedElement implements saml.SignedElementVerifier. It tries each key in the metadata. It ignores
+// the certificate embedded in the signature, which proves nothing and which Go may fail to parse.
 func (v *verifier) VerifySignedElement(
 	context *dsig.ValidationContext, el *etree.Element,
 ) (*etree.Element, error) {
@@ -33,6 +34,7 @@ func (v *verifier) VerifySignedElement(
 	if err != nil {
 		return nil, err
 	}
+
 	el = el.Copy()
 	for _, signature := range el.SelectElements("Signature") {
 		if signature.NamespaceURI() != dsig.Namespace {
@@ -42,6 +44,7 @@ func (v *verifier) VerifySignedElement(
 			signature.RemoveChild(info)
 		}
 	}
+
 	err = errors.New("there is no certificate")
 	for _, certificate := range certificates {
 		one := *context
@@ -55,8 +58,8 @@ func (v *verifier) VerifySignedElement(
 	return nil, err
 }
 
-// attributes returns the Attribute elements of a response that the library has accepted. They are taken from
-// what a signature covers.
+// attributes returns the Attribute elements of a response that the library has accepted. It reads only signed
+// content.
 func (v *verifier) attributes(keys []Key) ([]*etree.Element, error) {
 	assertion, err := v.assertion(keys)
 	if err != nil {
@@ -76,8 +79,8 @@ func (v *verifier) attributes(keys []Key) ([]*etree.Element, error) {
 	return found, nil
 }
 
-// assertion returns the only assertion. The library verifies a response before its assertions, and refuses a
-// response without a signature that has several.
+// assertion returns the response's single assertion. It relies on the library, which verifies a response
+// before its assertions, and rejects an unsigned response with several assertions.
 func (v *verifier) assertion(keys []Key) (*etree.Element, error) {
 	if len(v.signed) == 0 {
 		return nil, fault.New(fault.Internal, "no signature was verified")
@@ -101,19 +104,22 @@ func (v *verifier) assertion(keys []Key) (*etree.Element, error) {
 // maxEncryptedKeys limits the work for one element, which may be encrypted for several recipients.
 const maxEncryptedKeys = 16
 
-// decrypt returns the element in an EncryptedAssertion or EncryptedAttribute that a signature covers.
+// decrypt decrypts an EncryptedAssertion or EncryptedAttribute, which must be covered by a verified
+// signature.
 func decrypt(encrypted *etree.Element, keys []Key) (*etree.Element, error) {
 	failed := fault.New(fault.Unauthenticated, "an %s cannot be decrypted", encrypted.Tag)
 	data := encrypted.SelectElement("EncryptedData")
 	if data == nil {
 		return nil, failed
 	}
+
 	inside := data.FindElements("./KeyInfo/EncryptedKey")
 	wrapped := append(encrypted.SelectElements("EncryptedKey"), inside...)
 	data = data.Copy()
-	for _, info := range data.SelectElements("KeyInfo") { // or xmlenc would look for the key again
+	for _, info := range data.SelectElements("KeyInfo") { // otherwise xmlenc would look for the key again
 		data.RemoveChild(info)
 	}
+
 	for _, w := range wrapped[:min(len(wrapped), maxEncryptedKeys)] {
 		for _, key := range keys {
 			secret, err := xmlenc.Decrypt(key.private, w)

@@ -16,10 +16,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-const maxSignOut = 64 << 10 // bytes of a message about a sign-out, compressed or not
+const maxSignOut = 64 << 10 // maximum size of a logout message in bytes, compressed or not
 
-// End returns the address at which the browser asks the provider to end the user's session there; empty if
-// the provider has none for HTTP-Redirect. The provider returns the state with its answer.
+// End returns the URL that sends the provider a request to end the user's session. It returns "" if the
+// provider has no HTTP-Redirect logout endpoint. The provider echoes state in its response.
 func (m Mesh) End(p *Provider, s Session, id, state string) (string, error) {
 	sp, err := m.with(p)
 	if err != nil {
@@ -40,7 +40,8 @@ func (m Mesh) End(p *Provider, s Session, id, state string) (string, error) {
 	return at.String(), nil
 }
 
-// EndByForm is End for HTTP-POST. The form is nil if the provider takes none.
+// EndByForm is like End, but uses the HTTP-POST binding. It returns a nil form if the provider does not
+// support that binding.
 func (m Mesh) EndByForm(p *Provider, s Session, id, state string) (*Form, error) {
 	sp, err := m.with(p)
 	if err != nil {
@@ -65,8 +66,8 @@ func (s Session) logoutRequest(sp *saml.ServiceProvider, to, id string) (*saml.L
 	})
 }
 
-// Ended reports whether an answer to End says that the session has ended. The answer is not verified: some
-// providers do not sign it, and the browser that brings it must know the state.
+// Ended reports whether a response to End indicates that the session has ended. The response is not verified,
+// because some providers do not sign it, and the browser that delivers it must know the state anyway.
 func Ended(answer string) bool {
 	var said struct {
 		Code struct {
@@ -76,14 +77,14 @@ func Ended(answer string) bool {
 	return unmarshal(answer, &said) == nil && said.Code.Value == saml.StatusSuccess
 }
 
-// SignOut is a provider's request to end sessions of a user.
+// SignOut is a provider's request to end a user's sessions.
 type SignOut struct {
 	ID       string
 	NameID   string
-	Sessions []string // the SessionIndex of each; empty: all of the user's
+	Sessions []string // SessionIndex values; empty means all of the user's sessions
 }
 
-// SignOutIssuer returns the entity ID of the provider in a request to end sessions, without verifying it.
+// SignOutIssuer returns the provider's entity ID from a logout request, without verifying the request.
 func SignOutIssuer(message string) string {
 	var claimed struct {
 		Issuer string `xml:"urn:oasis:names:tc:SAML:2.0:assertion Issuer"`
@@ -94,7 +95,7 @@ func SignOutIssuer(message string) string {
 	return claimed.Issuer
 }
 
-// ReadSignOut verifies a provider's request to end sessions, which came in this query.
+// ReadSignOut verifies and parses a provider's logout request from a URL query.
 func (m Mesh) ReadSignOut(p *Provider, query string) (*SignOut, error) {
 	values, err := url.ParseQuery(query)
 	if err != nil || len(query) > maxSignOut || SignOutIssuer(values.Get("SAMLRequest")) == "" {
@@ -112,7 +113,7 @@ func (m Mesh) ReadSignOut(p *Provider, query string) (*SignOut, error) {
 	return newSignOut(request), nil
 }
 
-// ReadSignOutForm is ReadSignOut for the field SAMLRequest of a form.
+// ReadSignOutForm is like ReadSignOut, but takes the SAMLRequest field of a form.
 func (m Mesh) ReadSignOutForm(p *Provider, message string) (*SignOut, error) {
 	text, err := unpack(message)
 	if err != nil {
@@ -141,8 +142,8 @@ func newSignOut(request *saml.LogoutRequest) *SignOut {
 	return out
 }
 
-// Confirm returns the address at which the browser tells the provider that the sessions have ended; empty if
-// the provider has none for HTTP-Redirect.
+// Confirm returns the URL that tells the provider that the sessions have ended. It returns "" if the provider
+// has no HTTP-Redirect logout endpoint.
 func (m Mesh) Confirm(p *Provider, s *SignOut, state string) (string, error) {
 	sp, err := m.responding(p)
 	if err != nil || sp.GetSLOBindingLocation(saml.HTTPRedirectBinding) == "" {
@@ -155,7 +156,8 @@ func (m Mesh) Confirm(p *Provider, s *SignOut, state string) (string, error) {
 	return at.String(), nil
 }
 
-// ConfirmByForm is Confirm for HTTP-POST. The form is nil if the provider takes none.
+// ConfirmByForm is like Confirm, but uses the HTTP-POST binding. It returns a nil form if the provider does
+// not support that binding.
 func (m Mesh) ConfirmByForm(p *Provider, s *SignOut, state string) (*Form, error) {
 	sp, err := m.responding(p)
 	if err != nil {
@@ -172,8 +174,8 @@ func (m Mesh) ConfirmByForm(p *Provider, s *SignOut, state string) (*Form, error
 	return newForm(to, "SAMLResponse", response.Element(), state)
 }
 
-// responding is with for a response to a sign-out, which a provider may want at another address than requests
-// (SAML 2.0 Metadata §2.2.2).
+// responding returns a ServiceProvider for sending logout responses, for which a provider may specify a
+// different URL than for requests (SAML 2.0 Metadata §2.2.2).
 func (m Mesh) responding(p *Provider) (*saml.ServiceProvider, error) {
 	sp, err := m.with(p)
 	if err != nil {
@@ -189,8 +191,8 @@ func (m Mesh) responding(p *Provider) (*saml.ServiceProvider, error) {
 	return sp, nil
 }
 
-// unpack returns the XML of a message about a sign-out. It is compressed for HTTP-Redirect, and by some
-// providers for HTTP-POST, too.
+// unpack returns the XML of a logout message. Messages are compressed for HTTP-Redirect, and some providers
+// also compress them for HTTP-POST.
 func unpack(message string) ([]byte, error) {
 	packed, err := base64.StdEncoding.DecodeString(message)
 	if err != nil || len(packed) > maxSignOut {

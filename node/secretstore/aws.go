@@ -19,8 +19,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// aws keeps the secret as the current version of a secret in AWS Secrets Manager. The secret is an operator's
-// to create: which KMS key, policy and replicas it has is not for a node to choose.
+// aws stores the key as the current version of a secret in AWS Secrets Manager. An operator must create the
+// secret, because a node should not choose its KMS key, policy and replicas.
 type aws struct{ AWS }
 
 // Put implements Store.
@@ -29,7 +29,8 @@ func (a aws) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	if err != nil {
 		return fault.New(fault.Invalid, "aws_secrets_manager: %w", err)
 	}
-	// The token becomes the version's id: the same key again makes no second version.
+
+	// The token becomes the version ID, so writing the same key again does not create a second version.
 	token := sha256.Sum256([]byte("iapmesh/rotate/v1/" + secret.ID()))
 	written, err := client.PutSecretValue(ctx, &secretsmanager.PutSecretValueInput{
 		SecretId: &a.SecretID, SecretString: awssdk.String(secret.String()),
@@ -38,12 +39,13 @@ func (a aws) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	if err != nil {
 		return a.failed(err)
 	}
+
 	back, err := a.readBack(ctx, client, written.VersionId)
 	switch {
 	case code(err) == notFound:
 		return fault.New(fault.Unavailable, "aws_secrets_manager %s: the new version was written, but cannot be "+
 			"read yet", a.SecretID)
-	case code(err) == "AccessDeniedException": // a role that may write and not read is a good one
+	case code(err) == "AccessDeniedException": // a write-only role is fine
 		return nil
 	case err == nil && awssdk.ToString(back.SecretString) != secret.String():
 		err = errReadBack
@@ -56,8 +58,8 @@ func (a aws) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 
 const notFound = "ResourceNotFoundException"
 
-// readBack reads a version that was just written. Secrets Manager is eventually consistent, so it asks again
-// for about 3 s while the version is not found.
+// readBack reads a version that was just written. Secrets Manager is eventually consistent, so readBack
+// retries for about 3s while the version is not found.
 func (a aws) readBack(
 	ctx context.Context, client *secretsmanager.Client, version *string,
 ) (*secretsmanager.GetSecretValueOutput, error) {
@@ -85,7 +87,7 @@ func (a aws) client(ctx context.Context) (*secretsmanager.Client, error) {
 	}
 	return secretsmanager.NewFromConfig(c, func(o *secretsmanager.Options) {
 		o.HTTPClient = h
-		o.BaseEndpoint = nil // not the environment's: the secret goes where the configuration says
+		o.BaseEndpoint = nil // ignore the environment: the secret must go to the configured endpoint
 		if a.Endpoint != "" {
 			o.BaseEndpoint = &a.Endpoint
 		}
@@ -105,7 +107,7 @@ func (a aws) failed(err error) error {
 	return fault.New(kind, "aws_secrets_manager %s: %w", a.SecretID, err)
 }
 
-// code is AWS's name of the error; empty: AWS did not answer.
+// code returns the AWS error code of err, or "" if err is not a response from AWS.
 func code(err error) string {
 	if refused, ok := errors.AsType[smithy.APIError](err); ok {
 		return refused.ErrorCode()

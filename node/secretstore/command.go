@@ -14,12 +14,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// killGrace is how long a command that was told to end, or whose children hold its output open, may take.
+// killGrace is how long to wait for a command that has been killed, or whose children keep its output open.
 const killGrace = 5 * time.Second
 
-// command keeps the secret by a program: one line on its standard input. What it prints is counted and
-// dropped, since it may hold the secret in a form that nobody can recognize; a program that has something to
-// say logs it by itself.
+// command stores the secret by running a program and passing the secret as one line on its standard input.
+// The program's output is counted and discarded, because it may contain the secret in an unrecognizable form.
+// A program that needs to report something must log it itself.
 type command struct{ args []string }
 
 // Put implements Store.
@@ -27,12 +27,14 @@ func (c command) Put(ctx context.Context, secret keyring.ProvisioningSecret) err
 	var out counter
 	cmd := exec.CommandContext(ctx, c.args[0], c.args[1:]...)
 	cmd.Stdin = strings.NewReader(secret.String() + "\n")
-	cmd.Stdout, cmd.Stderr = &out, &out // one writer, so that one goroutine writes
+	cmd.Stdout, cmd.Stderr = &out, &out // a shared writer, so that only one goroutine writes to it
 	cmd.Dir = "/"
-	// A provisioning key by which the node itself joined is not the command's business.
+
+	// Do not pass on the provisioning key with which this node itself joined.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.Contains(v, "=iapk_") })
 	system.KillWithChildren(cmd)
 	cmd.WaitDelay = killGrace
+
 	err := cmd.Run()
 	switch exit := (*exec.ExitError)(nil); {
 	case err == nil:
@@ -47,7 +49,7 @@ func (c command) Put(ctx context.Context, secret keyring.ProvisioningSecret) err
 	return fault.New(fault.Unavailable, "command %s: %w", c.args[0], err)
 }
 
-// counter counts what is written to it, and keeps nothing.
+// counter is an io.Writer that counts and discards its input.
 type counter int
 
 func (c *counter) Write(p []byte) (int, error) {

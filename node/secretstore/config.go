@@ -20,43 +20,44 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// Config says where a secret is kept: exactly one of these.
+// Config specifies where a secret is stored. Exactly one field must be set.
 type Config struct {
 	File    string   `yaml:"file"`    // absolute path; replaced atomically, mode 0600
-	Command []string `yaml:"command"` // absolute path, then arguments; the secret is on its standard input
+	Command []string `yaml:"command"` // absolute path and arguments; receives the secret on standard input
 	AWS     AWS      `yaml:"aws_secrets_manager"`
 	GCP     GCP      `yaml:"gcp_secret_manager"`
 	Vault   Vault    `yaml:"vault"`
 }
 
-// AWS is a secret of AWS Secrets Manager, which is there. Credentials come from where the SDK finds them:
-// environment, profile, role.
+// AWS identifies an existing secret in AWS Secrets Manager. Credentials come from the SDK's default sources:
+// the environment, a profile or a role.
 type AWS struct {
 	SecretID string `yaml:"secret_id"` // name or ARN
 	Region   string `yaml:"region"`
-	Endpoint string `yaml:"endpoint"` // default: the region's
-	CAFile   string `yaml:"ca_file"`  // PEM; default: the system's
+	Endpoint string `yaml:"endpoint"` // defaults to the region's endpoint
+	CAFile   string `yaml:"ca_file"`  // PEM; defaults to the system's roots
 }
 
-// GCP is a secret of Google Secret Manager, which is there. Credentials are the application default ones.
+// GCP identifies an existing secret in Google Secret Manager. It is accessed with Application Default
+// Credentials.
 type GCP struct {
 	Secret   string `yaml:"secret"`   // projects/P/secrets/S or projects/P/locations/L/secrets/S
-	Endpoint string `yaml:"endpoint"` // default: Google's
+	Endpoint string `yaml:"endpoint"` // defaults to Google's endpoint
 	CAFile   string `yaml:"ca_file"`
 }
 
-// Vault is a field of a secret in a KV version 2 engine.
+// Vault identifies a field of a secret in a Vault KV version 2 engine.
 type Vault struct {
 	Address   string                `yaml:"address"`
 	Mount     string                `yaml:"mount"`
 	Path      string                `yaml:"path"`
-	Field     string                `yaml:"field"`     // default: key
-	Namespace string                `yaml:"namespace"` // default: none
+	Field     string                `yaml:"field"`     // defaults to "key"
+	Namespace string                `yaml:"namespace"` // optional
 	CAFile    string                `yaml:"ca_file"`
-	Token     credential.Credential `yaml:"token"` // read anew each time
+	Token     credential.Credential `yaml:"token"` // reread for each write
 }
 
-// Kind is the kind of the one secret store that is configured; empty if there is none, or more than one.
+// Kind returns the kind of the configured secret store, or "" unless exactly one is configured.
 func (c *Config) Kind() Kind {
 	var found []Kind
 	for kind, set := range map[Kind]bool{
@@ -76,12 +77,13 @@ func (c *Config) Kind() Kind {
 var gcpSecret = lazy.MustCompile(
 	`^projects/[a-zA-Z0-9.:_-]+(/locations/[a-z0-9-]+)?/secrets/[a-zA-Z0-9_-]+$`)
 
-// Validate reports all that is wrong, as of the field.
+// Validate returns all problems in c, with field as the prefix of their field paths.
 func (c *Config) Validate(field string) error {
 	var errs []error
 	bad := func(name, format string, args ...any) {
 		errs = append(errs, diag.FieldError(field+"."+name, format, args...))
 	}
+
 	endpoint := func(name, value string, required bool) {
 		if value == "" && !required {
 			return
@@ -89,11 +91,12 @@ func (c *Config) Validate(field string) error {
 		u, err := url.Parse(value)
 		switch {
 		case err != nil || u.Host == "" || u.User != nil:
-			bad(name, ": must have the form https://HOST") // not quoted: a URL can hold a password
+			bad(name, ": must have the form https://HOST") // not quoted, because a URL can contain a password
 		case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
 			bad(name, " %.80q: must be https: the key must not be sent in clear text", value)
 		}
 	}
+
 	switch c.Kind() {
 	case "":
 		return diag.FieldError(field,
@@ -138,14 +141,14 @@ func (c *Config) Validate(field string) error {
 
 func loopback(host string) bool { return host == "localhost" || host == "127.0.0.1" || host == "::1" }
 
-// plainPath reports whether a path of Vault's API stays what it is in a URL.
+// plainPath reports whether a Vault API path keeps its meaning when it is used in a URL.
 func plainPath(p string) bool {
 	return !strings.ContainsAny(p, "?#%\\") && !slices.ContainsFunc(strings.Split(p, "/"),
 		func(part string) bool { return part == "" || part == "." || part == ".." })
 }
 
-// Check says what this machine lacks for a valid secret store to work, as far as that is seen without using
-// it.
+// Check reports what this machine lacks for a valid configuration to work, as far as that can be determined
+// without using the secret store.
 func (c *Config) Check(field string) error {
 	switch c.Kind() {
 	case KindFile:
@@ -167,7 +170,7 @@ func (c *Config) Check(field string) error {
 		return checkCA(field+".gcp_secret_manager", c.GCP.CAFile)
 	case KindVault:
 		err := checkCA(field+".vault", c.Vault.CAFile)
-		// Variables are the service's, not the checker's.
+		// Report only token files, because the service's environment differs from this process's.
 		if _, tokenErr := c.Vault.Token.Read(); tokenErr != nil && c.Vault.Token.File != "" {
 			err = errors.Join(err, diag.FieldError(field+".vault.token", ": %w", tokenErr))
 		}
@@ -184,12 +187,13 @@ func checkCA(field, path string) error {
 	return nil
 }
 
-// httpClient speaks TLS to servers that the roots in a file stand for, or the system's where none is given.
-// It follows no redirect: the secret goes to the host that is configured.
+// httpClient returns a client that trusts the roots in caFile, or the system's roots if caFile is empty. It
+// does not follow redirects, so that the secret goes only to the configured host.
 func httpClient(caFile string) (*http.Client, error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = &tls.Config{MinVersion: tls.VersionTLS12}
-	transport.DisableKeepAlives = true // one secret now and then
+	transport.DisableKeepAlives = true // requests are rare
+
 	if caFile != "" {
 		pem, err := usertext.ReadFile(caFile)
 		if err != nil {
@@ -201,6 +205,7 @@ func httpClient(caFile string) (*http.Client, error) {
 		}
 		transport.TLSClientConfig.RootCAs = roots
 	}
+
 	return &http.Client{
 		Transport:     transport,
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },

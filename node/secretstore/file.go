@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// file keeps the secret as one line of a file of mode 0600 that is replaced as a whole: a reader sees the old
-// key or the new one.
+// file stores the secret as a single line in a file with mode 0600. The file is replaced atomically, so a
+// reader sees either the old key or the new key.
 type file struct{ path string }
 
 // Put implements Store.

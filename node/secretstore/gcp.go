@@ -21,8 +21,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// gcp keeps the secret as the newest version of a secret in Google Secret Manager. The secret is an
-// operator's to create, and what becomes of old versions is for the secret's own settings.
+// gcp stores the key as the latest version of a secret in Google Secret Manager. An operator must create the
+// secret, and its own settings determine what happens to old versions.
 type gcp struct{ GCP }
 
 // Put implements Store.
@@ -31,12 +31,14 @@ func (g gcp) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	if err != nil {
 		return fault.New(fault.Invalid, "gcp_secret_manager: %w", err)
 	}
-	defer func() { _ = client.Close() }() // it holds nothing but idle connections
-	// Adding a version twice makes two: look first whether an earlier attempt got as far. A role that may not
-	// read adds it again.
+	defer func() { _ = client.Close() }() // it holds only idle connections
+
+	// Adding a version is not idempotent, so first check whether an earlier attempt succeeded. With a
+	// write-only role, the version is added again.
 	if have, err := g.access(ctx, client, g.Secret+"/versions/latest"); err == nil && have == secret.String() {
 		return nil
 	}
+
 	data := []byte(secret.String())
 	sum := checksum(data)
 	written, err := client.AddSecretVersion(ctx, &secretmanagerpb.AddSecretVersionRequest{
@@ -45,9 +47,10 @@ func (g gcp) Put(ctx context.Context, secret keyring.ProvisioningSecret) error {
 	if err != nil {
 		return g.failed(err)
 	}
+
 	back, err := g.access(ctx, client, written.Name)
 	switch {
-	case httpCode(err) == http.StatusForbidden: // a role that may add and not read is a good one
+	case httpCode(err) == http.StatusForbidden: // a write-only role is fine
 		return nil
 	case err == nil && back != secret.String():
 		err = errReadBack
@@ -71,7 +74,8 @@ func (g gcp) access(ctx context.Context, client *secretmanager.Client, version s
 	return string(p.GetData()), nil
 }
 
-// again tries once more, soon, what the server could not do just now: the longer waits are node/rotate's.
+// quickRetry returns a call option that retries transient server errors after short delays. Longer backoff is
+// left to node/rotate.
 func again() gax.CallOption {
 	return gax.WithRetry(func() gax.Retryer {
 		return gax.OnHTTPCodes(gax.Backoff{Initial: 200 * time.Millisecond, Max: 5 * time.Second, Multiplier: 3},
@@ -80,7 +84,7 @@ func again() gax.CallOption {
 	})
 }
 
-// checksum is CRC-32C, by which Google finds damage on the way.
+// checksum returns the CRC-32C with which Google detects corruption in transit.
 func checksum(data []byte) int64 {
 	return int64(crc32.Checksum(data, crc32.MakeTable(crc32.Castagnoli)))
 }
@@ -113,7 +117,7 @@ func (g gcp) failed(err error) error {
 	return fault.New(fault.Unavailable, "gcp_secret_manager %s: %w", g.Secret, err)
 }
 
-// httpCode is the status by which Google refused; 0: it did not.
+// httpCode returns the HTTP status of a Google API error, or 0 for any other error.
 func httpCode(err error) int {
 	if refused, ok := errors.AsType[*apierror.APIError](err); ok {
 		return refused.HTTPCode()

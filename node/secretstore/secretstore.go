@@ -1,11 +1,11 @@
-// Package secretstore stores the secret of a provisioning key: in a file, by a command, or in a secret
-// manager. When a key is rotated, and what happens to the old one, is the job of node/rotate; see
+// Package secretstore stores the secret of a provisioning key in a file, through a command, or in a secret
+// manager. Package node/rotate decides when a key is rotated and what happens to the old key; see
 // docs/decisions/0019-a-rotation-has-two-steps.md.
 //
-// Invariants. Put returns nil only when the secret is stored; where the store can be read, Put has read it
-// back. Storing the same secret twice is harmless. The secret goes only to the store: never into an
-// argument, an environment variable, a log line or an error, even if the store's answer quotes it. The
-// settings of a store are in this node's node.yaml, and are never replicated.
+// The package maintains these invariants. Put returns nil only once the secret is stored and, if the store is
+// readable, has been read back. Storing the same secret twice is harmless. The secret goes only to the store,
+// and never into an argument, an environment variable, a log line or an error, even if the store's response
+// quotes it. A store's settings are in this node's node.yaml and are never replicated.
 package secretstore
 
 import (
@@ -20,17 +20,17 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// timeout limits one Put.
+// timeout is the time limit for one Put.
 const timeout = time.Minute
 
-// A Store keeps the secret of a key.
+// A Store stores the secret of a provisioning key.
 type Store interface {
-	// Put stores the secret. After an error of kind Invalid or Denied, somebody must change something first;
-	// after any other error, try again.
+	// Put stores the secret. An Invalid or Denied error requires an operator to fix something. Any other error
+	// can be retried.
 	Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 }
 
-// Kind is what a secret store is, as metrics and logs name it.
+// Kind is the type of a secret store, as it appears in metrics and logs.
 type Kind string
 
 // The kinds of secret stores.
@@ -42,7 +42,7 @@ const (
 	KindVault   Kind = "vault"
 )
 
-// New makes the secret store that a configuration, which is valid, describes.
+// New validates c and returns the secret store that it describes.
 func New(c Config) (Store, error) {
 	if err := c.Validate("secret_store"); err != nil {
 		return nil, err
@@ -63,7 +63,7 @@ func New(c Config) (Store, error) {
 	return careful{s}, nil
 }
 
-// careful bounds the time of a secret store, and keeps the secret out of its errors.
+// guarded wraps a Store to add a timeout and to keep the secret out of its errors.
 type careful struct{ secretStore Store }
 
 // Put implements Store.
@@ -73,14 +73,14 @@ func (c careful) Put(ctx context.Context, secret keyring.ProvisioningSecret) err
 	return redact(c.secretStore.Put(ctx, secret), secret)
 }
 
-// redact replaces an error that quotes the secret: whole, in part, or in an encoding that the way to a secret
-// store uses.
+// redact replaces an error that quotes all or part of the secret, either as is or in an encoding used by a
+// secret store's protocol.
 func redact(err error, secret keyring.ProvisioningSecret) error {
 	if err == nil {
 		return nil
 	}
 	text, whole := err.Error(), secret.String()
-	body := whole[strings.LastIndexByte(whole, '_')+1:] // the id before it is public
+	body := whole[strings.LastIndexByte(whole, '_')+1:] // the ID before the last underscore is public
 	for _, form := range []string{body, hex.EncodeToString([]byte(whole)),
 		base64.StdEncoding.EncodeToString([]byte(whole)), string(secret.PrivateKey().Seed())} {
 		for i := 0; i+fragment <= len(form); i++ {
@@ -92,8 +92,8 @@ func redact(err error, secret keyring.ProvisioningSecret) error {
 	return err
 }
 
-// fragment is how many characters of a secret in a row may be in no error.
+// fragment is the number of consecutive characters of a secret that causes an error to be redacted.
 const fragment = 12
 
-// errReadBack is what a secret store says that gave something else back.
+// errReadBack is returned when the value read back differs from the value written.
 var errReadBack = errors.New("the secret store returned a different value than was written")

@@ -13,12 +13,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// vaultField is the field that holds the key where the configuration names none.
+// vaultField is the default name of the field that holds the key.
 const vaultField = "key"
 
-// vault keeps the secret as one field of a secret of a KV version 2 engine. The other fields stay, and a
-// write that somebody else's overtook is refused by check-and-set, where the token may read; a token that may
-// only write replaces the whole secret.
+// vault stores the key in one field of a secret in a KV version 2 engine. If the token may read the secret,
+// the other fields are preserved, and check-and-set rejects a write that races with another writer. A
+// write-only token replaces the whole secret.
 type vault struct{ Vault }
 
 // Put implements Store.
@@ -27,6 +27,7 @@ func (v vault) Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 	if err != nil {
 		return fault.New(fault.Invalid, "vault: %w", err)
 	}
+
 	field := cmp.Or(v.Field, vaultField)
 	kv := client.KVv2(v.Mount)
 	data, options := map[string]any{}, []api.KVOption(nil)
@@ -42,17 +43,19 @@ func (v vault) Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 	default:
 		maps.Copy(data, have.Data)
 		if data[field] == secret.String() {
-			return nil // an earlier attempt got as far
+			return nil // an earlier attempt already succeeded
 		}
 		if have.VersionMetadata != nil {
 			options = append(options, api.WithCheckAndSet(have.VersionMetadata.Version))
 		}
 	}
+
 	data[field] = secret.String()
 	written, err := kv.Put(ctx, v.Path, data, options...)
 	if err != nil {
 		return v.failed(err)
 	}
+
 	if !readable || written.VersionMetadata == nil {
 		return nil
 	}
@@ -66,8 +69,8 @@ func (v vault) Put(ctx context.Context, secret keyring.ProvisioningSecret) error
 	return nil
 }
 
-// client is made anew each time: the token may have been renewed. What the environment says of Vault is
-// overridden or left out.
+// client returns a new Vault client on each call, because the token may have been renewed. Vault settings in
+// the environment are overridden or ignored.
 func (v vault) client() (*api.Client, error) {
 	token, err := v.Token.Read()
 	if err != nil {
@@ -77,11 +80,13 @@ func (v vault) client() (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	client, err := api.NewClient(&api.Config{Address: v.Address, HttpClient: h, MaxRetries: 2,
 		DisableRedirects: true})
 	if err != nil {
 		return nil, err
 	}
+
 	client.SetToken(token)
 	client.ClearNamespace()
 	if v.Namespace != "" {
@@ -98,7 +103,7 @@ func (v vault) failed(err error) error {
 	return fault.New(kind, "vault %s/%s: %w", v.Mount, v.Path, err)
 }
 
-// status is the HTTP status by which Vault refused; 0: it did not.
+// status returns the HTTP status of a Vault error response, or 0 for any other error.
 func status(err error) int {
 	if refused, ok := errors.AsType[*api.ResponseError](err); ok {
 		return refused.StatusCode

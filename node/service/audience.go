@@ -11,25 +11,25 @@ import (
 
 const claimAudience = "aud"
 
-// scope is where a token counts.
+// scope is the set of hosts on which a token is valid.
 type scope struct {
-	hosts []string // of the mesh, which its audiences name
-	// It names no host of the mesh, but the fixed audience that its Service asks for. Policies alone then say
-	// where it counts.
+	hosts []string // the mesh's hosts that appear in the token's audiences
+	// fixed is set if the token names none of the mesh's hosts, but has the fixed audience that its Service
+	// requires. Only policies then determine where it is accepted.
 	fixed bool
 }
 
 func (s scope) empty() bool { return !s.fixed && len(s.hosts) == 0 }
 
-// covers reports whether a token counts wherever it did by an earlier scope.
+// covers reports whether s includes every host on which a token was valid under the earlier scope.
 func (s scope) covers(earlier scope) bool {
 	return s.fixed || !earlier.fixed &&
 		!slices.ContainsFunc(earlier.hosts, func(host string) bool { return !slices.Contains(s.hosts, host) })
 }
 
-// scopeOf returns where a token with these audiences counts, if it fits these rules. The audience of a host
-// is https://HOST. Any other address of the host counts only if a rule asks for it, because the application
-// may have such tokens of its own.
+// scopeOf returns the scope of a token with the given audiences that matches the given rules. The audience
+// for a host is https://HOST. Any other URL on the host is accepted only if a rule requires it, because the
+// application may use such tokens itself.
 func (r *rules) scopeOf(audiences []string, fitting []*rule) (s scope) {
 	namesHost := false
 	for _, a := range audiences {
@@ -49,7 +49,7 @@ func (r *rules) scopeOf(audiences []string, fitting []*rule) (s scope) {
 	return s
 }
 
-// asksFor reports whether one of the rules has a condition on the audience that fits.
+// asksFor reports whether any of the rules has an audience condition for which fits returns true.
 func asksFor(rules []*rule, fits func(condition) bool) bool {
 	return slices.ContainsFunc(rules, func(r *rule) bool {
 		return slices.ContainsFunc(r.conditions,
@@ -57,7 +57,7 @@ func asksFor(rules []*rule, fits func(condition) bool) bool {
 	})
 }
 
-// hostOf returns the host of an https URL; empty for any other audience.
+// hostOf returns the host of an https URL, or "" for any other audience.
 func hostOf(audience string) string {
 	u, err := url.Parse(audience)
 	if err != nil || u.Scheme != "https" {
@@ -66,8 +66,8 @@ func hostOf(audience string) string {
 	return strings.TrimSuffix(strings.ToLower(u.Hostname()), ".")
 }
 
-// checkClaims returns the conditions of a token that will not do what they seem to, as sentences for an
-// administrator.
+// checkClaims returns warnings for an administrator about claim conditions in a token rule that will not work
+// as they appear to.
 func checkClaims(t *resource.PlatformToken) (warnings []string) {
 	audiences := t.Claims[claimAudience]
 	for _, a := range audiences {

@@ -16,17 +16,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// maxCertificateLife is how long the mesh remembers that a service was revoked.
+// maxCertificateLife is the longest accepted lifetime of a client certificate. It equals the time for which
+// the mesh remembers that a service was revoked.
 const maxCertificateLife = keyring.MaxKeyTTL
 
-// asking is a TLS configuration that asks for a client certificate.
+// asking is a cached TLS configuration that requests a client certificate.
 type asking struct {
 	base    *tls.Config
 	config  *tls.Config
 	expires time.Time
 }
 
-// KnowsCertificates reports whether a service could show a certificate.
+// KnowsCertificates reports whether any service can authenticate with a client certificate.
 func (v *Verifier) KnowsCertificates(view *state.View) bool {
 	for _, spiffe := range v.rulesOf(view.Config).sources {
 		if spiffe {
@@ -36,30 +37,34 @@ func (v *Verifier) KnowsCertificates(view *state.View) bool {
 	return false
 }
 
-// AskForCertificate returns a configuration for one TLS handshake: base, or one that also asks for the
-// certificate (X509-SVID) of a service, if one has a SPIFFE ID. It names the CAs of the trust domains, so
-// that browsers, which have no certificate of these, do not ask their user for one.
+// AskForCertificate returns the configuration for one TLS handshake. If any service has a SPIFFE ID, it is a
+// copy of base that also requests a client certificate (X509-SVID), and otherwise it is base. The request
+// lists the trust domains' CAs, so that browsers, which have no certificate from them, do not prompt the
+// user.
 func (v *Verifier) AskForCertificate(view *state.View, base *tls.Config) *tls.Config {
 	cas, some := x509.NewCertPool(), false
 	for s := range v.rulesOf(view.Config).sources {
 		if known := s.Known(); known != nil {
-			for _, c := range known.Certificates { // only trust domains have any
+			for _, c := range known.Certificates { // only SPIFFE trust domains have certificates
 				cas.AddCert(c)
 				some = true
 			}
 		}
 	}
+
 	if !some {
 		return base
 	}
+
 	now, have := v.cfg.Now(), v.asking.Load()
 	if have != nil && have.base == base && have.config.ClientCAs.Equal(cas) && now.Before(have.expires) {
 		return have.config
 	}
+
 	config := base.Clone()
 	config.ClientAuth, config.ClientCAs = tls.RequestClientCert, cas
-	// A client that resumes a session is not asked. So sessions that began without the question must not be
-	// resumed: their tickets are of another key.
+	// A client that resumes a TLS session is not asked for a certificate. Use a new ticket key, so that
+	// sessions established without the request cannot be resumed.
 	var ticket [32]byte
 	_, _ = rand.Read(ticket[:]) // it never fails
 	config.SetSessionTicketKeys([][32]byte{ticket})
@@ -67,13 +72,14 @@ func (v *Verifier) AskForCertificate(view *state.View, base *tls.Config) *tls.Co
 	return config
 }
 
-// ByCertificate returns the service whose certificate a client has shown. Errors are those of Verify:
-// ErrNotOurs also if there is no certificate.
+// ByCertificate returns the service whose certificate a client presented. It returns the same errors as
+// Verify, and ErrNotOurs if there is no certificate.
 func (v *Verifier) ByCertificate(view *state.View, conn *tls.ConnectionState) (*session.Session, error) {
 	if conn == nil || len(conn.PeerCertificates) == 0 {
 		return nil, ErrNotOurs
 	}
-	shown := string(conn.PeerCertificates[0].Raw) // all of it: a part could be copied from another certificate
+	// Use all of it, because any part could be copied from another certificate.
+	shown := string(conn.PeerCertificates[0].Raw)
 	return v.serviceOf(view, "", shown, func(r *rules) (*proof, error) {
 		return r.admitCertificate(conn.PeerCertificates, v.cfg.Now())
 	})
@@ -89,10 +95,12 @@ func (r *rules) admitCertificate(chain []*x509.Certificate, now time.Time) (*pro
 	if len(about) == 0 {
 		return nil, ErrNotOurs
 	}
+
 	p := &proof{rules: r, certificate: true, claims: map[string]any{"sub": id.String()}, registered: jwt.Claims{
 		Subject: id.String(), IssuedAt: jwt.NewNumericDate(leaf.NotBefore),
 		Expiry: jwt.NewNumericDate(leaf.NotAfter),
 	}}
+
 	for _, rule := range about {
 		if p.signedBy(rule.source) {
 			continue
@@ -109,12 +117,14 @@ func (r *rules) admitCertificate(chain []*x509.Certificate, now time.Time) (*pro
 		}
 		p.signers = append(p.signers, signer{rule.source, known})
 	}
+
 	if len(p.signers) == 0 {
 		if fault.Is(err, fault.Unavailable) {
 			return nil, err
 		}
 		return nil, refuse("client certificate: %w", err)
 	}
+
 	p.id = sessionID(leaf.Raw)
 	p.session, p.scope, p.err = r.judge(p)
 	return p, nil

@@ -24,14 +24,15 @@ const (
 	maxKeyHeader = 128  // bytes of base64url
 )
 
-// keyClaims are all that a token says. Who the service is, and what it may call, is in the key's record.
+// keyClaims holds all claims of a token signed with a service key. The service's identity and the routes that
+// it may call come from the key's record.
 type keyClaims struct {
 	Audience string `json:"aud"` // https://HOST
 	IssuedAt int64  `json:"iat"`
 	Expires  int64  `json:"exp"`
 }
 
-// SignToken signs a token with which a service calls a host from issued until expires. It needs no mesh.
+// SignToken signs a token with which a service can call host between issued and expires. It works offline.
 func SignToken(key keyring.ProvisioningSecret, host string, issued, expires time.Time) (string, error) {
 	header, err := stdjson.Marshal(map[string]string{"alg": "EdDSA", "typ": keyTokenType, "kid": key.ID()})
 	if err != nil {
@@ -47,21 +48,21 @@ func SignToken(key keyring.ProvisioningSecret, host string, issued, expires time
 
 func encode(b []byte) string { return base64.RawURLEncoding.EncodeToString(b) }
 
-// sessionID names the session of a service by the token or the certificate that it has shown.
+// sessionID derives a service's session ID from the token or certificate that it presented.
 func sessionID(shown []byte) string {
 	sum := sha256.Sum256(shown)
 	return identity.ServiceProvider + "/" + encode(sum[:12])
 }
 
-// keyHeader returns the id of the key with which a token claims to be signed. It is not ok if the token is of
-// another kind.
+// keyHeader returns the ID of the key that a token claims to be signed with. It returns false if the token is
+// not a service key token.
 func keyHeader(token string) (kid string, ok bool) {
 	part, _, _ := strings.Cut(token, ".")
 	if len(token) > maxKeyToken || len(part) > maxKeyHeader {
 		return "", false
 	}
 	raw, err := session.DecodePart(part)
-	var h map[string]string // alg, kid and typ: no crit, no jwk, nothing else
+	var h map[string]string // exactly alg, kid and typ; no crit or jwk
 	if err != nil || json.Unmarshal(raw, &h) != nil || len(h) != 3 || h["alg"] != "EdDSA" ||
 		h["typ"] != keyTokenType {
 		return "", false
@@ -69,14 +70,14 @@ func keyHeader(token string) (kid string, ok bool) {
 	return h["kid"], true
 }
 
-// IsKeyToken reports whether a token claims to be one that SignToken has signed. It verifies nothing.
+// IsKeyToken reports whether a token claims to come from SignToken. It does not verify the token.
 func IsKeyToken(token string) bool {
 	_, ok := keyHeader(token)
 	return ok
 }
 
-// RefusedError says that a service has proved who it is, but may not make this call. It is Denied. Session
-// is for the audit log.
+// RefusedError indicates that a service is authenticated but may not make this call. Its kind is Denied.
+// Session identifies the service for the audit log.
 type RefusedError struct {
 	Session *session.Session
 	err     error
@@ -84,12 +85,13 @@ type RefusedError struct {
 
 func (e *RefusedError) Error() string { return e.err.Error() }
 
-// Unwrap carries the kind.
+// Unwrap returns the underlying error with the kind Denied.
 func (e *RefusedError) Unwrap() error { return fault.Wrap(fault.Denied, e.err) }
 
-// ByKey verifies a token that a service has signed with its key, and returns the service. Errors are
-// Unauthenticated if the token does not count; *RefusedError if the key or the configuration does not allow
-// this call; and Unavailable if the key replaces another one in a moment. None of them contains the token.
+// ByKey verifies a token that a service signed with its key, and returns the service's session. It returns
+// Unauthenticated if the token is invalid, a *RefusedError if the key or the configuration does not allow
+// this call, and Unavailable if the key is about to replace another key but is not active yet. Errors never
+// contain the token.
 func (v *Verifier) ByKey(view *state.View, call Call, token string) (*session.Session, error) {
 	now := v.cfg.Now()
 	e := v.signed.Get(token)
@@ -111,8 +113,8 @@ func (v *Verifier) ByKey(view *state.View, call Call, token string) (*session.Se
 	return s, provenBy(e.Value, err)
 }
 
-// openKeyToken verifies what does not change: the signature, and what it covers. Until the signature is
-// verified, all refusals read the same: they do not tell which keys exist.
+// openKeyToken runs the checks whose results never change: the signature and the signed claims. Until the
+// signature is verified, all errors are identical, so that they do not reveal which keys exist.
 func openKeyToken(view *state.View, token string, now time.Time) (*session.Session, error) {
 	unsigned := refuse("the token is not signed with a key of a service of this mesh")
 	kid, ok := keyHeader(token)
@@ -159,8 +161,9 @@ func readKeyClaims(s *session.Session, payload []byte, now time.Time) error {
 	return nil
 }
 
-// Recheck says whether a call that ByKey has let through may go on by another view, or later. It returns the
-// service as that view knows it, with its groups. Its errors are those of ByKey.
+// Recheck checks whether a call that ByKey admitted may continue under another view or at a later time. It
+// returns the service's session according to that view, including its groups. It returns the same errors as
+// ByKey.
 func Recheck(view *state.View, now time.Time, call Call, s *session.Session) (*session.Session, error) {
 	if call.Route == nil {
 		return nil, fault.New(fault.Internal, "a service calls: a route is required")
@@ -168,6 +171,7 @@ func Recheck(view *state.View, now time.Time, call Call, s *session.Session) (*s
 	if err := counts(view, s, now); err != nil {
 		return nil, err
 	}
+
 	key := view.Keyring.Keys[s.KID]
 	if key == nil {
 		return nil, refuse("key %s does not exist any more", s.KID)
@@ -177,10 +181,12 @@ func Recheck(view *state.View, now time.Time, call Call, s *session.Session) (*s
 	} else if err != nil {
 		return nil, fault.Wrap(fault.Unauthenticated, err)
 	}
+
 	out := *s
 	if end := key.CountsUntil(); end.Before(out.Expires) {
 		out.Expires = end
 	}
+
 	service := view.Config.Services[key.Service]
 	if service == nil {
 		return nil, &RefusedError{&out, fault.New(fault.Denied, "key %s is for service %s, which the "+

@@ -21,42 +21,44 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// source is where the public keys of a platform come from.
+// source provides the public keys of a platform.
 type source struct {
 	*jwks.Cache
-	name string // for people
+	name string // used in messages
 }
 
-// sourceOf returns the source that a token's keys come from. v.mu is held.
+// sourceOf returns the source of the keys for a token rule. The caller must hold v.mu.
 func (v *Verifier) sourceOf(t *resource.PlatformToken) *source {
 	about := *t
 	about.Claims, about.SPIFFE = nil, t.TrustDomain().IDString()
-	id, _ := json.Marshal(about) // it has only text, which always encodes
+	id, _ := json.Marshal(about) // cannot fail: it contains only strings
 	if s := v.sources[string(id)]; s != nil {
 		return s
 	}
+
 	s := &source{name: t.Issuer}
 	if t.SPIFFE != "" {
 		s.name = about.SPIFFE
 	}
 	if t.Keys != "" {
-		keys, _ := resource.ParsePlatformKeys(t.TrustDomain(), []byte(t.Keys)) // they are valid
+		keys, _ := resource.ParsePlatformKeys(t.TrustDomain(), []byte(t.Keys)) // already validated
 		s.Cache = jwks.Fixed((*jwks.Keys)(keys))
 	} else {
 		cfg := jwks.Config{URL: t.KeysURL, Bundle: t.SPIFFE != "", Now: v.cfg.Now}
-		cfg.Client, _ = fetch.NewClient(t.CA, 0) // the CA is valid
+		cfg.Client, _ = fetch.NewClient(t.CA, 0) // the CA is already validated
 		if cfg.URL == "" {                       // OpenID Connect Discovery 1.0 §4
 			cfg.URL = strings.TrimSuffix(t.Issuer, "/") + "/.well-known/openid-configuration"
 			cfg.Issuers = []string{t.Issuer}
 		}
 		s.Cache = jwks.New(cfg)
 	}
+
 	v.sources[string(id)] = s
 	return s
 }
 
-// verify returns the platform's keys if one of them verifies a token. An error is Unauthenticated; or
-// Unavailable, if this node may lack the key.
+// verify returns the platform's keys if one of them verifies the token. It returns Unavailable if this node
+// may be missing the key, and Unauthenticated for any other failure.
 func (s *source) verify(
 	ctx context.Context, signed *jose.JSONWebSignature, mayFetch bool,
 ) (*jwks.Keys, error) {
@@ -74,8 +76,8 @@ func (s *source) verify(
 	return keys, nil
 }
 
-// Check fetches the keys of a service's platforms, and returns what will keep its tokens from working, as
-// sentences for an administrator. It gives up when ctx ends.
+// Check fetches the keys of a service's platforms, and returns warnings for an administrator about anything
+// that will keep its tokens from working. It gives up when ctx is canceled.
 func Check(ctx context.Context, s *resource.Service) []string {
 	var warnings []string
 	v := New(Config{})
@@ -83,7 +85,7 @@ func Check(ctx context.Context, s *resource.Service) []string {
 		for _, w := range checkClaims(&s.Tokens[i]) {
 			warnings = append(warnings, fmt.Sprintf("tokens[%d].%s", i, w))
 		}
-		source := v.sourceOf(&s.Tokens[i]) // nobody else has v
+		source := v.sourceOf(&s.Tokens[i]) // no lock needed: v is not shared
 		if err := source.Fetch(ctx); err != nil {
 			warnings = append(warnings, fmt.Sprintf("tokens[%d]: the leader cannot fetch the public keys: %s", i, err))
 		}
@@ -91,11 +93,11 @@ func Check(ctx context.Context, s *resource.Service) []string {
 	return warnings
 }
 
-// Run fetches the keys of all platforms that the configuration names, before a token needs them, and keeps
-// them fresh until ctx ends.
+// Run prefetches the keys of all platforms in the configuration, and keeps them fresh until ctx is canceled.
 func (v *Verifier) Run(ctx context.Context) error {
 	var fetches sync.WaitGroup
 	defer fetches.Wait()
+
 	var last *rules
 	for range wait.ChangesAndTicks(ctx, v.cfg.Views.Changed, time.Second) {
 		if view := v.cfg.Views.Load(); view != nil {
@@ -120,7 +122,7 @@ func (v *Verifier) Run(ctx context.Context) error {
 	return nil
 }
 
-// forgetAllBut forgets the sources that no rule names any more.
+// forgetAllBut drops the sources that no rule in r uses.
 func (v *Verifier) forgetAllBut(r *rules) {
 	v.mu.Lock()
 	defer v.mu.Unlock()

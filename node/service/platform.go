@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
-	"github.com/go-jose/go-jose/v4/json" // it refuses duplicate names, and does not fold their case
+	"github.com/go-jose/go-jose/v4/json" // rejects duplicate names and matches names case-sensitively
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
@@ -24,35 +24,35 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// maxLife is the longest that a token may count. A thief can use it until it expires, and no platform tells
-// us that a program has ended. Kubernetes, too, replaces each token after a day.
+// maxLife is the longest accepted lifetime of a token. A stolen token can be used until it expires, and no
+// platform reports when a workload has ended. Kubernetes also replaces each token after a day.
 const maxLife = 24 * time.Hour
 
-// backdating is by how much earlier than the truth a token may say that it was issued. Entra ID takes five
-// minutes, for clocks that are late.
+// backdating is how far a token's issue time may precede the actual time of issue. Entra ID backdates by five
+// minutes to allow for slow clocks.
 const backdating = 10 * time.Minute
 
-// rules are what one configuration says of platforms' tokens.
+// rules holds the platform token rules of one configuration.
 type rules struct {
 	config  *resource.Configuration
-	by      map[string][]*rule // issuer, without a slash at its end, or spiffe://DOMAIN
-	sources map[*source]bool   // of all rules; true: of a trust domain
+	by      map[string][]*rule // keyed by issuer without a trailing slash, or by spiffe://DOMAIN
+	sources map[*source]bool   // the sources of all rules; true for a SPIFFE trust domain
 }
 
-// rule is one resource.PlatformToken.
+// rule is the compiled form of a resource.PlatformToken.
 type rule struct {
 	service    *resource.Service
-	conditions []condition // by claim
+	conditions []condition // sorted by claim
 	source     *source
 }
 
-// condition asks for one of several values.
+// condition requires a claim to have one of several values.
 type condition struct {
 	claim  string
 	values []string
 }
 
-// rulesOf returns the rules of a configuration, prepared once.
+// rulesOf returns the compiled rules of a configuration. It caches the result.
 func (v *Verifier) rulesOf(config *resource.Configuration) *rules {
 	if r := v.rules.Load(); r != nil && r.config == config {
 		return r
@@ -85,7 +85,7 @@ func (v *Verifier) rulesOf(config *resource.Configuration) *rules {
 	return out
 }
 
-// about returns the rules that may be about a token.
+// about returns the rules that may apply to a token with the given issuer and subject.
 func (r *rules) about(issuer, subject string) []*rule {
 	found := r.by[strings.TrimSuffix(issuer, "/")]
 	if rest, ok := strings.CutPrefix(subject, "spiffe://"); ok {
@@ -95,29 +95,30 @@ func (r *rules) about(issuer, subject string) []*rule {
 	return found
 }
 
-// proof is what a platform says of a program, with a valid signature.
+// proof is a platform's token or certificate for a workload, whose signature has been verified.
 type proof struct {
 	registered jwt.Claims
 	claims     map[string]any
 	id         string
 	signers    []signer
-	// It is a certificate: it counts on every host, because its key stays with the program.
+	// certificate is set for a client certificate. It is valid on every host, because its private key never
+	// leaves the workload.
 	certificate bool
 
-	rules   *rules // by which it was judged
+	rules   *rules // the rules against which it was evaluated
 	scope   scope
 	session *session.Session
-	err     error // why it has no session
+	err     error // why session is nil
 }
 
 // signer is a platform whose keys verified a proof.
 type signer struct {
 	source *source
-	keys   *jwks.Keys // the ones that it had then
+	keys   *jwks.Keys // the platform's keys at the time of verification
 }
 
-// stale reports whether a proof must be verified again: by another configuration, or because a platform may
-// have withdrawn the key.
+// stale reports whether a proof must be verified again, because the configuration has changed or a platform
+// may have withdrawn the key.
 func (p *proof) stale(r *rules) bool {
 	return p.rules != r ||
 		slices.ContainsFunc(p.signers, func(s signer) bool { return s.source.Known() != s.keys })
@@ -127,40 +128,45 @@ func (p *proof) signedBy(s *source) bool {
 	return slices.ContainsFunc(p.signers, func(by signer) bool { return by.source == s })
 }
 
-// admit verifies the signature of a token, and judges it. An error says that the token is not signed by a
-// platform that the configuration names.
+// admit verifies a token's signature and evaluates the token against the rules. An error means that the token
+// is not signed by a platform in the configuration.
 func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 	if len(token) > session.MaxToken {
 		return nil, ErrNotOurs
 	}
+
 	head, rest, _ := strings.Cut(token, ".")
 	part, signature, _ := strings.Cut(rest, ".")
 	payload, err := session.DecodePart(part)
 	if err != nil {
 		return nil, ErrNotOurs
 	}
-	var names struct { // most tokens of applications end here, so this is the quicker decoder
+
+	var names struct { // use the faster decoder, because most applications' tokens are rejected here
 		Issuer  string `json:"iss"`
 		Subject string `json:"sub"`
 	}
 	if stdjson.Unmarshal(payload, &names) != nil || len(r.about(names.Issuer, names.Subject)) == 0 {
 		return nil, ErrNotOurs
 	}
+
 	p := &proof{rules: r}
 	numbers := json.NewDecoder(bytes.NewReader(payload))
 	numbers.SetNumberType(json.UnmarshalJSONNumber)
 	if json.Unmarshal(payload, &p.registered) != nil || numbers.Decode(&p.claims) != nil {
 		return nil, ErrNotOurs
 	}
+
 	about := r.about(p.registered.Issuer, p.registered.Subject)
 	fitting, _ := p.match(about)
 	ours := !r.scopeOf(p.registered.Audience, about).empty()
 	signed, err := jose.ParseSignedCompact(token, jwks.Algorithms)
-	for _, other := range []string{head, signature} { // go-jose takes them in any spelling
+	for _, other := range []string{head, signature} { // go-jose accepts non-canonical base64
 		if err == nil {
 			_, err = session.DecodePart(other)
 		}
 	}
+
 	switch {
 	case err == nil && !plainType(signed.Signatures[0].Header):
 		return nil, ErrNotOurs // such as a session token, or a logout token
@@ -169,6 +175,7 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 	default:
 		err = p.verify(ctx, signed, about, ours)
 	}
+
 	if fault.Is(err, fault.Unavailable) && len(p.signers) > 0 && p.mayBeAnother(fitting) {
 		return nil, err
 	}
@@ -178,22 +185,24 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 		}
 		return nil, err
 	}
-	// Not of the signature: ECDSA has two for each.
+
+	// Exclude the signature from the ID, because ECDSA signatures are malleable.
 	p.id = sessionID([]byte(token[:len(head)+1+len(part)]))
 	p.session, p.scope, p.err = r.judge(p)
 	return p, nil
 }
 
-// plainType reports whether a token is of no special kind (RFC 8725 §3.11). An access token counts as well:
-// it is for one host, too (RFC 9068).
+// plainType reports whether a token's typ header marks no special purpose (RFC 8725 §3.11). Access tokens are
+// accepted too, because they are also issued for one host (RFC 9068).
 func plainType(h jose.Header) bool {
 	typ, ok := h.ExtraHeaders[jose.HeaderType]
 	text, _ := typ.(string)
 	return !ok || slices.Contains([]string{"jwt", "jose", "at+jwt", "application/at+jwt"}, strings.ToLower(text))
 }
 
-// verify looks for the platforms whose keys verify the token: clusters of Kubernetes often have one issuer,
-// and different keys. Only for a token that would count does it fetch keys.
+// verify finds the platforms whose keys verify the token. There may be several candidates, because Kubernetes
+// clusters often share an issuer but have different keys. It fetches keys only for a token that would
+// otherwise be accepted.
 func (p *proof) verify(ctx context.Context, signed *jose.JSONWebSignature, about []*rule, ours bool) error {
 	var tried []*source
 	err := error(nil)
@@ -215,13 +224,14 @@ func (p *proof) verify(ctx context.Context, signed *jose.JSONWebSignature, about
 	return err
 }
 
-// mayBeAnother reports whether the rules that fit a token best are all of platforms whose keys this node
-// does not have. The token must not count for a service that fits less well then: a deny may name the first.
+// mayBeAnother reports whether all of the best-matching rules belong to platforms whose keys this node lacks.
+// In that case the token must not be accepted for a service that matches less well, because a deny rule may
+// name the better match.
 func (p *proof) mayBeAnother(best []*rule) bool {
 	return !slices.ContainsFunc(best, func(r *rule) bool { return r.source.Known() != nil })
 }
 
-// judge decides whose token it is, and where it counts.
+// resolve determines which service a proof belongs to, and on which hosts it is valid.
 func (r *rules) judge(p *proof) (*session.Session, scope, error) {
 	about := slices.DeleteFunc(slices.Clone(r.about(p.registered.Issuer, p.registered.Subject)),
 		func(o *rule) bool { return !p.signedBy(o.source) })
@@ -229,6 +239,7 @@ func (r *rules) judge(p *proof) (*session.Session, scope, error) {
 	if len(best) == 0 {
 		return nil, scope{}, fmt.Errorf("%w: %s", ErrNotOurs, reason)
 	}
+
 	s := best[0].service
 	for _, other := range best {
 		if other.service != s {
@@ -236,6 +247,7 @@ func (r *rules) judge(p *proof) (*session.Session, scope, error) {
 				"that it is for", s.Name, other.service.Name)
 		}
 	}
+
 	if p.registered.Expiry == nil {
 		return nil, scope{}, refuse("the token does not say when it expires (exp)")
 	}
@@ -247,6 +259,7 @@ func (r *rules) judge(p *proof) (*session.Session, scope, error) {
 		return nil, scope{}, refuse("the token is valid for %v, but at most %v are allowed: "+
 			"ask the platform for a shorter life", life, most)
 	}
+
 	who := identity.Service(s.Name, s.Groups)
 	who.AuthTime = issued
 	own := slices.DeleteFunc(about, func(o *rule) bool { return o.service != s || !o.fits(p.claims) })
@@ -254,11 +267,11 @@ func (r *rules) judge(p *proof) (*session.Session, scope, error) {
 		r.scopeOf(p.registered.Audience, own), nil
 }
 
-// undated reports whether a token does not say when it was issued. SPIFFE does not require that.
+// undated reports whether a token has no issue time, which SPIFFE does not require.
 func (p *proof) undated() bool { return p.registered.IssuedAt == nil && p.registered.NotBefore == nil }
 
-// issued is when the token was issued. An undated one counts as old as it may be, so that a revocation
-// refuses it.
+// issued returns when the token was issued. An undated token is assumed to be as old as maxLife allows, so
+// that revocations apply to it.
 func (p *proof) issued() time.Time {
 	if p.undated() {
 		return p.registered.Expiry.Time().Add(-maxLife)
@@ -266,7 +279,7 @@ func (p *proof) issued() time.Time {
 	return cmp.Or(p.registered.IssuedAt, p.registered.NotBefore).Time()
 }
 
-// isFor says why a token does not count on a host, or not yet.
+// isFor returns an error if the token is not valid for host, or is not valid yet.
 func (p *proof) isFor(host string, now time.Time) error {
 	c := &p.registered
 	for _, t := range []*jwt.NumericDate{c.IssuedAt, c.NotBefore} {
@@ -275,12 +288,14 @@ func (p *proof) isFor(host string, now time.Time) error {
 				t.Time().UTC().Format(time.RFC3339), now.UTC().Format(time.RFC3339))
 		}
 	}
+
 	if now.Add(keyring.Skew).Before(p.issued()) {
 		return refuse("the token expires in more than %v: ask the platform for a shorter life", maxLife)
 	}
 	if p.certificate || p.scope.fixed || slices.Contains(p.scope.hosts, host) {
 		return nil
 	}
+
 	named := strings.Join(c.Audience, ", ")
 	if !p.scope.empty() {
 		return refuse("the token is for %.200q, not for https://%s", named, host)
@@ -289,8 +304,8 @@ func (p *proof) isFor(host string, now time.Time) error {
 		"audience as aud in the Service's claims", ErrNotOurs, named, host)
 }
 
-// match returns the rules that a token fulfils, those with the most conditions. If there is none, it says why
-// not, by the rule that comes closest.
+// match returns the rules with the most conditions among those that a token satisfies. If it satisfies none,
+// match returns the reason why the closest rule fails.
 func (p *proof) match(about []*rule) (best []*rule, reason string) {
 	var closest *rule
 	most, near := 0, -1
@@ -304,6 +319,7 @@ func (p *proof) match(about []*rule) (best []*rule, reason string) {
 			near, closest = met, r
 		}
 	}
+
 	if len(best) > 0 || closest == nil {
 		return best, ""
 	}
@@ -318,7 +334,7 @@ func (p *proof) match(about []*rule) (best []*rule, reason string) {
 	return nil, ""
 }
 
-// met counts the conditions that claims fulfil.
+// met returns the number of conditions that claims satisfy.
 func (r *rule) met(claims map[string]any) (n int) {
 	for i := range r.conditions {
 		if r.conditions[i].fits(claimrule.Find(claims, r.conditions[i].claim)) {

@@ -1,13 +1,16 @@
-// Package service verifies who a service is that calls an application: a program without a user. Every node
-// verifies by its own view, and needs neither another node nor, for a request, the service's platform.
+// Package service authenticates services, which are workloads that call applications without a user. Every
+// node verifies them against its own view. Handling a request needs neither another node nor the service's
+// platform.
 //
-// A token of a platform (Kubernetes, GitHub, GitLab, SPIFFE, any OpenID Connect issuer) is ours if it fits a
-// Service of the configuration and is for a host of the mesh, or for the fixed audience that the Service asks
-// for. All others belong to applications. Invariants: what a token says decides nothing before its signature
-// is verified, except whether it is worth the work; only tokens that fit a Service can make a node fetch
-// keys, and that only now and then; a token for one host is refused on every other.
+// A token from a platform (Kubernetes, GitHub, GitLab, SPIFFE or any OpenID Connect issuer) belongs to the
+// mesh if it matches a configured Service and its audience is one of the mesh's hosts, or the fixed audience
+// that the Service requires. All other tokens belong to applications.
 //
-// It leaves to others what a service may do (policy), and how a request carries a token (node/proxy).
+// The package maintains these invariants. Before a token's signature is verified, its claims determine only
+// whether it is worth verifying. Only tokens that match a Service can make a node fetch keys, and those
+// fetches are rate-limited. A token for one host is refused on every other host.
+//
+// Package policy decides what a service may do, and node/proxy extracts tokens from requests.
 package service
 
 import (
@@ -31,50 +34,50 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Call is what a service asks for, and from where.
+// Call describes the target and the origin of a service's request.
 type Call struct {
-	Host   string // lower case, without port
+	Host   string // lowercase, without a port
 	Route  *resource.Route
 	Source netip.Addr
-	Region string // of this node
+	Region string // this node's region
 }
 
-// ErrNotOurs says that a token belongs to the application. An error that wraps it also says why the token is
-// no service's, for the case that the request is refused: it names no value of the configuration, and is only
-// for tokens with a valid signature.
+// ErrNotOurs indicates that a token belongs to the application. An error that wraps it also explains why the
+// token matches no service, for use if the request is refused. That explanation never reveals configuration
+// values, and is given only for tokens with a valid signature.
 var ErrNotOurs = fault.New(fault.Unauthenticated, "the token belongs to no service")
 
-// Views is where Run finds the newest view; state.Source is one.
+// Views provides the latest view to Run. It is implemented by state.Source.
 type Views interface {
-	Load() *state.View // nil before the first
+	Load() *state.View // returns nil until the first view is available
 	Changed() <-chan struct{}
 }
 
-// Config is a Verifier's.
+// Config configures a Verifier.
 type Config struct {
-	Views      Views                 // for Run alone
-	Logger     *slog.Logger          // default: discards
-	Registerer prometheus.Registerer // nil: no metrics
-	Now        func() time.Time      // default time.Now
+	Views      Views                 // required only by Run
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	Now        func() time.Time      // defaults to time.Now
 }
 
-// cacheSize is in tokens.
+// cacheSize is the number of tokens that each cache holds.
 const cacheSize = 1 << 13
 
-// Verifier verifies what platforms say of their programs. It is safe for concurrent use.
+// Verifier verifies the tokens and certificates of services. It is safe for concurrent use.
 type Verifier struct {
 	cfg    Config
 	cache  *tokencache.Cache[*proof]
-	signed *tokencache.Cache[*session.Session] // with keys of the mesh; see ByKey
-	rules  atomic.Pointer[rules]               // of the configuration that was asked for last
+	signed *tokencache.Cache[*session.Session] // tokens signed with service keys; see ByKey
+	rules  atomic.Pointer[rules]               // the rules of the most recently used configuration
 
-	asking atomic.Pointer[asking] // the last answer of AskForCertificate; nil: none
+	asking atomic.Pointer[asking] // the last result of AskForCertificate, or nil
 
 	mu      sync.Mutex
-	sources map[string]*source // by what they were made of; guarded by mu
+	sources map[string]*source // keyed by their JSON-encoded settings; guarded by mu
 }
 
-// New makes a Verifier.
+// New returns a Verifier with the given configuration.
 func New(cfg Config) *Verifier {
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
@@ -84,17 +87,17 @@ func New(cfg Config) *Verifier {
 	return v
 }
 
-// Verify returns the service that a platform's token names, if the token is for the call's host. Errors are
-// ErrNotOurs; Unauthenticated for one of ours that does not count; and Unavailable if this node does not have
-// the platform's keys. None of them contains the token.
+// Verify returns the session of the service that a platform's token identifies, if the token is for the
+// call's host. It returns ErrNotOurs for an application's token, Unauthenticated for an invalid token that is
+// meant for the mesh, and Unavailable if this node lacks the platform's keys. Errors never contain the token.
 func (v *Verifier) Verify(
 	ctx context.Context, view *state.View, call Call, token string,
 ) (*session.Session, error) {
 	return v.serviceOf(view, call.Host, token, func(r *rules) (*proof, error) { return r.admit(ctx, token) })
 }
 
-// serviceOf returns the service that has shown a token or a certificate for a host. admit verifies what the
-// cache does not know.
+// serviceOf returns the session of the service that presented a token or certificate for host. It calls admit
+// to verify the credential on a cache miss.
 func (v *Verifier) serviceOf(
 	view *state.View, host, shown string, admit func(*rules) (*proof, error),
 ) (*session.Session, error) {
@@ -102,6 +105,7 @@ func (v *Verifier) serviceOf(
 	if len(r.by) == 0 {
 		return nil, ErrNotOurs
 	}
+
 	e := v.cache.Get(shown)
 	if e == nil || e.Value.stale(r) {
 		p, err := admit(r)
@@ -112,6 +116,7 @@ func (v *Verifier) serviceOf(
 			Deadline: p.registered.Expiry.Time().Add(keyring.Skew)}
 		v.cache.Put(e, now)
 	}
+
 	e.Touch(now)
 	s, err := e.Value.session, e.Value.err
 	if err == nil {
@@ -126,8 +131,8 @@ func (v *Verifier) serviceOf(
 	return s, nil
 }
 
-// Holds says whether a call that Verify has let through may go on by another view: nil, or why not. It also
-// ends if the service's groups have changed: the next call has the new ones.
+// Holds returns an error if a call that Verify admitted may not continue under another view. A change to the
+// service's groups also ends the call, so that the next call uses the new groups.
 func (v *Verifier) Holds(view *state.View, s *session.Session) error {
 	p, ok := s.Proof.(*proof)
 	if !ok {
@@ -146,11 +151,13 @@ func (v *Verifier) Holds(view *state.View, s *session.Session) error {
 	return counts(view, s, v.cfg.Now())
 }
 
-// counts checks what can change from one request to the next.
+// checkValid runs the checks whose results can change from one request to the next, such as revocation and
+// expiry.
 func counts(view *state.View, s *session.Session, now time.Time) error {
 	if err := view.Keyring.Closed(); err != nil {
 		return err
 	}
+
 	p, _ := s.Proof.(*proof)
 	switch r := view.Keyring.RevokedService(s.Identity.Subject, s.IssuedAt); {
 	case r != nil && r.Block:
@@ -168,8 +175,8 @@ func counts(view *state.View, s *session.Session, now time.Time) error {
 	return nil
 }
 
-// provenBy notes in a refusal which service and key the token has proved, so that a search for either finds
-// the attempt. A nil err stays nil.
+// provenBy annotates an error with the service and key that the token authenticated, so that an audit search
+// for either finds the attempt. It returns nil if err is nil.
 func provenBy(s *session.Session, err error) error {
 	if err == nil {
 		return nil

@@ -8,29 +8,30 @@ import (
 	"time"
 )
 
-// CookieName is the session cookie's. What does not fit goes on in CookieName_1, CookieName_2, …
+// CookieName is the name of the session cookie. A token that does not fit continues in CookieName_1,
+// CookieName_2, and so on.
 const CookieName = CookiePrefix + "session"
 
-// CookiePrefix begins the name of every cookie that the mesh sets; Strip removes them all.
+// CookiePrefix starts the name of every cookie that the mesh sets. StripCookies removes all such cookies.
 const CookiePrefix = "__Host-iapmesh_"
 
 const (
-	chunkSize = 3800 // bytes of value: browsers take 4,096 with name and attributes
+	chunkSize = 3800 // bytes per value; browsers allow 4,096 including the name and attributes
 	maxChunks = 4
-	maxScan   = 64 << 10 // bytes of Cookie headers that are looked at
+	maxScan   = 64 << 10 // maximum number of Cookie header bytes to scan
 )
 
-// WriteCookie sets the session cookie, HttpOnly, Secure, SameSite=Lax, for this host alone. Where the token
-// takes several cookies, the first begins with their count and a tilde, so that one left over from a longer
-// token is never taken for a part.
+// WriteCookie sets the session cookie as a host-only cookie with HttpOnly, Secure and SameSite=Lax. If the
+// token needs several cookies, the first starts with their count and a tilde, so that a cookie left over from
+// a longer token is never mistaken for a part.
 func WriteCookie(w http.ResponseWriter, token string, life time.Duration) {
 	for name, value := range chunks(token) {
 		http.SetCookie(w, cookie(name, value, max(int(life/time.Second), 1)))
 	}
 }
 
-// ForFrames has browsers send the cookies that an answer sets also in frames within pages of other sites, and
-// with all other requests of these.
+// ForFrames changes the mesh's cookies in a response to SameSite=None. Browsers then send them in frames on
+// other sites, and also with all other requests from those sites.
 func ForFrames(answer http.Header) {
 	for i, line := range answer["Set-Cookie"] {
 		if strings.HasPrefix(line, CookiePrefix) {
@@ -46,7 +47,7 @@ func AddCookie(r *http.Request, token string) {
 	}
 }
 
-// chunks yields the cookies of a token, by name.
+// chunks yields the names and values of the cookies that hold a token.
 func chunks(token string) iter.Seq2[string, string] {
 	return func(yield func(name, value string) bool) {
 		n := (len(token) + chunkSize - 1) / chunkSize
@@ -62,14 +63,15 @@ func chunks(token string) iter.Seq2[string, string] {
 	}
 }
 
-// ReadCookie returns the token in the request's cookies; empty if there is none, or if it is incomplete,
-// ambiguous or too large.
+// ReadCookie returns the token in the request's cookies. It returns "" if there is no token, or if it is
+// incomplete, ambiguous or too large.
 func ReadCookie(r *http.Request) string {
 	first := find(r.Header["Cookie"], CookieName)
 	count, rest, chunked := strings.Cut(first, "~")
 	if !chunked {
 		return first
 	}
+
 	n := 0
 	if len(count) == 1 {
 		n = int(count[0] - '0')
@@ -77,6 +79,7 @@ func ReadCookie(r *http.Request) string {
 	if n < 2 || n > maxChunks {
 		return ""
 	}
+
 	var b strings.Builder
 	b.WriteString(rest)
 	for i := 1; i < n; i++ {
@@ -92,7 +95,8 @@ func ReadCookie(r *http.Request) string {
 	return b.String()
 }
 
-// ClearCookie makes the browser forget the session cookie, and the further parts that the request has.
+// ClearCookie tells the browser to delete the session cookie, and any continuation and renewal cookies that
+// the request has.
 func ClearCookie(w http.ResponseWriter, r *http.Request) {
 	for i := range maxChunks {
 		if i == 0 || has(r.Header["Cookie"], chunkName(i)) {
@@ -126,7 +130,7 @@ func StripCookies(h http.Header) {
 	}
 }
 
-// strip returns a Cookie header without ours, and whether there was one.
+// strip returns a Cookie header value without the mesh's cookies, and reports whether it contained any.
 func strip(line string) (string, bool) {
 	found := false
 	for pair := range strings.SplitSeq(line, ";") {
@@ -138,6 +142,7 @@ func strip(line string) (string, bool) {
 	if !found {
 		return line, false
 	}
+
 	var b strings.Builder
 	for pair := range strings.SplitSeq(line, ";") {
 		switch {
@@ -152,14 +157,15 @@ func strip(line string) (string, bool) {
 	return b.String(), true
 }
 
-// ours folds case: an application's framework might.
+// ours reports whether pair is one of the mesh's cookies. It ignores case, because an application's framework
+// might too.
 func ours(pair string) bool {
 	pair = trim(pair)
 	return strings.HasPrefix(pair, CookiePrefix) ||
 		len(pair) >= len(CookiePrefix) && strings.EqualFold(pair[:len(CookiePrefix)], CookiePrefix)
 }
 
-// NewCookie makes a cookie of the mesh, named CookiePrefix and name, for as long as the browser is open.
+// NewCookie returns a mesh cookie named CookiePrefix+name that lasts until the browser is closed.
 func NewCookie(name, value string) *http.Cookie { return cookie(CookiePrefix+name, value, 0) }
 
 func cookie(name, value string, maxAge int) *http.Cookie {
@@ -174,8 +180,8 @@ func chunkName(i int) string {
 	return CookieName + "_" + strconv.Itoa(i)
 }
 
-// find returns a cookie's value; empty if it is not there, too long, or there twice with different values:
-// which of them is ours cannot be told.
+// find returns a cookie's value. It returns "" if the cookie is missing or too long, or if it appears twice
+// with different values, since either could be the mesh's.
 func find(lines []string, name string) string {
 	found, scanned := "", 0
 	for _, line := range lines {

@@ -9,19 +9,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Credential is what a program sends in a header to say who it is.
+// Credential is a token that a non-browser client sends in a header to authenticate.
 type Credential struct {
 	Token  string
-	Header string // where it is, in canonical spelling
-	Basic  bool   // it is the password of Basic authentication, otherwise a Bearer token
+	Header string // canonical name of the header that carried it
+	Basic  bool   // true for a Basic authentication password, false for a Bearer token
 }
 
-// maxCredential bounds a header's line: a token as password, with a user name.
+// maxCredential is the maximum length of a header value. It fits a token used as a Basic password, plus a
+// user name.
 const maxCredential = (MaxToken + 1024) / 3 * 4
 
-// ReadCredentials returns the Bearer tokens (RFC 6750) and passwords (RFC 7617) in the headers
-// Proxy-Authorization and Authorization, in this order, four at most: to verify them is work. They may belong
-// to the application.
+// ReadCredentials returns the Bearer tokens (RFC 6750) and Basic passwords (RFC 7617) in the
+// Proxy-Authorization and Authorization headers, in that order. It returns at most four, because verifying
+// them is expensive. The credentials may belong to the application.
 func ReadCredentials(r *http.Request) []Credential {
 	var found []Credential
 	for _, name := range [...]string{"Proxy-Authorization", "Authorization"} {
@@ -37,12 +38,12 @@ func ReadCredentials(r *http.Request) []Credential {
 	return found
 }
 
-// HasCookie reports whether a request has a cookie of a session or of its sign-in.
+// HasCookie reports whether a request has a session cookie or a renewal cookie.
 func HasCookie(r *http.Request) bool {
 	return has(r.Header["Cookie"], CookieName) || has(r.Header["Cookie"], RenewalCookie)
 }
 
-// readToken returns the Bearer token or the password in a header; empty if there is none.
+// readToken returns the Bearer token or Basic password in a header value, or "" if there is none.
 func readToken(line string) (token string, basic bool) {
 	if len(line) > maxCredential {
 		return "", false
@@ -62,8 +63,8 @@ func readToken(line string) (token string, basic bool) {
 	return "", false
 }
 
-// IsSession reports whether a token claims to be a session token or an access token of this mesh: no
-// application may get either. It does not verify the token.
+// IsSession reports whether a token claims to be a session token or an access token of this mesh, neither of
+// which may be sent to an application. It does not verify the token.
 func IsSession(token string, settings *resource.Settings) bool {
 	_, rest, _ := strings.Cut(token, ".")
 	payload, _, _ := strings.Cut(rest, ".")
@@ -75,7 +76,7 @@ func IsSession(token string, settings *resource.Settings) bool {
 	return (typ == sessionType || typ == accessType) && decodeJSON(payload, &c) && c.Issuer == settings.Issuer
 }
 
-// typeOf returns the typ that a token claims to have; empty if there is none.
+// typeOf returns a token's unverified typ header, or "" if there is none.
 func typeOf(token string) string {
 	var h struct {
 		Type string `json:"typ"`

@@ -22,21 +22,22 @@ const (
 	maxKeyFile = 16 << 10
 )
 
-// keyFile is what <kid>.key holds, sealed.
+// keyFile is the content of a <kid>.key file, before encryption.
 type keyFile struct {
 	Version   int               `json:"version"`
 	Seed      []byte            `json:"seed"`
 	Created   time.Time         `json:"created"`
-	Announced revision.Revision `json:"announced"` // zero: not yet
+	Announced revision.Revision `json:"announced"` // zero until the key is announced
 }
 
-// sealContext ties a file to its node and its name, so that a file from elsewhere does not open here.
+// sealContext binds a key file's encryption to its node and key ID, so that a file copied from elsewhere
+// cannot be decrypted.
 func sealContext(node, kid string) []byte {
 	return []byte("iapmesh/session-key/v1/" + node + "/" + kid)
 }
 
-// readKeys reads every key in dir, which it makes if it is not there. A file that does not open is an error:
-// a node that went on without it would sign with another key than its record says.
+// readKeys reads every key in dir, creating dir if necessary. A file that cannot be decrypted is an error,
+// because a node that continued without it would sign with a different key than its record specifies.
 func readKeys(dir, node string, s Sealer) (map[string]*ownKey, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("session keys: %w", err)
@@ -45,15 +46,17 @@ func readKeys(dir, node string, s Sealer) (map[string]*ownKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("session keys: %w", err)
 	}
+
 	own := map[string]*ownKey{}
 	for _, f := range files {
 		kid, ok := strings.CutSuffix(f.Name(), keySuffix)
 		if !ok {
 			if strings.HasPrefix(f.Name(), ".") {
-				_ = os.Remove(filepath.Join(dir, f.Name())) // left by a crash; it was never in use
+				_ = os.Remove(filepath.Join(dir, f.Name())) // a temporary file left by a crash; it was never used
 			}
 			continue
 		}
+
 		key, err := readKey(filepath.Join(dir, f.Name()), node, kid, s)
 		if errors.Is(err, fileformat.ErrNewer) {
 			return nil, fmt.Errorf("session key %s: %w", filepath.Join(dir, f.Name()), err)
@@ -77,6 +80,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 	if info.Size() > maxKeyFile {
 		return nil, fault.New(fault.Invalid, "the file has %d bytes, but the limit is %d", info.Size(), maxKeyFile)
 	}
+
 	sealed, err := os.ReadFile(path)
 	if err != nil {
 		return nil, err
@@ -85,6 +89,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 	if err != nil {
 		return nil, fmt.Errorf("decrypt: %w", err)
 	}
+
 	if err := fileformat.CheckJSON(plain, 1); err != nil {
 		return nil, err
 	}
@@ -92,6 +97,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 	if err := json.Unmarshal(plain, &f); err != nil || f.Version != 1 || len(f.Seed) != ed25519.SeedSize {
 		return nil, fault.New(fault.Internal, "it is not a version 1 session key")
 	}
+
 	key := &ownKey{kid: kid, private: ed25519.NewKeyFromSeed(f.Seed), created: f.Created, announced: f.Announced}
 	if KIDOf(key.public()) != kid {
 		return nil, fault.New(fault.Internal, "the file contains another key")
@@ -99,7 +105,7 @@ func readKey(path, node, kid string, s Sealer) (*ownKey, error) {
 	return key, nil
 }
 
-// writeKey replaces the key's file: once it returns, the key survives a power cut.
+// writeKey atomically replaces the key's file. Once it returns, the key survives a power failure.
 func writeKey(dir, node string, s Sealer, k *ownKey) (err error) {
 	defer func() {
 		if err != nil {

@@ -25,67 +25,69 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Sealer seals what lies on this node's disk. The context is authenticated with the plaintext, and must be
-// the same to open it.
+// Sealer encrypts data that is stored on this node's disk. The context is authenticated along with the
+// plaintext, and Open must be given the same context.
 type Sealer interface {
 	Seal(plaintext, context []byte) ([]byte, error)
 	Open(sealed, context []byte) ([]byte, error)
 }
 
-// Announcer publishes the node's next session key: MeshService.AnnounceSigningKey, or the leader's own
-// control. Announcing a key again changes nothing. It returns the revision at which the key is in the state.
+// Announcer publishes the node's next session key, through MeshService.AnnounceSigningKey or, on the leader,
+// directly. Announcing a key is idempotent, and returns the revision at which the replicated state contains
+// the key.
 type Announcer interface {
 	AnnounceSigningKey(ctx context.Context, kid string, pub ed25519.PublicKey,
 		proof []byte) (revision.Revision, error)
 }
 
-// KeyViews is what Keys follows; state.Source is one.
+// KeyViews provides the views that Keys watches. It is implemented by state.Source.
 type KeyViews interface {
 	Load() *state.View
 	Changed() <-chan struct{}
 }
 
-// KeysConfig is that of Keys. Node, Dir and Sealer are required, and the rest to Run.
+// KeysConfig configures Keys. Node, Dir and Sealer are always required. Run also requires Announcer and
+// Views.
 type KeysConfig struct {
-	Node       string // id of this node
-	Dir        string // <data>/session-keys; made if it is not there
+	Node       string // this node's ID
+	Dir        string // <data>/session-keys; created if missing
 	Sealer     Sealer
 	Announcer  Announcer
 	Views      KeyViews
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: no metrics
-	Now        func() time.Time      // default time.Now
-	Clock      *clock.Clock          // says how far Now can be relied on; nil: one that begins now
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	Now        func() time.Time      // defaults to time.Now
+	Clock      *clock.Clock          // tracks how far Now can be trusted; if nil, a new clock is used
 }
 
-// Keys are the node's own session keys. A private half is on disk, sealed, before its public half is
-// announced, and is deleted once the key will sign no more.
+// Keys manages the node's own session keys. A private key is stored on disk, encrypted, before its public key
+// is announced, and is deleted once it will never sign again.
 type Keys struct {
 	cfg     KeysConfig
 	metrics *keyMetrics
 	mu      sync.Mutex
 	own     map[string]*ownKey // by kid; guarded by mu
-	retry   time.Duration      // Run's alone: since the last announcement failed
+	retry   time.Duration      // backoff after a failed announcement; used only by Run
 	retryAt time.Time
 }
 
-// ownKey is a private half; it never changes but for announced.
+// ownKey is one of this node's private keys. It is immutable except for announced.
 type ownKey struct {
 	kid       string
 	private   ed25519.PrivateKey
 	created   time.Time
-	announced revision.Revision // zero: not yet
+	announced revision.Revision // zero until the key is announced
 }
 
 func (k *ownKey) public() ed25519.PublicKey { return k.private.Public().(ed25519.PublicKey) }
 
-// signingKey is a key that signs now, and its record.
+// signingKey is the currently active private key, together with its record.
 type signingKey struct {
 	private ed25519.PrivateKey
 	record  *keyring.SigningKey
 }
 
-// The announcement's pauses after a failure.
+// Backoff limits for retrying a failed announcement.
 const (
 	minRetry = time.Second
 	maxRetry = 30 * time.Second
@@ -106,11 +108,11 @@ func OpenKeys(cfg KeysConfig) (*Keys, error) {
 	return &Keys{cfg: cfg, own: own, metrics: newKeyMetrics(cfg.Registerer)}, nil
 }
 
-// KIDOf names a session key by its public half.
+// KIDOf returns the key ID of a session key's public key.
 func KIDOf(pub ed25519.PublicKey) string { return keyring.SigningKID(keyring.SigningSession, pub) }
 
-// Add takes the key that the node joined with, which the state holds from at on. Adding it again changes
-// nothing.
+// Add stores the key with which the node joined, and which is in the replicated state as of revision at.
+// Adding the same key again has no effect.
 func (k *Keys) Add(private ed25519.PrivateKey, at revision.Revision) error {
 	if len(private) != ed25519.PrivateKeySize {
 		return fault.New(fault.Invalid, "session key: got %d bytes, expected %d", len(private),
@@ -126,7 +128,7 @@ func (k *Keys) Add(private ed25519.PrivateKey, at revision.Revision) error {
 	return k.save(key)
 }
 
-// save writes the key and holds it; mu is held.
+// save writes the key to disk and adds it to k.own. The caller must hold k.mu.
 func (k *Keys) save(key *ownKey) error {
 	if err := writeKey(k.cfg.Dir, k.cfg.Node, k.cfg.Sealer, key); err != nil {
 		return err
@@ -135,8 +137,8 @@ func (k *Keys) save(key *ownKey) error {
 	return nil
 }
 
-// signer returns the newest own key that is active in the view. Unavailable if there is none, or if this node
-// may not mint.
+// signer returns this node's newest key that is active in the view. It returns Unavailable if there is none,
+// or if this node may not mint sessions.
 func (k *Keys) signer(view *state.View) (signingKey, *keyring.Node, error) {
 	node := view.Keyring.Nodes[k.cfg.Node]
 	if node == nil || !node.Trusted() || !node.HasRole(keyring.RoleProxy) {
@@ -151,7 +153,7 @@ func (k *Keys) signer(view *state.View) (signingKey, *keyring.Node, error) {
 	return signingKey{key.private, record}, node, nil
 }
 
-// active returns the newest own key that is active in the view, or nil; mu is held.
+// active returns this node's newest key that is active in the view, or nil. The caller must hold k.mu.
 func (k *Keys) active(view *state.View) (*ownKey, *keyring.SigningKey) {
 	var best *ownKey
 	var record *keyring.SigningKey
@@ -168,12 +170,14 @@ func (k *Keys) active(view *state.View) (*ownKey, *keyring.SigningKey) {
 	return best, record
 }
 
-// Run drives the node's own rotation until ctx ends: it generates and announces a successor when one is due,
-// and deletes private halves that will not sign again. The leader decides when a successor signs.
+// Run rotates the node's session keys until ctx is canceled. It generates and announces a successor when one
+// is due, and deletes private keys that will never sign again. The leader decides when a successor starts
+// signing.
 func (k *Keys) Run(ctx context.Context) error {
 	if k.cfg.Views == nil || k.cfg.Announcer == nil {
 		return fault.New(fault.Internal, "session keys: views and an announcer are required")
 	}
+
 	for {
 		changed := k.cfg.Views.Changed()
 		wait := maxRetry
@@ -183,6 +187,7 @@ func (k *Keys) Run(ctx context.Context) error {
 				k.cfg.Logger.Error("cannot rotate the session key; trying again", "error", err, "retry_in", wait.String())
 			}
 		}
+
 		timer := time.NewTimer(wait)
 		select {
 		case <-ctx.Done():
@@ -195,11 +200,13 @@ func (k *Keys) Run(ctx context.Context) error {
 	}
 }
 
-// step does what a view asks for, and says when to look again although nothing has changed.
+// step does the rotation work that view requires, and returns how long to wait before the next call if the
+// view does not change.
 func (k *Keys) step(ctx context.Context, view *state.View) (time.Duration, error) {
 	if err := k.forget(view); err != nil {
 		return maxRetry, err
 	}
+
 	now := k.cfg.Now()
 	if now.Before(k.retryAt) {
 		return k.retryAt.Sub(now), nil
@@ -208,6 +215,7 @@ func (k *Keys) step(ctx context.Context, view *state.View) (time.Duration, error
 	if node == nil || !node.Trusted() || !node.HasRole(keyring.RoleProxy) {
 		return maxRetry, nil
 	}
+
 	next, due, err := k.successor(view, now)
 	if err == nil && next != nil {
 		err = k.announce(ctx, next)
@@ -221,8 +229,8 @@ func (k *Keys) step(ctx context.Context, view *state.View) (time.Duration, error
 	return due, nil
 }
 
-// successor returns the key to announce, generated and saved if need be; nil if none is due, and then when
-// one will be.
+// successor returns the key to announce, generating and saving it if necessary. If no key is due, it returns
+// nil and how long to wait before checking again.
 func (k *Keys) successor(view *state.View, now time.Time) (*ownKey, time.Duration, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -232,22 +240,24 @@ func (k *Keys) successor(view *state.View, now time.Time) (*ownKey, time.Duratio
 		case record == nil && key.announced.IsZero():
 			return key, 0, nil // generated before a crash, or an announcement failed
 		case record == nil, record.State == keyring.SigningAnnounced:
-			return nil, maxRetry, nil // on its way
+			return nil, maxRetry, nil // a successor is already announced
 		}
 	}
+
 	rotation := resource.DefaultKeyRotation
 	if s := view.Config.Settings; s != nil && s.SessionKeyRotation > 0 {
 		rotation = time.Duration(s.SessionKeyRotation)
 	}
 	if _, record := k.active(view); record != nil && !record.RotateRequested {
-		// Rotating early makes more keys, which must not bring a node with a short interval to its limit.
+		// Rotating early creates more keys, which must not push a node with a short interval to its key limit.
 		if len(k.own) < keyring.MaxSessionKeys/2 {
 			rotation -= earlyBy(record.KID, rotation)
 		}
 		if wait := record.ActiveAt.Add(rotation).Sub(k.cfg.Clock.Confirmed()); wait > 0 {
-			return nil, min(wait, maxRetry), nil // a timer stops while the machine sleeps
+			return nil, min(wait, maxRetry), nil // cap the wait, because timers stop while the machine sleeps
 		}
 	}
+
 	_, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, 0, fmt.Errorf("generate a session key: %w", err)
@@ -257,10 +267,10 @@ func (k *Keys) successor(view *state.View, now time.Time) (*ownKey, time.Duratio
 	return key, 0, k.save(key)
 }
 
-// earlyBy is how long before the end of the rotation interval a key's successor is announced: 1 to 10 % of
-// the interval. Keys that became active together, after a mass join or "iapmesh rotate session-keys", drift
-// apart, and the successor has time to reach all nodes. The result depends only on the key, so that a restart
-// does not change it.
+// earlyBy returns how long before the end of the rotation interval a key's successor is announced: 1% to 10%
+// of the interval. This spreads out keys that became active together, such as after a mass join or "iapmesh
+// rotate session-keys", and gives the successor time to reach all nodes. The result depends only on the key,
+// so a restart does not change it.
 func earlyBy(kid string, rotation time.Duration) time.Duration {
 	sum := sha256.Sum256([]byte(kid))
 	fraction := float64(binary.BigEndian.Uint32(sum[:])) / math.MaxUint32
@@ -283,8 +293,8 @@ func (k *Keys) announce(ctx context.Context, key *ownKey) error {
 	return k.save(&known)
 }
 
-// forget deletes the private halves that will sign no more: retired, destroyed or revoked ones, and those
-// whose record is gone from a view that would hold it.
+// forget deletes the private keys that will never sign again: keys that are retired, destroyed or revoked,
+// and keys whose record is missing from a view recent enough to contain it.
 func (k *Keys) forget(view *state.View) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()

@@ -21,46 +21,47 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Why something open is ended, beside ErrExpired, ErrRevoked, ErrInvalid and what Entry.Decide returns: the
-// context's cause.
+// Causes with which an entry's context is canceled, in addition to ErrExpired, ErrRevoked, ErrInvalid and the
+// errors of Entry.Decide.
 var (
 	ErrRouteGone = fault.New(fault.NotFound, "the route was removed")
 	ErrNodeEnded = fault.New(fault.Unavailable, "this node may no longer serve users")
 )
 
-// Entry is an open request, stream or tunnel, and what let it through.
+// Entry describes an open request, stream or tunnel, and the state under which it was admitted.
 type Entry struct {
-	View    *state.View     // by which it was let through
-	Session *Session        // nil: nobody
-	Route   *resource.Route // of View
-	Stream  bool            // a WebSocket, gRPC stream or tunnel: counted apart
-	// Temporary lists the temporary groups with which it was let through. Decide is called when they change.
+	View    *state.View     // the view under which it was admitted
+	Session *Session        // nil for an anonymous caller
+	Route   *resource.Route // the route in View
+	Stream  bool            // a WebSocket, gRPC stream or tunnel; counted separately
+	// Temporary lists the user's temporary groups at admission. Decide is called when they change.
 	Temporary []string
 
-	// Decide decides again; an error ends the entry, and is the cause. It is called when the configuration has
-	// changed, and each minute, because conditions on time change without a view. Nil: there is nothing to
-	// decide. It must be quick and safe for concurrent use.
+	// Decide re-evaluates the access decision. An error ends the entry and becomes its context's cause. It is
+	// called when the configuration changes, and also every minute, because time conditions change without a
+	// new view. It must be fast and safe for concurrent use. If nil, the decision is not re-evaluated.
 	Decide func(*state.View) error
 
-	// Holds says whether the call of a service may go on by another view; an error ends the entry, and is the
-	// cause. It must be quick and safe for concurrent use. Nil: the session is a user's, which Live checks.
+	// Holds checks whether a service's call may continue under another view. An error ends the entry and
+	// becomes its context's cause. It must be fast and safe for concurrent use. It is nil for a user's session,
+	// which Live checks itself.
 	Holds func(*state.View) error
 
-	// Renew returns the session's successor. It is called, one call at a time, from the middle of the token's
-	// life on. An entry that is no Stream does not expire before a call has returned. Nil: the entry ends
-	// with its token.
+	// Renew returns the session's successor. It is called, one call at a time, once the token is past half of
+	// its lifetime. An entry that is not a Stream does not expire until a call has returned. If nil, the entry
+	// ends when its token expires.
 	Renew func(context.Context) (*Session, error)
 }
 
-// LiveConfig is that of Live.
+// LiveConfig configures a Live.
 type LiveConfig struct {
-	// Id of this node: if it is no longer trusted, all ends; empty: not looked at.
+	// Node is this node's ID. All entries end if the node is no longer trusted. If empty, this is not checked.
 	Node       string
-	Redecide   time.Duration         // default a minute
-	Now        func() time.Time      // default time.Now
-	Registerer prometheus.Registerer // nil: no metrics
-	// Sweeps is for tests that move the clock. For each channel, Run ends and renews what is due at once, and
-	// closes the channel when the renewals are done. It may be nil.
+	Redecide   time.Duration         // interval between re-evaluations; defaults to a minute
+	Now        func() time.Time      // defaults to time.Now
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	// Sweeps is for tests that advance the clock, and may be nil. For each channel received, Run immediately
+	// ends or renews the entries that are due, and closes the channel when the renewals have finished.
 	Sweeps <-chan chan struct{}
 	// Check is the same as Config.Check. Run ends the entries that it refuses within a second.
 	Check func(*Session) error
@@ -72,44 +73,44 @@ const (
 	liveShards    = 32
 	sweepEach     = time.Second
 	redecideEach  = time.Minute
-	membersEach   = 250 * time.Millisecond // how soon the end of a membership is noticed
+	membersEach   = 250 * time.Millisecond // how often to check for expired memberships
 	kindOfRequest = "request"
 	kindOfStream  = "stream"
 )
 
-// Live is the set of all that is open. Register is for every request; Recheck for each view; Run for what
-// ends by time alone.
+// Live tracks all open requests, streams and tunnels, and ends those that are no longer allowed. Call
+// Register for every request and Recheck for every new view. Run handles the entries that expire with time.
 type Live struct {
 	cfg      LiveConfig
 	metrics  *liveMetrics
 	requests prometheus.Gauge
 	streams  prometheus.Gauge
 	latest   atomic.Pointer[state.View]
-	size     atomic.Int64 // at the last snapshot
+	size     atomic.Int64 // number of entries in the last snapshot
 	renewals sync.WaitGroup
 	shards   [liveShards]shard
 }
 
-// shard is a part of the set, a ring around its own first.
+// shard holds some of the entries in a circular doubly linked list with a sentinel.
 type shard struct {
 	mu   sync.Mutex
 	ring openEntry
 }
 
-// openEntry is an entry in the ring of its shard; prev and next are guarded by the shard's mu.
+// openEntry is an entry in a shard's list. Its prev and next fields are guarded by the shard's mu.
 type openEntry struct {
 	Entry
-	session    atomic.Pointer[Session] // the present one, where Entry.Session is what let it through
-	renewAt    atomic.Int64            // unix seconds: not before; 0: at once; -1: a call is under way
+	session    atomic.Pointer[Session] // the current session; Entry.Session is the one at admission
+	renewAt    atomic.Int64            // earliest renewal in Unix seconds; 0 means now, -1 means in progress
 	prev, next *openEntry
 	cancel     context.CancelCauseFunc
 	ended      atomic.Bool
 	released   atomic.Bool
-	decided    atomic.Pointer[resource.Configuration] // by which Decide last said yes
-	temporary  atomic.Pointer[[]string]               // with which it did
+	decided    atomic.Pointer[resource.Configuration] // the configuration under which Decide last succeeded
+	temporary  atomic.Pointer[[]string]               // the temporary groups at that time
 }
 
-// NewLive makes a Live.
+// NewLive returns a Live with no entries.
 func NewLive(cfg LiveConfig) *Live {
 	fallback.Clock(&cfg.Now)
 	fallback.Positive(&cfg.Redecide, redecideEach)
@@ -123,32 +124,37 @@ func NewLive(cfg LiveConfig) *Live {
 	return l
 }
 
-// Register adds an entry, and returns a context that ends, with its cause, once the entry no longer holds.
-// Call release when it is over. If a newer view came between the entry's and now, the entry is checked
-// against it at once: none slips through.
+// Register adds an entry, and returns a context that is canceled, with a cause, when the entry is no longer
+// allowed. Call release when the request has finished. If a view newer than e.View has already arrived, the
+// entry is checked against it immediately, so no change is missed.
 func (l *Live) Register(ctx context.Context, e Entry) (_ context.Context, release func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	o := &openEntry{Entry: e, cancel: cancel}
 	o.session.Store(e.Session)
 	o.decided.Store(e.View.Config)
 	o.temporary.Store(&o.Temporary)
+
 	gauge := l.requests
 	if e.Stream {
 		gauge = l.streams
 	}
+
 	s := &l.shards[rand.Uint32N(liveShards)] //nolint:gosec // it spreads load
 	s.mu.Lock()
 	o.prev, o.next = s.ring.prev, &s.ring
 	o.prev.next, s.ring.prev = o, o
 	s.mu.Unlock()
 	gauge.Inc()
-	// Recheck stores the view before it walks the shards: either it meets o, or its view is seen here.
-	// Two views of one revision differ where this node was told what it could not follow: the latest counts.
+
+	// Recheck stores the view before it walks the shards, so either it finds o or its view is visible here. Two
+	// views with the same revision can differ if this node received a change that it could not apply, so use
+	// the latest.
 	if v := l.latest.Load(); v != nil && v != e.View && !v.Revision.Before(e.View.Revision) {
 		if l.checkMembership(o, l.checker(v)) && l.outdated(o, v) {
 			l.decide(o, v)
 		}
 	}
+
 	return ctx, func() {
 		if o.released.Swap(true) {
 			return
@@ -161,8 +167,9 @@ func (l *Live) Register(ctx context.Context, e Entry) (_ context.Context, releas
 	}
 }
 
-// Recheck ends what no longer holds in the view: sessions, nodes and routes first, then, where the
-// configuration or a membership has changed, decisions. It is state.Source's to call, with each view.
+// Recheck ends the entries that view no longer allows. It first checks sessions, nodes and routes, and then
+// re-evaluates decisions where the configuration or a membership has changed. state.Source must call it for
+// every view.
 func (l *Live) Recheck(view *state.View) {
 	l.latest.Store(view)
 	c := l.checker(view)
@@ -177,7 +184,7 @@ func (l *Live) Recheck(view *state.View) {
 	}
 }
 
-// checker is one view's answers, remembered: many entries share a signing key.
+// checker checks entries against one view. It caches its lookups, because many entries share a signing key.
 type checker struct {
 	view      *state.View
 	nodeEnded bool
@@ -200,9 +207,10 @@ func (l *Live) checker(view *state.View) *checker {
 	return c
 }
 
-// checkMembership reports whether the entry is still to be decided on.
+// checkMembership ends the entry if its node, route or session is no longer valid. It reports whether the
+// entry remains a candidate for re-evaluation.
 func (l *Live) checkMembership(o *openEntry, c *checker) bool {
-	// Let through by a newer view than the one that is gone through.
+	// Skip an entry that was admitted under a newer view than the one being checked.
 	if o.ended.Load() || c.view.Revision.Before(o.View.Revision) {
 		return false
 	}
@@ -223,6 +231,7 @@ func (c *checker) membership(o *openEntry) error {
 			return ErrRouteGone
 		}
 	}
+
 	s := o.session.Load()
 	switch {
 	case s == nil:
@@ -230,6 +239,7 @@ func (c *checker) membership(o *openEntry) error {
 	case o.Holds != nil:
 		return o.Holds(c.view)
 	}
+
 	if err := unrevoked(c.view, s, c.partial && o.Decide != nil); err != nil {
 		return err
 	}
@@ -240,6 +250,7 @@ func (c *checker) membership(o *openEntry) error {
 	if err := inTime(at.node, s.IssuedAt); err != nil {
 		return err
 	}
+
 	switch {
 	case !c.view.Selects(at.node, route):
 		return invalid("minting node %s does not speak for route %s", at.node.ID, route.Name)
@@ -276,7 +287,8 @@ func (l *Live) temporaryOf(o *openEntry, view *state.View) []string {
 	return nil
 }
 
-// followMemberships decides again for users whose membership has ended by this node's clock.
+// followMemberships re-evaluates the entries of users whose membership has expired according to this node's
+// clock.
 func (l *Live) followMemberships() {
 	view := l.latest.Load()
 	if view == nil || !view.HasAccessRequests() {
@@ -290,17 +302,17 @@ func (l *Live) followMemberships() {
 }
 
 func (l *Live) decide(o *openEntry, view *state.View) {
-	groups := l.temporaryOf(o, view) // first: if one ends meanwhile, the entry is outdated at once
+	groups := l.temporaryOf(o, view) // read first, so that a concurrent expiry makes the entry outdated
 	err := o.Decide(view)
-	// Decide reads the clock after the view was taken, so it may have missed the extension of a membership.
-	// It gets one more try only: a stream of views must not put off a refusal.
+	// Decide reads the clock after the view was loaded, so it may have missed the extension of a membership.
+	// Retry only once, so that a stream of new views cannot postpone a refusal.
 	if latest := l.latest.Load(); err != nil && latest != nil && view.Revision.Before(latest.Revision) {
 		view, groups = latest, l.temporaryOf(o, latest)
 		err = o.Decide(view)
 	}
 	if err != nil {
-		// Recheck may not have come to this entry yet. Its reason comes first: to a decision, a node that is no
-		// longer trusted looks like a route that was removed.
+		// Recheck may not have reached this entry yet. Prefer its reason, because Decide cannot distinguish an
+		// untrusted node from a removed route.
 		l.end(o, cmp.Or(l.checker(view).membership(o), fmt.Errorf("decide again: %w", err)))
 		return
 	}
@@ -308,7 +320,7 @@ func (l *Live) decide(o *openEntry, view *state.View) {
 	o.temporary.Store(&groups)
 }
 
-// end cancels once; the entry stays until its owner releases it.
+// end cancels the entry's context, at most once. The entry stays registered until its owner releases it.
 func (l *Live) end(o *openEntry, cause error) {
 	if o.ended.Swap(true) {
 		return
@@ -329,7 +341,7 @@ func endReason(err error) string {
 	return "decision"
 }
 
-// snapshot is every entry that has not been ended.
+// snapshot returns all entries that have not been ended.
 func (l *Live) snapshot() []*openEntry {
 	all := make([]*openEntry, 0, l.size.Load()+64)
 	for i := range l.shards {
@@ -346,7 +358,8 @@ func (l *Live) snapshot() []*openEntry {
 	return all
 }
 
-// Run ends entries whose session has expired, within a second, and decides again, until ctx ends.
+// Run ends entries within a second of their session's expiry, and periodically re-evaluates their decisions,
+// until ctx is canceled.
 func (l *Live) Run(ctx context.Context) error {
 	sweep, redecide := time.NewTicker(sweepEach), time.NewTicker(l.cfg.Redecide)
 	members := time.NewTicker(membersEach)
@@ -354,6 +367,7 @@ func (l *Live) Run(ctx context.Context) error {
 	defer sweep.Stop()
 	defer redecide.Stop()
 	defer l.renewals.Wait()
+
 	for {
 		select {
 		case <-ctx.Done():
@@ -364,7 +378,7 @@ func (l *Live) Run(ctx context.Context) error {
 			l.followMemberships()
 		case done := <-l.cfg.Sweeps:
 			l.followMemberships()
-			l.renewals.Wait() // one that began before the clock moved must not hold up the next
+			l.renewals.Wait() // a renewal from before the clock moved must not block the next one
 			l.sweep(ctx)
 			l.renewals.Wait()
 			close(done)
@@ -382,7 +396,7 @@ func (l *Live) sweep(ctx context.Context) {
 			continue
 		}
 
-		awaits := o.awaitsRenewal() // first: a renewal stores its session before it ends
+		awaits := o.awaitsRenewal() // read first, because a renewal stores its session before it finishes
 		switch s := o.session.Load(); {
 		case s == nil:
 		case s.over(now) && !awaits:
@@ -395,20 +409,23 @@ func (l *Live) sweep(ctx context.Context) {
 
 func (s *Session) over(now time.Time) bool { return !now.Before(s.Expires.Add(keyring.Skew)) }
 
-// awaitsRenewal reports whether a request has not had its answer from Renew. It may have been let through in
-// the last moment of its token, and its application has it.
+// awaitsRenewal reports whether a request is still waiting for its first result from Renew. Such a request
+// must not expire yet: it may have been admitted just before its token expired, and has already reached the
+// application.
 func (o *openEntry) awaitsRenewal() bool { return o.Renew != nil && !o.Stream && o.renewAt.Load() <= 0 }
 
 // renewAgain is how long an entry whose session could not be renewed waits before it tries again.
 const renewAgain = 30 * time.Second
 
-// renew replaces an entry's session beside everything else, and decides again by what the new one says.
+// renew renews an entry's session in the background, and re-evaluates the decision with the new session.
 func (l *Live) renew(ctx context.Context, o *openEntry, now time.Time) {
 	at := o.renewAt.Load()
-	waits := now.Unix() < at && at <= now.Add(2*renewAgain).Unix() // a later one is by a clock that was ahead
+	// A later time was set while the clock was ahead.
+	waits := now.Unix() < at && at <= now.Add(2*renewAgain).Unix()
 	if at < 0 || waits || !o.renewAt.CompareAndSwap(at, -1) {
 		return
 	}
+
 	l.renewals.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, renewAgain)
 		defer cancel()
@@ -437,14 +454,15 @@ func (l *Live) redecide(ctx context.Context) {
 	}
 }
 
-// Stats are what a node reports.
+// Stats holds the session and request counts that a node reports.
 type Stats struct {
-	Sessions int // distinct ones with something open, or in recent
+	Sessions int // distinct sessions that have an open entry or were recently used
 	Requests int
 	Streams  int
 }
 
-// Stats counts what is open. recent are further session ids to count, such as Verifier.Recent's.
+// Stats counts the open entries. The recent argument yields additional session IDs to count, such as those
+// from Verifier.Recent.
 func (l *Live) Stats(recent iter.Seq[string]) Stats {
 	var st Stats
 	distinct := map[string]bool{}
@@ -458,6 +476,7 @@ func (l *Live) Stats(recent iter.Seq[string]) Stats {
 			distinct[s.ID] = true
 		}
 	}
+
 	if recent != nil {
 		for id := range recent {
 			distinct[id] = true

@@ -7,9 +7,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Minted counts the live sessions by the id of the node that minted them: those with something open, and
-// those of recent, such as Verifier.Sessions', that still count in the view. It is for reports, never for a
-// request: it takes no lock that a request waits for longer than Recheck's.
+// Minted counts the live sessions per minting node ID. It includes sessions with an open entry and sessions
+// from recent, such as Verifier.Sessions, if they are still valid in the view. It is meant for reports, never
+// for the request path. It blocks requests no longer than Recheck does.
 func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]int {
 	c := l.checker(view)
 	distinct := map[string]map[string]bool{}
@@ -22,6 +22,7 @@ func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]in
 		}
 		distinct[s.MintingNode][s.ID] = true
 	}
+
 	for _, o := range l.snapshot() {
 		if o.Session != nil {
 			see(o.Session)
@@ -30,6 +31,7 @@ func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]in
 	for s := range recent {
 		see(s)
 	}
+
 	out := map[string]int{}
 	for node, sessions := range distinct {
 		out[node] = len(sessions)
@@ -37,8 +39,8 @@ func (l *Live) Minted(view *state.View, recent iter.Seq[*Session]) map[string]in
 	return out
 }
 
-// Sessions yields the sessions that were verified within the last d and have not expired, perhaps twice, for
-// Live.Minted.
+// Sessions yields the unexpired sessions that were verified within the last d, for use with Live.Minted. It
+// may yield duplicates.
 func (v *Verifier) Sessions(d time.Duration) iter.Seq[*Session] {
 	now := v.now()
 	since := now.Add(-d)

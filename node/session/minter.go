@@ -15,27 +15,29 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// ErrBlocked says that the user is blocked: no new sign-in until an operator lifts it.
+// ErrBlocked indicates that the user is blocked, and cannot sign in until an operator lifts the block.
 var ErrBlocked = fault.New(fault.Denied, "user is blocked")
 
-// ErrClosed says that the mesh was restored and signs nobody in until an operator has confirmed it.
+// ErrClosed indicates that the mesh was restored from a backup, and allows no sign-ins until an operator
+// confirms the restore.
 var ErrClosed = fault.New(fault.Unavailable,
 	"the mesh was restored: users can sign in when an administrator has confirmed the restore")
 
-// Grant is what a session is minted for.
+// Grant describes the session to mint.
 type Grant struct {
 	Identity identity.Identity
-	ID       string            // default: a new one. The same for the same sign-in on every host
-	Host     string            // the one host that the session is for; default: any
-	Minted   revision.Revision // the sign-in's, where it came from elsewhere; default: the view's
+	ID       string            // the same on every host for one sign-in; generated if empty
+	Host     string            // the only host for which the session is valid; empty means any
+	Minted   revision.Revision // the sign-in's revision, if it happened elsewhere; defaults to the view's
 
-	SignedInAt time.Time // default: now
-	CheckedAt  time.Time // when the provider last said that the sign-in holds; default: now
-	Unchecked  bool      // the provider should have been asked, and did not answer: the token is short
+	SignedInAt time.Time // defaults to now
+	CheckedAt  time.Time // when the provider last confirmed the sign-in; defaults to now
+	Unchecked  bool      // a due check got no response from the provider, so the token is short-lived
 
-	Open Open // nobody may be given the token if Open.Only is set
+	Open Open // if Open.Only is set, the token must not be given to any client
 
-	// With a Route, the token is no session token, but an access token of this MCP client for that route.
+	// If Route is set, the token is not a session token but an access token for the MCP client Client and that
+	// route.
 	Client, Route string
 	Consent       string // see Session.Consent
 
@@ -44,11 +46,11 @@ type Grant struct {
 	Binding offline.Binding
 }
 
-// UncheckedLife is the longest life of a token that is issued while the provider or the leader does not
-// answer.
+// UncheckedLife is the maximum lifetime of a token that is issued while the provider or the leader is
+// unreachable.
 const UncheckedLife = 15 * time.Minute
 
-// expires is when a token ends that is made now.
+// expires returns the expiry time of a token that is minted at now.
 func (g *Grant) expires(t resource.SessionTimes, now time.Time) time.Time {
 	life, checked := time.Duration(t.Token), g.CheckedAt.Add(time.Duration(t.Recheck))
 	if g.Unchecked {
@@ -56,9 +58,10 @@ func (g *Grant) expires(t resource.SessionTimes, now time.Time) time.Time {
 		life = min(life, UncheckedLife, time.Duration(t.Recheck))
 		checked = checked.Add(time.Duration(*t.Offline))
 	}
+
 	ends := now.Add(life)
 	if g.Open.Uncheckable {
-		checked = now.Add(time.Duration(t.Recheck)) // by then it must learn its successor
+		checked = now.Add(time.Duration(t.Recheck)) // it must learn of its successor by then
 	}
 	for _, limit := range []time.Time{checked, g.SignedInAt.Add(time.Duration(t.Max))} {
 		if limit.Before(ends) {
@@ -77,15 +80,15 @@ type Minter struct {
 	now  func() time.Time
 }
 
-// NewMinter makes a Minter; a nil now is time.Now.
+// NewMinter returns a Minter that signs with keys. If now is nil, it uses time.Now.
 func NewMinter(keys *Keys, now func() time.Time) *Minter {
 	fallback.Clock(&now)
 	return &Minter{keys: keys, now: now}
 }
 
-// Mint returns a token and the session in it. Errors: ErrClosed; ErrBlocked; ErrRevoked if the sign-in was
-// revoked since; Invalid for an identity that is none or does not fit; Unavailable while this node cannot
-// mint.
+// Mint returns a new token and its session. It returns ErrClosed after an unconfirmed restore, ErrBlocked if
+// the user is blocked, and ErrRevoked if the sign-in has since been revoked. It returns Invalid if the
+// identity is invalid or too large for a token, and Unavailable while this node cannot mint.
 func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if err := g.Identity.Validate(); err != nil {
 		return "", nil, err
@@ -95,10 +98,12 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	} else if err := keyring.ValidSessionID(g.ID); err != nil {
 		return "", nil, err
 	}
+
 	if g.Minted.IsZero() {
 		g.Minted = view.Revision
 	}
 	g.Binding = g.Binding.NotAfter(view.Revision)
+
 	if err := view.Keyring.Closed(); err != nil {
 		return "", nil, fmt.Errorf("%w: %w", ErrClosed, err)
 	}
@@ -117,6 +122,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if err := consentHolds(view, g.Consent); err != nil {
 		return "", nil, err
 	}
+
 	settings := view.Config.Settings
 	if settings == nil || settings.Issuer == "" {
 		return "", nil, fault.New(fault.Unavailable, "create a session: no Settings with an issuer are applied "+
@@ -126,6 +132,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if err != nil {
 		return "", nil, err
 	}
+
 	now := m.now().Truncate(time.Second)
 	if g.SignedInAt.IsZero() {
 		g.SignedInAt = now
@@ -138,6 +145,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if !expires.After(now) {
 		return "", nil, fmt.Errorf("%w: the user has to sign in again", ErrExpired)
 	}
+
 	s := &Session{
 		Identity: g.Identity, ID: g.ID, Host: g.Host, Minted: g.Minted, KID: key.record.KID, MintingNode: node.ID,
 		MintingKey: node.ProvisioningKey, Open: g.Open, Client: g.Client, Route: g.Route, Consent: g.Consent,
@@ -156,6 +164,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	case g.Binding.Key != "":
 		p = statements()
 	}
+
 	c := claims{
 		registered: registered{settings.Issuer, p.group, s.IssuedAt.Unix(), s.Expires.Unix()},
 		Subject:    g.Identity.Subject, Email: g.Identity.Email, Name: g.Identity.Name, Groups: g.Identity.Groups,
@@ -170,6 +179,7 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	if t := g.Identity.AuthTime; !t.IsZero() {
 		c.AuthTime = t.Unix()
 	}
+
 	token, err := sign(key, p, c)
 	if err != nil {
 		return "", nil, err
@@ -178,8 +188,8 @@ func (m *Minter) Mint(view *state.View, g Grant) (string, *Session, error) {
 	return token, s, nil
 }
 
-// Sign signs body for a purpose other than a session, for as long as the purpose allows. Verifier.VerifyAs is
-// its inverse.
+// Sign signs body for a purpose other than a session. The token has the purpose's maximum lifetime, and is
+// verified with Verifier.VerifyAs.
 func (m *Minter) Sign(view *state.View, p Purpose, body any) (string, error) {
 	settings := view.Config.Settings
 	switch {
@@ -189,6 +199,7 @@ func (m *Minter) Sign(view *state.View, p Purpose, body any) (string, error) {
 		return "", fault.New(fault.Unavailable, "sign %s: no Settings with an issuer are applied yet (iapmesh "+
 			"apply)", p.typ)
 	}
+
 	key, _, err := m.keys.signer(view)
 	if err != nil {
 		return "", err

@@ -12,7 +12,7 @@ import (
 
 const statementType = "iapmesh-statement+jwt"
 
-// statements is the purpose of the token by which the CLI proves its sign-in to any host.
+// statements returns the purpose of the token with which the CLI proves its sign-in to any host.
 func statements() Purpose { return Purpose{statementType, "statement", resource.MaxTokenLife} }
 
 // Renewable returns the session in a session token or a statement that a trusted proxy has signed, even if
@@ -59,8 +59,8 @@ func Renewable(view *state.View, token string, now time.Time) (*Session, error) 
 	return s, nil
 }
 
-// couldSign reports whether a key is not revoked, and was still in use at a time. A key is retired one token
-// lifetime after its last use, at the earliest.
+// couldSign reports whether a key is not revoked and was still in use at the given time. A key is retired no
+// earlier than one token lifetime after its last use.
 func couldSign(key *keyring.SigningKey, at time.Time) bool {
 	rotated := key.State == keyring.SigningRetired || key.State == keyring.SigningDestroyed
 	return key.Verifies() || rotated && !at.After(key.StateSince.Add(-keyring.SessionTokenLife))

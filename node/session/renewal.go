@@ -9,18 +9,20 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// RenewalCookie holds "<session id>.<secret>", by which a browser gets new tokens while its sign-in lasts.
+// RenewalCookie is the name of the cookie with which a browser obtains new tokens while its sign-in lasts.
+// Its value is "<session id>.<secret>".
 const RenewalCookie = CookiePrefix + "renewal"
 
-// MaxRenewal bounds id and secret together, in bytes.
+// MaxRenewal is the maximum combined length of the session ID and the secret, in bytes.
 const MaxRenewal = 256
 
-// WriteRenewal sets the renewal cookie, for as long as the sign-in can last.
+// WriteRenewal sets the renewal cookie. Its life should be the sign-in's maximum lifetime.
 func WriteRenewal(w http.ResponseWriter, id, secret string, life time.Duration) {
 	http.SetCookie(w, cookie(RenewalCookie, id+"."+secret, max(int(life/time.Second), 1)))
 }
 
-// ReadRenewal returns what the request's renewal cookie holds; empty if there is none.
+// ReadRenewal returns the session ID and secret in the request's renewal cookie, or empty strings if there is
+// none.
 func ReadRenewal(r *http.Request) (id, secret string) {
 	id, secret, _ = strings.Cut(find(r.Header["Cookie"], RenewalCookie), ".")
 	if id == "" || secret == "" || len(id)+len(secret) > MaxRenewal {
@@ -29,28 +31,30 @@ func ReadRenewal(r *http.Request) (id, secret string) {
 	return id, secret
 }
 
-// Renewal is a new token for a browser, under way or done. All requests of the browser to one host share it.
+// Renewal is a pending or completed renewal of a browser's token. All of the browser's requests to one host
+// share it.
 type Renewal struct {
 	done    chan struct{}
-	token   string // this and what follows: once done
+	token   string // token, session and err are valid once done is closed
 	session *Session
 	err     error
 }
 
-// NewRenewal begins one; Finish ends it.
+// NewRenewal returns a pending Renewal. Call Finish to complete it.
 func NewRenewal() *Renewal { return &Renewal{done: make(chan struct{})} }
 
-// Finish says what became of it, once.
+// Finish sets the renewal's result. It must be called only once.
 func (n *Renewal) Finish(token string, s *Session, err error) {
 	n.token, n.session, n.err = token, s, err
 	close(n.done)
 }
 
-// Wait returns the new token. Errors: Unauthenticated if the user has to sign in again, Unavailable if nobody
-// could tell before ctx ended. A session beside an error is for connections that are already open.
+// Wait waits for the renewal and returns the new token. It returns Unauthenticated if the user must sign in
+// again, and Unavailable if there was no result before ctx was canceled. A session that is returned along
+// with an error is only for connections that are already open.
 func (n *Renewal) Wait(ctx context.Context) (string, *Session, error) {
 	select {
-	case <-n.done: // also if ctx has ended
+	case <-n.done: // prefer the result even if ctx is already canceled
 		return n.token, n.session, n.err
 	default:
 	}
@@ -62,7 +66,7 @@ func (n *Renewal) Wait(ctx context.Context) (string, *Session, error) {
 	}
 }
 
-// Due reports whether the new token is to be renewed itself by now.
+// Due reports whether the renewal has finished and its new token is itself due for renewal.
 func (n *Renewal) Due(now time.Time) bool {
 	select {
 	case <-n.done:
@@ -72,7 +76,7 @@ func (n *Renewal) Due(now time.Time) bool {
 	}
 }
 
-// WriteCookie adds the new token to an answer, if it is there by now.
+// WriteCookie sets the new token's cookie on a response, if the renewal has already succeeded.
 func (n *Renewal) WriteCookie(w http.ResponseWriter, now time.Time) {
 	select {
 	case <-n.done:

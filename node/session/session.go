@@ -1,15 +1,16 @@
-// Package session signs and verifies the tokens that prove that a user has signed in, and ends open
-// requests when they are no longer allowed. Every node can verify the tokens of all others by itself, so no
-// request needs a shared session store or a call to another region. The private key of a node never leaves
-// it: docs/decisions/0020-an-old-session-key-waits-for-its-proxy.md.
+// Package session signs and verifies the tokens that prove a user's sign-in, and ends open requests when they
+// are no longer allowed. Every node can verify any other node's tokens by itself, so no request needs a
+// shared session store or a call to another region. A node's private key never leaves the node:
+// docs/decisions/0020-an-old-session-key-waits-for-its-proxy.md.
 //
-// Invariants. Only the result of the signature check is cached, never the permission: the expiry is checked
-// each time, and with each new view also the issuer, the session, the user, the key and the node that
-// signed. A token for one purpose is refused for every other. A node can sign only for the routes that it
-// serves. No token larger than MaxToken is parsed. Whatever is unknown is refused.
+// The package maintains these invariants. Only the result of the signature check is cached, never the
+// permission. The expiry is checked on every request, and the issuer, session, user, signing key and signing
+// node are checked for each new view. A token for one purpose is refused for every other purpose. A node can
+// sign only for the routes that it serves. Tokens larger than MaxToken are never parsed. Anything unknown is
+// refused.
 //
-// It leaves to others who may see what (policy), how users prove who they are (node/login), and where
-// requests go (node/proxy).
+// Other packages handle authorization (policy), user authentication (node/login) and request routing
+// (node/proxy).
 package session
 
 import (
@@ -24,42 +25,44 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 )
 
-// Session is a verified sign-in. It is shared between requests: read, never change.
+// Session is a verified sign-in. It is shared between requests and must not be modified.
 type Session struct {
-	Identity    identity.Identity
-	ID          string            // sid: the same on every host, and after a refresh
-	Host        string            // the one host that it is for, lower case without port; empty: any
-	Minted      revision.Revision // rev: the minter's at sign-in; revocations committed later refuse it
-	KID         string            // of the signing key
-	MintingNode string            // node id
-	MintingKey  string            // the provisioning key under which the minting node joined
+	Identity identity.Identity
+	ID       string // the sid claim; the same on every host and after a renewal
+	Host     string // the only valid host, lowercase without a port; empty means any
+	// Minted is the minter's revision at sign-in (the rev claim). Revocations committed later apply to the
+	// session.
+	Minted      revision.Revision
+	KID         string // ID of the signing key
+	MintingNode string // node ID
+	MintingKey  string // the provisioning key under which the minting node joined
 	IssuedAt    time.Time
-	Expires     time.Time // exp, to the second; keyring.Skew is tolerated after it
-	SignedInAt  time.Time // at the identity provider, to the second
-	CheckedAt   time.Time // when the provider last said that the sign-in holds, to the second
-	Proof       any       // of a service: what node/service verified; nil for a user
-	Open        Open      // no token carries it
+	Expires     time.Time // the exp claim, in whole seconds; keyring.Skew is tolerated after it
+	SignedInAt  time.Time // time of sign-in at the identity provider, in whole seconds
+	CheckedAt   time.Time // when the provider last confirmed the sign-in, in whole seconds
+	Proof       any       // what node/service verified for a service; nil for a user
+	Open        Open      // never stored in a token
 
-	// Of an access token: the MCP client that the user has allowed, and the name of the one route that it
-	// opens. Both are empty in a session token.
+	// For an access token, Client is the MCP client that the user authorized, and Route is the name of the only
+	// route that the token opens. Both are empty for a session token.
 	Client, Route string
-	Consent       string // the id by which that client alone is revoked; empty in a session token
+	Consent       string // the ID that revokes only this client; empty for a session token
 
 	Binding offline.Binding // lets the client renew the token without a leader; may be zero
 
-	renewableUntil time.Time // only in a Session that Mint returned with a Binding
-	issuer         string    // empty in a Session that no token carried
+	renewableUntil time.Time // set only by Mint, for a Session with a Binding
+	issuer         string    // empty if the Session did not come from a token
 }
 
-// Open is what holds for a session that only connections have, which were opened with an earlier token.
+// Open describes a session that exists only for connections that were opened with an earlier token.
 type Open struct {
-	Only        bool // it is such a session: for a token, the browser must ask the provider
-	Uncheckable bool // only a browser can ask the provider, so session.recheck does not end it
-	// Successor is the id of the session that the browser has by now. Its sign-out ends the connections.
+	Only        bool // the session is only for open connections; a token requires the provider
+	Uncheckable bool // only a browser can query the provider, so session.recheck does not end it
+	// Successor is the ID of the browser's current session. Signing out of that session closes the connections.
 	Successor string
 }
 
-// Due reports whether the token is past the middle of its life: from then on it is to be renewed.
+// Due reports whether the token is past half of its lifetime and should be renewed.
 func (s *Session) Due(now time.Time) bool { return now.Sub(s.IssuedAt) > s.Expires.Sub(s.IssuedAt)/2 }
 
 // CookieLife returns how long a browser should keep a newly minted token. That can be longer than the token
@@ -73,9 +76,9 @@ func (s *Session) Ending(now time.Time) bool {
 	return s.Expires.Sub(now) < s.Expires.Sub(s.IssuedAt)/10
 }
 
-// On returns an error, ErrInvalid, unless the session is for the host. A cookie that one host's node or
-// application got hold of is worth nothing on another host. Verify does not know the host: whoever reads a
-// cookie asks.
+// On returns ErrInvalid unless the session is valid for host. This makes a cookie captured by one host's node
+// or application useless on another host. Verify does not know the host, so code that reads a cookie must
+// also call On.
 func (s *Session) On(host string) error {
 	if s.Host != "" && s.Host != host {
 		return invalid("session of host %s", s.Host)
@@ -83,21 +86,21 @@ func (s *Session) On(host string) error {
 	return nil
 }
 
-// Why a token is refused; compare with errors.Is. All are fault.Unauthenticated: signing in again is the way
-// out.
+// Errors for a refused token, to be compared with errors.Is. All are fault.Unauthenticated, so the user must
+// sign in again.
 var (
 	ErrInvalid = fault.New(fault.Unauthenticated, "session is invalid")
 	ErrExpired = fault.New(fault.Unauthenticated, "session has expired")
 	ErrRevoked = fault.WithCode(fault.New(fault.Unauthenticated, "session is revoked"), diag.ErrorSessionRevoked)
 )
 
-// UnknownKeyError says that the view holds no signing key of that kid. If Newer, the token says that its key
-// is younger than the view: Verifier.Await waits for it, and the answer is 503, never a sign-in. Otherwise it
-// is as ErrInvalid.
+// UnknownKeyError indicates that the view has no signing key with the token's kid. If Newer is set, the token
+// claims that its key is newer than the view. Verifier.Await can then wait for the key, and the client must
+// get a 503, never a sign-in. Otherwise the error is equivalent to ErrInvalid.
 type UnknownKeyError struct {
 	KID   string
 	Newer bool
-	Needs revision.Revision // which the view must reach; zero unless Newer
+	Needs revision.Revision // the revision that the view must reach; zero unless Newer
 }
 
 func (e *UnknownKeyError) Error() string {
@@ -107,7 +110,7 @@ func (e *UnknownKeyError) Error() string {
 	return fmt.Sprintf("signing key %s is unknown", e.KID)
 }
 
-// Unwrap carries the kind: Unavailable if Newer, otherwise Unauthenticated.
+// Unwrap returns an error of kind Unavailable if Newer is set, and Unauthenticated otherwise.
 func (e *UnknownKeyError) Unwrap() error {
 	if e.Newer {
 		return fault.New(fault.Unavailable, "this node's view is too old")
@@ -115,8 +118,8 @@ func (e *UnknownKeyError) Unwrap() error {
 	return ErrInvalid
 }
 
-// ProviderError says that a session counts, but not here: its identity provider is none of those that the
-// route names. It is Denied.
+// ProviderError indicates that a session is valid, but comes from an identity provider that the route does
+// not accept. Its kind is Denied.
 type ProviderError struct {
 	Session *Session
 	Route   string
@@ -126,7 +129,7 @@ func (e *ProviderError) Error() string {
 	return fmt.Sprintf("route %s takes no users of identity provider %s", e.Route, e.Session.Identity.Provider())
 }
 
-// Unwrap carries the kind.
+// Unwrap returns an error of kind Denied.
 func (e *ProviderError) Unwrap() error {
 	return fault.New(fault.Denied, "the session is from another identity provider")
 }
@@ -139,7 +142,7 @@ func revoked(format string, args ...any) error {
 	return fmt.Errorf("%w: %w", ErrRevoked, fmt.Errorf(format, args...))
 }
 
-// reason names why a token was refused, for a metric's label.
+// reason returns the metric label for why a token was refused.
 func reason(err error) string {
 	var unknown *UnknownKeyError
 	var other *ProviderError

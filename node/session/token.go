@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// MaxToken bounds a token, in bytes: four cookies.
+// MaxToken is the maximum size of a token in bytes, which fits in four cookies.
 const MaxToken = maxChunks * chunkSize
 
 const (
@@ -31,27 +31,27 @@ const (
 	handoffLife = time.Minute
 )
 
-// Purpose is what a token is for. A token of one purpose is refused for every other, by its typ and by its
-// audience.
+// Purpose specifies what a token is for. A token for one purpose is refused for every other, based on both
+// its typ and its audience.
 type Purpose struct {
 	typ, group string
-	life       time.Duration // the longest
+	life       time.Duration // maximum lifetime
 }
 
-// Handoff is the purpose of a ticket that carries a sign-in from the sign-in host to a target host, within a
-// minute.
+// Handoff returns the purpose of a ticket that transfers a sign-in from the sign-in host to a target host.
+// The ticket is valid for a minute.
 func Handoff(host string) Purpose { return Purpose{handoffType, host, handoffLife} }
 
 func sessions() Purpose {
 	return Purpose{sessionType, "session", resource.MaxTokenLife}
 }
 
-// access is the purpose of the token of an MCP client, which opens one route.
+// access returns the purpose of an MCP client's access token for one route.
 func access(route string) Purpose {
 	return Purpose{accessType, "route/" + route, resource.MaxTokenLife}
 }
 
-// registered are the claims that every token has.
+// registered holds the JWT registered claims that every token has.
 type registered struct {
 	Issuer   string `json:"iss"`
 	Audience string `json:"aud"`
@@ -59,14 +59,14 @@ type registered struct {
 	Expires  int64  `json:"exp"`
 }
 
-// claims are a session's.
+// claims holds the claims of a session token.
 type claims struct {
 	registered
 	Subject    string   `json:"sub"`
 	Email      string   `json:"email,omitempty"`
 	Unverified string   `json:"unverified_email,omitempty"`
 	Name       string   `json:"name,omitempty"`
-	Groups     []string `json:"groups,omitzero"` // [] for none; left out: not known
+	Groups     []string `json:"groups,omitzero"` // [] if there are none; omitted if unknown
 	Among      string   `json:"groups_among,omitempty"`
 	Session    string   `json:"sid"`
 	Host       string   `json:"host,omitempty"`
@@ -82,13 +82,13 @@ type claims struct {
 
 	GroupsCause string `json:"groups_cause,omitempty"`
 
-	Client  string `json:"client_id,omitempty"` // of an access token
-	Consent string `json:"consent,omitempty"`   // the same
+	Client  string `json:"client_id,omitempty"` // only in an access token
+	Consent string `json:"consent,omitempty"`   // only in an access token
 
 	Binding offline.Binding `json:"bind,omitzero"`
 }
 
-// opened is a token whose signature and purpose hold.
+// opened is a token whose signature and type have been verified.
 type opened struct {
 	kid     string
 	public  ed25519.PublicKey
@@ -100,6 +100,7 @@ func sign(k signingKey, p Purpose, body any) (string, error) {
 	if err != nil {
 		return "", fault.New(fault.Internal, "encode %s: %w", p.typ, err)
 	}
+
 	opts := (&jose.SignerOptions{}).WithType(jose.ContentType(p.typ)).WithHeader("krev",
 		k.record.Revision.Exact())
 	signer, err := jose.NewSigner(jose.SigningKey{Algorithm: jose.EdDSA,
@@ -107,6 +108,7 @@ func sign(k signingKey, p Purpose, body any) (string, error) {
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", p.typ, err)
 	}
+
 	signed, err := signer.Sign(payload)
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", p.typ, err)
@@ -115,6 +117,7 @@ func sign(k signingKey, p Purpose, body any) (string, error) {
 	if err != nil {
 		return "", fault.New(fault.Internal, "sign %s: %w", p.typ, err)
 	}
+
 	if len(token) > MaxToken {
 		return "", fault.New(fault.Invalid, "%s: it has %d bytes, %d are allowed: the user is in too many "+
 			"groups", p.typ, len(token),
@@ -123,10 +126,12 @@ func sign(k signingKey, p Purpose, body any) (string, error) {
 	return token, nil
 }
 
-// open checks size, form, header, key and signature, in the order of their cost. What the payload says is
-// still to be checked. It verifies EdDSA itself (RFC 8037: Ed25519 over the token up to its last dot): with
-// one algorithm, one key and nothing but four known header fields, go-jose's parser would add a third to the
-// cost and decide nothing.
+// open checks a token's size, format, header, key and signature, cheapest first. The caller must still check
+// the payload's claims.
+//
+// It verifies EdDSA directly (RFC 8037: Ed25519 over the token up to its last dot). With one algorithm, one
+// key and exactly four known header fields, go-jose's parser would add a third to the cost and check nothing
+// more.
 func open(view *state.View, p Purpose, token string) (*opened, error) {
 	if len(token) > MaxToken {
 		return nil, invalid("token of %d bytes, at most %d", len(token), MaxToken)
@@ -135,11 +140,13 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	if len(parts) != 3 || len(parts[0]) > maxHeader {
 		return nil, invalid("not a token")
 	}
+
 	raw, err := DecodePart(parts[0])
 	if err != nil {
 		return nil, err
 	}
-	// Alg, kid, krev (at which the key's record was written) and typ: no crit, no jwk, nothing else.
+	// The header must have exactly alg, kid, krev (the revision of the key's record) and typ. In particular,
+	// crit and jwk are not allowed.
 	var h map[string]string
 	if err := json.Unmarshal(raw, &h); err != nil || len(h) != 4 {
 		return nil, invalid("header: want alg, kid, krev and typ alone")
@@ -147,14 +154,17 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	if h["alg"] != string(jose.EdDSA) || h["typ"] != p.typ {
 		return nil, invalid("header: alg %.20q and typ %.40q, want EdDSA and %s", h["alg"], h["typ"], p.typ)
 	}
+
 	kid := h["kid"]
-	if keyring.ValidSessionID(kid) != nil { // the same plain characters: it will stand in errors and logs
+	// Require the same plain characters, because kid appears in errors and logs.
+	if keyring.ValidSessionID(kid) != nil {
 		return nil, invalid("header: kid")
 	}
 	wrote, err := revision.Parse(h["krev"])
 	if err != nil {
 		return nil, invalid("header: krev")
 	}
+
 	key := view.Keyring.SigningKeys[kid]
 	switch {
 	case key == nil && view.Revision.Before(wrote):
@@ -164,6 +174,7 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	case key.Kind != keyring.SigningSession || len(key.PublicKey) != ed25519.PublicKeySize:
 		return nil, invalid("signing key %s signs no sessions", kid)
 	}
+
 	payload, err := DecodePart(parts[1])
 	if err != nil {
 		return nil, err
@@ -172,6 +183,7 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	public := ed25519.PublicKey(key.PublicKey)
 	if !ed25519.Verify(public, []byte(token[:len(parts[0])+1+len(parts[1])]), signature) {
 		return nil, invalid("signature")
@@ -179,8 +191,8 @@ func open(view *state.View, p Purpose, token string) (*opened, error) {
 	return &opened{kid: kid, public: public, payload: payload}, nil
 }
 
-// DecodePart decodes base64url in its one spelling: Go's decoder would skip line ends and loose bits, and a
-// token that can be spelled in many ways can fill a cache.
+// DecodePart decodes a token part, accepting only canonical base64url. Go's decoder would ignore newlines and
+// trailing bits, and a token with many encodings could be used to fill a cache.
 func DecodePart(part string) ([]byte, error) {
 	b, err := base64.RawURLEncoding.Strict().DecodeString(part)
 	if err != nil || base64.RawURLEncoding.EncodedLen(len(b)) != len(part) {
@@ -189,8 +201,8 @@ func DecodePart(part string) ([]byte, error) {
 	return b, nil
 }
 
-// check pins issuer and audience, and bounds the lifetime: no node, however it errs, mints for longer than
-// the purpose allows.
+// check verifies the issuer, audience and lifetime, so that even a faulty node cannot mint a token that lasts
+// longer than its purpose allows.
 func (r registered) check(view *state.View, p Purpose, now time.Time) error {
 	settings := view.Config.Settings
 	issued, expires := time.Unix(r.IssuedAt, 0), time.Unix(r.Expires, 0)
@@ -209,9 +221,9 @@ func (r registered) check(view *state.View, p Purpose, now time.Time) error {
 	return nil
 }
 
-// membership looks up what a signature alone does not say: that the key still verifies, with this public half
-// if one is given, and that its node may still speak. Tokens of a node that has left count until they expire,
-// as far as inTime says so.
+// membership checks what a valid signature does not prove: that the signing key is still valid and matches
+// public, if that is given, and that its node is still trusted to mint. Tokens from a node that has left stay
+// valid until they expire, subject to inTime.
 func membership(
 	view *state.View, kid string, public ed25519.PublicKey,
 ) (*keyring.SigningKey, *keyring.Node, error) {
@@ -246,9 +258,10 @@ func minterOf(view *state.View, key *keyring.SigningKey) (*keyring.Node, error) 
 	return node, nil
 }
 
-// inTime refuses what a node has signed after it left: whatever it kept of its keys, it speaks for the
-// mesh no more. Two clocks of the mesh may differ. A key alone that no longer signs is held to nothing: a
-// node that has not heard of its successor goes on by it, and rightly (decision 0020).
+// inTime rejects a token that a node signed after it left the mesh, because the node may have kept its keys
+// but no longer represents the mesh. It allows for clock skew. There is no such cutoff for a key that has
+// only been replaced, because a node that has not learned of the successor legitimately keeps using it
+// (decision 0020).
 func inTime(node *keyring.Node, issued time.Time) error {
 	if node.State == keyring.NodeLeft && issued.After(node.StateSince.Add(keyring.Skew)) {
 		return invalid("issued by node %s after it had left the mesh", node.ID)

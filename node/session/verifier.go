@@ -25,19 +25,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// How Await is bounded.
+// Limits for Await.
 const (
 	awaitFor   = 500 * time.Millisecond
 	maxWaiters = 256
 )
 
-// Config is a Verifier's.
+// Config configures a Verifier.
 type Config struct {
-	Now        func() time.Time      // default time.Now
-	Registerer prometheus.Registerer // nil: no metrics
-	CacheSize  int                   // tokens; default 16,384
-	// Check refuses sessions that have ended on this node before the view says so. It runs for every request, so
-	// it must be fast. It may be nil.
+	Now        func() time.Time      // defaults to time.Now
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	CacheSize  int                   // number of tokens; defaults to 16,384
+	// Check rejects sessions that have ended on this node before the view reflects it. It runs for every
+	// request, so it must be fast. It may be nil.
 	Check func(*Session) error
 	// PartialGroups accepts a session whose groups were filtered for other policies, which is otherwise
 	// ErrExpired. The caller must not conclude from Identity.Groups that a user is not in a group, and must
@@ -45,10 +45,10 @@ type Config struct {
 	PartialGroups bool
 }
 
-// verified is a token whose signature counts: all but permission never changes.
+// verified is a token with a valid signature. All fields except permission are immutable.
 type verified struct {
-	session    *Session          // without lineage, which belongs to a view
-	public     ed25519.PublicKey // that verified it
+	session    *Session          // without MintingNode and MintingKey, which depend on the view
+	public     ed25519.PublicKey // the key that verified it
 	permission atomic.Pointer[permission]
 }
 
@@ -62,7 +62,7 @@ type Verifier struct {
 	metrics *verifierMetrics
 }
 
-// NewVerifier makes a Verifier.
+// NewVerifier returns a Verifier with the given configuration.
 func NewVerifier(cfg Config) *Verifier {
 	v := &Verifier{now: cfg.Now, cache: tokencache.New[verified](cmp.Or(cfg.CacheSize, 1<<14)),
 		check: cfg.Check, partial: cfg.PartialGroups, metrics: newVerifierMetrics(cfg.Registerer)}
@@ -70,16 +70,16 @@ func NewVerifier(cfg Config) *Verifier {
 	return v
 }
 
-// permission is the permission of a cached token in one view.
+// permission is the result of checking a cached token against one view.
 type permission struct {
 	view    *state.View
-	session *Session // nil if err
+	session *Session // nil if err is set
 	node    *keyring.Node
 	err     error
 }
 
-// Verify returns the session that a token carries, if it counts for the route in the view. Errors are
-// ErrInvalid, ErrExpired, ErrRevoked, *UnknownKeyError or *ProviderError, none of which echoes the token.
+// Verify returns a token's session if the token is valid for the route in the view. The error is ErrInvalid,
+// ErrExpired, ErrRevoked, an *UnknownKeyError or a *ProviderError, and never contains the token.
 func (v *Verifier) Verify(view *state.View, route *resource.Route, token string) (*Session, error) {
 	if route == nil {
 		return nil, v.refuse(invalid("no route"))
@@ -87,8 +87,8 @@ func (v *Verifier) Verify(view *state.View, route *resource.Route, token string)
 	return v.verify(view, route, token, "")
 }
 
-// VerifyBearer is Verify for a token that a program sends in a header. On an MCP route, that may also be an
-// access token for this route.
+// VerifyBearer is like Verify, but for a token that a client sends in a header. On an MCP route, it also
+// accepts an access token for that route.
 func (v *Verifier) VerifyBearer(view *state.View, route *resource.Route, token string) (*Session, error) {
 	if route == nil || route.MCP == nil {
 		return v.Verify(view, route, token)
@@ -96,14 +96,14 @@ func (v *Verifier) VerifyBearer(view *state.View, route *resource.Route, token s
 	return v.verify(view, route, token, route.Name)
 }
 
-// Identify is Verify for the mesh's own pages, which belong to no route: it says who is calling, whatever the
-// minting node's selector covers, and so must never open an application.
+// Identify is like Verify, but for the mesh's own pages, which belong to no route. It ignores the minting
+// node's route selector, so it must never be used to grant access to an application.
 func (v *Verifier) Identify(view *state.View, token string) (*Session, error) {
 	return v.verify(view, nil, token, "")
 }
 
-// Signed returns the session that a node of the mesh has signed and that is not over. It does not ask whether
-// it was revoked: to end a session again is no fault. So it must never let anybody in.
+// Signed returns the session in an unexpired token signed by a node of the mesh. It does not check
+// revocation, because ending a session twice is harmless. It must therefore never be used to grant access.
 func Signed(view *state.View, token string, now time.Time) (*Session, error) {
 	e, err := admit(view, token, "", now)
 	if err != nil {
@@ -117,7 +117,7 @@ func Signed(view *state.View, token string, now time.Time) (*Session, error) {
 	return s, inTime(node, s.IssuedAt)
 }
 
-// verify also takes an access token if it is for the route of the name accessTo.
+// verify implements Verify. It also accepts an access token for the route named accessTo.
 func (v *Verifier) verify(view *state.View, route *resource.Route, token, accessTo string) (*Session, error) {
 	now := v.now()
 	e := v.cache.Get(token)
@@ -131,13 +131,16 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	} else {
 		v.metrics.hits.Inc()
 	}
+
 	if opens := e.Value.session.Route; opens != "" && opens != accessTo {
 		return nil, v.refuse(invalid("access token for route %s", opens))
 	}
-	// One that was minted while the clock was ahead would last until the clock gets there.
+	// Also reject a token minted while the clock was ahead, which would otherwise stay valid until the clock
+	// caught up.
 	if !now.Before(e.Deadline) || e.Value.session.IssuedAt.Sub(now) > keyring.Skew {
 		return nil, v.refuse(ErrExpired)
 	}
+
 	at := e.Value.permission.Load()
 	if at == nil || at.view != view {
 		at = e.Value.judge(view, at, v.partial)
@@ -146,6 +149,7 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	if at.err != nil {
 		return nil, v.refuse(at.err)
 	}
+
 	if err := checkLocally(v.check, at.session); err != nil {
 		return nil, v.refuse(err)
 	}
@@ -155,11 +159,12 @@ func (v *Verifier) verify(view *state.View, route *resource.Route, token, access
 	if route != nil && !route.Takes(at.session.Identity.Provider()) {
 		return nil, v.refuse(&ProviderError{at.session, route.Name})
 	}
+
 	e.Touch(now)
 	return at.session, nil
 }
 
-// checkLocally runs a Config.Check, which may be nil. Its error is ErrRevoked.
+// checkLocally runs a Config.Check function, which may be nil, and wraps its error in ErrRevoked.
 func checkLocally(check func(*Session) error, s *Session) error {
 	if check == nil || s == nil {
 		return nil
@@ -170,8 +175,8 @@ func checkLocally(check func(*Session) error, s *Session) error {
 	return nil
 }
 
-// Knows reports whether the token was verified lately: then a node of this mesh has signed it, whether it
-// still counts or not. It costs much less than IsSession.
+// Knows reports whether the token was verified recently. If so, a node of this mesh signed it, although it
+// may no longer be valid. Knows is much cheaper than IsSession.
 func (v *Verifier) Knows(token string) bool { return v.cache.Get(token) != nil }
 
 func (v *Verifier) refuse(err error) error {
@@ -179,16 +184,18 @@ func (v *Verifier) refuse(err error) error {
 	return err
 }
 
-// admit is the cold path: it verifies the signature and decodes what it covers.
+// admit handles a cache miss. It verifies the token's signature and decodes its claims.
 func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache.Entry[verified], error) {
 	p := sessions()
 	if accessTo != "" && typeOf(token) == accessType {
 		p = access(accessTo)
 	}
+
 	opened, err := open(view, p, token)
 	if err != nil {
 		return nil, err
 	}
+
 	var c claims
 	if err := json.Unmarshal(opened.payload, &c); err != nil {
 		return nil, invalid("claims")
@@ -196,10 +203,12 @@ func admit(view *state.View, token, accessTo string, now time.Time) (*tokencache
 	if err := c.check(view, p, now); err != nil {
 		return nil, err
 	}
+
 	s, err := c.session(opened.kid)
 	if err != nil {
 		return nil, err
 	}
+
 	if p.typ == accessType {
 		s.Client, s.Route, s.Consent = c.Client, accessTo, c.Consent
 	}
@@ -215,6 +224,7 @@ func (c *claims) session(kid string) (*Session, error) {
 	if err := keyring.ValidSessionID(c.Session); err != nil {
 		return nil, invalid("sid")
 	}
+
 	s := &Session{
 		Identity: identity.Identity{
 			Subject: c.Subject, Email: c.Email, Name: c.Name, Groups: c.Groups, AMR: c.AMR,
@@ -223,10 +233,11 @@ func (c *claims) session(kid string) (*Session, error) {
 		},
 		ID: c.Session, Host: c.Host, Minted: minted, KID: kid, issuer: c.Issuer, Binding: c.Binding,
 		IssuedAt: time.Unix(c.IssuedAt, 0), Expires: time.Unix(c.Expires, 0),
-		// Tokens of 0.1 have neither.
+		// Tokens from release 0.1 have neither claim.
 		SignedInAt: time.Unix(cmp.Or(c.SignedIn, c.IssuedAt), 0),
 		CheckedAt:  time.Unix(cmp.Or(c.Checked, c.IssuedAt), 0),
 	}
+
 	if c.AuthTime != 0 {
 		s.Identity.AuthTime = time.Unix(c.AuthTime, 0)
 	}
@@ -234,13 +245,13 @@ func (c *claims) session(kid string) (*Session, error) {
 		return nil, invalid("%w", err)
 	}
 	if s.Identity.Provider() == identity.ServiceProvider {
-		return nil, invalid("sub: no node speaks for a service") // node/service verifies who it is
+		return nil, invalid("sub: no node speaks for a service") // only node/service authenticates services
 	}
 	return s, nil
 }
 
-// judge looks the permission up in a view. The session is the one of the verdict before, as long as its
-// lineage is the same.
+// evaluate checks the token against a view. It reuses the Session from the previous result if the minting
+// node and provisioning key are unchanged.
 func (t *verified) judge(view *state.View, before *permission, partialGroups bool) *permission {
 	key, node, err := membership(view, t.session.KID, t.public)
 	if err == nil {
@@ -255,6 +266,7 @@ func (t *verified) judge(view *state.View, before *permission, partialGroups boo
 	if err != nil {
 		return &permission{view: view, err: err}
 	}
+
 	s := t.session
 	if before != nil && before.session != nil {
 		s = before.session
@@ -267,16 +279,19 @@ func (t *verified) judge(view *state.View, before *permission, partialGroups boo
 	return &permission{view: view, session: s, node: node}
 }
 
-// unrevoked checks issuer, revocations, that the mesh was not restored since, and that the session knows the
-// groups that policies ask for, unless partialGroups is set.
+// unrevoked checks the session's issuer, that it is not revoked, and that the mesh has not been restored
+// since the sign-in. Unless partialGroups is set, it also checks that the session covers the groups that
+// policies use.
 func unrevoked(view *state.View, s *Session, partialGroups bool) error {
 	if s.issuer != "" && (view.Config.Settings == nil || view.Config.Settings.Issuer != s.issuer) {
 		return invalid("issuer %.100q", s.issuer)
 	}
+
 	who := &s.Identity
 	if !partialGroups && view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong) {
 		return fmt.Errorf("%w: policies use other groups now than at the sign-in", ErrExpired)
 	}
+
 	if view.Keyring.Fenced(s.Minted) {
 		return revoked("minted at revision %s, before the mesh was restored", s.Minted)
 	}
@@ -287,7 +302,9 @@ func unrevoked(view *state.View, s *Session, partialGroups bool) error {
 	if r != nil {
 		return revoked("%s, at revision %s", r.Kind, r.Revision)
 	}
-	// The minting proxy may have been cut off, or the provider may have refused the user a moment later.
+
+	// The minting proxy may have been partitioned, or the provider may have refused the user shortly
+	// afterwards.
 	if s.Binding.Provisional && offline.StatusOf(view, s.ID, s.CheckedAt) == offline.Ended {
 		return revoked("the sign-in has ended")
 	}
@@ -297,7 +314,8 @@ func unrevoked(view *state.View, s *Session, partialGroups bool) error {
 	return consentHolds(view, s.Consent)
 }
 
-// consentHolds checks the consent to an MCP client, whose id is revoked like that of a session.
+// consentHolds returns an error if the consent to an MCP client has been revoked. Consent IDs are revoked in
+// the same way as session IDs.
 func consentHolds(view *state.View, id string) error {
 	if r := view.Keyring.Revocations[keyring.RevokeSession][id]; r != nil {
 		return revoked("consent, at revision %s", r.Revision)
@@ -305,8 +323,9 @@ func consentHolds(view *state.View, id string) error {
 	return nil
 }
 
-// VerifyAs verifies a token that Minter.Sign signed for the purpose, on a node that speaks for the route, and
-// decodes its body into body. Single use is the caller's to enforce. Errors are Verify's.
+// VerifyAs verifies a token that Minter.Sign created for the purpose, on a node that may mint for the route,
+// and decodes the token's body into body. The caller must enforce single use. It returns the same errors as
+// Verify.
 func (v *Verifier) VerifyAs(
 	view *state.View, route *resource.Route, p Purpose, token string, body any,
 ) error {
@@ -323,10 +342,12 @@ func (v *Verifier) verifyAs(
 	if p.typ == "" || p.typ == sessionType || route == nil {
 		return fault.New(fault.Internal, "verify a token: a purpose and a route are required")
 	}
+
 	opened, err := open(view, p, token)
 	if err != nil {
 		return err
 	}
+
 	var c struct {
 		registered
 		Body stdjson.RawMessage `json:"body"`
@@ -337,6 +358,7 @@ func (v *Verifier) verifyAs(
 	if err := c.check(view, p, v.now()); err != nil {
 		return err
 	}
+
 	_, node, err := membership(view, opened.kid, opened.public)
 	if err != nil {
 		return err
@@ -347,20 +369,21 @@ func (v *Verifier) verifyAs(
 	if !view.Selects(node, route) {
 		return invalid("minting node %s does not speak for route %s", node.ID, route.Name)
 	}
+
 	if err := json.Unmarshal(c.Body, body); err != nil {
 		return invalid("body")
 	}
 	return nil
 }
 
-// Views is what Await waits on; state.Source is one.
+// Views lets Await wait for a newer view. It is implemented by state.Source.
 type Views interface {
 	WaitRevision(ctx context.Context, at revision.Revision) (*state.View, error)
 }
 
-// Await waits at most 500 ms for the view that err, from Verify, asks for; the caller then matches its route
-// and verifies anew. An err that asks for none is returned as it is. Few wait at a time: a forged header
-// costs no more than a quick 503.
+// Await waits up to 500ms for the view that an error from Verify requires. The caller must then match the
+// route and verify the token again. An error that requires no newer view is returned unchanged. The number of
+// concurrent waiters is limited, so a forged header costs no more than a quick 503.
 func (v *Verifier) Await(ctx context.Context, views Views, err error) (*state.View, error) {
 	var unknown *UnknownKeyError
 	if !errors.As(err, &unknown) || !unknown.Newer {
@@ -380,7 +403,8 @@ func (v *Verifier) Await(ctx context.Context, views Views, err error) (*state.Vi
 	return view, nil
 }
 
-// Recent yields the ids of the sessions that were verified within the last d, perhaps twice, for Live.Stats.
+// Recent yields the IDs of the sessions verified within the last d, for use with Live.Stats. It may yield
+// duplicates.
 func (v *Verifier) Recent(d time.Duration) iter.Seq[string] {
 	since := v.now().Add(-d)
 	return func(yield func(string) bool) {
