@@ -26,22 +26,23 @@ const (
 	// Window is how many bytes of a body a user's client may send before the handler reads them.
 	Window = 1 << 20
 
-	// maxStreams is far more than a server accepts. Only a client that ignores the refusals reaches it.
+	// maxStreams is far more streams than a server accepts. Only a client that ignores refused streams reaches
+	// it.
 	maxStreams = 1 << 14
 )
 
 var errTooManyStreams = errors.New("the client has opened too many HTTP/2 streams")
 
-// Conn is the server's end of a connection, above any encryption. It ignores protocols other than HTTP/2.
+// Conn wraps the server side of a connection, after any decryption. It ignores protocols other than HTTP/2.
 type Conn struct {
 	net.Conn
 	isHTTP2 atomic.Bool
 
-	preface int // how much of the client preface was read; -1 for another protocol
+	preface int // bytes of the client preface read so far; -1 if not HTTP/2
 	in, out h2frame.Scanner
 
 	mu     sync.Mutex
-	bodies map[uint32]body // by stream, for open requests that have one
+	bodies map[uint32]body // open requests that have a body, keyed by stream ID
 }
 
 type body struct {
@@ -59,7 +60,7 @@ func (c *Conn) Context(parent context.Context) context.Context {
 	return context.WithValue(parent, connKey{}, c)
 }
 
-// CloseWrite ends one direction.
+// CloseWrite shuts down the writing side of the connection.
 func (c *Conn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return half.CloseWrite()
@@ -87,7 +88,8 @@ func (c *Conn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// skipPreface returns the part of b that consists of frames.
+// skipPreface consumes the client preface and returns the rest of b. It returns nil if the connection is not
+// HTTP/2.
 func (c *Conn) skipPreface(b []byte) []byte {
 	switch c.preface {
 	case -1:
@@ -110,7 +112,8 @@ func (c *Conn) skipPreface(b []byte) []byte {
 	return b[n:]
 }
 
-// noteReceived returns the body that the frame adds to, if any, and the number of open bodies.
+// noteReceived accounts for a received frame. It returns the body that the frame added to, if any, and the
+// number of open bodies.
 func (c *Conn) noteReceived(f *h2frame.Frame) (grown body, open int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -145,7 +148,8 @@ func (c *Conn) Write(b []byte) (int, error) {
 	return c.Conn.Write(b)
 }
 
-// forgetUnwatched forgets a stream that the server has ended, unless its handler will call Unwatch.
+// forgetUnwatched deletes a stream that the server has ended, unless a handler is watching it and will call
+// Unwatch.
 func (c *Conn) forgetUnwatched(id uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -195,7 +199,7 @@ func (s Stream) Watch(notify func(received int64)) {
 	notify(received)
 }
 
-// Unwatch forgets the stream. One more notification may be under way.
+// Unwatch stops tracking the stream. One notification may still be in flight.
 func (s Stream) Unwatch() {
 	s.conn.mu.Lock()
 	defer s.conn.mu.Unlock()

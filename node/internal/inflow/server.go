@@ -35,7 +35,7 @@ func ServeTLS(s *http.Server, l net.Listener) error {
 	return s.ServeTLS(l, "", "")
 }
 
-// decryptedConn is a TLS connection that net/http does not recognize as one.
+// decryptedConn wraps a TLS connection so that net/http treats it as unencrypted.
 type decryptedConn struct {
 	*Conn
 	secure *tls.Conn
@@ -95,7 +95,7 @@ func serveDecrypted(inner *http.Server, secure *tls.Conn) {
 	}
 
 	l := drain.NewSingleListener(c)
-	_ = inner.Serve(l) // returns as soon as it has taken the connection, or if it is shutting down
+	_ = inner.Serve(l) // returns once it has accepted the connection or is shutting down
 	if l.Accepted() {
 		<-c.closed
 	}

@@ -1,6 +1,6 @@
-// Package notice points out configuration that gives different access than it appears to, but may be
-// intended. Unlike other warnings of apply, a notice is not a finding of doctor, so it changes no exit
-// status.
+// Package notice points out configuration that grants different access than it appears to, but that may be
+// intentional. Unlike other warnings from apply, a notice is not a doctor finding, so it does not affect any
+// exit status.
 package notice
 
 import (
@@ -27,13 +27,13 @@ type Notice struct {
 	Cause, Remedy string
 }
 
-// String formats the notice as a warning of apply.
+// String formats the notice as a warning for the apply command.
 func (n Notice) String() string {
 	return fmt.Sprintf("%s: %s. If this is not intended, %s", n.Resource, n.Cause, n.Remedy)
 }
 
-// All returns the notices about a configuration in a mesh with this keyring. If ctx ends, the result is
-// incomplete.
+// All returns the notices for a configuration in a mesh with the given keyring. If ctx is canceled, the
+// result is incomplete.
 func All(
 	ctx context.Context, config *resource.Configuration, keys *keyring.Snapshot, now time.Time,
 ) []Notice {
@@ -102,7 +102,7 @@ func (r *review) isOpen(route *resource.Route) bool {
 	return access.Always()
 }
 
-// firstRequest returns the anonymous request from which a search of a route starts.
+// firstRequest returns the anonymous request that seeds the search for requests that a route allows.
 func (r *review) firstRequest(route *resource.Route) *policy.Request {
 	first := &policy.Request{Anonymous: true, Route: route.Name, Method: http.MethodGet,
 		Host: route.Example(route.Hosts[0]), Path: "/" + strings.Trim(route.Path, "/"),

@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// namesShown is how many routes or Services one notice lists.
+// namesShown is the maximum number of routes or Services listed in one notice.
 const namesShown = 8
 
-// adminServices finds the Services with an administrative role that affect applications by accident.
+// adminServices finds the Services with an administrative role that may unintentionally affect application
+// access.
 func (r *review) adminServices(ctx context.Context) (notices []Notice) {
 	for _, name := range slices.Sorted(maps.Keys(r.config.Services)) {
 		s := r.config.Services[name]
@@ -48,8 +49,8 @@ func (r *review) adminServices(ctx context.Context) (notices []Notice) {
 	return notices
 }
 
-// unusableTokens finds the Services that have nothing but admin_only tokens, although they have no role or a
-// route lists them.
+// unusableTokens finds the Services that have only admin_only tokens, but that either have no role or are
+// listed in a route's allow rules.
 func (r *review) unusableTokens() (notices []Notice) {
 	for _, name := range slices.Sorted(maps.Keys(r.config.Services)) {
 		s := r.config.Services[name]
@@ -94,8 +95,8 @@ func (r *review) hasRole(s *resource.Service) bool {
 	return len(resource.AdminEntries(r.config).Matching(r.config.Policy, &who)) > 0
 }
 
-// removeApplicationAccess says how to remove the Service's credentials for applications. It returns "" if
-// there are none.
+// removeApplicationAccess returns instructions for removing the Service's application credentials, or "" if
+// it has none.
 func (r *review) removeApplicationAccess(s *resource.Service) string {
 	var steps []string
 	for i, t := range s.Tokens {
@@ -125,7 +126,7 @@ func (r *review) opensUnnamed(s *resource.Service, route *resource.Route) bool {
 	needsIdentity := false
 	access := r.config.Policy.AccessBy(first, r.reaches(route), func(sample *policy.Request) policy.Decision {
 		q := *sample
-		q.Principal = who // a sample may have MFA or a device, which no Service has
+		q.Principal = who // a sample may include MFA or a device, which Services never have
 		d := r.decideForAnyAccount(route, q)
 
 		q.Principal, q.Anonymous = identity.Identity{}, true
@@ -146,7 +147,8 @@ func (r *review) opensUnnamed(s *resource.Service, route *resource.Route) bool {
 	return needsIdentity && !r.isOpen(route)
 }
 
-// decideForAnyAccount decides a request. On an SSH or database route, some account must be allowed, too.
+// decideForAnyAccount evaluates a request. On an SSH or database route, the request is allowed if at least
+// one account is allowed.
 func (r *review) decideForAnyAccount(route *resource.Route, q policy.Request) policy.Decision {
 	if route.Gateway() == "" {
 		return r.config.Decide(route, q, nil)
@@ -169,7 +171,7 @@ func namesService(p policy.Policy, s *resource.Service) bool {
 		})
 }
 
-// displacedBy returns the Services without a role that lose tokens to a Service.
+// displacedBy returns the Services without a role whose tokens would be matched to s instead.
 func (r *review) displacedBy(s *resource.Service) (displaced []string) {
 	loses := func(rule resource.PlatformToken) bool {
 		return slices.ContainsFunc(s.Tokens, func(t resource.PlatformToken) bool { return displaces(t, rule) })
@@ -184,8 +186,8 @@ func (r *review) displacedBy(s *resource.Service) (displaced []string) {
 	return displaced
 }
 
-// displaces reports whether a token rule repeats every claim of another rule. Proxies choose the rule with
-// the most claims, and refuse the token if there is a tie.
+// displaces reports whether rule repeats every claim of other, and so takes over its tokens. Proxies choose
+// the rule with the most claims, and reject the token if there is a tie.
 func displaces(rule, other resource.PlatformToken) bool {
 	if rule.AdminOnly || other.AdminOnly || rule.Issuer == "" || rule.Keys != other.Keys ||
 		rule.KeysURL != other.KeysURL ||

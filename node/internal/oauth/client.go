@@ -25,18 +25,18 @@ const (
 	secretInForm   = "client_secret_post"
 	secretInHeader = "client_secret_basic"
 
-	maxMetadata = 16 << 10 // bytes of a registration or a metadata document
+	maxMetadata = 16 << 10 // size limit for a registration or metadata document
 	fetchFor    = 5 * time.Second
 	maxClientID = 512 // bytes
-	maxRecorded = 4   // redirect URIs of a refused registration
-	maxName     = 60  // characters of a client's name that are shown
+	maxRecorded = 4   // redirect URIs recorded for a refused registration
+	maxName     = 60  // characters of a client's name to display
 )
 
-// Client is a program that wants tokens.
+// Client is an OAuth client that requests tokens.
 type Client struct{ ID, RedirectURI string }
 
-// Name is what records call the client: the address of its metadata document, or else its redirect URI. That
-// of a program on the user's computer is without the port, which changes.
+// Name returns the client's name for audit records: the URL of its metadata document, or else its redirect
+// URI. The port is omitted from a loopback redirect URI, because it varies.
 func (c Client) Name() string {
 	if c.ID != registeredID {
 		return c.ID
@@ -44,10 +44,11 @@ func (c Client) Name() string {
 	return withoutLocalPort(c.RedirectURI)
 }
 
-// Local reports whether the code goes to a program on the user's computer, which can be any program there.
+// Local reports whether the authorization code is sent to the user's own computer, where any program could
+// receive it.
 func (c Client) Local() bool { return !strings.HasPrefix(strings.ToLower(c.RedirectURI), "https:") }
 
-// check returns an error, for the user, unless the route admits the client.
+// check returns a user-facing error unless the route allows the client.
 func (c Client) check(m *resource.MCP) error {
 	if !admits(m, c.RedirectURI) {
 		return fault.New(fault.Denied, "its redirect URI is not in mcp.redirect_uris of the route")
@@ -71,7 +72,7 @@ func admits(m *resource.MCP, redirectURI string) bool {
 	return loopback(redirectURI) != nil || slices.Contains(m.RedirectURIs, redirectURI)
 }
 
-// loopback parses an address on the user's own computer (RFC 8252 §7.3); nil for any other.
+// loopback parses a loopback redirect URI (RFC 8252 §7.3). It returns nil for any other URI.
 func loopback(uri string) *url.URL {
 	u, err := url.Parse(uri)
 	if err != nil || !plain(uri, resource.MaxRedirectURI) || u.Scheme != "http" || u.User != nil ||
@@ -88,13 +89,14 @@ func withoutLocalPort(uri string) string {
 	return uri
 }
 
-// plain reports whether an address has no fragment, and no character that browsers read in their own way.
+// plain reports whether uri is at most limit bytes long and has no fragment and no characters that browsers
+// interpret inconsistently.
 func plain(uri string, limit int) bool {
 	return len(uri) <= limit &&
 		!strings.ContainsFunc(uri, func(c rune) bool { return c <= ' ' || c >= 0x7f || c == '\\' || c == '#' })
 }
 
-// metadata is what a client says about itself (RFC 7591 §2).
+// metadata is the client's self-reported metadata (RFC 7591 §2).
 type metadata struct {
 	ID            string   `json:"client_id"`
 	Name          string   `json:"client_name,omitempty"`
@@ -105,11 +107,11 @@ type metadata struct {
 	ResponseTypes []string `json:"response_types"`
 }
 
-// registration is the answer to a client (RFC 7591 §3.2.1).
+// registration is the response to a client registration (RFC 7591 §3.2.1).
 type registration struct {
 	metadata
 	Secret        string `json:"client_secret,omitempty"`
-	SecretExpires *int   `json:"client_secret_expires_at,omitempty"` // 0: never
+	SecretExpires *int   `json:"client_secret_expires_at,omitempty"` // 0 means that the secret never expires
 }
 
 func readMetadata(body io.Reader) (*metadata, error) {
@@ -125,15 +127,16 @@ func readMetadata(body io.Reader) (*metadata, error) {
 	return m, nil
 }
 
-// Register answers a registration. It stores nothing: it tells the client which of its redirect URIs a route
-// of the host admits. If it refuses the client, it returns why, with what an administrator would have to
-// list.
+// Register handles a client registration request. It stores nothing, and only tells the client which of its
+// redirect URIs are allowed by a route on host. If it rejects the client, the returned error includes the
+// URIs that an administrator would have to allow.
 func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string) error {
 	m, err := readMetadata(r.Body)
 	if err != nil {
 		Write(w, http.StatusBadRequest, Error{"invalid_client_metadata", err.Error()})
 		return fmt.Errorf("registration of an MCP client: %w", err)
 	}
+
 	admitted := slices.DeleteFunc(slices.Clone(m.RedirectURIs), func(uri string) bool {
 		return !c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil && admits(r.MCP, uri) })
 	})
@@ -143,10 +146,11 @@ func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 		return fault.New(fault.Denied, "registration of MCP client %.60q: no route has one of %.512q in "+
 			"mcp.redirect_uris", m.Name, m.RedirectURIs[:min(len(m.RedirectURIs), maxRecorded)])
 	}
+
 	answer := registration{metadata: metadata{ID: registeredID, Name: m.Name, RedirectURIs: admitted,
 		AuthMethod: "none", GrantTypes: []string{grantCode, grantRefresh}, ResponseTypes: []string{"code"}}}
-	// Some clients do not go on without a secret. Nobody checks it: anybody can get one, and PKCE protects the
-	// code.
+	// Some clients refuse to continue without a secret. The secret is never checked, because anyone can get one
+	// and PKCE protects the code.
 	if method := cmp.Or(m.AuthMethod, secretInHeader); method == secretInHeader || method == secretInForm {
 		answer.AuthMethod, answer.Secret, answer.SecretExpires = method, rand.Text(), new(0)
 	}
@@ -154,8 +158,9 @@ func Register(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 	return nil
 }
 
-// Verify fetches the client's metadata document, if it has one, and returns the name in it. by must not
-// follow redirects. Errors: Unavailable; Invalid if the document does not fit the request.
+// Verify fetches the client's metadata document, if it has one, and returns the client name from it. The HTTP
+// client must not follow redirects. Verify returns Unavailable if the fetch fails, and Invalid if the
+// document does not match the request.
 //
 // Client metadata is fetched only from listed hosts, for signed-in users. Consents are rare, so it is not
 // cached.
@@ -163,12 +168,14 @@ func (r *Request) Verify(ctx context.Context, by *http.Client) (name string, err
 	if r.ID == registeredID {
 		return "", nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, fetchFor)
 	defer cancel()
 	get, err := http.NewRequestWithContext(ctx, http.MethodGet, r.ID, http.NoBody)
 	if err != nil {
 		return "", fault.New(fault.Invalid, "client_id: %w", err)
 	}
+
 	get.Header.Set("Accept", "application/json")
 	answer, err := by.Do(get)
 	if err != nil {
@@ -178,6 +185,7 @@ func (r *Request) Verify(ctx context.Context, by *http.Client) (name string, err
 	if answer.StatusCode != http.StatusOK {
 		return "", fault.New(fault.Unavailable, "get the client's metadata: status %d", answer.StatusCode)
 	}
+
 	m, err := readMetadata(answer.Body)
 	switch {
 	case err != nil:
@@ -192,7 +200,8 @@ func (r *Request) Verify(ctx context.Context, by *http.Client) (name string, err
 	case m.AuthMethod != "" && m.AuthMethod != "none" && !slices.Contains(m.AuthMethods, "none"):
 		return "", fault.New(fault.Invalid, "the client's metadata must allow token_endpoint_auth_method none")
 	}
-	// Invisible characters could reverse the text that follows the name.
+
+	// Strip non-printing characters, which could reverse the direction of the text after the name.
 	shown := slices.DeleteFunc([]rune(m.Name), func(c rune) bool { return !unicode.IsPrint(c) })
 	return string(shown[:min(len(shown), maxName)]), nil
 }

@@ -1,14 +1,14 @@
-// Package oauth is the protocol by which MCP clients get tokens: OAuth 2.1 for public clients, as the
-// specification of MCP selects it (revision 2026-07-28, "Authorization"). It has discovery (RFC 9728, 8414),
-// registration (RFC 7591), client ID metadata documents, PKCE, resource indicators (RFC 8707), revocation
-// (RFC 7009) and the parameter iss (RFC 9207). The issuer is the host of the route.
+// Package oauth implements the protocol by which MCP clients obtain tokens: OAuth 2.1 for public clients, as
+// profiled by the MCP specification (revision 2026-07-28, "Authorization"). It supports discovery (RFC 9728,
+// 8414), registration (RFC 7591), client ID metadata documents, PKCE, resource indicators (RFC 8707),
+// revocation (RFC 7009) and the iss parameter (RFC 9207). The issuer is the route's host.
 //
-// Invariants. It stores nothing, so any node serves any step (docs/decisions/0060). A browser is redirected
-// only to the user's own computer, or to an address that the route lists. A document is fetched only from a
-// host that the route lists.
+// The package is stateless, so any node can serve any step (docs/decisions/0060). A browser is redirected
+// only to a loopback address or to a URI that the route lists. Metadata documents are fetched only from hosts
+// that the route lists.
 //
-// It leaves to others who the user is, the consent page and the records (node/login), access tokens
-// (node/session), and codes and refresh tokens (node/signins).
+// User authentication, the consent page and audit records are handled by node/login, access tokens by
+// node/session, and codes and refresh tokens by node/signins.
 //
 // Clients may omit the resource parameter if the host has only one MCP route. While a disconnection is queued
 // for the leader, the proxy that queued it refuses the client, unless the client sent only its refresh token.
@@ -24,7 +24,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The endpoints, on each host that has an MCP route.
+// The OAuth endpoints, which are served on every host that has an MCP route.
 const (
 	Prefix        = "/.iapmesh/oauth/"
 	PathAuthorize = Prefix + "authorize"
@@ -33,8 +33,8 @@ const (
 	PathRevoke    = Prefix + "revoke"
 )
 
-// Error is a refusal that the client gets (RFC 6749 §4.1.2.1, §5.2). Its description has no text of the
-// client.
+// Error is an OAuth error response (RFC 6749 §4.1.2.1, §5.2). Its description never includes text supplied by
+// the client.
 type Error struct {
 	Code        string `json:"error"`
 	Description string `json:"error_description"`
@@ -44,8 +44,8 @@ func (e *Error) Error() string { return e.Code + ": " + e.Description }
 
 func invalidRequest(description string) *Error { return &Error{"invalid_request", description} }
 
-// routeOf returns the MCP route that a resource indicator names, and its host; nil if there is none. Ports do
-// not count, as for cookies.
+// routeOf returns the MCP route and host that a resource indicator refers to. The route is nil if there is
+// none. Ports are ignored, as they are for cookies.
 func routeOf(c *resource.Configuration, indicator string) (*resource.Route, string) {
 	u, err := url.Parse(indicator)
 	if err != nil || u.Scheme != "https" || u.User != nil || strings.Contains(indicator, "#") {
@@ -59,7 +59,8 @@ func routeOf(c *resource.Configuration, indicator string) (*resource.Route, stri
 	return route, host
 }
 
-// onlyRoute returns the MCP route of a host that has exactly one. It is the default resource (RFC 8707 §2.1).
+// onlyRoute returns the host's MCP route if it has exactly one. That route is the default resource (RFC 8707
+// §2.1).
 func onlyRoute(c *resource.Configuration, host string) (only *resource.Route) {
 	several := c.Settings.ForSignIn(host) || c.HasRoute(host, func(r *resource.Route) bool {
 		if r.MCP == nil || r == only || !c.Reaches(host, r) {
@@ -75,8 +76,8 @@ func onlyRoute(c *resource.Configuration, host string) (only *resource.Route) {
 	return only
 }
 
-// Challenge is the WWW-Authenticate of a 401 (RFC 9728 §5.1). origin is https:// with host and port, and
-// path that of the request. refused says that it had a token.
+// Challenge returns the WWW-Authenticate header for a 401 response (RFC 9728 §5.1). origin has the form
+// https://host:port, and path is the request's path. refused indicates that the request had an invalid token.
 func Challenge(origin, path string, refused bool) string {
 	at := url.URL{Path: target.ResourceMetadata + path}
 	if path == "/" {
@@ -111,7 +112,8 @@ type issuerMetadata struct {
 	Documents        bool     `json:"client_id_metadata_document_supported"`
 }
 
-// Describe answers a request for which Describes is true. port has its colon, or is empty.
+// Describe serves the protected resource metadata or the authorization server metadata, depending on the
+// request's path. port includes the leading colon, or is empty.
 func Describe(w http.ResponseWriter, r *http.Request, c *resource.Configuration, host, port string) {
 	issuer := "https://" + host + port
 	if path, ok := strings.CutPrefix(r.URL.EscapedPath(), target.ResourceMetadata); ok {
@@ -125,14 +127,16 @@ func Describe(w http.ResponseWriter, r *http.Request, c *resource.Configuration,
 		GrantTypes: []string{grantCode, grantRefresh}, AuthMethods: methods,
 		Revoke: issuer + PathRevoke, RevokeMethods: methods,
 		ChallengeMethods: []string{"S256"}, SendsIssuer: true,
-		// Clients that have a document prefer it. Where it would be refused, they must register instead.
+		// Clients prefer their metadata document if they have one. Advertise support only if a document could be
+		// accepted, so that they register otherwise.
 		Documents: c.HasRoute(host, func(r *resource.Route) bool {
 			return r.MCP != nil && len(r.MCP.MetadataHosts) > 0
 		}),
 	})
 }
 
-// Write answers with JSON. Clients that run in a page may read it, because no answer depends on a cookie.
+// Write writes a JSON response. It allows cross-origin reads by browser-based clients, because no response
+// depends on a cookie.
 func Write[T any](w http.ResponseWriter, status int, answer T) {
 	h := w.Header()
 	h.Set("Content-Type", "application/json")
@@ -143,7 +147,7 @@ func Write[T any](w http.ResponseWriter, status int, answer T) {
 	_ = json.NewEncoder(w).Encode(answer) // it fails only if the client has disconnected
 }
 
-// Preflight answers a browser that asks whether a page may call an endpoint.
+// Preflight responds to a CORS preflight request.
 func Preflight(w http.ResponseWriter) {
 	w.Header().Set("Access-Control-Allow-Origin", "*")
 	w.Header().Set("Access-Control-Allow-Headers", "*, Authorization")

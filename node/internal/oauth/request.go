@@ -19,23 +19,24 @@ const (
 	grantRefresh = "refresh_token"
 
 	maxState = 2 << 10  // bytes
-	maxForm  = 16 << 10 // bytes of a token request
+	maxForm  = 16 << 10 // size limit for a token request, in bytes
 )
 
-// Request is an authorization request of a client that its route admits.
+// Request is an authorization request from a client that the route allows.
 type Request struct {
 	Client
 	Route     *resource.Route
 	Host      string
-	Challenge string // PKCE, S256
-	// What is wrong with the rest of the request; the client gets it by a redirect. Nil: nothing.
+	Challenge string // PKCE code challenge, using S256
+	// Refusal describes a problem with the remaining parameters, and is sent to the client in a redirect. It is
+	// nil if the request is valid.
 	Refusal *Error
 
 	resource, state string
 }
 
-// ParseRequest reads an authorization request to a host. After an error, which is for the user, the browser
-// must not be redirected.
+// ParseRequest parses an authorization request to host. Errors are meant for the user, and the browser must
+// not be redirected after an error.
 func ParseRequest(c *resource.Configuration, host string, query url.Values) (*Request, error) {
 	r := &Request{Client: Client{query.Get("client_id"), query.Get("redirect_uri")},
 		Challenge: query.Get("code_challenge"), resource: cmp.Or(query.Get("resource"), "https://"+host),
@@ -52,9 +53,11 @@ func ParseRequest(c *resource.Configuration, host string, query url.Values) (*Re
 	case len(r.Route.IdentityProviders) == 0:
 		return nil, fault.New(fault.Denied, "the route has no identity_providers, so users cannot sign in to it")
 	}
+
 	if err := r.check(r.Route.MCP); err != nil {
 		return nil, err
 	}
+
 	digest, err := base64.RawURLEncoding.DecodeString(r.Challenge)
 	switch {
 	case query.Get("response_type") != "code":
@@ -75,19 +78,20 @@ func repeats(parameters url.Values) bool {
 	return false
 }
 
-// Query is the request without the parameters that have no meaning here.
+// Query returns the request's parameters, omitting any that this server ignores.
 func (r *Request) Query() url.Values {
 	return url.Values{"response_type": {"code"}, "client_id": {r.ID}, "redirect_uri": {r.RedirectURI},
 		"code_challenge": {r.Challenge}, "code_challenge_method": {"S256"}, "resource": {r.resource},
 		"state": {r.state}}
 }
 
-// Allowed returns the address that gives the client its code. port is that of the issuer, with its colon.
+// Allowed returns the redirect URL that delivers the authorization code to the client. port is the issuer's
+// port, including the colon.
 func (r *Request) Allowed(port, code string) string {
 	return r.answer(port, url.Values{"code": {code}})
 }
 
-// Refused returns the address that tells the client why it gets no code.
+// Refused returns the redirect URL that delivers an error to the client.
 func (r *Request) Refused(port string, e *Error) string {
 	return r.answer(port, url.Values{"error": {e.Code}, "error_description": {e.Description}})
 }
@@ -103,8 +107,8 @@ func (r *Request) answer(port string, query url.Values) string {
 	return r.RedirectURI + "?" + query.Encode()
 }
 
-// TokenRequest is a request at the token endpoint that fits what its code or refresh token says. Only the
-// leader can tell whether that is true.
+// TokenRequest is a token endpoint request that is consistent with the claims in its code or refresh token.
+// Only the leader can verify those claims.
 type TokenRequest struct {
 	Client
 	Type  string // the grant_type
@@ -113,10 +117,10 @@ type TokenRequest struct {
 	Route *resource.Route
 }
 
-// InvalidGrant tells the client that the user has to consent again.
+// InvalidGrant returns an error that tells the client that the user must consent again.
 func InvalidGrant(description string) *Error { return &Error{"invalid_grant", description} }
 
-// ParseTokenRequest reads a request to the token endpoint of a host.
+// ParseTokenRequest parses a request to the token endpoint of host.
 func ParseTokenRequest(
 	w http.ResponseWriter, r *http.Request, c *resource.Configuration, host string,
 ) (*TokenRequest, *Error) {
@@ -124,6 +128,7 @@ func ParseTokenRequest(
 	if r.ParseForm() != nil || repeats(r.PostForm) {
 		return nil, invalidRequest("the body must be a short form that has no parameter twice")
 	}
+
 	form := r.PostForm
 	t := &TokenRequest{Type: form.Get("grant_type")}
 	switch t.Type {
@@ -134,16 +139,19 @@ func ParseTokenRequest(
 	default:
 		return nil, &Error{"unsupported_grant_type", "grant_type must be authorization_code or refresh_token"}
 	}
-	user, _, _ := r.BasicAuth()       // some libraries try this first, also without a secret
-	user, _ = url.QueryUnescape(user) // empty after an error
+
+	user, _, _ := r.BasicAuth()       // some libraries try Basic auth first, even without a secret
+	user, _ = url.QueryUnescape(user) // empty on error
 	id := cmp.Or(form.Get("client_id"), user)
 	if t.Token == "" || id == "" {
 		return nil, invalidRequest("client_id and a code or refresh token are required")
 	}
+
 	says, err := signins.ReadGrant(t.Token)
 	if err != nil || (says.Counter == 0) != (t.Type == grantCode) || says.Host != host || says.ClientId != id {
 		return nil, InvalidGrant("this server has not issued it to this client")
 	}
+
 	t.Says, t.Client, t.Route = says, Client{says.ClientId, says.RedirectUri}, c.Route(says.Route)
 	if t.Route == nil || t.Route.MCP == nil || t.check(t.Route.MCP) != nil {
 		return nil, InvalidGrant("the route no longer admits this client")
@@ -153,6 +161,7 @@ func ParseTokenRequest(
 			return nil, &Error{"invalid_target", "the user has consented for another resource"}
 		}
 	}
+
 	if t.Type == grantCode {
 		verifier, uri := form.Get("code_verifier"), form.Get("redirect_uri") // uri is optional in OAuth 2.1
 		digest := sha256.Sum256([]byte(verifier))
@@ -164,8 +173,8 @@ func ParseTokenRequest(
 	return t, nil
 }
 
-// ParseRevocation returns the token in a request to the revocation endpoint. Whoever has a token may revoke
-// it: clients have no credentials that prove more.
+// ParseRevocation returns the token in a request to the revocation endpoint. Anyone who holds a token may
+// revoke it, because public clients have no other credentials.
 func ParseRevocation(w http.ResponseWriter, r *http.Request) (string, *Error) {
 	r.Body = http.MaxBytesReader(w, r.Body, maxForm)
 	if r.ParseForm() != nil || repeats(r.PostForm) || r.PostForm.Get("token") == "" {
@@ -176,7 +185,7 @@ func ParseRevocation(w http.ResponseWriter, r *http.Request) (string, *Error) {
 
 const minVerifier = 43 // characters (RFC 7636 §4.1)
 
-// Tokens is the answer of the token endpoint.
+// Tokens is the token endpoint's response.
 type Tokens struct {
 	Access    string `json:"access_token"`
 	Type      string `json:"token_type"`

@@ -1,14 +1,14 @@
-// Package offline has what proxies need to renew sessions without a leader (docs/decisions/0099): the
-// binding of a token to its client's renewal secret, and the replicated list of sign-ins that the leader has
-// ended or changed.
+// Package offline provides what proxies need to renew sessions without a leader (docs/decisions/0099): the
+// binding between a token and its client's renewal secret, and the replicated list of sign-ins that the
+// leader has ended or changed.
 //
-// Invariants. A token alone, or a secret alone, proves nothing. The list has a fixed maximum size, and
-// dropping an entry never allows what the entry refused.
+// Neither a token nor a secret is sufficient by itself. The list has a fixed maximum size, and evicting an
+// entry never allows a renewal that the entry would have refused.
 //
-// Package node/login decides about renewals, and node/signins adds to the list.
+// Package node/login decides whether to renew, and node/signins adds entries to the list.
 //
 // The expired token carries the identity, because a separate cookie would double the size of requests. The
-// CLI signs each host name, so a proxy learns nothing that works elsewhere.
+// CLI signs each host name, so a proxy learns nothing that it could use at another host.
 package offline
 
 import (
@@ -24,7 +24,8 @@ import (
 
 // Parameters that the CLI sends.
 const (
-	// ParamStatement holds the CLI's statement. Its presence, even if empty, asks for a new statement.
+	// ParamStatement holds the CLI's statement (see Extras.Statement). Sending the parameter, even empty,
+	// requests a new statement.
 	ParamStatement = "statement"
 	// ParamSignature holds the result of Sign.
 	ParamSignature = "signature"
@@ -32,7 +33,8 @@ const (
 
 // Extras are the fields that a proxy adds to its JSON responses for a CLI that sent ParamStatement.
 type Extras struct {
-	// Statement is a token that opens nothing by itself. With a signature, it gets tokens for any host.
+	// Statement is a token that grants no access by itself. Combined with a signature, it can be exchanged for
+	// tokens for any host.
 	Statement string `json:"statement,omitempty"`
 	// AskSignInHost tells the CLI to get its statement from the token endpoint of the sign-in host, for example
 	// because this proxy serves too few routes to sign a statement that others accept.
@@ -45,28 +47,29 @@ type Binding struct {
 	Key    string `json:"k,omitempty"` // in a statement: the ProofKey of the sign-in, in base64url
 	// Revision is the proxy's revision when the leader or the provider last confirmed the sign-in.
 	Revision string `json:"r,omitempty"`
-	// NoRefreshToken says that the leader stops renewing the sign-in after session.recheck.
+	// NoRefreshToken indicates that the leader stops renewing the sign-in after session.recheck.
 	NoRefreshToken bool `json:"n,omitempty"`
-	// Provisional says that the token was renewed without the leader, or before the provider had answered.
+	// Provisional indicates that the token was renewed without the leader, or before the provider responded.
 	// Such a token stops working if the sign-in turns out to have ended.
 	Provisional bool `json:"o,omitempty"`
 }
 
-// ForSecret returns the binding of the same sign-in for a session token.
+// ForSecret returns a copy of b that is bound to a renewal secret, for use in a session token.
 func (b Binding) ForSecret(secret string) Binding {
 	sum := sha256.Sum256([]byte("iapmesh/binding/v1 " + secret))
 	b.Digest, b.Key = base64.RawURLEncoding.EncodeToString(sum[:16]), ""
 	return b
 }
 
-// ForKey returns the binding of the same sign-in for a statement.
+// ForKey returns a copy of b that is bound to a public key, for use in a statement.
 func (b Binding) ForKey(key ed25519.PublicKey) Binding {
 	b.Digest, b.Key = "", base64.RawURLEncoding.EncodeToString(key)
 	return b
 }
 
-// NotAfter returns the binding with a revision that is not later than the signing proxy's own. Otherwise the
-// thief of a session key could claim a confirmation after the key's revocation, and have a proxy sign that.
+// NotAfter returns b with its revision capped at the signing proxy's own revision. Otherwise an attacker with
+// a stolen session key could claim a confirmation from after the key's revocation, and get a proxy to sign
+// that claim.
 func (b Binding) NotAfter(own revision.Revision) Binding {
 	claimed, err := revision.Parse(b.Revision)
 	if err == nil && claimed.Epoch == own.Epoch && own.Before(claimed) {
@@ -80,7 +83,7 @@ func (b Binding) Matches(secret string) bool {
 	return hmac.Equal([]byte(b.Digest), []byte(b.ForSecret(secret).Digest))
 }
 
-// Verify reports whether the holder of a statement's renewal key has signed a host and its secret.
+// Verify reports whether signature is a valid signature of host and secret by the statement's renewal key.
 func (b Binding) Verify(host, secret, signature string) bool {
 	key, err := base64.RawURLEncoding.DecodeString(b.Key)
 	if err != nil || len(key) != ed25519.PublicKeySize {
@@ -112,8 +115,8 @@ func proofMessage(host, secret string) []byte {
 	return []byte("iapmesh/proof/v1 " + host + " " + secret)
 }
 
-// Deadline returns when renewals without a leader end: session.offline after the provider's next check was
-// due, and at session.max at the latest.
+// Deadline returns when renewals without a leader must stop. This is session.offline after the next check
+// with the provider was due, but no later than session.max after the sign-in.
 func Deadline(times resource.SessionTimes, signedIn, checked time.Time) time.Time {
 	deadline := checked.Add(time.Duration(times.Recheck + *times.Offline))
 	if end := signedIn.Add(time.Duration(times.Max)); end.Before(deadline) {

@@ -16,7 +16,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The list is sharded, because each change sends a whole record to every node.
+// The cutoff list is sharded, because each change sends an entire record to every node.
 const (
 	shardCount      = 1024
 	maxShardEntries = 256
@@ -24,11 +24,11 @@ const (
 	entryLife       = keyring.MaxSession + keyring.Skew
 )
 
-// Cutoff stops offline renewals from the tokens whose last confirmation is not later than CheckedUntil.
+// Cutoff blocks offline renewal of tokens that were last confirmed at or before CheckedUntil.
 type Cutoff struct {
 	Name         string // a session ID, or its sessionid.Browser part
 	CheckedUntil time.Time
-	Ended        bool // false: the sign-in continues with another identity
+	Ended        bool // if false, the sign-in continues with a changed identity
 }
 
 // Shard returns the name of the record that stores the cutoff.
@@ -56,13 +56,13 @@ func (c Cutoff) AddTo(old *iapmeshv1.SignInCutoffs, now time.Time) *iapmeshv1.Si
 	return &iapmeshv1.SignInCutoffs{Shard: c.Shard(), Entries: entries, DroppedUntil: dropped}
 }
 
-// Status is what the list says about a token.
+// Status is a token's status according to the cutoff list.
 type Status int
 
 // The statuses, from best to worst.
 const (
 	Current  Status = iota
-	Outdated        // the identity has changed, or the list no longer reaches back to the token
+	Outdated        // the identity has changed, or the token predates the oldest retained entries
 	Ended
 )
 
@@ -88,8 +88,9 @@ func StatusOf(view *state.View, id string, checked time.Time) Status {
 	return status
 }
 
-// Tracked reports whether the list is complete for a token: every node that may have led since the token's
-// confirmation writes cutoffs, and no recovery may have lost any.
+// Tracked reports whether the cutoff list is complete for a token. This requires that every node that may
+// have been the leader since the token's confirmation writes cutoffs, and that no recovery could have lost
+// any.
 func Tracked(view *state.View, b Binding) bool {
 	confirmed, err := revision.Parse(b.Revision)
 	return err == nil && confirmed.Epoch == view.Revision.Epoch &&
@@ -97,7 +98,8 @@ func Tracked(view *state.View, b Binding) bool {
 		!slices.ContainsFunc(view.Keyring.ControlNodes(), MayLeadUntracked)
 }
 
-// MayLeadUntracked reports whether a node can become a leader that writes no cutoffs. n may be nil.
+// MayLeadUntracked reports whether n could become the leader but does not support writing cutoffs. n may be
+// nil.
 func MayLeadUntracked(n *keyring.Node) bool {
 	return n != nil && n.Trusted() && n.HasRole(keyring.RoleControl) &&
 		!slices.Contains(n.Features, feature.OfflineSignIns)

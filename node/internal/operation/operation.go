@@ -1,14 +1,14 @@
-// Package operation lets the leader finish an administrator's change that needs several commits, whatever
-// happens to the request that began it.
+// Package operation lets the leader finish an administrative change that needs several commits, regardless of
+// what happens to the request that started it.
 //
 // The first commit of such a change also stores an Operation, and the last commit deletes it. A change that
-// fits into one commit stores nothing. The request makes the commits for as long as it lasts. After that,
-// Runner.Finish makes them, on this leader or the next. Each commit reads the record and runs alone, so any
-// number of requests and tasks can work on one operation.
+// fits in one commit stores nothing. The request makes the commits for as long as it is alive. After that,
+// Runner.Finish makes them, on this leader or the next. Each commit reads the record and commits are
+// serialized, so any number of requests and tasks can work on one operation.
 //
-// The record is optional: a leader of 0.6 or older neither reads nor deletes it, so it never prevents a
-// rollback. An operation can therefore be continued long after it was ordered, and each step must check that
-// its work is still wanted. See docs/decisions/0128-the-leader-finishes-long-changes.md.
+// The record is optional: a leader running 0.6 or older neither reads nor deletes it, so it never prevents a
+// rollback. An operation may therefore resume long after it was requested, and each step must check that its
+// work is still wanted. See docs/decisions/0128-the-leader-finishes-long-changes.md.
 package operation
 
 import (
@@ -30,7 +30,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The kinds of operations. They are stored, so they never change.
+// Operation kinds. These values are persisted and must never change.
 const (
 	RevokeKey         = "revoke-key"
 	SuspendKey        = "suspend-key"
@@ -40,8 +40,8 @@ const (
 	EndApproved       = "end-approved"
 )
 
-// New returns an operation that is ordered now. Requests of one kind with the same scope are repeats of each
-// other.
+// New returns an operation that is requested at the time of t. Requests with the same kind and scope get the
+// same operation ID.
 func New(t *txn.Tx, kind, by string, scope ...string) *iapmeshv1.Operation {
 	sum := sha256.Sum256([]byte(strings.Join(scope, "\n")))
 	return &iapmeshv1.Operation{
@@ -61,7 +61,8 @@ func Put(t *txn.Tx, op *iapmeshv1.Operation) error {
 	return nil
 }
 
-// read returns a stored operation and guards it, or nil if there is none.
+// read returns a stored operation, or nil if there is none. It guards the transaction against concurrent
+// changes to the operation.
 func read(t *txn.Tx, id string) (*iapmeshv1.Operation, error) {
 	e, err := t.Get(state.PrefixOperation + id)
 	if err != nil || e == nil {
@@ -81,7 +82,7 @@ func decode(e store.Entry) (*iapmeshv1.Operation, error) {
 	return op, nil
 }
 
-// Take returns at most n of the items that are left, and counts them as done.
+// Take returns up to n of the remaining items and marks them as done.
 func Take(op *iapmeshv1.Operation, n int) (batch []string, more bool) {
 	left := op.Items[op.Done:]
 	batch = left[:min(n, len(left))]
@@ -89,17 +90,17 @@ func Take(op *iapmeshv1.Operation, n int) (batch []string, more bool) {
 	return batch, len(batch) < len(left)
 }
 
-// Order checks a request within its first commit, and returns its operation.
+// Order validates a request within its first commit and returns the operation to perform.
 type Order func(*txn.Tx) (*iapmeshv1.Operation, error)
 
-// Step adds the next part of an operation to a commit, and reports whether more is left. Its changes to op
-// are stored.
+// Step adds the next part of an operation to a commit, and reports whether work remains. Any changes that it
+// makes to op are persisted.
 type Step func(t *txn.Tx, op *iapmeshv1.Operation) (more bool, err error)
 
 // Act makes one commit, as txn.Writer.Act does.
 type Act func(ctx context.Context, what string, decide func(*txn.Tx) error) (revision.Revision, error)
 
-// Run is the work of one request, or one round of the leader's task, on an operation.
+// Run tracks the work on an operation by one request, or by one round of the leader's background task.
 type Run struct {
 	// Op is the operation after the last commit. It is nil before a request's first commit.
 	Op *iapmeshv1.Operation
@@ -112,17 +113,17 @@ type Run struct {
 	finished bool
 }
 
-// commitsPerRound bounds how long the leader's other tasks wait for one operation.
+// commitsPerRound limits how long one operation can delay the leader's other tasks.
 const commitsPerRound = 20
 
-// ByTask reports whether the leader continues the operation without a request.
+// ByTask reports whether the leader's background task, rather than a request, is running the operation.
 func (r *Run) ByTask() bool { return r.order == nil }
 
-// More reports whether to call Next.
+// More reports whether the caller should call Next again.
 func (r *Run) More() bool { return !r.finished && (!r.ByTask() || r.commits < commitsPerRound) }
 
-// Detail returns the details of an audit record, with a mark if the leader continues without a request. The
-// actor stays the administrator who ordered the operation.
+// Detail adds continued_by=leader to an audit record's details if the background task is running the
+// operation, and returns them. The actor remains the administrator who requested the operation.
 func (r *Run) Detail(detail map[string]string) map[string]string {
 	if r.ByTask() {
 		detail["continued_by"] = "leader"
@@ -146,14 +147,14 @@ func (r *Run) Next(ctx context.Context, what string, act Act, step Step) error {
 			op = proto.CloneOf(stored)
 		case ordered != nil:
 			op = ordered
-		default: // another run has finished it
+		default: // another run has already finished the operation
 			op, more = r.Op, false
 			return nil
 		}
 
 		r.runner.attend(r, op)
 		if r.Op == nil {
-			receipt.Checkpoint(ctx, op, &iapmeshv1.Operation{Id: op.Id}) // the second if the first is too large
+			receipt.Checkpoint(ctx, op, &iapmeshv1.Operation{Id: op.Id}) // fall back to the ID if op is too large
 		}
 		if more, err = step(t, op); err != nil {
 			return err
@@ -173,8 +174,8 @@ func (r *Run) Next(ctx context.Context, what string, act Act, step Step) error {
 	return nil
 }
 
-// load returns the operation that a request orders with its first commit, and the stored one. Either may be
-// nil.
+// load returns the operation that a request creates in its first commit, and the stored operation. Either may
+// be nil.
 func (r *Run) load(t *txn.Tx) (ordered, stored *iapmeshv1.Operation, err error) {
 	id := r.Op.GetId()
 	if r.Op == nil {
@@ -202,5 +203,5 @@ func save(t *txn.Tx, stored, op *iapmeshv1.Operation, more bool) error {
 	return nil
 }
 
-// End leaves what is unfinished to the leader's task.
+// End ends the run, leaving any unfinished work to the leader's background task.
 func (r *Run) End() { r.runner.leave(r) }

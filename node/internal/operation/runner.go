@@ -18,26 +18,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Handlers has a function for each kind of operation, which calls Run.Next while Run.More is true.
+// Handlers maps each kind of operation to a function that calls Run.Next while Run.More is true.
 type Handlers map[string]func(context.Context, *Run) error
 
-// Runner finishes the operations of one service, and warns of those that are stuck.
+// Runner finishes the operations of one service, and warns about stuck operations.
 type Runner struct {
 	writer   *txn.Writer
 	handlers Handlers
 
 	mu       sync.Mutex
 	running  map[*Run]*iapmeshv1.Operation // guarded by mu
-	failures map[string]error              // of the task's last attempt, by ID; guarded by mu
+	failures map[string]error              // errors from the task's last attempt, by ID; guarded by mu
 }
 
-// NewRunner makes a Runner. It leaves operations of other kinds alone.
+// NewRunner returns a Runner for the operation kinds in handlers. It ignores all other kinds.
 func NewRunner(w *txn.Writer, handlers Handlers) *Runner {
 	return &Runner{writer: w, handlers: handlers, running: map[*Run]*iapmeshv1.Operation{}}
 }
 
-// Start begins the work of a request. The caller must call Run.End. A client's automatic retry orders nothing
-// new: it continues the operation of its earlier attempt, or finds it finished.
+// Start starts a run for a request. The caller must call Run.End. A client's automatic retry does not create
+// a new operation. It resumes the operation of the earlier attempt, or finds that it has finished.
 func (r *Runner) Start(ctx context.Context, order Order) *Run {
 	run, earlier := &Run{runner: r, order: order}, &iapmeshv1.Operation{}
 	if _, retried := receipt.Earlier(ctx, earlier); retried && earlier.Id != "" {
@@ -60,7 +60,7 @@ func (r *Runner) leave(run *Run) {
 	delete(r.running, run)
 }
 
-// attended reports whether a request or a task is working on an operation.
+// isRunning reports whether a request or task is working on the operation with the given ID.
 func (r *Runner) attended(id string) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -72,7 +72,7 @@ func (r *Runner) attended(id string) bool {
 	return false
 }
 
-// stored lists this runner's operations. With an error, it still returns those that it could read.
+// stored lists this runner's stored operations. On error, it still returns the operations that it could read.
 func (r *Runner) stored(ctx context.Context) (ops []*iapmeshv1.Operation, _ error) {
 	entries, _, err := r.writer.Store.List(ctx, state.PrefixOperation)
 	if err != nil {
@@ -94,7 +94,7 @@ func (r *Runner) stored(ctx context.Context) (ops []*iapmeshv1.Operation, _ erro
 func (r *Runner) Unfinished(ctx context.Context) ([]*iapmeshv1.Operation, error) {
 	ops, err := r.stored(ctx)
 
-	// A run ends only after the view has its last commit.
+	// Include running operations, because a run ends only after the view contains its last commit.
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, op := range r.running {
@@ -103,7 +103,7 @@ func (r *Runner) Unfinished(ctx context.Context) ([]*iapmeshv1.Operation, error)
 	return ops, err
 }
 
-// Finish is the leader's task. It continues each operation that no request is working on.
+// Finish is the leader's background task. It resumes each operation that no request is working on.
 func (r *Runner) Finish(ctx context.Context) error {
 	ops, err := r.stored(ctx)
 	errs, failures := []error{err}, map[string]error{}
@@ -125,8 +125,8 @@ func (r *Runner) Finish(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// overdueAfter is when an operation is reported although no attempt has failed. The leader may be running no
-// tasks at all, for example because its clock is wrong.
+// overdueAfter is the age at which an operation is reported even if no attempt has failed. The leader may not
+// be running tasks at all, for example because its clock is wrong.
 const overdueAfter = time.Minute
 
 // Warnings reports the operations that have failed or are overdue.
@@ -157,7 +157,8 @@ func (r *Runner) Warnings(ctx context.Context, _ *state.View) (out []*iapmeshv1.
 
 var plainWord = lazy.MustCompile(`^[\w./:@=+-]+$`)
 
-// commandLine quotes the arguments for a shell. The ID of a user can contain any character.
+// commandLine returns an iapmesh command with its arguments quoted for a shell, since a user ID can contain
+// any character.
 func commandLine(args []string) string {
 	words := []string{"iapmesh"}
 	for _, arg := range args {

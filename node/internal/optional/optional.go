@@ -1,8 +1,8 @@
-// Package optional declares the methods that released interfaces cannot gain, because a new method would
-// break other programs' implementations. A consumer looks for them with a type assertion.
+// Package optional declares methods that cannot be added to released interfaces without breaking external
+// implementations. Consumers detect them with a type assertion.
 //
-// A failed assertion silently skips a check. So each interface here has a compile-time assertion for its
-// production type, in package node.
+// A failed assertion would silently skip a check, so package node has a compile-time assertion for the
+// production type of each interface here.
 package optional
 
 import (
@@ -16,8 +16,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// AuditReserve is a txn.AuditLog that knows whether it has room, and counts the records that it could not
-// keep.
+// AuditReserve is a txn.AuditLog that can report whether it has room for a record, and that counts the
+// records it had to drop.
 type AuditReserve interface {
 	Admits(r *audit.Record) error
 	Gap(reason string)
@@ -25,13 +25,14 @@ type AuditReserve interface {
 
 // AuditShipper is a txn.AuditLog that sends its records to an aggregator.
 type AuditShipper interface {
-	// Ship sends the pending records now. The result reports whether an aggregator has stored them.
+	// Ship sends the pending records immediately. The returned function reports whether an aggregator has
+	// stored them.
 	Ship() (stored func() bool)
-	// Lag is how long records have waited without an aggregator taking any.
+	// Lag returns how long records have been waiting without an aggregator accepting any.
 	Lag() time.Duration
 }
 
-// AuditCounter is a txn.AuditLog that counts refusals which are too frequent to record individually.
+// AuditCounter is a txn.AuditLog that counts refusals that are too frequent to record individually.
 type AuditCounter interface {
 	CountRefusal(source netip.Addr, r *audit.Record)
 }
@@ -48,7 +49,8 @@ type DetailedAnswers interface {
 	RefuseBecause(ctx context.Context, token, id, reason string) (*iapmeshv1.AccessRequest, error)
 }
 
-// ProviderSessions is a login.ReportsConfig.SignIns that knows the browser of an identity provider's session.
+// ProviderSessions is a login.ReportsConfig.SignIns that knows which browser an identity provider's session
+// belongs to.
 type ProviderSessions interface {
 	BelongElsewhere(ctx context.Context, provider string, sessions []string, own string) (bool, error)
 }

@@ -34,8 +34,8 @@ const (
 type header struct {
 	Version uint64    `json:"version"`
 	Kind    kind      `json:"kind"`
-	Key     string    `json:"key"`               // equal for duplicates; by default, a hash of the request
-	Refuses string    `json:"refuses,omitempty"` // the browser or consent that Check refuses meanwhile
+	Key     string    `json:"key"`               // deduplication key; defaults to a hash of the request
+	Refuses string    `json:"refuses,omitempty"` // the browser or consent that Check rejects while pending
 	Created time.Time `json:"created"`
 }
 
@@ -64,7 +64,7 @@ func (o *Outbox) newEntry(h header, req proto.Message) (*entry, error) {
 	return &entry{header: h, payload: payload, file: rand.Text() + fileSuffix, backoff: newBackoff()}, nil
 }
 
-// save makes an entry durable, unless it already is.
+// save writes an entry to disk, unless it is already there.
 func (o *Outbox) save(e *entry) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -115,14 +115,15 @@ func (o *Outbox) remove(e *entry) {
 	}
 }
 
-// deleteFile does not sync: a file that is still there after a crash is only delivered twice.
+// deleteFile deletes a file without syncing. If the file survives a crash, the entry is merely delivered
+// twice.
 func (o *Outbox) deleteFile(name string) {
 	if err := os.Remove(filepath.Join(o.cfg.Dir, name)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		o.cfg.Logger.Warn("cannot delete an outbox file", "error", err)
 	}
 }
 
-// load creates the directory and reads its entries. A damaged file does not affect the others.
+// load creates the directory if necessary and reads its entries. A corrupt file does not affect the others.
 func (o *Outbox) load() error {
 	if o.cfg.Dir == "" {
 		return nil
@@ -136,7 +137,7 @@ func (o *Outbox) load() error {
 
 	for _, f := range files {
 		switch name := f.Name(); {
-		case strings.HasPrefix(name, "."): // left by a write that was interrupted, and never acknowledged
+		case strings.HasPrefix(name, "."): // left by an interrupted write that was never acknowledged
 			o.deleteFile(name)
 		case strings.HasSuffix(name, fileSuffix):
 			if err := o.loadFile(name); err != nil {

@@ -1,14 +1,15 @@
-// Package outbox stores what a proxy owes the leader, and retries until the leader accepts it: sign-ins,
-// sign-outs, revocations of MCP tokens, and logout requests of identity providers.
+// Package outbox is a proxy's durable queue of requests for the leader: sign-ins, sign-outs, MCP token
+// revocations, and logout requests from identity providers. It retries each request until the leader accepts
+// it.
 //
-// Each entry is an encrypted file, written before the first attempt. Delivery is at least once and in no
-// particular order, so the leader must cope with duplicates and with a sign-in that arrives after its
-// sign-out (see node/signins). While a sign-out is pending, Check refuses its sessions on this node.
+// Each entry is an encrypted file, written before the first attempt. Delivery is at least once and unordered,
+// so the leader must handle duplicates and a sign-in that arrives after its sign-out (see node/signins).
+// While a sign-out is pending, Check rejects its sessions on this node.
 //
 // See docs/decisions/0097.
 //
-// Pending sign-outs are enforced outside the view, where a leader in the same process would mistake them for
-// commits.
+// Pending sign-outs are enforced outside the view, because a leader in the same process would otherwise
+// mistake them for committed changes.
 package outbox
 
 import (
@@ -27,37 +28,37 @@ import (
 )
 
 const (
-	// The outbox is full, and refuses sign-ins, at this many verified entries or bytes.
+	// The outbox is full, and rejects sign-ins, once its verified entries reach either of these limits.
 	fullEntries = 10_000
 	fullBytes   = 64 << 20
 
 	maxSignOuts  = 100_000 // accepted even while the outbox is full
 	maxEntrySize = 1 << 20
 
-	// Anyone can cause entries that only the leader can verify. Each kind of them has a small limit of its own,
-	// and they never make the outbox full.
+	// Anyone can create entries that only the leader can verify. Each such kind has its own small limit, and
+	// these entries never make the outbox full.
 	maxUnverified     = 1000
 	maxUnverifiedSize = 32 << 10
 )
 
-// ErrFull is returned for an entry that the outbox has no room for.
+// ErrFull is returned when the outbox has no room for an entry.
 var ErrFull = fault.New(fault.Unavailable, "the outbox is full: too many requests are waiting for the leader")
 
 // ErrNotStored is returned by Config.Leader or Config.Consents if the leader has committed a revocation that
 // this node could not write to disk. The request counts as delivered, but its entry stays and is retried.
 var ErrNotStored = fault.New(fault.Internal, "the revocation is committed, but this node cannot save it")
 
-// Result says how far a request has got. A greater value is better.
+// Result indicates how far a request has progressed. Greater values are better.
 type Result int
 
-// The results of a request.
+// The possible values of Result.
 const (
 	Unsaved   Result = iota // neither accepted nor on disk, so it may be lost
 	Queued                  // on disk, and retried until the leader accepts it
 	Delivered               // accepted by the leader
 )
 
-// sealer encrypts files with the key of the data directory; seal.Sealer is one.
+// sealer encrypts files with the data directory's key. It is implemented by seal.Sealer.
 type sealer interface {
 	Seal(plaintext, context []byte) ([]byte, error)
 	Open(sealed, context []byte) ([]byte, error)
@@ -68,13 +69,13 @@ type Config struct {
 	Leader   leader
 	Consents consents // required for EndConsent
 
-	Dir    string // empty: entries are kept in memory only
+	Dir    string // if empty, entries are kept only in memory
 	Sealer sealer // required with Dir
 
 	Logger     *slog.Logger
 	Registerer prometheus.Registerer
 	Now        func() time.Time
-	Clock      *clock.Clock // entries expire by its confirmed time, so a clock jump drops none
+	Clock      *clock.Clock // expiry uses its confirmed time, so a clock jump drops no entries
 }
 
 // Outbox is the queue of requests for the leader. It is safe for concurrent use.
@@ -82,8 +83,8 @@ type Outbox struct {
 	cfg     Config
 	dropped *prometheus.CounterVec
 	logs    rate.Sometimes
-	// refused counts the pending entries for each header.Refuses. It is written under mu, and read without a
-	// lock for every request.
+	// refused counts the pending entries for each header.Refuses value. It is written under mu, and read
+	// without locking on every request.
 	refused sync.Map
 	emptied chan struct{} // signaled when the last entry is removed
 
@@ -100,7 +101,7 @@ type queue struct {
 	wake    chan struct{}
 }
 
-// Open loads the entries that an earlier process has left. Run delivers them.
+// Open returns an Outbox with the entries that an earlier process left on disk. Call Run to deliver them.
 func Open(cfg Config) (*Outbox, error) {
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
@@ -191,8 +192,8 @@ func (o *Outbox) countRefusalLocked(name string, delta int) {
 	o.refused.Store(name, count+delta)
 }
 
-// send stores an entry and, unless ctx has ended, makes the first attempt itself. An entry that cannot be
-// written to disk is still retried from memory.
+// send stores an entry and, unless ctx is done, makes the first delivery attempt synchronously. An entry that
+// cannot be written to disk is still retried from memory.
 func (o *Outbox) send(ctx context.Context, e *entry) Result {
 	pending := o.admit(e)
 	saved := pending != nil && o.save(pending) == nil
@@ -220,7 +221,7 @@ func (o *Outbox) send(ctx context.Context, e *entry) Result {
 	return Unsaved
 }
 
-// post is send without the first attempt.
+// post is like send, but leaves the first attempt to the workers.
 func (o *Outbox) post(ctx context.Context, e *entry) Result {
 	ctx, cancel := context.WithCancel(ctx)
 	cancel()

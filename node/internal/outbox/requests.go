@@ -28,7 +28,7 @@ type consents interface {
 	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error
 }
 
-// kind says which message an entry holds. The values are stored in files.
+// kind identifies the message type of an entry. The values are persisted in files.
 type kind string
 
 const (
@@ -45,10 +45,10 @@ func kinds() []kind {
 		kindProviderLogout}
 }
 
-// verified reports whether the proxy has checked that such a request concerns a real session.
+// verified reports whether the proxy has verified that requests of this kind refer to a real session.
 func (k kind) verified() bool { return k == kindSignIn || k == kindSignOut || k == kindDisconnect }
 
-// ErrSignedOut is returned by Check for a session whose end the leader has not confirmed yet.
+// ErrSignedOut is returned by Check for a session whose sign-out the leader has not confirmed yet.
 var ErrSignedOut = errors.New("signed out at this proxy")
 
 // Check returns ErrSignedOut if a pending entry ends the session.
@@ -66,11 +66,12 @@ func (o *Outbox) refuses(name string) bool {
 	return refused
 }
 
-// consentName includes the user, because a user can ask to end any consent ID, even someone else's.
+// consentName returns the key under which a consent is refused. It includes the user, because a user can ask
+// to end any consent ID, even someone else's.
 func consentName(subject, id string) string { return strconv.Quote(subject) + " " + id }
 
-// SignIn queues a sign-in. It waits for the leader only if the disk fails. After an error, the user must not
-// be signed in.
+// SignIn queues a sign-in. It waits for the leader only if writing to disk fails. If it returns an error, the
+// user must not be signed in.
 func (o *Outbox) SignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
 	e, err := o.newEntry(header{Kind: kindSignIn, Key: in.SessionId}, in)
 	if err != nil {
@@ -93,14 +94,15 @@ func (o *Outbox) SignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
 	return nil
 }
 
-// SignOut ends all sessions of the browser that a session belongs to. The token is the session's own, and may
-// be empty. SignOut waits for the leader until ctx ends.
+// SignOut ends all sessions of the browser that session id belongs to. token is that session's token, and may
+// be empty. SignOut waits for the leader until ctx is done.
 func (o *Outbox) SignOut(ctx context.Context, id, subject, token string) Result {
 	if o.Full() {
-		token = "" // it is most of the entry's size, and only raises the leader's rate limit
+		token = "" // the token is large, and only serves to raise the leader's rate limit
 	}
 
-	// The leader cannot find the sessions whose sign-ins are still here, so each gets its own sign-out.
+	// The leader does not know the sessions whose sign-ins are still queued, so send a separate sign-out for
+	// each.
 	requests := []*iapmeshv1.EndSessionRequest{{SessionId: id, Subject: subject, Token: token}}
 	for _, other := range o.pendingSignIns(id) {
 		if other != id {
@@ -151,8 +153,8 @@ func (o *Outbox) SignOutUnverified(ctx context.Context, id, host, secret string)
 	return o.post(ctx, e)
 }
 
-// EndConsent disconnects an MCP client, and waits for the leader until ctx ends. If verified is set, the
-// caller has seen a valid access token of the consent.
+// EndConsent disconnects an MCP client, and waits for the leader until ctx is done. verified indicates that
+// the caller has seen a valid access token for the consent.
 func (o *Outbox) EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest, verified bool) Result {
 	h := header{Kind: kindUnverifiedDisconnect}
 	if verified {
@@ -182,7 +184,7 @@ func ShouldRetry(resp *iapmeshv1.ServeProviderResponse, err error) bool {
 		resp.Status == http.StatusTooManyRequests
 }
 
-// AdminSignIn delivers a sign-in at the console, or queues it if ctx ends first. After an error, the
+// AdminSignIn delivers a console sign-in, or queues it if ctx is done first. If it returns an error, the
 // administrator must not be signed in.
 func (o *Outbox) AdminSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
 	e, err := o.newEntry(header{Kind: kindSignIn, Key: in.SessionId}, in)
@@ -196,7 +198,7 @@ func (o *Outbox) AdminSignIn(ctx context.Context, in *iapmeshv1.SignIn) error {
 	return nil
 }
 
-// deliver makes one attempt. It returns nil if nothing is left to do for the entry.
+// deliver makes one delivery attempt. It returns nil if the entry needs no further attempts.
 func (o *Outbox) deliver(ctx context.Context, e *entry) error {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()

@@ -16,19 +16,19 @@ const (
 	retryPause     = time.Second
 	maxBackoff     = 30 * time.Second
 	drainTimeout   = 2 * time.Second
-	workers        = 8 // for sign-ins, and for sign-outs
+	workers        = 8 // per queue, for sign-ins and sign-outs
 
-	// After maxAge, every session that an entry concerns has ended.
+	// maxAge is the age after which every session that an entry refers to has expired.
 	maxAge = keyring.MaxSession + 2*keyring.Skew
-	// An entry that the leader calls invalid is retried too, because a wrong clock can be the cause. After
-	// maxInvalidAge, the token of such a sign-in has expired, and the leader will not renew it.
+	// An entry that the leader rejects as invalid is also retried, because the cause may be a wrong clock.
+	// After maxInvalidAge, the sign-in's token has expired and the leader will not renew it.
 	maxInvalidAge = keyring.SessionTokenLife + keyring.Skew
 )
 
 func newBackoff() wait.Backoff { return wait.Backoff{First: retryPause, Max: maxBackoff} }
 
-// Run delivers entries until ctx ends. It then continues briefly if entries are left, because the node may
-// never start again.
+// Run delivers entries until ctx is canceled. It then briefly tries to drain any remaining entries, because
+// the node may never restart.
 func (o *Outbox) Run(ctx context.Context) error {
 	defer o.start(ctx)()
 	<-ctx.Done()
@@ -39,7 +39,8 @@ func (o *Outbox) Run(ctx context.Context) error {
 	return nil
 }
 
-// Drain is Run for a stopped node. It returns when the outbox is empty, or logs an error when ctx ends.
+// Drain delivers the entries of a stopped node. It returns when the outbox is empty, or logs an error if ctx
+// is done first.
 func (o *Outbox) Drain(ctx context.Context) {
 	defer o.start(ctx)()
 	o.awaitEmpty(ctx, slog.LevelError)
@@ -65,7 +66,7 @@ func (o *Outbox) start(ctx context.Context) (stop func()) {
 	}
 }
 
-// awaitEmpty logs at level if entries are left when ctx ends.
+// awaitEmpty waits until the outbox is empty. If ctx is done first, it logs a message at the given level.
 func (o *Outbox) awaitEmpty(ctx context.Context, level slog.Level) {
 	for {
 		o.mu.Lock()
@@ -99,7 +100,7 @@ func (o *Outbox) schedule(e *entry) {
 	wait.Signal(q.wake)
 }
 
-// next takes the first due entry that is still pending. It returns nil if there is none.
+// next dequeues the first due entry that is still pending. It returns nil if there is none.
 func (o *Outbox) next(q *queue) *entry {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -109,7 +110,7 @@ func (o *Outbox) next(q *queue) *entry {
 		q.due[0] = nil
 		q.due = q.due[1:]
 		if q.entries[e.Key] == e {
-			wait.Signal(q.wake) // another worker takes the next entry
+			wait.Signal(q.wake) // wake another worker for the next entry
 			return e
 		}
 	}

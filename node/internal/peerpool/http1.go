@@ -18,14 +18,14 @@ const (
 	http1Retries = 2
 
 	// failOverAfter replaces lostAfter for a request that another proxy could serve. It outlasts a short
-	// outage, but ends before node/upstream stops trying other proxies.
+	// outage, but expires before node/upstream stops trying other proxies.
 	failOverAfter = 9 * time.Second
 	redialEvery   = 250 * time.Millisecond
 )
 
 var (
-	// ErrUnconfirmed means that a connection was lost while the peer may have the request, so the request must
-	// not be repeated.
+	// ErrUnconfirmed means that the connection was lost and the peer may have received the request, so the
+	// request must not be retried.
 	ErrUnconfirmed = errors.New("the proxy did not confirm the request")
 
 	// errDiscarded means that the peer has not served the request and never will.
@@ -33,21 +33,21 @@ var (
 	errBroken    = errors.New("the connection to the proxy broke before the response")
 )
 
-// attempt is one try to send a request over an HTTP/1.1 connection that it has to itself.
+// attempt is one attempt to send a request over a dedicated HTTP/1.1 connection.
 //
-// An idle connection may be dead without any sign, so a ping precedes the request. To a distant peer, the
-// request is pipelined behind the ping and costs no extra round trip.
+// An idle connection may have died silently, so a ping precedes the request. For a distant peer, the request
+// is pipelined behind the ping to avoid an extra round trip.
 type attempt struct {
 	pool    *Pool
 	request *http.Request
 	body    *replayBody
-	started bool // by the transport
+	started bool // the transport has started the request
 
-	// These are set if the connection has been idle.
+	// The remaining fields are set only if the attempt reuses an idle connection.
 	conn        *http1Conn
 	ticket      ticket
 	pipelined   bool
-	canFailOver bool // the request was not written, or it expires
+	canFailOver bool // the request was not written yet, or has an expiry
 }
 
 type attemptKey struct{}
@@ -62,12 +62,12 @@ func (p *Pool) newTransport(dial dialFunc) *http.Transport {
 	return t
 }
 
-// newHTTP1 returns a transport for sendHTTP1. The dial must return an *http1Conn.
+// newHTTP1 returns a transport for sendHTTP1. dial must return an *http1Conn.
 func (p *Pool) newHTTP1(dial dialFunc) *http.Transport {
 	t := p.newTransport(dial)
 
-	// net/http repeats a GET if a reused connection breaks, even a kubectl exec. Proxy is the only hook that is
-	// called before each try and can refuse it.
+	// net/http retries a GET if a reused connection breaks, even for kubectl exec. Proxy is the only hook that
+	// runs before each try and can reject it.
 	t.Proxy = func(r *http.Request) (*url.URL, error) {
 		a := r.Context().Value(attemptKey{}).(*attempt)
 		if a.started {
@@ -87,7 +87,8 @@ func (p *Pool) dialHTTP1(ctx context.Context) (net.Conn, error) {
 	return p.newHTTP1Conn(c), nil
 }
 
-// sendHTTP1 sends an upload or an upgrade request, and retries it if the peer is certain not to serve it.
+// sendHTTP1 sends an upload or upgrade request. It retries only if the peer is guaranteed not to serve the
+// failed attempt.
 func (p *Pool) sendHTTP1(t *http.Transport, r *http.Request, retries int) (*http.Response, error) {
 	a := &attempt{pool: p, request: r.WithContext(r.Context())}
 	a.body = recordBody(a.request, p.cfg.Host)
@@ -121,7 +122,8 @@ func (a *attempt) send(t *http.Transport) (*http.Response, error) {
 			}
 		}})
 
-	// RoundTrip does not return while it waits for the client's body, and a retry must not wait for that.
+	// Run RoundTrip in a goroutine, because it blocks while reading the client's body and a retry must not wait
+	// for that.
 	var res *http.Response
 	var err error
 	done := make(chan struct{})
@@ -163,8 +165,8 @@ func (a *attempt) checkConn(write func()) error {
 	p, ctx := a.pool, a.request.Context()
 	clock, expires := p.clock.Load(), p.mayUseSpare(a.request)
 
-	// A pipelined upload can only be retried with the peer's consent, so the peer must seem to be alive.
-	// Trailers cannot be shared between two attempts.
+	// A pipelined upload can be retried only if the peer confirms its withdrawal, so the peer must appear to be
+	// alive. Trailers cannot be shared between two attempts.
 	a.pipelined = clock != nil && (expires || p.isDistantAndAlive() && len(a.request.Trailer) == 0)
 	a.canFailOver = expires || !a.pipelined
 	a.ticket = p.newTicket()
@@ -188,7 +190,7 @@ func (a *attempt) checkConn(write func()) error {
 	case <-time.After(pingWait + p.cfg.DialTime()):
 	}
 
-	if err := a.body.sourceError(); err != nil { // net/http has closed a healthy connection
+	if err := a.body.sourceError(); err != nil { // net/http closed a healthy connection because of the body
 		return err
 	}
 
@@ -201,12 +203,13 @@ func (a *attempt) checkConn(write func()) error {
 	return err
 }
 
-// resolve finds out what became of a request whose ping is late or has failed. A link that is down looks like
-// a lost connection until a new connection succeeds. The result is meaningless once pending has ended.
+// resolve determines what happened to a request whose ping is late or has failed. A network outage is
+// indistinguishable from a lost connection until a new connection succeeds. The result is meaningless once
+// pending is done.
 func (a *attempt) resolve(pending context.Context) error {
 	limit, dial := lostAfter, a.pool.cfg.DialAhead
 	if a.canFailOver {
-		limit, dial = failOverAfter, a.pool.cfg.Dial // ends as soon as another proxy is ready
+		limit, dial = failOverAfter, a.pool.cfg.Dial // Dial returns as soon as another proxy is ready
 	}
 	ctx, cancel := context.WithDeadline(pending, a.ticket.issued.Add(limit+a.pool.cfg.DialTime()))
 	defer cancel()
@@ -243,7 +246,7 @@ func (a *attempt) resolve(pending context.Context) error {
 	return failure
 }
 
-// discarded reports whether the way in which the connection ended shows that the request is not served.
+// discarded reports whether the way the connection ended proves that the peer will not serve the request.
 func (a *attempt) discarded() bool {
 	cause := context.Cause(a.conn.alive)
 	return errors.Is(cause, errDiscarded) || cause != nil && !a.pipelined

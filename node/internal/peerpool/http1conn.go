@@ -12,29 +12,31 @@ import (
 	"slices"
 )
 
-const maxPingBytes = 16 << 10 // of a response
+const maxPingBytes = 16 << 10 // size limit for a ping response
 
 // http1Conn is an HTTP/1.1 connection that can send pings between requests. It hides their responses from
 // net/http, which always has a Read pending on an idle connection.
 type http1Conn struct {
 	net.Conn
 	pool  *Pool
-	pings chan func() // for each unanswered ping, what to call when the response arrives
+	pings chan func() // one callback per unanswered ping, called when its response arrives
 
-	alive context.Context // ends with the connection, and has the cause
+	alive context.Context // canceled with the cause when the connection ends
 	end   context.CancelCauseFunc
 
-	watched chan struct{} // only for a spare connection: closed when watch has returned
+	watched chan struct{} // set only for a spare connection; closed when watch returns
 	unread  []byte
 }
 
 func (p *Pool) newHTTP1Conn(conn net.Conn) *http1Conn {
-	c := &http1Conn{Conn: conn, pool: p, pings: make(chan func(), 2)} // a spare's first ping, and a request's
+	// A spare's initial ping plus a request's ping.
+	c := &http1Conn{Conn: conn, pool: p, pings: make(chan func(), 2)}
 	c.alive, c.end = context.WithCancelCause(context.Background())
 	return c
 }
 
-// ping sends a ping. Either answered is called, or c.alive ends, or the connection is silent.
+// ping sends a ping and arranges for answered to be called on the response. If the connection fails, c.alive
+// is canceled. If it is silently dead, neither happens.
 func (c *http1Conn) ping(r *http.Request, answered func()) {
 	c.pings <- answered
 	if err := r.Write(c.Conn); err != nil {
@@ -42,12 +44,12 @@ func (c *http1Conn) ping(r *http.Request, answered func()) {
 	}
 }
 
-// watch reads from a spare connection until it ends, or the response to its request begins.
+// watch reads from a spare connection until it closes or the response to its first real request starts.
 func (c *http1Conn) watch() {
 	defer close(c.watched)
 
 	b := make([]byte, 256)
-	n, _ := c.read(b) // c.alive keeps the error
+	n, _ := c.read(b) // the error is recorded in c.alive
 	c.unread = append(b[:n], c.unread...)
 }
 
@@ -121,7 +123,7 @@ func (c *http1Conn) Close() error {
 	return c.Conn.Close()
 }
 
-// CloseWrite ends one direction.
+// CloseWrite shuts down the writing side of the connection.
 func (c *http1Conn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return half.CloseWrite()

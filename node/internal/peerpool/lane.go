@@ -12,47 +12,48 @@ import (
 )
 
 const (
-	eagerLanes = 9 // eight downloads that start together, and small requests
-	freeLanes  = 2 // in addition to the lanes of downloads and gRPC streams
+	eagerLanes = 9 // eight concurrent downloads, plus one lane for small requests
+	freeLanes  = 2 // in addition to the lanes used by downloads and gRPC streams
 	maxLanes   = 32
 )
 
-// lane is normally one HTTP/2 connection. Its transport opens another after a GOAWAY, or at the peer's limit
-// of concurrent streams.
+// lane is normally one HTTP/2 connection. Its transport opens another after a GOAWAY, or when it reaches the
+// peer's concurrent stream limit.
 //
-// A TCP connection carries one send buffer per round trip, and whatever shares it waits behind that buffer.
-// So a request prefers a lane to itself, but shares a lane rather than wait for a dial.
+// A TCP connection carries one send buffer per round trip, and all streams on it queue behind that buffer. A
+// request therefore prefers its own lane, but shares one rather than wait for a dial.
 type lane struct {
 	transport *http.Transport
 	conns     atomic.Int32
 	heard     atomic.Int64 // the pool's age when the lane last connected or received data
-	release   func()       // returns the memory of an optional lane; idempotent
+	release   func()       // releases an optional lane's memory reservation; idempotent
 
-	// Pool.mu guards the rest.
-	opening  bool // in the background
+	// The remaining fields are guarded by Pool.mu.
+	opening  bool // a background dial is in progress
 	requests int
 	usedAt   time.Time // when the newest request or ping began
-	// Unread gRPC streams can fill the connection's upload window, so their route has the lane to itself.
+	// Unread gRPC streams can fill the connection's upload window, so a lane with such streams is dedicated to
+	// their route.
 	grpcStreams int
 	grpcRoute   string
 
 	newest *transfer // the newest request; nil once it has ended
-	bulk   *transfer // the last one that received bulkBytes; nil once it has ended
+	bulk   *transfer // the last transfer to receive bulkBytes; nil once it has ended
 	bulkAt time.Time
 }
 
-// laneState orders lanes from the best to the worst for a new request.
+// laneState ranks lanes from best to worst for a new request.
 type laneState int
 
 const (
-	laneFree    laneState = iota // it may have idle streams
-	lanePaused                   // its download is slow or has stalled, and may resume
-	laneWaiting                  // for a response that may turn out to be a download
+	laneFree    laneState = iota // no active transfer, though there may be idle streams
+	lanePaused                   // a download is slow or stalled, and may resume
+	laneWaiting                  // waiting for a response that may turn out to be a download
 	laneDownloading
 	laneUnconnected
 )
 
-// state disregards transfers that have been quiet since the given time.
+// state returns the lane's state. Transfers with no activity after since are treated as inactive.
 func (l *lane) state(since time.Time) laneState {
 	switch {
 	case l.conns.Load() == 0:
@@ -75,14 +76,14 @@ func compareLanes(a, b *lane, since time.Time) int {
 
 	switch state {
 	case laneFree:
-		return b.bulkAt.Compare(a.bulkAt) // the last download has left its congestion window open
+		return b.bulkAt.Compare(a.bulkAt) // the latest download left the congestion window open
 	case laneUnconnected:
 		return cmp.Compare(a.requests, b.requests)
 	}
 	return cmp.Or(a.usedAt.Compare(b.usedAt), cmp.Compare(a.requests, b.requests))
 }
 
-// chooseLane returns the lane for a new request; p.mu is held.
+// chooseLane returns the lane for a new request. The caller must hold p.mu.
 func (p *Pool) chooseLane(route string, grpc bool, now time.Time) *lane {
 	since := now.Add(-max(time.Second, 4*p.cfg.DialTime())) // enough for slow start to reach bulkBytes
 	trustedFrom := max(p.trustedFrom, p.age()-int64(staleAfter))
@@ -110,7 +111,7 @@ func (p *Pool) chooseLane(route string, grpc bool, now time.Time) *lane {
 	return best
 }
 
-// addLane adds a lane without a connection; p.mu is held.
+// addLane adds an unconnected lane. The caller must hold p.mu.
 func (p *Pool) addLane() *lane {
 	var protocols http.Protocols
 	protocols.SetUnencryptedHTTP2(true) // the connection itself is encrypted
@@ -122,7 +123,7 @@ func (p *Pool) addLane() *lane {
 	}
 	l.transport.HTTP2 = &http.HTTP2Config{
 		MaxReceiveBufferPerStream: maxWindow, // see windowConn
-		MaxReadFrameSize:          32 << 10,  // what the peer copies at a time
+		MaxReadFrameSize:          32 << 10,  // matches the size of the peer's copy buffer
 		SendPingTimeout:           pingEvery,
 		PingTimeout:               lostAfter,
 	}
@@ -166,12 +167,12 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 	})}, nil
 }
 
-// disconnected is called when a lane's last connection has ended. Unless the lane was removed or has timed
-// out, the cause is a GOAWAY, a lost ping or a revocation, which also concerns the other connections.
+// disconnected is called when a lane's last connection has closed. Unless the lane was removed or timed out,
+// the cause is a GOAWAY, a lost ping or a revocation, which also affects the other connections.
 func (p *Pool) disconnected(l *lane) {
 	p.mu.Lock()
 	timedOut := l.requests == 0 && time.Since(l.usedAt) >= laneIdleWait
-	// If lanes time out together, the first one to get here has already begun to reopen the others.
+	// If lanes time out together, the first one to get here has already started reopening the others.
 	expected := timedOut || l.opening || !slices.Contains(p.lanes, l)
 	if timedOut {
 		p.fill(time.Now()) // other lanes may have had traffic
@@ -189,7 +190,7 @@ func (p *Pool) prepare() {
 	defer p.mu.Unlock()
 	now := time.Now()
 
-	p.noteTraffic(now) // the first dial has just shown how far away the peer is
+	p.noteTraffic(now) // the first dial has just measured the latency to the peer
 	p.fill(now)
 }
 
@@ -200,7 +201,7 @@ func (p *Pool) wantedLanes(now time.Time) int {
 	return p.wantLanes.at(now)
 }
 
-// fillLanes starts to connect the missing lanes; p.mu is held.
+// fillLanes starts connecting the missing lanes. The caller must hold p.mu.
 func (p *Pool) fillLanes(now time.Time) {
 	for i, wanted := 0, p.wantedLanes(now); wanted > 0; i++ {
 		if i == len(p.lanes) && p.addOptionalLane() == nil {
@@ -219,7 +220,7 @@ func (p *Pool) fillLanes(now time.Time) {
 	}
 }
 
-// addOptionalLane is addLane, but returns nil if there is no memory to spare.
+// addOptionalLane is like addLane, but returns nil if the memory budget has no room.
 func (p *Pool) addOptionalLane() *lane {
 	release := p.cfg.Host.Reserve(extraCost)
 	if release == nil {
@@ -231,7 +232,7 @@ func (p *Pool) addOptionalLane() *lane {
 	return l
 }
 
-// openLane sends a ping, because a transport only connects for a request.
+// openLane connects a lane by sending a ping, because a transport dials only when it has a request.
 func (p *Pool) openLane(l *lane) {
 	ctx, cancel := context.WithTimeout(context.WithValue(context.Background(), aheadKey{}, true), extraFor)
 	defer cancel()
@@ -249,7 +250,7 @@ func (p *Pool) openLane(l *lane) {
 
 func (p *Pool) isExtra(l *lane) bool { return l != p.lanes[0] && l != p.lastGRPC }
 
-// trimLanes removes the idle lanes that are no longer wanted; p.mu is held.
+// trimLanes removes the idle lanes that are no longer needed. The caller must hold p.mu.
 func (p *Pool) trimLanes(now time.Time) {
 	if !p.eagerUntil.IsZero() && !now.Before(p.eagerUntil) { // fill may have reconnected the first lane
 		p.eagerUntil = time.Time{}

@@ -12,7 +12,8 @@ const (
 	// ledgerRetention is longer than TCP keeps retransmitting a request.
 	ledgerRetention = time.Hour
 
-	// These limits apply to each sender. Beyond them, the ledger refuses withdrawals, but never requests.
+	// These limits apply per sender. When they are exceeded, the ledger refuses withdrawals, but never
+	// requests.
 	maxRanges    = 256
 	maxWithdrawn = 16 << 10
 )
@@ -58,8 +59,8 @@ func (l *Ledger) receive(sender string, number uint64) bool {
 	return true
 }
 
-// withdraw makes receive refuse a ticket, and returns for how far back the ledger can rule out that the
-// ticket has arrived. It returns 0 if the ticket cannot be withdrawn.
+// withdraw makes receive reject a ticket. It returns how far back the ledger can guarantee that the ticket
+// has not arrived, or 0 if the ticket cannot be withdrawn.
 func (l *Ledger) withdraw(sender string, number uint64) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -75,7 +76,7 @@ func (l *Ledger) withdraw(sender string, number uint64) time.Duration {
 	return min(now.Sub(s.completeSince), ledgerRetention)
 }
 
-// ticketsOf finds or adds a sender; l.mu is held.
+// ticketsOf returns the state for sender, creating it if necessary. The caller must hold l.mu.
 func (l *Ledger) ticketsOf(sender string, now time.Time) *senderTickets {
 	s := l.senders[sender]
 	if s == nil {

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// A ping lacks the ID of a forwarded request, so a peer that does not know pings rejects it at once, and
-	// without an audit record. Any response will do.
+	// pingPath is the path of a ping. A ping has no forwarded request ID, so a peer that does not support pings
+	// rejects it immediately and without an audit record. Any response counts as an answer.
 	pingPath = "/.iapmesh/ping"
 	pingWait = 2 * time.Second
 
@@ -18,16 +18,17 @@ const (
 	headerClock   = "X-Iapmesh-Clock"   // in the response
 	headerExpires = "X-Iapmesh-Expires" // in the ping
 
-	headerWithdraw = "X-Iapmesh-Withdraw" // in the ping: a ticket
-	// In every response of a peer that has a Ledger: the result of Ledger.withdraw in milliseconds, or 0.
+	headerWithdraw = "X-Iapmesh-Withdraw" // in the ping; holds the ticket to withdraw
+	// headerUnseenFor is in every ping response from a peer that has a Ledger. It holds the result of
+	// Ledger.withdraw in milliseconds, or 0.
 	headerUnseenFor = "X-Iapmesh-Unseen-For"
 )
 
-// Intercept must see every request from another proxy, whose node ID is sender. It answers pings and
-// withdrawn requests, and reports whether it has answered.
+// Intercept responds to pings and withdrawn requests, and reports whether it has responded. It must be called
+// for every request from another proxy. sender is that proxy's node ID.
 //
-// An expired or withdrawn ping closes the connection. That discards the request that is pipelined behind the
-// ping, which the sender may have retried by now.
+// An expired or withdrawn ping closes the connection. This discards the request pipelined behind the ping,
+// which the sender may already have retried.
 func (l *Ledger) Intercept(w http.ResponseWriter, r *http.Request, sender string) bool {
 	number, hasTicket := parseTicket(r.Header[HeaderRelay])
 	withdrawn := hasTicket && !l.receive(sender, number)
@@ -70,7 +71,7 @@ func (p *Pool) newPing(ctx context.Context) *http.Request {
 // rather than late.
 type peerClock struct{ value, readAt time.Time }
 
-// clockOf returns nil if the peer has no Ledger.
+// clockOf returns the peer's clock from a ping response, or nil if the peer has no Ledger.
 func clockOf(res *http.Response) *peerClock {
 	millis, err := strconv.ParseInt(res.Header.Get(headerClock), 10, 64)
 	if err != nil || res.Header.Get(headerUnseenFor) == "" {
@@ -79,7 +80,7 @@ func clockOf(res *http.Response) *peerClock {
 	return &peerClock{value: time.UnixMilli(millis), readAt: time.Now()}
 }
 
-// expiry returns the headerExpires of a ping that is sent now.
+// expiry returns the headerExpires value for a ping sent now.
 func (c *peerClock) expiry() string {
 	return strconv.FormatInt(c.value.Add(time.Since(c.readAt)+pingWait).UnixMilli(), 10)
 }

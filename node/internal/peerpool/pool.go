@@ -3,7 +3,7 @@
 //
 //   - Most requests use a lane, which is one of several HTTP/2 connections (lane.go). A response's
 //     flow-control window grows if it limits a download (transfer.go, window.go).
-//   - A large upload has an HTTP/1.1 connection to itself, which later uploads reuse (http1.go).
+//   - A large upload gets a dedicated HTTP/1.1 connection, which later uploads reuse (http1.go).
 //   - A WebSocket or tunnel consumes an HTTP/1.1 connection, if possible a spare one (spare.go, ping.go).
 //
 // A pooled connection can die unnoticed, for example when a firewall loses its state. A request on such a
@@ -12,10 +12,10 @@
 // Extra lanes and spare connections are opened in the background, only to a distant peer, and only while
 // there is traffic. They and the larger windows are optional: without them, requests are merely slower.
 //
-// The package leaves the peer's health and failover to node/upstream, and authentication to cluster/peer.
+// Peer health and failover are handled by node/upstream, and authentication by cluster/peer.
 //
-// The guard against request smuggling closes only users' connections, because the first proxy writes new
-// framing.
+// The guard against request smuggling closes only user connections, because the first proxy re-encodes the
+// request framing.
 package peerpool
 
 import (
@@ -33,12 +33,12 @@ import (
 )
 
 const (
-	// SmallBody is the longest request body that is sent over a shared connection.
+	// SmallBody is the maximum size of a request body that is sent over a shared connection.
 	SmallBody = 64 << 10
 
-	// distantFrom is the dial time from which it pays to open connections in advance.
+	// distantFrom is the dial time above which it is worth opening connections in advance.
 	distantFrom = 20 * time.Millisecond
-	// extraFor is how long extra connections outlast the traffic that they were opened for.
+	// extraFor is how long extra connections stay open after the traffic that needed them.
 	extraFor   = time.Minute
 	sweepEvery = 5 * time.Second
 	// extraCost estimates the memory of an idle connection, in bytes.
@@ -48,50 +48,53 @@ const (
 	// lostAfter. TCP doubles its retransmission timeout, so an outage of 7 s can delay a ping by 15 s.
 	pingEvery = 5 * time.Second
 	lostAfter = 16 * time.Second
-	// staleAfter is how long a lane may be silent and still get new requests. During a short outage, they are
-	// better off waiting on a connection than dialing.
+	// staleAfter is how long a lane may be silent and still get new requests. During a short outage, requests
+	// are better off waiting on an existing connection than dialing.
 	staleAfter = pingEvery + 8*time.Second
 
 	laneIdleWait = 10 * time.Minute
-	// HTTP/1.1 has no pings, so nothing shows that the peer of an idle connection has vanished.
+	// http1IdleWait is short because HTTP/1.1 has no keep-alive pings to detect that the peer of an idle
+	// connection is gone.
 	http1IdleWait = 30 * time.Second
 )
 
 // Host is the proxy that owns the pool.
 type Host interface {
-	// Reserve takes optional memory from the budget. It returns nil if there is none to spare.
+	// Reserve reserves optional memory from the budget. It returns nil if there is none to spare.
 	Reserve(bytes int64) (release func())
 	// ResponseBuffer returns a function that sets how many unread response bytes are charged to the request
 	// with this context. The function must not block. If it returns false, the pool drops the response.
 	ResponseBuffer(ctx context.Context) (resize func(bytes int64) bool)
 	// IsStream reports whether the request with this context may stay open indefinitely.
 	IsStream(ctx context.Context) bool
-	// HasSideEffects reports whether the upgrade request with this context acts by itself, as kubectl exec does.
+	// HasSideEffects reports whether the upgrade request with this context has side effects of its own, as
+	// kubectl exec does.
 	HasSideEffects(ctx context.Context) bool
 	// SmallMesh reports whether every proxy can afford extra connections from all other proxies.
 	SmallMesh() bool
 }
 
-// Config describes the peer. All fields but Host are required.
+// Config configures a Pool for one peer. All fields except Host are required.
 type Config struct {
-	Name string // the host in the URLs of requests
-	Host Host   // nil: no extra connections, and no larger windows
+	Name string // the host name used in request URLs
+	Host Host   // if nil, there are no extra connections or larger windows
 
-	Dial      func(context.Context) (net.Conn, error) // for a request that is waiting
-	DialAhead func(context.Context) (net.Conn, error) // in the background; must have a timeout
-	DialTime  func() time.Duration                    // of the last Dial: at least one round trip
+	Dial      func(context.Context) (net.Conn, error) // dials for a waiting request
+	DialAhead func(context.Context) (net.Conn, error) // dials in the background; must have a timeout
+	// DialTime returns the duration of the last Dial, which is at least one round trip.
+	DialTime func() time.Duration
 
-	// NewTransport returns a transport whose dialer, idle timeout and HTTP/2 settings the pool replaces.
+	// NewTransport returns a new transport. The pool overrides its dialer, idle timeout and HTTP/2 settings.
 	NewTransport func(http.Protocols) *http.Transport
 }
 
 type dialFunc = func(context.Context) (net.Conn, error)
 
-// Pool has the connections to one peer. It is safe for concurrent use.
+// Pool holds the connections to one peer. It is safe for concurrent use.
 type Pool struct {
 	cfg               Config
 	uploads, upgrades *http.Transport
-	clock             atomic.Pointer[peerClock] // from the latest HTTP/1.1 ping; nil: no Ledger is known
+	clock             atomic.Pointer[peerClock] // from the latest HTTP/1.1 ping; nil if no Ledger is known
 	lastTicket        atomic.Uint64
 	reconnects        singleflight.Group // see transfer.withdraw
 	created           time.Time
@@ -99,20 +102,20 @@ type Pool struct {
 
 	mu            sync.Mutex
 	lanes         []*lane // the first one is never removed, and never carries gRPC streams
-	lastGRPC      *lane   // is not removed either
+	lastGRPC      *lane   // the latest gRPC lane, which is also never removed
 	downloads     int
-	spares        []*spare // the oldest first
+	spares        []*spare // oldest first
 	dialingSpares int
 	wantLanes     demand    // not counting the lanes that gRPC streams occupy
 	eagerUntil    time.Time // at least eagerLanes are wanted until this time
 	wantSpares    demand
 	pausedUntil   time.Time // no background dials before this time
-	trustedFrom   int64     // a lane gets no requests if it was last heard before this age of the pool
+	trustedFrom   int64     // lanes last heard before this pool age get no requests
 	sweeping      bool      // a sweep is scheduled
 	closed        bool
 }
 
-// demand is the highest number of connections that was asked for recently.
+// demand is the highest number of connections requested recently.
 type demand struct {
 	count int
 	until time.Time
@@ -140,17 +143,18 @@ func New(cfg Config) *Pool {
 	return p
 }
 
-// age is a monotonic clock in nanoseconds, whose readings fit into an atomic integer.
+// age returns the nanoseconds since the pool was created. It serves as a monotonic clock that fits in an
+// atomic integer.
 func (p *Pool) age() int64 { return int64(time.Since(p.created)) }
 
-// isDistantAndAlive reports whether a round trip is worth saving, and the peer has been heard as recently as
-// a lane's pings would ensure.
+// isDistantAndAlive reports whether the peer is far enough away that saving a round trip matters, and has
+// sent data within the ping interval.
 func (p *Pool) isDistantAndAlive() bool {
 	dialTime := p.cfg.DialTime()
 	return p.cfg.Host != nil && dialTime >= distantFrom && p.age()-p.heard.Load() <= int64(pingEvery+dialTime)
 }
 
-// For returns the connections for the requests of a route.
+// For returns a RoundTripper for a route's requests.
 func (p *Pool) For(route string) http.RoundTripper { return routeTransport{p, route} }
 
 type routeTransport struct {
@@ -175,29 +179,30 @@ func hasSmallBody(r *http.Request) bool {
 	return r.Body == nil || r.ContentLength > 0 && r.ContentLength <= SmallBody
 }
 
-// IsGRPCStream reports whether a request needs HTTP/2 although its body may be long.
+// IsGRPCStream reports whether r is a gRPC request whose body may be large. Such a request needs HTTP/2
+// regardless of its size.
 func IsGRPCStream(r *http.Request) bool {
 	return !hasSmallBody(r) && strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc")
 }
 
-// noteTraffic asks for extra connections. A request does not reveal whether it starts a download, so in a
-// small mesh any request prepares for downloads and tunnels. p.mu is held.
+// noteTraffic raises the demand for extra connections. A request does not reveal whether it will be a
+// download, so in a small mesh every request prepares for downloads and tunnels. The caller must hold p.mu.
 func (p *Pool) noteTraffic(now time.Time) {
 	if p.opensExtras(now) && p.cfg.Host.SmallMesh() {
-		// These lanes last as long as the first one. Otherwise downloads that start together after a pause
-		// would all find the same open connection.
+		// Keep these lanes open as long as the first lane. Otherwise concurrent downloads that start after a
+		// pause would all share the one open connection.
 		p.eagerUntil = now.Add(laneIdleWait)
 		p.wantSpares.raise(eagerSpares, now)
 	}
 }
 
-// opensExtras reports whether extra connections may be opened now; p.mu is held.
+// opensExtras reports whether extra connections may be opened now. The caller must hold p.mu.
 func (p *Pool) opensExtras(now time.Time) bool {
 	return p.cfg.Host != nil && !p.closed && !now.Before(p.pausedUntil) && p.cfg.DialTime() >= distantFrom
 }
 
-// fill starts to open the missing extra connections. A request that dials must get a head start, because a
-// proxy behind NAT supplies only a few connections at a time. p.mu is held.
+// fill starts opening the missing extra connections. A request that is dialing must get a head start, because
+// a proxy behind NAT supplies only a few connections at a time. The caller must hold p.mu.
 func (p *Pool) fill(now time.Time) {
 	if p.opensExtras(now) {
 		p.fillSpares(now)
@@ -205,7 +210,8 @@ func (p *Pool) fill(now time.Time) {
 	}
 }
 
-// scheduleSweep must follow the creation of an extra connection; p.mu is held.
+// scheduleSweep schedules a sweep unless one is pending. It must be called after creating an extra
+// connection. The caller must hold p.mu.
 func (p *Pool) scheduleSweep() {
 	if !p.sweeping {
 		p.sweeping = true
@@ -213,7 +219,8 @@ func (p *Pool) scheduleSweep() {
 	}
 }
 
-// sweep closes the extra connections that are no longer wanted. An idle pool has no timer.
+// sweep closes the extra connections that are no longer needed. It reschedules itself only while some remain,
+// so an idle pool has no timer.
 func (p *Pool) sweep() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -228,7 +235,8 @@ func (p *Pool) sweep() {
 	}
 }
 
-// pause stops background dials after one has failed. The peer may only be busy, so open connections stay.
+// pause suspends background dials after one has failed. The peer may only be busy, so existing connections
+// stay open.
 func (p *Pool) pause() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -255,8 +263,9 @@ func (p *Pool) suspect() {
 	}
 }
 
-// distrustBefore is called when a connection was found dead at the given age of the pool. A firewall that has
-// forgotten one connection has probably forgotten all, so busy lanes get no requests until they are heard.
+// distrustBefore is called when a connection was found dead at the given pool age. A firewall that dropped
+// one connection has probably dropped them all, so busy lanes get no new requests until they receive data
+// again.
 func (p *Pool) distrustBefore(age int64) {
 	p.mu.Lock()
 	p.trustedFrom = max(p.trustedFrom, age)
@@ -265,8 +274,8 @@ func (p *Pool) distrustBefore(age int64) {
 	p.suspect()
 }
 
-// Close closes the idle connections, and opens no more in advance. Requests can still finish. Call it again
-// to close their connections without delay.
+// Close closes the idle connections and stops opening new ones in advance. In-flight requests can still
+// finish. Call Close again afterward to close their connections immediately.
 func (p *Pool) Close() {
 	p.mu.Lock()
 	p.closed = true

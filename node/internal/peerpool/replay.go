@@ -10,33 +10,33 @@ import (
 )
 
 const (
-	prepaidReplay = 16 << 10 // recorded without a reservation
+	prepaidReplay = 16 << 10 // bytes that are buffered without a memory reservation
 	replayStep    = 256 << 10
 )
 
 var errRewound = errors.New("the request's body was passed to another attempt")
 
-// replayBody records a streamed request body until the request is known to have arrived, so that a retry can
-// send the whole body. A nil *replayBody stands for a request without a body.
+// replayBody buffers a streamed request body until the request is known to have arrived, so that a retry can
+// resend the whole body. A nil *replayBody represents a request without a body.
 type replayBody struct {
 	source io.Reader
-	// host provides memory beyond prepaidReplay, and Read waits for forget or rewind if there is none.
-	// Without a host, a longer body is not recorded.
+	// host provides memory beyond prepaidReplay. If none is available, Read blocks until forget or rewind is
+	// called. If host is nil, a longer body is not buffered.
 	host    Host
-	reading chan struct{} // a lock that is held during a read from source, which can outlast its attempt
+	reading chan struct{} // a lock held during a read from source, which can outlast its attempt
 
 	mu        sync.Mutex
-	settled   sync.Cond // forgotten or rewound was set
+	settled   sync.Cond // signaled when forgotten or rewound is set
 	recorded  net.Buffers
 	size      int
 	err       error    // from source
-	reserved  []func() // releases one replayStep each
-	touched   bool     // source was read
+	reserved  []func() // each function releases one replayStep
+	touched   bool     // source has been read from
 	forgotten bool
 	rewound   bool
 }
 
-// recordBody replaces the body of r, which must be a copy of the caller's request.
+// recordBody replaces the body of r with a replayBody. r must be a copy of the caller's request.
 func recordBody(r *http.Request, host Host) *replayBody {
 	if r.Body == nil {
 		return nil
@@ -66,7 +66,7 @@ func (b *replayBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// beginRead makes room for recording. It returns false if the body was rewound.
+// beginRead makes room to buffer the next read. It returns false if the body was rewound.
 func (b *replayBody) beginRead() bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -85,7 +85,8 @@ func (b *replayBody) beginRead() bool {
 	return !b.rewound
 }
 
-// forget stops recording and releases the reservations. A retry that has begun still gets the whole body.
+// forget stops buffering and releases the reservations. A retry that has already started still gets the whole
+// body.
 func (b *replayBody) forget() {
 	if b == nil {
 		return
@@ -104,8 +105,8 @@ func (b *replayBody) forget() {
 	b.reserved = nil
 }
 
-// rewind takes the body away from the failed attempt, and returns it from its beginning. It returns false if
-// the body was not recorded.
+// rewind detaches the body from the failed attempt and returns a reader that starts from the beginning. It
+// returns false if the body was not buffered.
 func (b *replayBody) rewind() (io.ReadCloser, bool) {
 	if b == nil {
 		return nil, true
@@ -118,7 +119,7 @@ func (b *replayBody) rewind() (io.ReadCloser, bool) {
 	return io.NopCloser(rewoundBody{b}), !b.forgotten
 }
 
-// sourceError returns why the client's body could not be read, or nil.
+// sourceError returns the error from reading the client's body, or nil.
 func (b *replayBody) sourceError() error {
 	if b == nil {
 		return nil
@@ -132,8 +133,9 @@ func (b *replayBody) sourceError() error {
 	return b.err
 }
 
-// retryError returns the error of a retry. It hides a dial error if the first attempt has read from the body,
-// because node/upstream would send the remainder to another proxy.
+// retryError returns the error to report for a retry. If the first attempt read from the body, it hides the
+// error's type. Otherwise node/upstream would react to a dial error by sending the rest of the body to
+// another proxy.
 func (b *replayBody) retryError(err error) error {
 	if b == nil || err == nil {
 		return err
@@ -147,7 +149,7 @@ func (b *replayBody) retryError(err error) error {
 	return err
 }
 
-// rewoundBody reads the recording, and then the rest of the source.
+// rewoundBody reads the buffered data, followed by the rest of the source.
 type rewoundBody struct{ body *replayBody }
 
 func (r rewoundBody) Read(p []byte) (int, error) {
@@ -155,7 +157,7 @@ func (r rewoundBody) Read(p []byte) (int, error) {
 		return n, err
 	}
 
-	// The failed attempt may still be waiting for the client, and records what it gets.
+	// The failed attempt may still be blocked reading from the client, and will buffer whatever it receives.
 	r.body.reading <- struct{}{}
 	defer func() { <-r.body.reading }()
 	if n, err := r.readRecorded(p); n > 0 || err != nil {

@@ -19,16 +19,16 @@ const (
 
 // spare is an HTTP/1.1 connection that is opened in advance.
 //
-// A first ping makes it an idle connection: the peer would soon close a connection without any request, and
-// would wait for it when stopping.
+// An initial ping makes the peer treat it as an idle connection. The peer would soon close a connection that
+// never sent a request, and would wait for it during shutdown.
 type spare struct {
 	*http1Conn
 	opened  time.Time
-	release func() // returns its memory; idempotent
+	release func() // releases the memory reservation; idempotent
 }
 
-// mayUseSpare reports whether a request is an upgrade that could safely fail over if the peer of a spare
-// connection had vanished. Like any GET, it then goes to another proxy even if the peer may have received it.
+// mayUseSpare reports whether r is an upgrade that can safely fail over if the peer of a spare connection has
+// vanished. Like any GET, it is then sent to another proxy even if the peer may have received it.
 func (p *Pool) mayUseSpare(r *http.Request) bool {
 	host := p.cfg.Host
 	return host != nil && isUpgrade(r) && r.Body == nil && r.Method == http.MethodGet &&
@@ -46,14 +46,14 @@ func (p *Pool) dialForUpgrade(ctx context.Context) (c net.Conn, err error) {
 	return c, nil
 }
 
-// takeSpare returns nil if there is no spare connection.
+// takeSpare removes and returns the oldest spare connection, or nil if there is none.
 func (p *Pool) takeSpare() *spare {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	now := time.Now()
 
 	p.wantSpares.raise(min(p.wantSpares.at(now)+2, maxSpares), now)
-	p.wantLanes.raise(1, now) // a lane's HTTP/2 pings notice if the peer vanishes
+	p.wantLanes.raise(1, now) // a lane's HTTP/2 pings detect a vanished peer
 	if len(p.spares) == 0 {
 		return nil
 	}
@@ -64,7 +64,7 @@ func (p *Pool) takeSpare() *spare {
 	return s
 }
 
-// fillSpares starts to open the missing spare connections; p.mu is held.
+// fillSpares starts opening the missing spare connections. The caller must hold p.mu.
 func (p *Pool) fillSpares(now time.Time) {
 	for len(p.spares)+p.dialingSpares < p.wantSpares.at(now) {
 		release := p.cfg.Host.Reserve(extraCost)
@@ -101,7 +101,7 @@ func (p *Pool) runSpare(s *spare) {
 	}
 }
 
-// offerSpare ends a dial, and reports whether requests can now take the connection.
+// offerSpare completes a spare's dial, and reports whether the connection is now available to requests.
 func (p *Pool) offerSpare(s *spare) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -120,7 +120,8 @@ func (p *Pool) offerSpare(s *spare) bool {
 	return true
 }
 
-// trimSpares closes surplus spare connections, and replaces one that is too old; p.mu is held.
+// trimSpares closes surplus spare connections and replaces the oldest if it has expired. The caller must hold
+// p.mu.
 func (p *Pool) trimSpares(now time.Time) {
 	p.dropSpares(max(0, len(p.spares)-p.wantSpares.at(now)))
 	if len(p.spares) > 0 && now.Sub(p.spares[0].opened) > maxSpareAge {
@@ -129,7 +130,7 @@ func (p *Pool) trimSpares(now time.Time) {
 	}
 }
 
-// dropSpares closes the oldest spare connections; p.mu is held.
+// dropSpares closes the count oldest spare connections. The caller must hold p.mu.
 func (p *Pool) dropSpares(count int) {
 	for _, s := range p.spares[:count] {
 		s.drop()

@@ -9,8 +9,9 @@ import (
 	"time"
 )
 
-// HeaderRelay is the header in which one proxy describes a request to another. A ticket is one more line of
-// this header, such as "ticket=17". Every release keeps the header away from users and applications.
+// HeaderRelay is the header in which one proxy passes request metadata to another. A ticket is an additional
+// value of this header, such as "ticket=17". Every release strips the header from traffic to and from users
+// and applications.
 const HeaderRelay = "X-Iapmesh-Relay"
 
 const ticketPrefix = "ticket="
@@ -29,7 +30,7 @@ func (p *Pool) newTicket() ticket { return ticket{p.lastTicket.Add(1), time.Now(
 
 func (t ticket) String() string { return ticketPrefix + strconv.FormatUint(t.number, 10) }
 
-// parseTicket returns the number in a header's last line.
+// parseTicket returns the ticket number in a header's last value.
 func parseTicket(lines []string) (uint64, bool) {
 	if len(lines) == 0 {
 		return 0, false
@@ -43,8 +44,8 @@ func parseTicket(lines []string) (uint64, bool) {
 	return number, err == nil
 }
 
-// withdraw reports whether the peer guarantees never to serve the ticket's request. An error means that the
-// peer could not be asked.
+// withdraw asks the peer to withdraw a ticket, and reports whether the peer guarantees never to serve its
+// request. An error means that the peer could not be reached.
 func (p *Pool) withdraw(ctx context.Context, transport *http.Transport, t ticket) (bool, error) {
 	r := p.newPing(ctx)
 	r.Header.Set(headerWithdraw, t.String())
@@ -59,7 +60,7 @@ func (p *Pool) withdraw(ctx context.Context, transport *http.Transport, t ticket
 	return err == nil && millis > time.Since(t.issued).Milliseconds(), nil
 }
 
-// canFailOver reports whether node/upstream gives a request to another proxy after a connection has broken.
+// canFailOver reports whether node/upstream would retry r on another proxy after a broken connection.
 func canFailOver(r *http.Request) bool {
 	return r.Body == nil &&
 		(r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodOptions)

@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	// bulkBytes is how much a response receives between two updates of its lane's state.
+	// bulkBytes is how many response bytes are read between updates of the lane's state.
 	bulkBytes = 128 << 10
 
-	// A window grows to windowFactor times what the client has read in the time of one dial. That keeps it
-	// ahead of TCP's slow start, and leaves the window of a slow client small.
+	// A window grows to windowFactor times the bytes that the client reads in one dial time. This keeps the
+	// window ahead of TCP slow start, and keeps a slow client's window small.
 	windowFactor = 3
 	windowStep   = 1 << 20
 
@@ -30,7 +30,7 @@ const (
 // ErrShed is returned by the body of a response that was dropped to stay within the memory budget.
 var ErrShed = errors.New("the proxy has no room for more response data that waits for this route's clients")
 
-// transfer is one request on a lane, and the body of its response.
+// transfer is one request on a lane. It also serves as the response body.
 type transfer struct {
 	pool   *Pool
 	lane   *lane
@@ -40,21 +40,22 @@ type transfer struct {
 	trace  httptrace.ClientTrace
 	body   io.ReadCloser
 	closed atomic.Bool
-	// A window cannot shrink, so a stream would hold a larger one for hours after a single burst.
+	// mayGrow is false for long-lived streams. A window cannot shrink, so they would keep a large window for
+	// hours after a single burst.
 	mayGrow bool
 
-	mu          sync.Mutex // comes before Pool.mu
+	mu          sync.Mutex // acquired before Pool.mu
 	conn        *windowConn
 	stream      uint32
-	arrived     int64 // from the peer
-	received    int64 // by the reader of the body
+	arrived     int64 // bytes received from the peer
+	received    int64 // bytes read from the body
 	charged     int64
 	resize      func(int64) bool // from Host.ResponseBuffer; nil until something is charged
 	shed        bool
 	periodStart time.Time
 	periodBytes int
-	reserved    []func() // releases one windowStep each
-	download    bool     // it counts in Pool.downloads
+	reserved    []func() // each function releases one windowStep
+	download    bool     // counted in Pool.downloads
 	ended       bool
 }
 
@@ -91,7 +92,7 @@ func (p *Pool) sendOnLane(route string, r *http.Request) (*http.Response, error)
 	return res, recorded.retryError(err)
 }
 
-// lostConn reports whether the request failed because its connection did.
+// lostConn reports whether the request failed because its connection was lost.
 func (t *transfer) lostConn() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -101,15 +102,15 @@ func (t *transfer) lostConn() bool {
 	return t.conn != nil && t.ctx.Err() == nil && (silent || t.conn.broken.Load())
 }
 
-// withdraw reports whether the failed request can safely be retried.
+// withdraw withdraws the failed request's ticket, and reports whether the request can safely be retried.
 func (t *transfer) withdraw(route string, r *http.Request) bool {
 	p := t.pool
-	if time.Since(t.ticket.issued) > 2*lostAfter { // the connection has answered pings since the request
+	if time.Since(t.ticket.issued) > 2*lostAfter { // the connection answered pings after the request was sent
 		return false
 	}
 	p.distrustBefore(p.age())
 
-	ctx, group := context.WithoutCancel(t.ctx), route // the route determines which other proxies a dial races
+	ctx, group := context.WithoutCancel(t.ctx), route // the route determines which proxies a dial races against
 	if !canFailOver(r) {
 		ctx, group = context.WithValue(ctx, aheadKey{}, true), ""
 	}
@@ -126,10 +127,10 @@ func (t *transfer) withdraw(route string, r *http.Request) bool {
 		return nil, err
 	}
 
-	// All requests on a connection fail together, and net/http would dial for each of them. So one request
-	// reconnects a lane, which the others then share.
+	// All requests on a connection fail together, and net/http would dial once for each. Let one request
+	// reconnect a lane for the others to share.
 	if _, err, _ := p.reconnects.Do(group, ask); err == nil && !asked {
-		_, _ = ask() // the request's own error says more
+		_, _ = ask() // the request's own error is more informative
 	}
 	return withdrawn
 }
@@ -152,7 +153,7 @@ func (p *Pool) begin(route string, grpc bool) *transfer {
 		p.wantLanes.raise(freeLanes, now) // one for small requests, and one for the next route
 		if p.lastGRPC != l {
 			p.lastGRPC = l
-			l.release() // it is no longer optional
+			l.release() // the lane is no longer optional
 			p.scheduleSweep()
 		}
 	}
@@ -217,15 +218,15 @@ func (t *transfer) gotConn(info httptrace.GotConnInfo) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.conn != nil { // net/http tries again after a GOAWAY
+	if t.conn != nil { // net/http is retrying after a GOAWAY
 		t.conn.detach(t.stream)
 	}
 	t.conn, _ = info.Conn.(*windowConn)
 	t.stream = 0
 }
 
-// wroteHeaders finds out the request's stream ID. net/http calls it while it still holds the connection's
-// write lock, so the last HEADERS frame is the request's own.
+// wroteHeaders determines the request's stream ID. net/http calls it while still holding the connection's
+// write lock, so the last HEADERS frame belongs to this request.
 func (t *transfer) wroteHeaders() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -243,8 +244,9 @@ func (t *transfer) noteArrived(bytes int64) {
 	t.chargeUnread()
 }
 
-// chargeUnread charges what net/http has buffered, apart from what a larger window has reserved. A window
-// cannot be taken back, so the response is shed if there is no room. t.mu is held.
+// chargeUnread charges the bytes that net/http has buffered to the memory budget, except for those covered by
+// the window's reservation. A granted window cannot be revoked, so the response is shed if there is no room.
+// The caller must hold t.mu.
 func (t *transfer) chargeUnread() {
 	unread := t.arrived - t.received - int64(len(t.reserved))*windowStep
 	charge := max(unread-1, 0) / chargeStep * chargeStep
@@ -262,7 +264,7 @@ func (t *transfer) chargeUnread() {
 		return
 	}
 
-	// Release the charge at once, or the next frames would shed other responses for the same shortage.
+	// Release the charge immediately, or the next frames would shed other responses for the same shortage.
 	t.shed = true
 	t.resize(0)
 	if t.body != nil {
@@ -316,7 +318,8 @@ func (t *transfer) count(n int) {
 	}
 }
 
-// markLane steers other requests away from the lane, and asks for more lanes; t.mu is held.
+// markLane steers other requests away from the lane and raises the demand for lanes. The caller must hold
+// t.mu.
 func (t *transfer) markLane(now time.Time) {
 	p := t.pool
 	p.mu.Lock()
@@ -335,7 +338,8 @@ func (t *transfer) markLane(now time.Time) {
 	p.fill(now)
 }
 
-// growWindow adapts the window to the client's speed, as far as the memory budget allows; t.mu is held.
+// growWindow adapts the window to the client's speed, as far as the memory budget allows. The caller must
+// hold t.mu.
 func (t *transfer) growWindow(read int, now time.Time) {
 	if now.Sub(t.periodStart) > t.pool.cfg.DialTime() {
 		t.periodStart, t.periodBytes = now, 0
@@ -352,7 +356,7 @@ func (t *transfer) growWindow(read int, now time.Time) {
 	}
 }
 
-// end gives back the lane and the memory. Further calls do nothing.
+// end releases the lane and the reserved memory. Subsequent calls do nothing.
 func (t *transfer) end() {
 	t.mu.Lock()
 	defer t.mu.Unlock()

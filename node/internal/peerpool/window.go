@@ -19,25 +19,25 @@ const (
 	maxWindow   = 6 << 20
 )
 
-// windowConn is an HTTP/2 client connection on which the window of a single stream can grow.
+// windowConn is an HTTP/2 client connection on which the window of an individual stream can grow.
 //
-// net/http gives all streams of a connection the same fixed window. So the transport is configured for
-// maxWindow, while windowConn announces only firstWindow to the peer, and grants the difference later. The
+// net/http gives all streams on a connection the same fixed window. The transport is therefore configured for
+// maxWindow, while windowConn announces only firstWindow to the peer and grants the difference later. The
 // peer sees standard HTTP/2.
 //
-// net/http does not tell how much of a response it has buffered either, so windowConn counts the DATA frames.
+// net/http also does not expose how much of a response it has buffered, so windowConn counts the DATA frames.
 type windowConn struct {
 	net.Conn
 	heard, closed func()
-	broken        atomic.Bool // a read or write has failed, or it is closed
+	broken        atomic.Bool // a read or write failed, or the connection is closed
 
-	mu          sync.Mutex // comes after transfer.mu
+	mu          sync.Mutex // acquired after transfer.mu
 	updates     []byte     // WINDOW_UPDATE frames that have not been sent
 	streams     map[uint32]*transfer
 	newest      uint32 // the stream of the last HEADERS frame
-	newestBytes int64  // what that stream has received
+	newestBytes int64  // bytes received on that stream
 
-	incoming h2frame.Scanner // only Read uses it
+	incoming h2frame.Scanner // used only by Read
 
 	// Only Write uses these, and net/http does not call it concurrently.
 	started  bool
@@ -45,7 +45,8 @@ type windowConn struct {
 	frames   h2frame.Scanner
 }
 
-// attach reports the newest stream's data to t from now on. It returns the stream, and what it has received.
+// attach starts reporting the newest stream's data to t. It returns the stream ID and the bytes received so
+// far.
 func (c *windowConn) attach(t *transfer) (stream uint32, bytes int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -92,8 +93,8 @@ func (c *windowConn) noteData(stream uint32, bytes int64) {
 	}
 }
 
-// grow enlarges a stream's window. The frame goes out together with net/http's next WINDOW_UPDATE, which
-// follows as soon as the client reads on.
+// grow enlarges a stream's window. The frame is sent with net/http's next WINDOW_UPDATE, which follows as
+// soon as the client reads more.
 func (c *windowConn) grow(stream, increment uint32) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -118,7 +119,8 @@ func (c *windowConn) Write(b []byte) (int, error) {
 			c.mu.Lock()
 			c.newest, c.newestBytes = f.Stream(), 0
 			c.mu.Unlock()
-		case c.narrowed && f.Kind() == http2.FrameWindowUpdate && len(frames) == 0: // another one may always follow
+		// A safe place to append another update.
+		case c.narrowed && f.Kind() == http2.FrameWindowUpdate && len(frames) == 0:
 			c.mu.Lock()
 			out, c.updates = append(slices.Clip(out), c.updates...), nil
 			c.mu.Unlock()

@@ -7,12 +7,12 @@ import "github.com/iapmesh/iapmesh/internal/text/lazy"
 // Placeholder replaces a hidden key.
 const Placeholder = "(a private key that only owners can see)"
 
-// block is a PEM block with a private key, within a string. Its end may be missing.
-var block = lazy.MustCompile( // never written
+// block matches a PEM private key inside a string, even if the END line is missing.
+var block = lazy.MustCompile( // read-only
 	`-----BEGIN [A-Z0-9 ]*PRIVATE KEY[A-Z ]*-*(?:[^"\\-]|\\.|-[^"\\-])*(?:-----END [A-Z0-9 ]*-----)?`)
 
 // In reports whether the text contains a private key.
 func In(text []byte) bool { return block.Match(text) }
 
-// Hide returns the text with Placeholder instead of each private key.
+// Hide returns text with each private key replaced by Placeholder.
 func Hide(text []byte) []byte { return block.Compiled().ReplaceAllLiteral(text, []byte(Placeholder)) }

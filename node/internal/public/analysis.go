@@ -19,18 +19,18 @@ const (
 	maxClasses = 32   // each class of addresses costs one decision per public request
 )
 
-// analysis describes how the policies of a route tell clients apart.
+// analysis describes how a route's policies distinguish between clients.
 type analysis struct {
-	addresses      []netip.Addr // one from each class; empty if no request is public
+	addresses      []netip.Addr // one address per class; empty if no request is public
 	readsRegion    bool
-	favorsIdentity bool // signing in may allow more
+	favorsIdentity bool // signing in may grant more access
 }
 
-// analyzer collects what the conditions of policies read.
+// analyzer collects the inputs that policy conditions depend on.
 type analyzer struct {
 	analysis
 	tests  cedar.PolicyMap // the largest subexpressions that read only the client's address
-	ranges []netip.Prefix  // the literals in tests
+	ranges []netip.Prefix  // the address literals in tests
 	opaque bool            // a condition may read the address in some other way
 }
 
@@ -75,7 +75,7 @@ func (a *analyzer) visit(node ast.IsNode) (descend bool) {
 	}
 
 	switch n := node.(type) {
-	case ast.NodeTypeRecord: // it may be compared with the whole session
+	case ast.NodeTypeRecord: // a record literal could be compared with the entire session
 		a.opaque = true
 	case ast.NodeTypeVariable:
 		a.favorsIdentity = a.favorsIdentity || n.Name == "principal"
@@ -117,7 +117,8 @@ func addressTest(expression ast.IsNode) (ranges []netip.Prefix, ok bool) {
 	return ranges, ok && !readsMore
 }
 
-// classes returns one address for each combination of test results, or nil if it cannot.
+// classes returns one address for each distinct combination of test results, or nil if the combinations
+// cannot be enumerated.
 func (a *analyzer) classes() (addresses []netip.Addr) {
 	seen := map[string]bool{}
 	for _, address := range boundaries(a.ranges) {

@@ -1,8 +1,10 @@
-// Package public determines whether a request is public: the policies would allow it without a sign-in, from
-// every address and in every region. Only the responses to such requests may be stored in a shared cache.
+// Package public determines whether a request is public, meaning that the policies would allow it without a
+// sign-in, from every address and in every region. Only the responses to such requests may be stored in a
+// shared cache.
 //
-// The answer comes from real decisions, one for each class of addresses that the policies tell apart, so it
-// follows all rules about path spellings. If the classes cannot be listed, nothing on the route is public.
+// The result comes from real policy decisions, one for each class of addresses that the policies distinguish,
+// so it honors all rules about equivalent path spellings. If the classes cannot be enumerated, nothing on the
+// route is public.
 package public
 
 import (
@@ -14,10 +16,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Checker answers for one configuration, and analyzes each route on first use. It is safe for concurrent use.
+// Checker checks requests against one configuration. It analyzes each route on first use, and is safe for
+// concurrent use.
 type Checker struct {
 	config *resource.Configuration
-	routes sync.Map // *resource.Route to func() *analysis
+	routes sync.Map // maps *resource.Route to func() *analysis
 }
 
 // NewChecker returns a Checker for the routes of a configuration.
@@ -32,10 +35,10 @@ func (c *Checker) analysisOf(route *resource.Route) *analysis {
 	return get.(func() *analysis)()
 }
 
-// Never reports whether the route certainly has no public request. It is much cheaper than Allows.
+// Never reports whether the route is guaranteed to have no public requests. It is much cheaper than Allows.
 func (c *Checker) Never(route *resource.Route) bool { return len(c.analysisOf(route).addresses) == 0 }
 
-// Always reports whether every request that the route's policies allow is certainly public.
+// Always reports whether every request that the route's policies allow is guaranteed to be public.
 func (c *Checker) Always(route *resource.Route) bool {
 	a := c.analysisOf(route)
 	return len(a.addresses) == 1 && !a.readsRegion && !a.favorsIdentity

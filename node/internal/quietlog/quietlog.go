@@ -1,5 +1,6 @@
-// Package quietlog folds log records that repeat: a disk that fails, or a node that is down, is worth a line
-// a minute, not one for each attempt. The next line says how many were left out before it, as "repeated".
+// Package quietlog suppresses repeated log records, so that a failing disk or an unreachable node logs one
+// line per minute rather than one per attempt. The "repeated" attribute on the next line gives the number of
+// suppressed records.
 package quietlog
 
 import (
@@ -13,22 +14,26 @@ import (
 )
 
 const (
-	every    = time.Minute
-	maxKinds = 200 // of records that are told apart: others can choose texts that raft and memberlist log
+	every = time.Minute
+	// maxKinds limits the number of distinct records tracked, because remote peers can influence the messages
+	// that raft and memberlist log.
+	maxKinds = 200
 )
 
-// subjects are the attributes that say what a record is about. Records with the same message about the same
-// subject are the same, whatever else they say: errors hold numbers that change each time.
+// subjects lists the attributes that identify what a record is about. Records with the same message and
+// subject are duplicates regardless of other attributes, because errors often contain numbers that change
+// each time.
 var subjects = []string{"message", "peer", "server-id", "pool", "source", "route", "segment", "task"}
 
-// New returns a logger that writes each kind of record once a minute, except debug records.
+// New returns a logger that writes each distinct record at most once per minute. Debug records are not
+// limited.
 func New(to *slog.Logger) *slog.Logger {
 	return slog.New(&handler{Handler: to.Handler(), kinds: &kinds{of: map[string]kind{}}})
 }
 
 type handler struct {
 	slog.Handler
-	subject string // from With
+	subject string // subject attributes added by Logger.With
 	*kinds
 }
 
@@ -38,7 +43,7 @@ type kinds struct {
 }
 
 type kind struct {
-	until   time.Time // nothing is written before
+	until   time.Time // records are suppressed until this time
 	leftOut int
 }
 
@@ -62,12 +67,14 @@ func (h *handler) Handle(ctx context.Context, r slog.Record) error {
 func (k *kinds) count(name string, now time.Time) (leftOut int, write bool) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	if _, known := k.of[name]; !known && len(k.of) >= maxKinds {
 		maps.DeleteFunc(k.of, func(_ string, old kind) bool { return !now.Before(old.until) })
 		if len(k.of) >= maxKinds {
-			name = "" // one kind for all that are too many
+			name = "" // all records over the limit share one entry
 		}
 	}
+
 	this := k.of[name]
 	if now.Before(this.until) {
 		this.leftOut++

@@ -12,7 +12,7 @@ import (
 	"sort"
 )
 
-// maxChunk balances what a write copies against what Clone copies.
+// maxChunk balances the cost of copying a chunk on write against the cost of Clone.
 const maxChunk = 256
 
 // Item is a value with its rank.
@@ -21,7 +21,8 @@ type Item[T any] struct {
 	Value T
 }
 
-// Set is ordered by rank, and then by value. Concurrent reads are safe; Clone counts as a write.
+// Set is a set of items ordered by rank and then by value. Concurrent reads are safe, but Clone counts as a
+// write.
 type Set[T any] struct {
 	compare func(a, b T) int
 	chunks  []chunk[T] // in order; none is empty
@@ -30,7 +31,7 @@ type Set[T any] struct {
 
 type chunk[T any] struct {
 	items  []Item[T]
-	shared bool // with a clone, so items must be copied before a write
+	shared bool // shared with a clone, so items must be copied before a write
 }
 
 // New returns an empty set in which compare orders the values that have the same rank.
@@ -73,7 +74,7 @@ func (c chunk[T]) writable() []Item[T] {
 	return c.items
 }
 
-// Add inserts the items that are not present. It modifies the slice, but does not keep it.
+// Add inserts the items that are not already present. It modifies the items slice, but does not retain it.
 func (s *Set[T]) Add(items ...Item[T]) {
 	s.sort(items, 64)
 	if s.size > 0 {
@@ -87,8 +88,8 @@ func (s *Set[T]) Add(items ...Item[T]) {
 	s.chunks, s.size = split(items, maxChunk), len(items)
 }
 
-// sort orders items whose ranks differ only in their lowest bits. It is an in-place radix sort (American flag
-// sort), which leaves small groups and ties to a comparison sort.
+// sort sorts items whose ranks differ only in the given number of low bits. It is an in-place radix sort
+// (American flag sort) that falls back to a comparison sort for small groups and ties.
 func (s *Set[T]) sort(items []Item[T], bits int) {
 	const smallGroup = 32
 	if len(items) <= smallGroup || bits == 0 {
@@ -97,7 +98,7 @@ func (s *Set[T]) sort(items []Item[T], bits int) {
 	}
 
 	bits -= 8
-	var next, end [256]int // by digit: the part of its bucket that is not filled yet
+	var next, end [256]int // bounds of the unfilled part of each digit's bucket
 	for _, item := range items {
 		end[byte(item.Rank>>bits)]++
 	}
@@ -120,7 +121,8 @@ func (s *Set[T]) sort(items []Item[T], bits int) {
 	}
 }
 
-// split copies each chunk, because a common array would keep deleted values alive.
+// split divides items into chunks of the given size. It copies each chunk, because a shared array would keep
+// deleted values alive.
 func split[T any](items []Item[T], size int) (chunks []chunk[T]) {
 	for part := range slices.Chunk(items, size) {
 		chunks = append(chunks, chunk[T]{items: slices.Clone(part)})

@@ -11,21 +11,22 @@ import (
 
 const (
 	abstainFor = time.Minute
-	// maxVacancy is how long a node abstains while nobody leads. A leader that few nodes reach is better than
-	// none.
+	// maxVacancy is how long a node keeps abstaining while there is no leader. A leader that few nodes can
+	// reach is better than none.
 	maxVacancy = 3 * time.Second
 )
 
-// Campaign is the Engine for etcd, where the first node that asks becomes the leader. A node that has handed
-// over abstains for a while, so that two blocked nodes cannot pass leadership back and forth.
+// Campaign is the Engine for etcd, where the first node to campaign becomes the leader. A node that has
+// handed over leadership abstains for a while, so that two blocked nodes cannot pass leadership back and
+// forth.
 type Campaign struct {
-	Lead   func(context.Context) error // seeks leadership and leads, until its context ends
+	Lead   func(context.Context) error // campaigns and then leads until its context is canceled
 	Leader func() (id, address string)
 
 	resign atomic.Pointer[context.CancelFunc]
 }
 
-// Run calls Lead until ctx ends, except while this node abstains.
+// Run calls Lead until ctx is canceled, except while this node abstains.
 func (c *Campaign) Run(ctx context.Context) error {
 	for ctx.Err() == nil {
 		leading, resign := context.WithCancel(ctx)

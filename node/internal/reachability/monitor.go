@@ -25,52 +25,54 @@ const (
 	// confirmations is how many consecutive surveys must find a successor, so that a brief fault causes no
 	// election.
 	confirmations = 3
-	// runningWithin is how recent the last report of a control node must be to prove that it still runs.
+	// runningWithin is how recent a control node's last report must be for the node to count as running.
 	runningWithin = 3 * time.Second
 
-	// A node limits its handovers, in case they fail or witnesses lie.
+	// Handovers are rate limited, in case they fail or witnesses lie.
 	handoverBurst = 3
 	handoverEvery = 5 * time.Minute
 )
 
-// Engine elects the leader.
+// Engine is the leader election backend, either Raft or etcd.
 type Engine interface {
-	// Voters returns the ids of the control nodes that vote. There are none with etcd.
+	// Voters returns the IDs of the voting control nodes. With etcd, there are none.
 	Voters() ([]string, error)
-	// HandOver gives up leadership, to the given node if the engine can choose.
+	// HandOver gives up leadership, transferring it to the given node if the engine can choose the successor.
 	HandOver(ctx context.Context, to *keyring.Node) error
-	// Unreached reports whether the engine itself cannot reach a node. The status then has a warning already.
+	// Unreached reports whether the engine itself cannot reach a node, in which case the status already
+	// includes a warning.
 	Unreached(id string) bool
 }
 
-// Config is what a Monitor needs. All fields are required.
+// Config configures a Monitor. All fields are required.
 type Config struct {
 	NodeID  string
 	Engine  Engine
 	Keyring func() *keyring.Snapshot // returns nil until the node has a view
-	Term    func() uint64            // in which this node leads, or 0
-	// Ask has a witness probe the control nodes. It returns gRPC's own errors.
+	Term    func() uint64            // returns the term in which this node leads, or 0
+	// Ask asks a witness to probe the control nodes. It returns gRPC status errors unchanged.
 	Ask func(context.Context, *keyring.Node) (*iapmeshv1.ProbeControlNodesResponse, error)
-	// LastReport returns a node's last report to this node, and its age. Without a report, the age is huge.
+	// LastReport returns a node's last report to this node, and the report's age. If there is no report, the
+	// age is very large.
 	LastReport func(id string) (*iapmeshv1.NodeReport, time.Duration)
 	Logger     *slog.Logger
 }
 
-// Monitor checks, while its node leads, which control nodes the others can connect to. It hands over
-// leadership to a node that is more reachable, or that has group keys which this node lacks.
+// Monitor runs on the leader and checks which control nodes the other nodes can connect to. It hands over
+// leadership to a node that is more reachable, or that has group keys that this node lacks.
 type Monitor struct {
 	cfg       Config
 	handovers *rate.Limiter
 	findings  atomic.Pointer[[]finding]
 }
 
-// finding is a control node that runs, but that some witnesses cannot connect to.
+// finding is a control node that is running, but that some witnesses cannot connect to.
 type finding struct {
 	node      *keyring.Node
-	witnesses []string // names
+	witnesses []string // names of the blocked witnesses
 }
 
-// term is what a Monitor remembers during one term of leadership.
+// term is a Monitor's state for one leadership term.
 type term struct {
 	number     uint64
 	began      time.Time
@@ -79,12 +81,12 @@ type term struct {
 	suspects   map[string]bool // running control nodes that were blocked in the last survey
 }
 
-// NewMonitor returns a Monitor. Run must run.
+// NewMonitor returns a Monitor. Call Run to start it.
 func NewMonitor(cfg Config) *Monitor {
 	return &Monitor{cfg: cfg, handovers: rate.NewLimiter(rate.Every(handoverEvery), handoverBurst)}
 }
 
-// Run surveys the mesh whenever this node leads, until ctx ends.
+// Run surveys the mesh whenever this node is the leader, until ctx is canceled.
 func (m *Monitor) Run(ctx context.Context) error {
 	var t term
 	for range wait.Ticks(ctx, time.Second/2) {
@@ -144,7 +146,8 @@ func (m *Monitor) check(ctx context.Context, k *keyring.Snapshot, t *term) {
 	}
 }
 
-// survey asks all witnesses. A witness that does not answer may be down, and counts for nothing.
+// survey asks all witnesses to probe the control nodes. A witness that does not respond may be down, and is
+// ignored.
 func (m *Monitor) survey(ctx context.Context, k *keyring.Snapshot, t *term) survey {
 	if len(k.ControlNodes()) < 2 {
 		return nil
@@ -182,8 +185,8 @@ func (m *Monitor) survey(ctx context.Context, k *keyring.Snapshot, t *term) surv
 	return s
 }
 
-// assumeProbes answers for a control node of release 0.4, which cannot probe. It is assumed to reach the
-// nodes that the leader reaches. Whether it reaches the leader stays inconclusive.
+// assumeProbes fills in the results for a control node running 0.4, which cannot probe. The node is assumed
+// to reach the same nodes as the leader. Whether it reaches the leader remains inconclusive.
 func (m *Monitor) assumeProbes(s survey, w *witness) {
 	report, _ := m.cfg.LastReport(w.ID)
 	w.canLead = report.GetProblem() == ""
@@ -195,9 +198,9 @@ func (m *Monitor) assumeProbes(s survey, w *witness) {
 	}
 }
 
-// countSilence settles the inconclusive probes of the leader. Control nodes report every second, even to a
-// busy leader, so one that runs but stays silent cannot get through. This also covers a port forwarder that
-// accepts connections in front of a blocked port.
+// countSilence resolves inconclusive probes of the leader. Control nodes report every second, even to a busy
+// leader, so a running node that stays silent must be blocked. This also covers a port forwarder that accepts
+// connections in front of a blocked port.
 func (m *Monitor) countSilence(s survey) {
 	for _, w := range s {
 		_, age := m.cfg.LastReport(w.ID)
@@ -207,8 +210,8 @@ func (m *Monitor) countSilence(s survey) {
 	}
 }
 
-// noteFindings keeps the control nodes that were running and blocked in two consecutive surveys. One survey
-// cannot tell such a node from one that has just stopped.
+// noteFindings records the control nodes that were running and blocked in two consecutive surveys. A single
+// survey cannot distinguish such a node from one that has just stopped.
 func (m *Monitor) noteFindings(k *keyring.Snapshot, s survey, t *term) {
 	var findings []finding
 	suspects := map[string]bool{}
@@ -230,7 +233,7 @@ func (m *Monitor) noteFindings(k *keyring.Snapshot, s survey, t *term) {
 	m.findings.Store(&findings)
 }
 
-// Warnings names the control nodes that run, but that other nodes cannot connect to.
+// Warnings returns a warning for each running control node that other nodes cannot connect to.
 func (m *Monitor) Warnings() (warnings []*iapmeshv1.Warning) {
 	findings := m.findings.Load()
 	if findings == nil {

@@ -1,9 +1,9 @@
-// Package reachability replaces a leader that other nodes cannot connect to. Neither engine notices this
-// fault, because a leader keeps its lease over the connections that it opens itself.
+// Package reachability replaces a leader that other nodes cannot connect to. Neither Raft nor etcd detects
+// this fault, because the leader keeps its lease over outbound connections.
 //
-// The leader asks a few nodes, the witnesses, to probe all control nodes. It hands over only if another
-// control node is reached by more of them and can win the election, so a lasting fault causes no repeated
-// elections. See docs/decisions/0100.
+// The leader asks a few nodes, called witnesses, to probe all control nodes. It hands over leadership only if
+// more witnesses can reach another control node and that node can win the election, so a persistent fault
+// does not cause repeated elections. See docs/decisions/0100.
 package reachability
 
 import (
@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// dialTimeout bounds each of the two connection attempts of a probe.
+// dialTimeout is the timeout for each of a probe's two connection attempts.
 const dialTimeout = 2 * time.Second
 
 // Prober serves ReachabilityService. All fields are required.
@@ -26,7 +26,7 @@ type Prober struct {
 
 	NodeID    string
 	Keyring   func() *keyring.Snapshot                   // returns nil until the node has a view
-	Caller    func(context.Context) (string, error)      // the id of the calling node
+	Caller    func(context.Context) (string, error)      // returns the ID of the calling node
 	Handshake func(context.Context, *keyring.Node) error // opens and closes an authenticated connection
 	Dial      func(ctx context.Context, network, address string) (net.Conn, error)
 	CanLead   func() bool
@@ -47,8 +47,8 @@ func (p *Prober) ProbeControlNodes(
 	return p.Probe(ctx), nil
 }
 
-// Probe connects to all other control nodes. It opens new connections, because a stateful firewall lets
-// established ones live on. The node must have a view.
+// Probe connects to all other control nodes. It opens new connections, because a stateful firewall keeps
+// established ones working. The node must have a view.
 func (p *Prober) Probe(ctx context.Context) *iapmeshv1.ProbeControlNodesResponse {
 	resp := &iapmeshv1.ProbeControlNodesResponse{CanLead: p.CanLead()}
 
@@ -79,7 +79,8 @@ func (p *Prober) completesHandshake(ctx context.Context, n *keyring.Node) bool {
 	return p.Handshake(ctx, n) == nil
 }
 
-// acceptsTCP tells an overloaded node from a blocked one: the kernel accepts connections for a busy process.
+// acceptsTCP reports whether n accepts a TCP connection. This distinguishes an overloaded node from a blocked
+// one, because the kernel accepts connections even for a busy process.
 func (p *Prober) acceptsTCP(ctx context.Context, n *keyring.Node) bool {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()

@@ -7,14 +7,15 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// The size of the sample of proxies that act as witnesses.
+// Limits on the number of proxies sampled as witnesses.
 const (
 	proxiesPerRegion = 2
 	maxProxies       = 16
 )
 
-// minGain is the weight of the witnesses that a handover must gain. A control node has this weight, and so
-// has the only proxy in the sample. One proxy among several has half of it, so it cannot move the leader.
+// minGain is the net witness weight that a handover must gain. A control node has this weight, as does a
+// proxy that is the only one in the sample. Otherwise each proxy has half of it, so a single proxy cannot
+// move the leader.
 const minGain = 2
 
 // witness is a node that probes the control nodes, with its results.
@@ -22,15 +23,16 @@ type witness struct {
 	*keyring.Node
 	weight int
 	// lacksKeys is true for a control node that is not yet a member of every recipient group. Only a leader
-	// that has a group's key can add members, so such a node cannot complete its own keys by leading.
+	// that has a group's key can add members, so such a node cannot obtain the missing keys while it is the
+	// leader.
 	lacksKeys bool
 
-	reached, blocked []string // ids of control nodes
+	reached, blocked []string // IDs of control nodes
 	canLead          bool
 }
 
 // chooseWitnesses returns the control nodes and a sample of the proxies. The choice depends only on the
-// state, so that the next leader comes to the same conclusion.
+// replicated state, so that the next leader reaches the same conclusion.
 func chooseWitnesses(k *keyring.Snapshot) []*witness {
 	var controls, proxies []*witness
 	for _, n := range k.ControlNodes() {
@@ -51,7 +53,8 @@ func chooseWitnesses(k *keyring.Snapshot) []*witness {
 
 	inRegion := map[string]int{}
 	for _, n := range append(heard, silent...) {
-		// A proxy that dials out may have no direct route to any control node. A private one is trusted less.
+		// A proxy that dials out may have no direct route to any control node, and a private proxy is less
+		// trusted.
 		eligible := n.State == keyring.NodeActive && n.HasRole(keyring.RoleProxy) &&
 			!n.HasRole(keyring.RoleControl) && !n.Private && !n.Addresses.DialOut
 		if eligible && inRegion[n.Region] < proxiesPerRegion && len(proxies) < maxProxies {
@@ -82,8 +85,8 @@ func (w *witness) isElectable(voters []string) bool {
 	return w.HasRole(keyring.RoleControl) && w.canLead && w.canWin(voters)
 }
 
-// canWin reports whether the node votes, and can connect to a majority of the voters. Without voters, etcd
-// holds the election.
+// canWin reports whether the node is a voter that can connect to a majority of the voters. It returns true if
+// there are no voters, because etcd then runs the election.
 func (w *witness) canWin(voters []string) bool {
 	votes := 0
 	for _, id := range voters {
@@ -94,7 +97,7 @@ func (w *witness) canWin(voters []string) bool {
 	return len(voters) == 0 || slices.Contains(voters, w.ID) && 2*votes > len(voters)
 }
 
-// survey lists the witnesses that have answered in one round.
+// survey lists the witnesses that responded in one round.
 type survey []*witness
 
 // successor returns the control node that should lead instead of the leader, or nil.
@@ -123,8 +126,8 @@ func (s survey) keyHolder(leader string, voters []string) *keyring.Node {
 	return nil
 }
 
-// gain weighs the witnesses that a handover would connect against the witnesses that it could cut off. An
-// inconclusive probe counts in favour of the leader.
+// gain returns the weight of the witnesses that a handover would reconnect, minus the weight of those it
+// could cut off. An inconclusive probe counts in favor of the current leader.
 func (s survey) gain(leader, candidate string) int {
 	gain := 0
 	for _, w := range s {

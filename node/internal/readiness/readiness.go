@@ -17,7 +17,7 @@ const (
 
 // Server evaluates readiness on demand, so its answers are never stale and an idle node does no work.
 type Server struct {
-	healthv1.HealthServer // answers for all other names
+	healthv1.HealthServer // handles all other service names
 	ready                 func() bool
 	stopping              <-chan struct{}
 }

@@ -12,7 +12,7 @@ const (
 	// life is the minimum lifetime of a receipt. The maximum is twice that, unless the leader changes.
 	life = rpc.RetryWindow + 5*time.Minute
 
-	// Beyond these limits, the oldest receipts are deleted early, until half the room is free.
+	// When either limit is exceeded, the oldest receipts are deleted early, until usage is down to half.
 	maxReceipts = 4096
 	maxBytes    = 16 << 20
 )
@@ -23,10 +23,11 @@ type Expiry struct {
 	term     store.Term
 	marked   store.Revision // the newest revision when the current period began
 	markedAt time.Time
-	expired  store.Revision // receipts up to this revision are due
+	expired  store.Revision // receipts up to this revision have expired
 }
 
-// Due returns the keys to delete, oldest first. receipts are all that the state holds at the revision.
+// Due returns the keys of the receipts to delete, oldest first. receipts must be all receipts in the state at
+// the given revision.
 func (e *Expiry) Due(receipts []store.Entry, at store.Revision, term store.Term, now time.Time) []string {
 	switch {
 	case term != e.term: // a client may have waited for this leader, so all receipts get a new lifetime

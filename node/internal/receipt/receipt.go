@@ -1,12 +1,12 @@
-// Package receipt lets the leader recognize the retry of an administrator's call, even after a failover. The
-// commit that makes a change also stores a receipt: the call's result, under a key that is derived from the
-// request, its ID and its caller. See docs/decisions/0127-a-retry-finds-its-receipt.md.
+// Package receipt lets the leader recognize a retry of an administrator's call, even after a failover. The
+// commit that makes a change also stores a receipt, which holds the call's result under a key derived from
+// the request, its ID and its caller. See docs/decisions/0127-a-retry-finds-its-receipt.md.
 //
 // A handler calls [Complete] or [Checkpoint] in the decide function of its commit, and package txn adds the
 // receipt to that commit. All functions do nothing if the context has no [Call], as in a leader task.
 //
-// Invariants. A receipt is encrypted, and only the request ID opens it. Of two concurrent attempts of a call,
-// only one commits a receipt. A receipt never makes a commit too large.
+// A receipt is encrypted, and cannot be decrypted without the request ID. If two attempts of a call run
+// concurrently, only one commits a receipt. A receipt never makes a commit too large.
 package receipt
 
 import (
@@ -33,13 +33,13 @@ import (
 
 const (
 	minID, maxID = 16, 128
-	// maxResult limits the encoded result in a receipt.
+	// maxResult limits the size of the encoded result in a receipt.
 	maxResult = 128 << 10
-	// overhead is more than the key and the encryption add to a result.
+	// overhead is an upper bound on the bytes that the key and the encryption add to a result.
 	overhead = 128
 )
 
-// The first byte of a receipt's plaintext. The result and the attachment follow, each with its length.
+// Receipt kinds, stored in the first byte of the plaintext. The length-prefixed result and attachment follow.
 const (
 	checkpoint byte = iota + 1
 	complete
@@ -77,14 +77,14 @@ type Request struct {
 	ID     string // from rpc.RequestIDHeader
 	Caller string
 	Method string // such as "/iapmesh.v1.KeyService/RotateKey"
-	// Message is part of the identity, so that a client which reuses an ID cannot get the response to another
-	// change.
+	// Message is part of the call's identity, so that a client that reuses an ID cannot get the response to a
+	// different change.
 	Message proto.Message
 }
 
-// Call is one attempt of a call. Its commits must not overlap.
+// Call is one attempt of an RPC. Its commits must not overlap.
 type Call struct {
-	// Act commits only the receipt that stage describes, as txn.Writer.Act does. [Save] needs it.
+	// Act commits only the receipt that stage sets up, as txn.Writer.Act does. It is required for [Save].
 	Act func(ctx context.Context, stage func()) error
 
 	key      string
@@ -92,16 +92,16 @@ type Call struct {
 	response protoreflect.MessageType
 
 	mu          sync.Mutex
-	earlier     contents       // of the receipt that Load has found
-	foundAt     store.Revision // of that receipt
-	known       store.Revision // of the receipt that this attempt has last loaded or written
-	kind        byte           // of the receipt for the next commit; 0 if there is none
+	earlier     contents       // contents of the receipt that Load found
+	foundAt     store.Revision // revision of that receipt
+	known       store.Revision // revision of the receipt last loaded or written by this attempt
+	kind        byte           // kind of the receipt staged for the next commit; 0 if none
 	results     []proto.Message
 	attachments []proto.Message
 	changed     bool
 }
 
-// New prepares an attempt. The error is Invalid for a malformed ID or an unknown method.
+// New returns a Call for one attempt of r. It returns Invalid for a malformed ID or an unknown method.
 func New(r Request) (*Call, error) {
 	if len(r.ID) < minID || len(r.ID) > maxID {
 		return nil, fault.New(fault.Invalid, "request ID: %d bytes, expected %d to %d", len(r.ID), minID, maxID)
@@ -139,30 +139,31 @@ func WithCall(ctx context.Context, c *Call) context.Context {
 	return context.WithValue(ctx, callKey{}, c)
 }
 
-// From returns the call of a context, or nil if the caller has sent no request ID.
+// From returns the Call in ctx, or nil if the caller sent no request ID.
 func From(ctx context.Context) *Call {
 	c, _ := ctx.Value(callKey{}).(*Call)
 	return c
 }
 
-// Complete declares that the commit being decided completes the call. A retry then gets the response, with a
-// current rollout, and does not reach the handler. The first response that has the method's type and fits
-// into the commit is stored, or else an empty one.
+// Complete declares that the commit being decided completes the call. A retry then gets the stored response,
+// with an up-to-date rollout, without reaching the handler. Complete stores the first response that has the
+// method's response type and fits in the commit, or an empty response if none does.
 func Complete(ctx context.Context, responses ...proto.Message) {
 	if c := From(ctx); c != nil {
 		c.stage(complete, responses)
 	}
 }
 
-// Checkpoint is [Complete] for a handler that has more to do after the commit. A retry reaches the handler,
-// which must call [Earlier] and skip what is done. The result can be any message.
+// Checkpoint is like [Complete], for a handler that has more to do after the commit. A retry reaches the
+// handler, which must call [Earlier] and skip the completed work. The result can be any message.
 func Checkpoint(ctx context.Context, results ...proto.Message) {
 	if c := From(ctx); c != nil {
 		c.stage(checkpoint, results)
 	}
 }
 
-// Attach adds details to the [Checkpoint] of the commit being decided: the first of the messages that fits.
+// Attach adds details to the [Checkpoint] of the commit being decided. It stores the first attachment that
+// fits.
 func Attach(ctx context.Context, attachments ...proto.Message) {
 	if c := From(ctx); c != nil {
 		c.mu.Lock()
@@ -183,7 +184,7 @@ func Attached(ctx context.Context, into proto.Message) bool {
 	return len(c.earlier.attachment) > 0 && proto.Unmarshal(c.earlier.attachment, into) == nil
 }
 
-// Save commits a [Checkpoint] by itself, for a call whose effect is outside the state.
+// Save commits a [Checkpoint] on its own, for a call whose effect is outside the replicated state.
 func Save(ctx context.Context, result proto.Message) error {
 	c := From(ctx)
 	if c == nil {
@@ -194,8 +195,8 @@ func Save(ctx context.Context, result proto.Message) error {
 	return c.Act(ctx, func() { Checkpoint(ctx, result) })
 }
 
-// Earlier reports whether an earlier attempt has committed a [Checkpoint], and at which revision. It decodes
-// the checkpoint into result, unless that is nil.
+// Earlier reports whether an earlier attempt committed a [Checkpoint], and at which revision. If result is
+// not nil, the checkpoint is decoded into it.
 func Earlier(ctx context.Context, result proto.Message) (store.Revision, bool) {
 	c := From(ctx)
 	if c == nil {
@@ -204,7 +205,7 @@ func Earlier(ctx context.Context, result proto.Message) (store.Revision, bool) {
 	return c.decode(checkpoint, result)
 }
 
-// Response returns the response if an earlier attempt has completed the call, and its revision.
+// Response returns the stored response and its revision if an earlier attempt completed the call.
 func (c *Call) Response() (proto.Message, store.Revision, bool) {
 	response := c.response.New().Interface()
 	at, ok := c.decode(complete, response)
@@ -224,7 +225,7 @@ func (c *Call) decode(kind byte, into proto.Message) (store.Revision, bool) {
 	return c.foundAt, true
 }
 
-// Load reads the receipt, and reports whether it is new to this attempt.
+// Load reads the stored receipt, and reports whether it found one that this attempt had not seen before.
 func (c *Call) Load(ctx context.Context, r store.Reader) (bool, error) {
 	e, err := r.Get(ctx, c.key)
 	if fault.Is(err, fault.NotFound) {
@@ -259,7 +260,7 @@ func (c *Call) stage(kind byte, results []proto.Message) {
 // Key returns the receipt's key in the state.
 func (c *Call) Key() string { return c.key }
 
-// Check returns [ErrOvertaken] if the stored receipt, which may be nil, is new to this attempt.
+// Check returns [ErrOvertaken] if stored is a receipt that this attempt has not seen. stored may be nil.
 func (c *Call) Check(stored *store.Entry) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -269,8 +270,8 @@ func (c *Call) Check(stored *store.Entry) error {
 	return nil
 }
 
-// Take returns the receipt that the last decision has asked for, if any, and forgets it. The result is left
-// out if the receipt would exceed room, which is in bytes.
+// Take returns and clears the staged receipt, if any. The result is omitted if the receipt would exceed room
+// bytes.
 func (c *Call) Take(room int) (store.Entry, bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -289,7 +290,7 @@ func (c *Call) Take(room int) (store.Entry, bool) {
 	result := firstThatFits(results, room)
 	plain := contents{kind, result, firstThatFits(attachments, room-len(result))}.encode()
 
-	value, _ := proto.Marshal(wrapperspb.Bytes(c.aead.Seal(nil, nil, plain, nil))) // bytes always encode
+	value, _ := proto.Marshal(wrapperspb.Bytes(c.aead.Seal(nil, nil, plain, nil))) // encoding bytes cannot fail
 	return store.Entry{Key: c.key, Value: value}, true
 }
 
@@ -305,14 +306,14 @@ func firstThatFits(messages []proto.Message, room int) []byte {
 	return nil
 }
 
-// Stored notes that this attempt has committed a receipt.
+// Stored records that this attempt committed a receipt at the given revision.
 func (c *Call) Stored(at store.Revision) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.known = at
 }
 
-// MarkChanged notes that the call may have changed something.
+// MarkChanged records that the call may have changed something.
 func (c *Call) MarkChanged() {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -8,14 +8,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// laterWithin is how long an event of Later waits for the sync of another one.
+// laterWithin is how long an event queued by Later waits to share another event's fsync.
 const laterWithin = time.Second
 
-// Event is one for Events. Its Detail names it, and belongs to the Recorder afterwards.
+// Event is an event to pass to Events. Its Detail must contain the event name, and the Recorder takes
+// ownership of that map.
 type Event = gate.Event
 
-// Events records any number of events together. First it waits until the user's budget allows them. If ctx
-// ends that wait, it returns the cause and has recorded nothing. The ctx must end with that of the permit.
+// Events records any number of events together, after waiting until the user's budget allows them. If ctx is
+// canceled during that wait, Events records nothing and returns the cause. ctx must be canceled when the
+// permit's context is.
 func (r *Recorder) Events(ctx context.Context, events ...Event) error {
 	if err := r.spend(ctx, events); err != nil {
 		return err
@@ -23,18 +25,19 @@ func (r *Recorder) Events(ctx context.Context, events ...Event) error {
 	return r.commit(events...)
 }
 
-// Urgent is Event without the wait for the budget. Use it at most once in a request.
+// Urgent is like Event, but does not wait for the budget. Use it at most once per request.
 func (r *Recorder) Urgent(name string, detail map[string]string) error {
 	e := event(name, detail)
 	r.permit.Spend(sizeOf(e))
 	return r.commit(e)
 }
 
-// Later returns at once. The event is written with the next one, or after a second, so a crash can lose it.
-// It is not slowed: use it only to say how something has ended that has an event already.
+// Later queues an event and returns immediately. The event is written with the next event or after one
+// second, so a crash can lose it. Later is not throttled, so use it only for the outcome of something that
+// has already been recorded.
 func (r *Recorder) Later(name string, detail map[string]string) {
 	e := event(name, detail)
-	r.permit.Spend(sizeOf(e)) // the next event waits for it
+	r.permit.Spend(sizeOf(e)) // the next event waits for this charge
 	l := &r.later
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -44,7 +47,7 @@ func (r *Recorder) Later(name string, detail map[string]string) {
 	}
 }
 
-// later holds the events of Later. It has its own lock, so that they do not wait for the disk.
+// later holds the events queued by Later. It has its own lock, so that Later does not wait for disk writes.
 type later struct {
 	mu     sync.Mutex
 	events []gate.Event

@@ -8,10 +8,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// recordSize is about what a record has besides its details and its content.
+// recordSize is the approximate size of a record, excluding its details and content.
 const recordSize = 640
 
-// spend waits until the user's budget allows the events. If ctx ends first, they cost nothing.
+// spend waits until the user's budget allows the events. If ctx is canceled first, the charge is refunded.
 func (r *Recorder) spend(ctx context.Context, events []gate.Event) error {
 	size := sizeOf(events...)
 	err := sleep(ctx, r.permit.Spend(size))
@@ -21,7 +21,7 @@ func (r *Recorder) spend(ctx context.Context, events []gate.Event) error {
 	return err
 }
 
-// sizeOf estimates what events take in the spool.
+// sizeOf estimates the size of events in the spool, in bytes.
 func sizeOf(events ...gate.Event) (size int) {
 	for _, e := range events {
 		size += recordSize + base64.StdEncoding.EncodedLen(len(e.Content))

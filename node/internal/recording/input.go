@@ -6,9 +6,10 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Input returns the writer for the standard input of one command, on a route with audit.input. The command
-// must have no terminal. The writer keeps only the first 64 KiB, in events with this detail, and does not
-// slow the rest. It is for one goroutine, and does nothing unless the route records content.
+// Input returns a writer that records one command's standard input, on a route with audit.input. The command
+// must not have a terminal. The writer records only the first 64 KiB, in events with the given detail, and
+// does not throttle the rest. It is not safe for concurrent use, and does nothing unless the route records
+// content.
 func (r *Recorder) Input(detail map[string]string) io.Writer {
 	if !r.permit.RecordsContent() {
 		return io.Discard
@@ -19,7 +20,7 @@ func (r *Recorder) Input(detail map[string]string) io.Writer {
 type input struct {
 	recorder *Recorder
 	detail   map[string]string
-	room     int // bytes that are still kept
+	room     int // bytes that can still be recorded
 	cut      bool
 }
 

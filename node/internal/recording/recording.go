@@ -1,13 +1,14 @@
-// Package recording writes what happens within a request to the audit log, in the same way for all protocols.
+// Package recording writes the events within a request to the audit log, in the same way for all protocols.
 //
-// Invariants. A call returns when its records are on disk, so the protocol passes output on only after that.
-// What the application writes meanwhile waits in its connection, and the next call has all of it: nothing
-// is held back here, except by Later. Events are numbered, and the last one says so: a reader sees what is
-// missing. Content is bytes, whatever their encoding. After an error, the request must end. Events count
-// against the budget of their user, and wait while that is used up.
+// A call returns once its records are on disk, and the protocol forwards output only after that. Anything the
+// application writes in the meantime waits in its connection until the next call. Except for Later, this
+// package buffers nothing.
 //
-// It leaves to the protocol which bytes are output or input. What the user types in a terminal is never given
-// to it.
+// Events are numbered and the last one is marked, so a reader can detect gaps. Content is recorded as raw
+// bytes, regardless of encoding. After an error, the request must end. Events count against the user's
+// budget, and block while it is exhausted.
+//
+// The protocol decides which bytes are input or output. Terminal keystrokes are never passed to this package.
 package recording
 
 import (
@@ -27,13 +28,13 @@ import (
 )
 
 const (
-	bytesPerSecond = 256 << 10 // of the output of one request
-	leastCost      = 1 << 10   // what short output counts as: a record has more than its content
-	maxBatch       = 64 << 10  // bytes of content that one sync takes
-	maxPlain       = 64 << 10  // bytes that are kept of a value, and of output without a terminal
+	bytesPerSecond = 256 << 10 // output rate limit per request
+	leastCost      = 1 << 10   // minimum charge for output, to cover a record's overhead
+	maxBatch       = 64 << 10  // maximum bytes of content per fsync
+	maxPlain       = 64 << 10  // bytes recorded of a value, or of output without a terminal
 )
 
-// Permit is what a Recorder needs of a gate.Permit.
+// Permit is the subset of gate.Permit that a Recorder uses.
 type Permit interface {
 	Context() context.Context
 	RecordsContent() bool
@@ -46,22 +47,22 @@ type Recorder struct {
 	permit Permit
 	pace   *rate.Limiter
 
-	mu     sync.Mutex // held until events are on disk, so that they are in order
+	mu     sync.Mutex // held until events are on disk, to keep them in order
 	pieces int
-	err    error // why it writes no more
+	err    error // once set, no more events are written
 
 	later later
 }
 
 var errClosed = fault.New(fault.Unavailable, "the recording has ended")
 
-// New makes the Recorder of a request. Close it before the permit.
+// New returns a Recorder for a request. Close the Recorder before closing the permit.
 func New(p Permit) *Recorder {
 	return &Recorder{permit: p, pace: rate.NewLimiter(bytesPerSecond, maxBatch+leastCost)}
 }
 
-// Event records something that all administrators may read, also if the route records no content. The detail
-// has at most 8 KiB.
+// Event records an event that all administrators may read, even if the route records no content. detail must
+// not exceed 8 KiB.
 func (r *Recorder) Event(name string, detail map[string]string) error {
 	return r.write(event(name, detail))
 }
@@ -75,8 +76,8 @@ func (r *Recorder) Resize(columns, rows int) error {
 		map[string]string{"columns": strconv.Itoa(columns), "rows": strconv.Itoa(rows)})
 }
 
-// Output returns the writer for what one command prints. Without a terminal, it keeps only the first 64 KiB,
-// and does not slow the rest. It does nothing unless the route records content.
+// Output returns a writer that records one command's output. Without a terminal, it records only the first 64
+// KiB and does not throttle the rest. It does nothing unless the route records content.
 func (r *Recorder) Output(terminal bool) io.Writer {
 	if !r.permit.RecordsContent() {
 		return io.Discard
@@ -89,7 +90,7 @@ type output struct {
 	terminal bool
 
 	mu   sync.Mutex
-	seen int // bytes; counted only without a terminal, until they are more than maxPlain
+	seen int // bytes written without a terminal; stops counting past maxPlain
 }
 
 func (o *output) Write(p []byte) (int, error) {
@@ -103,6 +104,7 @@ func (o *output) Write(p []byte) (int, error) {
 		}
 		kept, cut = p[:min(len(p), maxPlain-o.seen)], o.seen+len(p) > maxPlain
 	}
+
 	for batch := range slices.Chunk(kept, maxBatch) {
 		if err := o.recorder.slow(len(batch)); err != nil {
 			return 0, err
@@ -111,6 +113,7 @@ func (o *output) Write(p []byte) (int, error) {
 			return 0, err
 		}
 	}
+
 	if cut {
 		if err := o.recorder.Event(audit.EventCut, nil); err != nil {
 			return 0, err
@@ -122,8 +125,8 @@ func (o *output) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Close records the end, if there was an event. It does so also after access has ended. If that record cannot
-// be written, readers say that the end is missing.
+// Close records an end event if any event was recorded, even after the user's access has ended. If that
+// record cannot be written, readers report the end as missing.
 func (r *Recorder) Close() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -133,12 +136,12 @@ func (r *Recorder) Close() {
 	r.err = errClosed
 }
 
-// write waits until it is the turn of the events, and then until they are on disk.
+// write waits until the budget allows the events, and then until they are on disk.
 func (r *Recorder) write(events ...gate.Event) error {
 	return r.Events(r.permit.Context(), events...)
 }
 
-// commit returns when the events are on disk.
+// commit writes the events and returns once they are on disk.
 func (r *Recorder) commit(events ...gate.Event) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -148,13 +151,13 @@ func (r *Recorder) commit(events ...gate.Event) error {
 	return r.err
 }
 
-// slow keeps a program that prints without end from using up its user's budget.
+// throttle limits the output rate, so that a program with endless output cannot exhaust its user's budget.
 func (r *Recorder) slow(size int) error {
 	now := time.Now()
 	return sleep(r.permit.Context(), r.pace.ReserveN(now, max(size, leastCost)).DelayFrom(now))
 }
 
-// record numbers events and writes them, after those of Later; mu is held.
+// record numbers and writes the events, preceded by any that Later has queued. The caller must hold mu.
 func (r *Recorder) record(events ...gate.Event) error {
 	if events = append(r.later.take(), events...); len(events) == 0 {
 		return nil

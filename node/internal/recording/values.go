@@ -5,7 +5,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/gate"
 )
 
-// NamedValue is a part of a request, such as the arguments of a tool. Name is the name of its events.
+// NamedValue is a part of a request, such as a tool's arguments. Name is used as the event name.
 type NamedValue struct {
 	Name string
 	Data []byte

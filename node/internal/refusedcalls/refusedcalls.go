@@ -1,5 +1,5 @@
-// Package refusedcalls has the interceptors that decide which failed calls of the administrators' API are
-// refusals. Package adminrefusals limits and writes their records.
+// Package refusedcalls provides the interceptors that decide which failed calls to the admin API count as
+// refusals. Package adminrefusals rate limits and writes their audit records.
 package refusedcalls
 
 import (
@@ -26,11 +26,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// maxTarget is the longest name that a record repeats from a request. A longer value may be a secret key that
-// was pasted instead of its name.
+// maxTarget is the maximum length of a name that is copied from a request into a record. A longer value may
+// be a secret key that was pasted instead of its name.
 const maxTarget = 64
 
-// API records the calls that the administrators' API refuses, whether the role check or a handler does so.
+// API records the calls that the admin API refuses, whether in the role check or in a handler.
 type API struct {
 	Recorder *adminrefusals.Recorder
 	Caller   func(context.Context) (control.Administrator, error)
@@ -44,7 +44,7 @@ type call struct {
 	err    error
 }
 
-// Unary is the interceptor. It must come before the interceptor that authorizes calls.
+// Unary is the unary server interceptor. It must run before the interceptor that authorizes calls.
 func (a API) Unary(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -56,7 +56,7 @@ func (a API) Unary(
 	return resp, err
 }
 
-// Stream is Unary for streams.
+// Stream is the streaming equivalent of Unary.
 func (a API) Stream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
@@ -74,7 +74,8 @@ func (a API) record(ctx context.Context, c call) {
 	}
 }
 
-// recordOf returns nil if the failure of a call is not a refusal, or is part of normal use.
+// recordOf returns the audit record for a failed call. It returns nil if the failure is not a refusal, or is
+// expected in normal use.
 func (a API) recordOf(ctx context.Context, c call) *audit.Record {
 	name, now := strings.TrimPrefix(strings.TrimPrefix(c.method, "/"), "iapmesh.v1."), a.Now()
 	if _, ok := errors.AsType[*adminsession.InvalidError](c.err); ok {
@@ -98,7 +99,8 @@ func (a API) recordOf(ctx context.Context, c call) *audit.Record {
 	return adminrefusals.Denied(actor, name, c.err, now)
 }
 
-// isRefusal tells a call that the caller may not make from one that is invalid or has failed.
+// isRefusal reports whether the call failed because the caller may not make it, rather than because it was
+// invalid or hit an error.
 func (c call) isRefusal() bool {
 	switch fault.CodeOf(c.err) {
 	case diag.ErrorRoleRequired, diag.ErrorZoneBounds:
@@ -110,7 +112,7 @@ func (c call) isRefusal() bool {
 		return false // the caller upgrades the nodes and tries again
 	}
 
-	// Changes have further rules, for example that nobody approves their own key.
+	// Mutating calls have additional rules, such as that administrators cannot approve their own keys.
 	row, _ := rpctable.Of(c.method)
 	denied := fault.Is(c.err, fault.Denied) || fault.Is(c.err, fault.Unauthenticated)
 	return denied && row.Mutates && !c.isDryRun()
@@ -129,9 +131,9 @@ func (c call) isProbe(role keyring.AdminRole) bool {
 	return false
 }
 
-// followsSignOut reports whether a read can fail because its caller has just ended their own session. The CLI
-// follows the rollout of that change, and a console may be updating a page. The console records the next
-// request with that session itself.
+// followsSignOut reports whether the call is a read that may have failed because its caller just signed out.
+// The CLI watches the rollout of that change, and the console may be refreshing a page. The console itself
+// records the next request that uses the session.
 func (c call) followsSignOut(ctx context.Context) bool {
 	who, _ := peer.FromContext(ctx)
 	row, _ := rpctable.Of(c.method)
@@ -143,7 +145,7 @@ func (c call) isDryRun() bool {
 	return ok && req.GetDryRun()
 }
 
-// describe adds what the call was about to a record's details.
+// describe adds the call's target to a record's details.
 func (c call) describe(detail map[string]string) {
 	if c.isDryRun() {
 		detail["dry_run"] = "yes"

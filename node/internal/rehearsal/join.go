@@ -30,14 +30,15 @@ type Join struct {
 	Roles  []keyring.Role
 	Region string
 
-	Key    string // the text of join.key; empty if the key is absent or cannot be reread
+	Key    string // the value of join.key; empty if absent or no longer readable
 	Source string // where Key is stored, such as a file name
-	// Inline says that Key is part of node.yaml, which is often a copy of the template for new machines.
+	// Inline indicates that Key is stored in node.yaml, which is often a copy of the template for new machines.
 	Inline bool
 
-	// Request has the addresses, the network path and the token. It is nil if no dry run is possible now.
+	// Request holds the addresses, the network path and the token. It is nil if a dry run is not currently
+	// possible.
 	Request *enroll.Request
-	// TokenFile says that the token comes from a file, which may be left over from the node's own join.
+	// TokenFile indicates that the token comes from a file, which may be left over from the node's own join.
 	TokenFile bool
 	// Inputs changes whenever the settings behind Request change.
 	Inputs string
@@ -46,7 +47,7 @@ type Join struct {
 	Now  func() time.Time
 }
 
-// Plan compares the key with the view. If the key still admits nodes, the plan includes a dry run.
+// Plan checks the key against the view. If the key still admits nodes, the plan includes a dry run.
 func (j Join) Plan() Plan {
 	v := j.View()
 	if j.Key == "" || v == nil || v.Keyring.Closed() != nil {
@@ -60,8 +61,8 @@ func (j Join) Plan() Plan {
 	return plan
 }
 
-// isSuperseded reports whether another key that requires a token would admit the replacement. The template
-// probably has that key by now, and updating a template does not change the machines that already run.
+// isSuperseded reports whether another key that requires a token would admit the replacement. If so, the
+// template probably uses that key by now, since updating a template does not change running machines.
 func (j Join) isSuperseded(s *keyring.Snapshot) bool {
 	now := j.Now()
 	for _, key := range s.Keys {
@@ -110,7 +111,8 @@ func (j Join) planForKey(v *state.View) Plan {
 	return plan
 }
 
-// unknownKey warns if the node's own key shows that the node is expected to be replaced.
+// unknownKey returns the plan for an invalid or unknown join.key. It warns only if the key that this node
+// joined with suggests that the node will be replaced.
 func (j Join) unknownKey(s *keyring.Snapshot, reason string) Plan {
 	self := s.Nodes[j.NodeID]
 	if self == nil || !IsForLaterJoins(s.Keys[self.BoundKey]) {
@@ -124,8 +126,8 @@ func (j Join) refusedText(reason string) string {
 		"delete it if no more machines will join", j.Source, reason)
 }
 
-// refusal applies the rules of a join, except those that only a control node can judge. It ignores
-// max_active, because a replacement takes the place of a node that has gone.
+// refusal applies the join rules, except those that only a control node can evaluate. It ignores max_active,
+// because a replacement takes the slot of a departed node.
 func (j Join) refusal(key keyring.Key, now time.Time) error {
 	key.Token, key.SourceCIDRs = nil, nil
 	_, err := keyring.AdmitJoin(key, keyring.JoinFacts{Now: now, Roles: j.Roles, Region: j.Region})
@@ -137,7 +139,7 @@ func (j Join) refusal(key keyring.Key, now time.Time) error {
 func endsSoon(s *keyring.Snapshot, key *keyring.Key, now time.Time) (end time.Time, soon bool) {
 	next := s.Keys[key.Successor]
 	if key.State != keyring.KeyRetiring || next == nil {
-		// A key with a schedule has its own warning, for a rotation that is overdue.
+		// A key with a rotation schedule has its own warning for an overdue rotation.
 		return key.ExpiresAt, !key.Scheduled() && key.ExpiresAt.Sub(now) < key.ExpiresAt.Sub(key.NotBefore)/4
 	}
 
@@ -173,7 +175,8 @@ func (j Join) dryRun(ctx context.Context, r enroll.Request) error {
 
 	_, err = r.Check(ctx, &iapmeshv1.CheckJoinBody{Roles: state.RolesProto(j.Roles), Region: j.Region}, 0)
 	switch {
-	case err == nil, fault.Is(err, fault.Exhausted): // max_active; the view shows whether uses are left
+	// Exhausted means max_active, since the view already shows the remaining uses.
+	case err == nil, fault.Is(err, fault.Exhausted):
 		return nil
 	case fault.Is(err, fault.Unavailable), ctx.Err() != nil: // no leader, or a rate limit
 		return ErrInconclusive
@@ -191,8 +194,8 @@ func (j Join) isSpent(token string) bool {
 		j.TokenFile && !j.Now().Before(expires)
 }
 
-// reachAny succeeds if a node of the key's mesh responds at one of the addresses. Any node will do, because
-// it refers a joining node to the control nodes.
+// reachAny succeeds if a node of the key's mesh responds at any of the addresses. Any node is sufficient,
+// because it redirects a joining node to the control nodes.
 func reachAny(ctx context.Context, r enroll.Request) error {
 	pinned := r.Pinned(r.Secret.Pin())
 	pinned.AnyNode = true

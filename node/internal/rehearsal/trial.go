@@ -1,8 +1,8 @@
-// Package rehearsal tries out what only a restart or a replacement of a running node would use: the KMS that
-// seals its data directory, and the key, addresses and token with which it would join.
+// Package rehearsal tests the dependencies that a running node needs only when it is restarted or replaced:
+// the KMS that seals its data directory, and the key, addresses and token with which it would join.
 //
-// Invariants. A rehearsal changes nothing in the mesh, and writes no audit record. Calls to other machines
-// are rare, and are spread over time in proportion to the size of the mesh. See docs/decisions/0130.
+// A rehearsal changes nothing in the mesh and writes no audit record. Calls to other machines are rare, and
+// are spread over time in proportion to the size of the mesh. See docs/decisions/0130.
 package rehearsal
 
 import (
@@ -24,27 +24,27 @@ const (
 	maxRetryPause = 10 * time.Minute
 	attemptLimit  = 2 * time.Minute
 
-	// nodesPerRound is how many nodes make an attempt in one round, on average, if all have a reason to.
+	// nodesPerRound is the average number of nodes that make an attempt in one round when all nodes need to.
 	nodesPerRound = 32
 )
 
-// ErrInconclusive is returned by an attempt that has learned nothing. The previous result stays, and the
-// attempt is repeated.
+// ErrInconclusive is returned by an attempt that proved nothing. The previous result is kept, and the attempt
+// is retried.
 var ErrInconclusive = errors.New("the attempt was inconclusive")
 
-// Plan is what a Trial has to check in one round. The zero value checks nothing.
+// Plan describes what a Trial checks in one round. The zero value checks nothing.
 type Plan struct {
-	Subject string // of the warning
-	Problem string // what is wrong according to local information; may be empty
+	Subject string // the subject of the warning
+	Problem string // a problem found from local information; may be empty
 
-	// Attempt calls other machines. The text of its error becomes the warning. It may be nil.
+	// Attempt runs the remote check, and may be nil. Its error message becomes the warning.
 	Attempt func(context.Context) error
 	// Inputs identifies what Attempt depends on, and is empty only if Attempt is nil. A change discards the
 	// last result, and schedules an attempt.
 	Inputs string
 }
 
-// Config describes a Trial. All fields are required, except the booleans.
+// Config configures a Trial. All fields except the booleans are required.
 type Config struct {
 	Kind      iapmeshv1.WarningKind
 	Prepare   func(context.Context) Plan // called in every round; must not use the network
@@ -52,8 +52,8 @@ type Config struct {
 	Round     time.Duration
 	Now       func() time.Time
 
-	PassedAtStart bool // the node's start has proved the first plan, so the first attempt can wait a day
-	Passive       bool // for tests: makes attempts only on request, and after a failure
+	PassedAtStart bool // startup verified the first plan, so the first attempt can wait a day
+	Passive       bool // for tests: attempt only on request and after a failure
 }
 
 // Trial checks one dependency: locally in every round, and over the network daily and on request. It warns
@@ -66,11 +66,11 @@ type Trial struct {
 	warning    atomic.Pointer[iapmeshv1.Warning]
 
 	mu        sync.Mutex
-	requested chan struct{} // closed after the next round; nil if nobody waits
+	requested chan struct{} // closed after the next round; nil if there are no waiters
 
-	// Only the current round uses these.
+	// The remaining fields are accessed only by the current round.
 	plan          Plan
-	due           time.Time // of the next attempt; zero before the first round
+	due           time.Time // time of the next attempt; zero before the first round
 	retry         wait.Backoff
 	local, remote failure
 }
@@ -103,13 +103,14 @@ func (t *Trial) Request() <-chan struct{} {
 // Suspect schedules an attempt soon, because something else indicates a problem.
 func (t *Trial) Suspect() { t.suspect.Store(true) }
 
-// Run checks until ctx ends.
+// Run runs a round of checks periodically until ctx is canceled.
 func (t *Trial) Run(ctx context.Context) error {
 	ticker := time.NewTicker(t.config.Round)
 	defer ticker.Stop()
 
 	for {
-		// A read from a hanging mount cannot be interrupted, and must not delay the node's shutdown.
+		// Run the round in a goroutine, because a read from a hung mount cannot be interrupted and must not delay
+		// shutdown.
 		done := make(chan struct{})
 		go func() {
 			defer close(done)
@@ -196,7 +197,7 @@ func (t *Trial) attempt(ctx context.Context, requested bool) {
 	t.due = now.Add(wait.Jitter(t.retry.Next()) + t.spread())
 }
 
-// spread returns a random number of rounds, which is always zero in a small mesh.
+// spread returns a delay of a random number of rounds. It is always zero in a small mesh.
 func (t *Trial) spread() time.Duration {
 	rounds := max(t.config.FleetSize()-1, 0)/nodesPerRound + 1
 	return time.Duration(rand.IntN(rounds)) * t.config.Round //nolint:gosec // spreads load, keeps no secret
@@ -216,13 +217,14 @@ func (t *Trial) warningFor(f failure) *iapmeshv1.Warning {
 
 // failure is a series of failed checks.
 type failure struct {
-	text      string // of the last check; empty if it passed
+	text      string // message from the last check; empty if it passed
 	since     time.Time
 	confirmed bool
 }
 
-// observe records a check. A single failure is not confirmed, unless an administrator asked for the check: a
-// round may fall between the rotation of a key and the update of its file, and a call may fail by chance.
+// observe records the result of a check. A single failure is not confirmed unless an administrator requested
+// the check, because a round may fall between a key's rotation and the update of its file, and a call may
+// fail transiently.
 func (f *failure) observe(text string, now time.Time, requested bool) {
 	switch {
 	case text == "":

@@ -16,7 +16,7 @@ type VaultToken struct {
 	failed  func()
 	logger  *slog.Logger
 	started chan struct{}
-	lease   atomic.Pointer[lease] // nil: the token is not known to expire
+	lease   atomic.Pointer[lease] // nil if the token is not known to expire
 }
 
 type lease struct {
@@ -24,18 +24,20 @@ type lease struct {
 	lifetime time.Duration
 }
 
-// NewVaultToken takes a function like kms.RenewVaultToken. It calls failed when renewals begin to fail.
+// NewVaultToken returns a VaultToken that calls renew, which works like kms.RenewVaultToken. It calls failed
+// when renewals start to fail.
 func NewVaultToken(
 	renew func(context.Context) (left, lifetime time.Duration, err error), failed func(), logger *slog.Logger,
 ) *VaultToken {
 	return &VaultToken{renew: renew, failed: failed, logger: logger, started: make(chan struct{}, 1)}
 }
 
-// Start says that Vault seals the data directory. Until then, Run leaves the token alone, because it may be
-// in the environment for another purpose.
+// Start signals that the data directory is sealed with Vault. Until then, Run does not renew the token,
+// because it may be in the environment for another purpose.
 func (v *VaultToken) Start() { wait.Signal(v.started) }
 
-// Run renews the token before half of its remaining time has passed, and at least daily, until ctx ends.
+// Run renews the token before half of its remaining lifetime has passed, and at least daily, until ctx is
+// canceled.
 func (v *VaultToken) Run(ctx context.Context) error {
 	if wait.For(ctx, v.started) != nil {
 		return nil
@@ -72,8 +74,8 @@ func (v *VaultToken) Run(ctx context.Context) error {
 	}
 }
 
-// Problem describes a token in the last quarter of its lifetime, which a token that can still be renewed
-// never reaches. Otherwise it returns "".
+// Problem returns a warning if the token is in the last quarter of its lifetime, which happens only if it can
+// no longer be renewed. Otherwise it returns "".
 func (v *VaultToken) Problem() string {
 	l := v.lease.Load()
 	if l == nil || time.Until(l.expires) >= l.lifetime/4 {

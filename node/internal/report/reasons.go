@@ -1,7 +1,7 @@
 package report
 
-// Why a node stops serving although no administrator has quarantined it. Nodes compare and store these texts,
-// so they must never change.
+// Reasons why a node stops serving without being quarantined by an administrator. Nodes compare and store
+// these strings, so they must never change.
 const (
 	ReasonRestored    = "the mesh was restored after this node's view"
 	ReasonUnknownNode = "the mesh has no record of this node, after a restore or lost commits"
@@ -9,7 +9,7 @@ const (
 		"data directory"
 )
 
-// IsFence reports whether a reason says that the node's view belongs to a history that the mesh has lost.
+// IsFence reports whether reason indicates that the node's view belongs to a history that the mesh has lost.
 func IsFence(reason string) bool {
 	return reason == ReasonRestored || reason == ReasonUnknownNode || reason == ReasonLostEpoch
 }

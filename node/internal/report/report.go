@@ -1,10 +1,12 @@
-// Package report is the protocol by which a node tells the leader of itself (docs/decisions/0081).
+// Package report implements the protocol by which a node reports its status to the leader
+// (docs/decisions/0081).
 //
-// A node looks at itself each second. It sends a whole report if anything has changed, and otherwise a brief
-// one each five seconds, after each new revision, and when the leader prompts it. Each report is answered
-// before the next one is sent. A leader of 0.3 takes no brief reports, and gets a whole one each second.
+// A node checks its own state every second, and sends a full report if anything has changed. Otherwise it
+// sends a brief report every five seconds, after each new revision, and when the leader prompts it. Each
+// report is answered before the next is sent. A leader running 0.3 does not accept brief reports, and gets a
+// full report every second.
 //
-// What a report says, and what follows from it, is left to node and node/control/rollout.
+// Packages node and node/control/rollout define the contents of a report and act on it.
 package report
 
 import (
@@ -17,15 +19,15 @@ import (
 )
 
 const (
-	// LookEvery is how soon a node reports a change.
+	// LookEvery is how often a node checks for changes to report.
 	LookEvery = time.Second
 	// IdleEvery is how often a node reports if nothing changes.
 	IdleEvery = 5 * time.Second
-	// AnswerWithin is how long a node waits for the answer to a report.
+	// AnswerWithin is how long a node waits for the response to a report.
 	AnswerWithin = 5 * time.Second
 )
 
-// briefOf returns the fields of a report that change without anything happening to the node.
+// briefOf returns the report fields that change even when the node's state does not.
 func briefOf(r *iapmeshv1.NodeReport) *iapmeshv1.BriefReport {
 	return &iapmeshv1.BriefReport{Revision: r.Revision, Clock: r.Clock, ViewAgeMs: r.ViewAgeMs}
 }
@@ -34,21 +36,23 @@ func setBrief(r *iapmeshv1.NodeReport, b *iapmeshv1.BriefReport) {
 	r.Revision, r.Clock, r.ViewAgeMs = b.GetRevision(), b.GetClock(), b.GetViewAgeMs()
 }
 
-// rest encodes all other fields, so a field that is added later counts as a change without a line here.
+// encodeRest encodes all fields except the brief ones, so that any field added later is automatically checked
+// for changes.
 func rest(r *iapmeshv1.NodeReport) ([]byte, error) {
 	defer setBrief(r, briefOf(r))
 	setBrief(r, nil)
 	return proto.MarshalOptions{Deterministic: true}.Marshal(r)
 }
 
-// Expander is the leader's end of one stream. The zero value is ready.
+// Expander reconstructs full reports at the leader's end of one stream. The zero value is ready to use.
 type Expander struct {
-	last     *iapmeshv1.NodeReport // without its features
-	features []string              // most of a report's bytes, so the expanded reports share them
+	last     *iapmeshv1.NodeReport // the last full report, without its features
+	features []string              // shared by the expanded reports, since features are most of their size
 }
 
-// Expand returns the whole report that a request stands for, which the caller may change, except for the
-// elements of Features. Invalid: the request is empty, or is brief and the first.
+// Expand returns the full report that a request represents. The caller may modify it, except for the elements
+// of Features. Expand returns Invalid if the request is empty, or is a brief report that no full report
+// preceded.
 func (e *Expander) Expand(req *iapmeshv1.ReportRequest) (*iapmeshv1.NodeReport, error) {
 	switch {
 	case req.Report != nil && req.TakesPrompts:

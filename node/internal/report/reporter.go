@@ -18,33 +18,34 @@ import (
 )
 
 const (
-	// clockStep is by how much a node's clock must be set for a report of its own.
+	// clockStep is how far a node's clock must jump to trigger an extra report.
 	clockStep = time.Second
-	// spreadPerNode, times the number of nodes, is the longest pause after a stream has ended. Without it, all
-	// nodes would call the control nodes at once while these elect a leader.
+	// spreadPerNode times the number of nodes is the maximum random delay after a stream ends. Without it, all
+	// nodes would call the control nodes simultaneously during a leader election.
 	spreadPerNode = 300 * time.Microsecond
 )
 
-// Reporter is a node's end. All functions are required.
+// Reporter is the node's end of the report stream. All function fields are required.
 type Reporter struct {
 	// Describe returns a new report.
 	Describe func() *iapmeshv1.NodeReport
-	// Changed returns a channel that closes when the node has a new view.
+	// Changed returns a channel that is closed when the node has a new view.
 	Changed func() <-chan struct{}
-	// Answered takes the leader's answer to a report that was made at asked.
+	// Answered is called with the leader's response to a report. asked is when the report was created.
 	Answered func(asked time.Time, whole *iapmeshv1.NodeReport, answer *iapmeshv1.ReportResponse)
-	// Leader is the id of the leader, as the node knows it from elsewhere; empty: it does not know.
+	// Leader returns the leader's ID as learned from other sources, or "" if it is unknown.
 	Leader func() string
-	// Nodes is the number of nodes in the mesh.
+	// Nodes returns the number of nodes in the mesh.
 	Nodes func() int
 	Now   func() time.Time
-	// Control says that the node reports each second: the answers tell it the age of its view.
+	// Control makes the node report every second, because a control node uses the responses to determine the
+	// age of its view.
 	Control bool
-	// Patience replaces AnswerWithin, unless it is 0.
+	// Patience, if nonzero, overrides AnswerWithin as the response timeout.
 	Patience time.Duration
 }
 
-// Run reports to one control node until the stream breaks, which it always returns as an error. It is a
+// Run sends reports to one control node until the stream breaks, and always returns an error. It is a
 // leaderclient.Func.
 func (r Reporter) Run(ctx context.Context, c iapmeshv1.MeshServiceClient, o ...grpc.CallOption) error {
 	err := r.run(ctx, c, o)
@@ -64,14 +65,14 @@ func (r Reporter) run(ctx context.Context, c iapmeshv1.MeshServiceClient, o []gr
 	go s.receive(ctx)
 	err = s.send()
 	cancel()
-	<-s.ended // gRPC writes the trailer, which names the leader, until Recv has failed
+	<-s.ended // gRPC may write the trailer, which names the leader, until Recv fails
 	if err != nil {
 		return err
 	}
 	return s.broken
 }
 
-// stream is that to one leader.
+// stream is an open report stream to one leader.
 type stream struct {
 	Reporter
 	rpc      grpc.BidiStreamingClient[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse]
@@ -82,15 +83,15 @@ type stream struct {
 	broken   error
 
 	nonce    uint64
-	answer   *iapmeshv1.ReportResponse // the last; nil: none yet
-	rest     []byte                    // of the last whole report
-	revision *iapmeshv1.Revision       // of the last report
-	asked    time.Time                 // when the last report was made, by Now
-	sent     time.Time                 // the same by a clock that nobody sets
-	hint     string                    // what Leader said last
+	answer   *iapmeshv1.ReportResponse // the last response; nil before the first
+	rest     []byte                    // encodeRest of the last full report
+	revision *iapmeshv1.Revision       // revision in the last report
+	asked    time.Time                 // when the last report was created, according to Now
+	sent     time.Time                 // the same instant on the monotonic clock
+	hint     string                    // the last result of Leader
 }
 
-// receive reads all the time, so an idle node notices at once that the stream has ended.
+// receive reads continuously, so that an idle node notices immediately when the stream ends.
 func (s *stream) receive(ctx context.Context) {
 	defer close(s.ended)
 	for {
@@ -110,7 +111,7 @@ func (s *stream) receive(ctx context.Context) {
 	}
 }
 
-// send returns nil if the stream has broken.
+// send sends reports until the stream breaks, in which case it returns nil, or another error occurs.
 func (s *stream) send() error {
 	ticker := time.NewTicker(LookEvery)
 	defer ticker.Stop()
@@ -119,6 +120,7 @@ func (s *stream) send() error {
 		if open, err := s.look(must); !open {
 			return err
 		}
+
 		select {
 		case <-s.ended:
 			return nil
@@ -135,14 +137,15 @@ func (s *stream) send() error {
 	}
 }
 
-// replaced reports whether the node has just heard of another leader. The machine of this one may be gone.
+// replaced reports whether the node has just learned of a different leader. The old leader's machine may be
+// gone without closing the stream.
 func (s *stream) replaced() bool {
 	before := s.hint
 	s.hint = s.Leader()
 	return s.hint != before && s.hint != "" && s.hint != s.answer.GetPong().GetLeaderId()
 }
 
-// look sends a report if it must or one is due, and waits for the answer.
+// reportIfDue sends a report if must is true or a report is due, and waits for the response.
 func (s *stream) look(must bool) (open bool, err error) {
 	asked, sent, whole := s.Now(), time.Now(), s.Describe()
 	warn.LimitReport(whole)
@@ -150,6 +153,7 @@ func (s *stream) look(must bool) (open bool, err error) {
 	if err != nil {
 		return false, fmt.Errorf("report: %w", err)
 	}
+
 	req := &iapmeshv1.ReportRequest{Nonce: s.nonce + 1, TakesPrompts: true}
 	switch {
 	case !s.answer.GetTakesBrief() || !bytes.Equal(now, s.rest):
@@ -159,10 +163,11 @@ func (s *stream) look(must bool) (open bool, err error) {
 	default:
 		return true, nil
 	}
+
 	s.nonce, s.rest, s.revision, s.asked, s.sent = req.Nonce, now, whole.Revision, asked, sent
 	watchdog := time.AfterFunc(cmp.Or(s.Patience, AnswerWithin), s.cancel)
 	defer watchdog.Stop()
-	_ = s.rpc.Send(req) // if it fails, Recv says why
+	_ = s.rpc.Send(req) // if Send fails, Recv returns the reason
 	select {
 	case s.answer = <-s.answers:
 		s.Answered(asked, whole, s.answer)
@@ -172,7 +177,7 @@ func (s *stream) look(must bool) (open bool, err error) {
 	}
 }
 
-// due reports whether the next look would be too late for an idle node, or its clock was set.
+// due reports whether waiting for the next check would exceed IdleEvery, or the node's clock has jumped.
 func (s *stream) due(asked, sent time.Time) bool {
 	passed := sent.Sub(s.sent)
 	return passed > IdleEvery-LookEvery/2 || (asked.Round(0).Sub(s.asked.Round(0))-passed).Abs() >= clockStep

@@ -8,11 +8,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 )
 
-// Anybody can claim a trusted Origin without a session. So forms have a small budget of their own, and a
+// Anyone can claim a trusted Origin without a session. Forms therefore have their own small budget, so that a
 // flood of them cannot make the proxy shed other requests.
 const (
 	maxTotal     = 64 << 20 // bytes
-	maxPerSource = 8 << 20  // of one IPv4 address, or one IPv6 /64 network
+	maxPerSource = 8 << 20  // per IPv4 address or IPv6 /64 network
 	requestCost  = 64 << 10 // an estimate for the goroutine, the headers and the list of fields
 )
 

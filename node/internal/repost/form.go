@@ -1,11 +1,11 @@
-// Package repost makes a browser post a form a second time, from a page of the form's own target. Browsers
-// send no SameSite=Lax cookie with a form from another site, such as a SAML response, but they do with the
-// second post (docs/decisions/0117-a-trusted-form-is-posted-again.md).
+// Package repost makes a browser post a form a second time, from a page on the form's target site. Browsers
+// do not send SameSite=Lax cookies with a cross-site form, such as a SAML response, but they do send them
+// with the second post (docs/decisions/0117-a-trusted-form-is-posted-again.md).
 //
-// Invariants. The second post goes to the URL of the first, and has the same names and values, byte for byte
-// and in the same order. A form that a browser would change is refused. No error contains a part of a form.
+// The second post goes to the same URL as the first, with the same names and values, byte for byte and in the
+// same order. A form that a browser would alter is rejected. Errors never contain form data.
 //
-// It leaves to the caller whose forms may be posted again.
+// The caller decides which origins' forms may be posted again.
 package repost
 
 import (
@@ -25,7 +25,7 @@ const (
 	maxFields = 1000
 )
 
-// Errors of Read. Their texts are for the user.
+// Errors returned by Read. Their messages are shown to the user.
 var (
 	ErrTooLarge = fault.New(fault.Invalid, "it has more than %d MiB or %d fields", maxSize>>20, maxFields)
 	ErrType     = fault.New(fault.Invalid, "its type is not application/x-www-form-urlencoded")
@@ -35,7 +35,7 @@ var (
 // Form is a form that a browser can post again without changing it.
 type Form struct {
 	fields  []field
-	charset string // of the page, and so of the second post
+	charset string // the page's charset, which the second post also uses
 }
 
 type field struct{ name, value []byte }
@@ -52,14 +52,14 @@ func Check(r *http.Request) error {
 	return nil
 }
 
-// Read reads the form in the body of a request. An error is ErrType, ErrTooLarge or ErrField, or wraps the
-// error of the body.
+// Read reads the form in a request's body. The error is ErrType, ErrTooLarge or ErrField, or wraps an error
+// from reading the body.
 func Read(r *http.Request) (*Form, error) {
 	if err := Check(r); err != nil {
 		return nil, err
 	}
 
-	body := bytes.NewBuffer(make([]byte, 0, sizeOf(r)+1+bytes.MinRead)) // it never grows
+	body := bytes.NewBuffer(make([]byte, 0, sizeOf(r)+1+bytes.MinRead)) // sized so that it never grows
 	if _, err := body.ReadFrom(io.LimitReader(r.Body, maxSize+1)); err != nil {
 		return nil, fmt.Errorf("read the form: %w", err)
 	}
@@ -70,7 +70,7 @@ func Read(r *http.Request) (*Form, error) {
 	return parse(body.Bytes())
 }
 
-// sizeOf returns the most bytes that Read keeps of a request's body.
+// sizeOf returns the maximum number of body bytes that Read retains for r.
 func sizeOf(r *http.Request) int64 {
 	if r.ContentLength < 0 {
 		return maxSize
@@ -134,8 +134,8 @@ func unescape(text []byte) ([]byte, bool) {
 	return out, true
 }
 
-// survives reports whether a browser submits the field unchanged from a hidden input. It leaves out an input
-// without a name, and replaces the value of _charset_
+// survives reports whether a browser submits the field unchanged from a hidden input. Browsers omit an input
+// without a name, and replace the value of _charset_
 // (https://html.spec.whatwg.org/#constructing-the-form-data-set).
 func (f field) survives(charset string) bool {
 	if len(f.name) == 0 || bytes.EqualFold(f.name, []byte("_charset_")) && string(f.value) != charset {
@@ -144,8 +144,8 @@ func (f field) survives(charset string) bool {
 	return textSurvives(f.name) && textSurvives(f.value)
 }
 
-// textSurvives reports whether the text has no NUL, which the HTML parser replaces, and no CR or LF outside
-// of a CRLF, into which browsers turn every line break. A browser's first post has only such line breaks.
+// textSurvives reports whether a browser submits text unchanged. The HTML parser replaces NUL, and browsers
+// convert any lone CR or LF to CRLF. A browser's original post contains only CRLF line breaks.
 func textSurvives(text []byte) bool {
 	lines := bytes.Count(text, []byte("\r\n"))
 	return bytes.IndexByte(text, 0) < 0 && bytes.Count(text, []byte("\r")) == lines &&

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// The form has no action, so the browser posts it to the URL of the page: no URL is written or parsed.
-// The button and the script come last, so a page that was cut off posts nothing.
+// The form has no action, so the browser posts it to the page's own URL and we never write or parse a URL.
+// The button and the script come last, so a truncated page posts nothing.
 const (
 	beforeStyle = `<!doctype html>
 <html lang="en"><head><meta name="viewport" content="width=device-width, initial-scale=1">
@@ -23,25 +23,26 @@ const (
 	afterFields = `<button>Continue</button></form></div></main><script>` + script + `</script></body></html>
 `
 
-	// A field named "submit" hides the form's own method. Without the button, nobody posts the form twice.
+	// script calls submit through the prototype, because a field named "submit" would hide the form's method.
+	// It removes the button so that the user cannot post the form twice.
 	script = `document.querySelector("button").remove()
 HTMLFormElement.prototype.submit.call(document.querySelector("form"))`
 )
 
-// contentSecurityPolicy has no form-action. Browsers apply that directive to all redirects after the post,
-// and an application may end its sign-in on another host, or in a desktop program.
+// contentSecurityPolicy omits form-action. Browsers apply that directive to all redirects after the post, and
+// an application may finish its sign-in on another host or in a desktop app.
 var contentSecurityPolicy = "default-src 'none'; script-src " + hashSource(script) +
-	"; style-src " + hashSource(page.Style) + "; base-uri 'none'; frame-ancestors 'none'" // never written
+	"; style-src " + hashSource(page.Style) + "; base-uri 'none'; frame-ancestors 'none'" // read-only
 
 func hashSource(text string) string {
 	sum := sha256.Sum256([]byte(text))
 	return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
 }
 
-// WritePage answers with the page that posts the form again; code names the answer in page.ResponseHeader.
+// WritePage writes the page that posts the form again. code identifies the response in page.ResponseHeader.
 //
-// It does not use page.Template. That renders a whole page in memory, only as UTF-8, and cuts the window off
-// from its opener, which an application needs if it signs users in in a popup.
+// It does not use page.Template, which renders the entire page in memory, supports only UTF-8, and detaches
+// the window from its opener. An application needs the opener if it signs users in through a popup.
 //
 // The page omits form-action, which would break redirects. Multipart forms are rejected, because markup
 // cannot refill a file input.

@@ -1,5 +1,5 @@
-// Package routetext describes routes to people: how to connect, and what a policy requires. The portal, the
-// console and the CLI share it, so that they use the same words.
+// Package routetext describes routes for users: how to connect, and what a policy requires. The portal, the
+// console and the CLI share it, so that they use the same wording.
 package routetext
 
 import (
@@ -9,15 +9,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Connection says how to reach a TCP application.
+// Connection holds instructions for reaching a TCP application.
 type Connection struct {
 	Command string
 	Local   string // where other programs connect while Command runs; empty for SSH
 	Then    string // what the user does next, on a route with a gateway
 }
 
-// Connect returns the instructions for one of a route's hosts, or nil for a website. The host must be a valid
-// DNS name, which needs no shell quotes, or the wildcard of a fleet.
+// Connect returns the instructions for one of a route's hosts, or nil for a website. host must be a valid DNS
+// name, which needs no shell quoting, or a wildcard that covers a fleet of servers.
 func Connect(r *resource.Route, host string) *Connection {
 	const ssh = "ssh -o ProxyCommand='iapmesh connect %h:%p' "
 
@@ -44,7 +44,7 @@ func Connect(r *resource.Route, host string) *Connection {
 		return &Connection{Command: ssh + "-p 2222 " + host}
 	}
 
-	// The same port may need root, and a database on the user's own computer may have it.
+	// Use a different local port, because the original may require root or be in use by a local database.
 	const shift, lastPort = 10_000, 65_535
 	port += shift
 	if port > lastPort {

@@ -9,7 +9,7 @@ import (
 )
 
 // cedarCondition matches a condition that configedit.Require writes, as the policy engine quotes it.
-var cedarCondition = lazy.MustCompile( // never written
+var cedarCondition = lazy.MustCompile( // read-only
 	`when \{ context\.http\.under\.contains\("([^"\\]+)"\) \}|` +
 		`unless \{ context\.session has mfaAge && context\.session\.mfaAge <= duration\("([^"]+)"\) \}|` +
 		`unless \{ context\.session\.devices\.contains\("([^"\\]+)"\) \}`)

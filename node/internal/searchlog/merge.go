@@ -11,15 +11,16 @@ import (
 )
 
 const (
-	// sameWithin is how far apart the aggregators may date one search.
+	// sameWithin is the maximum difference between the aggregators' timestamps for the same search.
 	sameWithin = 30 * time.Second
 	// maxMerged is how many searches a Merger remembers. Forgetting one can only cause a duplicate record.
 	maxMerged = 2 * maxWaiting
 )
 
 // Merger lets a control node write one record for a search that a client sent to several aggregators. Reports
-// belong together if they have the same administrator and filter, are close in time, and come from different
-// aggregators. The client has no say: asking an aggregator twice always makes two records.
+// are merged if they have the same administrator and filter, are close in time, and come from different
+// aggregators. The client cannot influence this: querying the same aggregator twice always produces two
+// records.
 //
 // The zero value is ready to use.
 type Merger struct {
@@ -35,7 +36,7 @@ type merged struct {
 	reports map[string]digest // the ID of each aggregator's report
 }
 
-// Record calls write, unless the search that the aggregator reports has a record already.
+// Record calls write, unless the search that the aggregator reports has already been recorded.
 func (m *Merger) Record(aggregator string, req *iapmeshv1.RecordReadingRequest, write func() error) error {
 	search := req.GetSearch()
 	key := sha256.Sum256(fmt.Appendf(nil, "%q %q %q", req.GetAdmin(), search.GetAction(), search.GetFilter()))

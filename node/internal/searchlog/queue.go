@@ -34,7 +34,7 @@ type Queue struct {
 	dropped prometheus.Counter
 
 	failing atomic.Bool  // the last write failed
-	gaps    atomic.Int64 // dropped searches that the audit log does not count yet
+	gaps    atomic.Int64 // dropped searches not yet reported to the audit log
 }
 
 type entry struct {
@@ -52,8 +52,8 @@ func NewQueue(cfg Config) *Queue {
 		})}
 }
 
-// Add has the queue call write until it succeeds, and waits briefly for that. It takes no context, because a
-// client must not be able to cancel its record.
+// Add queues a call to write, which is retried until it succeeds, and waits briefly for it. Add takes no
+// context, because a client must not be able to cancel its own record.
 func (q *Queue) Add(s Search, write func(context.Context) error) {
 	e := &entry{search: s, write: write, written: make(chan struct{})}
 	select {
@@ -73,7 +73,7 @@ func (q *Queue) Add(s Search, write func(context.Context) error) {
 	q.logger(s).Info("a search of the audit log is waiting to be recorded")
 }
 
-// Run writes the records in order until ctx ends, and then makes a last attempt.
+// Run writes the records in order until ctx is canceled, and then makes a final attempt to flush them.
 func (q *Queue) Run(ctx context.Context) error {
 	var current *entry
 	for ctx.Err() == nil {

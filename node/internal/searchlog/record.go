@@ -1,10 +1,10 @@
 // Package searchlog records who searches and exports the audit log.
 //
-// Unlike access to a session recording, a search is never refused for lack of a record: administrators need
-// the log most during an outage. The record waits in a bounded [Queue] instead.
+// Unlike access to a session recording, a search is never refused because its record cannot be written, since
+// administrators need the log most during an outage. The record waits in a bounded [Queue] instead.
 //
-// The package leaves it to its callers to authenticate the administrator and to find a control node, which
-// alone may write these records.
+// Callers must authenticate the administrator and find a control node, because only control nodes may write
+// these records.
 //
 // A search with --follow is recorded once, and a live console page once per control node that serves it.
 package searchlog
@@ -30,7 +30,7 @@ const (
 	maxFilter = 8 << 10
 )
 
-// lateAfter is the delay after which a record also says when the search began.
+// lateAfter is the delay after which a record also includes the time when the search started.
 const lateAfter = 5 * time.Second
 
 // Search is one search, export or summary of the audit log.
@@ -42,8 +42,8 @@ type Search struct {
 	Filter   string // from Filter
 }
 
-// Recorder is an audit log that keeps the record of a search until there is room for it. The console looks
-// for this method on its audit log, whose interface is released and cannot change.
+// Recorder is an audit log that holds a search's record until there is room for it. The console detects this
+// method with a type assertion, because its audit log interface is released and cannot change.
 type Recorder interface {
 	RecordSearch(Search)
 }
@@ -59,7 +59,8 @@ func (s Search) Record(now time.Time) *audit.Record {
 	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: s.By, SourceIP: s.SourceIP, Detail: detail}
 }
 
-// Filter describes the fields that are set in a request of AuditService, or returns "all". For example:
+// Filter describes the fields that are set in an AuditService request, or returns "all" if none are. For
+// example:
 //
 //	user=ana@example.com limit=50 text="drop table"
 func Filter(req proto.Message) string {
@@ -110,12 +111,13 @@ func listText(list protoreflect.List) string {
 	return strings.Join(items, ",")
 }
 
-// quote truncates a value, and quotes it if it could pass for several values or has control characters.
+// quote truncates a value, and quotes it if it contains control characters or could be mistaken for several
+// values.
 func quote(text string) string {
 	quoted := strconv.Quote(text)
 	switch {
 	case len(quoted) > maxValue:
-		// Searches ignore extra white space, so padding must not displace the words.
+		// Collapse white space, which searches ignore, so that padding cannot push the words out of the record.
 		quoted = strconv.Quote(strings.Join(strings.Fields(text), " "))
 		return phrase.Clip(quoted[:len(quoted)-1], maxValue) + `"`
 	case strings.ContainsAny(quoted, ` ,=\`):

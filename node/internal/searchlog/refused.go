@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// RefusedReading returns the audit record of an administrator who asked for a session recording without being
-// an owner. The request id is only a detail: otherwise a viewer could bury a request's own records under
+// RefusedReading returns the audit record for a non-owner's attempt to read a session recording. The request
+// ID is stored only as a detail, because a viewer could otherwise bury that request's own records under
 // refusals.
 func RefusedReading(by audit.Actor, request string, now time.Time) *audit.Record {
 	return &audit.Record{Kind: audit.KindAdmin, Time: now, Actor: by, Decision: audit.Deny,

@@ -1,5 +1,5 @@
-// Package seen remembers the ids of tickets and tokens that may be used once. It keeps them in memory, so
-// each node has its own.
+// Package seen tracks the IDs of single-use tickets and tokens. The IDs are kept in memory, so each node has
+// its own set.
 package seen
 
 import (
@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Set remembers what was used, until it would be refused anyway.
+// Set remembers used IDs until they would be rejected as expired anyway.
 type Set struct {
 	max int
 
@@ -19,10 +19,10 @@ type Set struct {
 	pruned time.Time            // guarded by mu
 }
 
-// New makes a Set for at most max ids.
+// New returns a Set that holds at most max IDs.
 func New(max int) *Set { return &Set{max: max, until: map[string]time.Time{}} }
 
-// Has reports whether the set holds an id that has not expired.
+// Has reports whether id is in the set and has not expired.
 func (s *Set) Has(id string, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -30,8 +30,8 @@ func (s *Set) Has(id string, now time.Time) bool {
 	return used && !now.After(until)
 }
 
-// Add refuses what is in the set already. Unavailable: the set is full; to forget what is not over would let
-// it be used twice.
+// Add adds id to the set for the given lifetime. It returns Unauthenticated if id is already present. It
+// returns Unavailable if the set is full, because evicting an unexpired ID would allow a replay.
 func (s *Set) Add(id string, now time.Time, life time.Duration) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -39,6 +39,7 @@ func (s *Set) Add(id string, now time.Time, life time.Duration) error {
 		maps.DeleteFunc(s.until, func(_ string, until time.Time) bool { return now.After(until) })
 		s.pruned = now
 	}
+
 	if _, used := s.until[id]; used {
 		return fault.New(fault.Unauthenticated, "ticket: it was used already")
 	}

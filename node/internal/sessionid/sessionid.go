@@ -45,8 +45,8 @@ func Next(previous string) string {
 	return id[:half] + Browser(previous)
 }
 
-// Browser returns the part that the IDs of one browser have in common. An ID that did not come from Next
-// shares it with no other ID.
+// Browser returns the part of id that all session IDs of one browser share. An ID in any other format is
+// returned whole, so it matches no other ID.
 func Browser(id string) string {
 	if len(id) != length {
 		return id

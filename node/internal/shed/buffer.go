@@ -1,11 +1,12 @@
 package shed
 
-// admittedFactor is how much more of the free memory a route may take for requests that are already admitted.
-// New requests are therefore shed before running ones.
+// admittedFactor multiplies a route's share of free memory for requests that are already admitted. New
+// requests are therefore shed before running ones.
 const admittedFactor = 2
 
-// admitsGrowth is like admits, for a request that is already running. Measured memory may take half of the
-// reserve here, so that uploads within the route's share can fill their windows beside the node's own state.
+// admitsGrowth is like admits, for a request that is already running. It lets measured memory use half of the
+// reserve, so that uploads within the route's share can fill their windows in addition to the node's own
+// state.
 func (l *Limiter) admitsGrowth(held, total int64) bool {
 	held /= admittedFactor
 	if l.admits(held, total) {
@@ -17,8 +18,9 @@ func (l *Limiter) admitsGrowth(held, total int64) bool {
 	return held <= busyFactor*(l.cfg.Memory-reserve-used)
 }
 
-// admitsResponse is admitsGrowth without measured memory. The measurement includes shed responses until the
-// next garbage collection, so a burst of downloads would lose all of them instead of only the excess.
+// admitsResponse is like admitsGrowth, but ignores measured memory. The measurement includes shed responses
+// until the next garbage collection, so a burst of downloads would be shed entirely rather than only its
+// excess.
 func (l *Limiter) admitsResponse(held, total int64) bool {
 	held /= admittedFactor
 	return l.admits(held, total) || held <= busyFactor*(l.cfg.Memory-l.cfg.Memory/reserveShare-total)
@@ -33,7 +35,7 @@ type Buffer struct {
 	response bool
 }
 
-// Buffer returns an empty Buffer that counts towards the route's waiting requests.
+// Buffer returns an empty Buffer that counts toward the route's waiting requests.
 func (l *Limiter) Buffer(route *Route) Buffer { return Buffer{limiter: l, route: route} }
 
 // ResponseBuffer is like Buffer, for response bytes that the client has not read yet.
@@ -41,7 +43,7 @@ func (l *Limiter) ResponseBuffer(route *Route) Buffer {
 	return Buffer{limiter: l, route: route, response: true}
 }
 
-// Size returns the bytes that are charged.
+// Size returns the number of bytes currently charged.
 func (b *Buffer) Size() int64 { return b.size }
 
 // Resize changes the charge. If there is no room, it returns false and changes nothing, and the request must

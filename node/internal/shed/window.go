@@ -1,12 +1,12 @@
 package shed
 
 const (
-	windowShare   = 8 // optional windows may take the memory divided by this
-	pressureShare = 2 // none is granted once the memory divided by this is in use
+	windowShare   = 8 // optional windows may use 1/windowShare of the memory
+	pressureShare = 2 // no window is granted once 1/pressureShare of the memory is in use
 )
 
-// ReserveWindow reserves memory for enlarging a flow-control window by so many bytes. If it returns false,
-// the caller must use its small window. Otherwise it must call ReleaseWindow once.
+// ReserveWindow reserves memory for enlarging a flow-control window by the given number of bytes. If it
+// returns false, the caller must use its small window. Otherwise the caller must call ReleaseWindow once.
 //
 // These optional windows have their own share of the memory, so they never cause a request to be shed.
 func (l *Limiter) ReserveWindow(bytes int64) bool {
@@ -21,5 +21,5 @@ func (l *Limiter) ReserveWindow(bytes int64) bool {
 	return false
 }
 
-// ReleaseWindow gives back what ReserveWindow has reserved.
+// ReleaseWindow releases memory reserved by ReserveWindow.
 func (l *Limiter) ReleaseWindow(bytes int64) { l.windows.Add(-bytes) }

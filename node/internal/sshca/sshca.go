@@ -1,9 +1,10 @@
-// Package sshca says which SSH certificate authorities (CAs) the servers of a route must trust, and gives a
-// proxy its CA and the mesh's host key. There is one CA for each region and route selector, in their
-// recipient group. The leader makes and rotates them (node/control/secrets). See docs/decisions/0062.
+// Package sshca determines which SSH certificate authorities (CAs) a route's servers must trust, and gives a
+// proxy its CA and the mesh's host key. There is one CA per region and route selector, stored in the
+// corresponding recipient group. The leader creates and rotates the CAs (node/control/secrets). See
+// docs/decisions/0062.
 //
-// Invariant. A route's file changes only by what an administrator does: a rotation, a revocation, another
-// region, or a provisioning key with another selector. Proxies can join and leave.
+// A route's TrustedUserCAKeys file changes only through an administrator's action: a rotation, a revocation,
+// a new region, or a provisioning key with a new selector. Proxies joining and leaving do not change it.
 package sshca
 
 import (
@@ -21,25 +22,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// HostKeyPath is where every host of the mesh serves the public host key.
+// HostKeyPath is the path at which every host of the mesh serves the public SSH host key.
 const HostKeyPath = "/.iapmesh/ssh_host_key"
 
-// Secrets opens what is encrypted for this node; seal.Member is one.
+// Secrets decrypts secrets that are encrypted for this node. It is implemented by seal.Member.
 type Secrets interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// Keys opens the SSH keys of one node. Its errors are Unavailable, and users may read them.
+// Keys decrypts one node's SSH keys. Its errors are of kind Unavailable, and are safe to show to users.
 type Keys struct {
-	Node    string // id
+	Node    string // node ID
 	Secrets Secrets
 }
 
-// HostKey is the key that all proxies show to SSH clients.
+// HostKey returns the host key that all proxies present to SSH clients.
 func (k Keys) HostKey(v *state.View) (ssh.Signer, error) {
 	group := keyring.GroupProxies
 	if n := v.Keyring.Nodes[k.Node]; n != nil {
-		// A private proxy has only this copy.
+		// Prefer the regional copy, which is the only one that a private proxy has.
 		own := keyring.AssertionGroup(n.Region, n.RouteSelector)
 		if v.Keyring.Secrets[own+"/"+keyring.SecretSSHHost] != nil {
 			group = own
@@ -48,7 +49,7 @@ func (k Keys) HostKey(v *state.View) (ssh.Signer, error) {
 	return k.open(v, group, keyring.SecretSSHHost)
 }
 
-// CA is the key with which this node signs certificates for the servers of a route.
+// CA returns the key with which this node signs certificates for a route's servers.
 func (k Keys) CA(v *state.View, r *resource.Route) (ssh.Signer, error) {
 	n := v.Keyring.Nodes[k.Node]
 	if n == nil || !n.Trusted() {
@@ -66,7 +67,7 @@ func (k Keys) CA(v *state.View, r *resource.Route) (ssh.Signer, error) {
 	return k.open(v, group, active.KID)
 }
 
-// open reads a secret that is the seed of an Ed25519 key.
+// open decrypts a secret that holds an Ed25519 seed and returns its signer.
 func (k Keys) open(v *state.View, group, name string) (ssh.Signer, error) {
 	seed, err := k.Secrets.Open(v.Keyring, group, name)
 	if err != nil {
@@ -85,10 +86,11 @@ func connectsFrom(r *resource.Route, region string, private bool) bool {
 		func(u resource.Upstream) bool { return u.Region == "" && !private || u.Region == region })
 }
 
-// GroupOf is the recipient group that holds a CA.
+// GroupOf returns the recipient group that holds a CA.
 func GroupOf(k *keyring.SigningKey) string { return keyring.AssertionGroup(k.Region, k.RouteSelector) }
 
-// Find returns the CA of a recipient group that is active, or announced; nil if there is none.
+// Find returns the recipient group's CA in the given state, such as active or announced, or nil if there is
+// none.
 func Find(s *keyring.Snapshot, group string, in keyring.SigningState) *keyring.SigningKey {
 	region, selector := keyring.RegionOfGroup(group)
 	for _, k := range s.KeysInSlot(&keyring.SigningKey{Kind: keyring.SigningSSH, Region: region,
@@ -103,8 +105,8 @@ func Find(s *keyring.Snapshot, group string, in keyring.SigningState) *keyring.S
 // Needs maps the name of each ssh:// route to the recipient groups whose CAs its servers must trust, sorted.
 type Needs map[string][]string
 
-// NeedsOf includes the groups of proxies that can still join, so that a file which is fetched before stays
-// right.
+// NeedsOf returns the Needs for a view. It includes the groups of proxies that could still join, so that a CA
+// file fetched before they join remains correct.
 func NeedsOf(v *state.View) Needs {
 	routes := slices.DeleteFunc(slices.Clone(v.Config.Routes),
 		func(r *resource.Route) bool { return r.Gateway() != resource.SchemeSSH })
@@ -125,8 +127,8 @@ func NeedsOf(v *state.View) Needs {
 	return needs
 }
 
-// possibleGroups lists the recipient groups of regions that exist, and those that a provisioning key can
-// begin in a region that the routes name.
+// possibleGroups lists the existing regional recipient groups, plus those that a provisioning key could
+// create in a region that the routes name.
 func possibleGroups(s *keyring.Snapshot, routes []*resource.Route) []string {
 	groups, regions := map[string]bool{}, map[string]bool{}
 	for name := range s.Groups {
@@ -134,12 +136,14 @@ func possibleGroups(s *keyring.Snapshot, routes []*resource.Route) []string {
 			groups[name] = true
 		}
 	}
+
 	for _, r := range routes {
 		for _, u := range r.Upstreams {
 			regions[u.Region] = true
 		}
 	}
 	delete(regions, "")
+
 	for region := range regions {
 		groups[keyring.AssertionGroup(region, "")] = true
 		for _, k := range s.Keys {
@@ -169,19 +173,22 @@ func (n Needs) Routes(keys ...*keyring.SigningKey) []string {
 	return routes
 }
 
-// InForce lists the CAs of these recipient groups that sign, will sign, or have just stopped.
+// InForce lists the CAs of the given recipient groups that are active, about to become active, or recently
+// retired.
 func InForce(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
 	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH),
 		func(k *keyring.SigningKey) bool { return !slices.Contains(groups, GroupOf(k)) })
 }
 
-// KnownTo lists the CAs in force that a node can have read. n is its record before it is revoked.
+// KnownTo lists the CAs in force that a node may have had access to. n is the node's record from before its
+// revocation.
 func KnownTo(s *keyring.Snapshot, n *keyring.Node) []*keyring.SigningKey {
 	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH),
 		func(k *keyring.SigningKey) bool { return n == nil || !n.KnowsSSHCA(k) })
 }
 
-// File is the text for TrustedUserCAKeys. It does not change when one of the keys begins to sign.
+// File returns the contents of a TrustedUserCAKeys file. The contents do not change when one of the keys
+// becomes active.
 func File(keys []*keyring.SigningKey) (string, error) {
 	var out strings.Builder
 	for _, k := range keys {
@@ -194,5 +201,5 @@ func File(keys []*keyring.SigningKey) (string, error) {
 	return out.String(), nil
 }
 
-// Line is a public key as OpenSSH writes it, without a comment or a line break: "ssh-ed25519 AAAA…".
+// Line formats a public key in OpenSSH format, without a comment or newline: "ssh-ed25519 AAAA…".
 func Line(key ssh.PublicKey) string { return strings.TrimSpace(string(ssh.MarshalAuthorizedKey(key))) }

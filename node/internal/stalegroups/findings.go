@@ -49,7 +49,8 @@ func (c Change) Findings() (interruptions, assertedGroups finding.List) {
 	return interruptions, assertedGroups
 }
 
-// filteredSessions returns an identity without groups for each way in which users' groups were filtered.
+// filteredSessions returns one representative identity, without groups, for each distinct filter that was
+// applied to users' groups.
 func (c Change) filteredSessions(users []identity.Identity, provider string) []identity.Identity {
 	distinct := map[string]identity.Identity{}
 	for _, who := range users {
@@ -111,7 +112,7 @@ func (c Change) findingsFor(
 	return interruptions, assertedGroups
 }
 
-// restricting returns the groups that may take access to a route away.
+// restricting returns the groups whose membership may deny access to a route.
 func restricting(set *policy.Set, r *resource.Route) []string {
 	return slices.DeleteFunc(set.Interacting(r.Name), func(g string) bool { return !set.RestrictsGroup(g) })
 }

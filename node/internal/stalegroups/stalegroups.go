@@ -1,9 +1,9 @@
-// Package stalegroups finds out when a session's groups must be read from the identity provider again. The
-// session of a user with many groups holds only the groups that were named when it was issued, so a group
-// that is named later is stale: the user may or may not be a member (docs/decisions/0026).
+// Package stalegroups determines when a session's groups must be fetched from the identity provider again.
+// For a user with many groups, the session holds only the groups that policies named when it was issued. A
+// group that is named later is stale: the user may or may not be a member (docs/decisions/0026).
 //
-// Policies fail closed on such groups by themselves. The gate and the sign-in host share this package, so
-// that the sign-in host never hands out a session which the gate has just sent back.
+// Policies already fail closed on stale groups. The gate and the sign-in host share this package, so that the
+// sign-in host never issues a session that the gate has just sent back for renewal.
 package stalegroups
 
 import (
@@ -26,12 +26,13 @@ func Supported(view *state.View) bool {
 	return true
 }
 
-// Outdated reports whether the user's groups were filtered for other policies. Otherwise, no group is stale.
+// Outdated reports whether the user's groups were filtered for a different set of policies. If not, no group
+// is stale.
 func Outdated(view *state.View, who *identity.Identity) bool {
 	return who.GroupsAmong != "" && view.Config.Policy.GroupsOutdated(who.Provider(), who.GroupsAmong)
 }
 
-// Anywhere reports whether any named group is stale.
+// Anywhere reports whether any group that the policies name is stale for the user.
 func Anywhere(view *state.View, who *identity.Identity) bool {
 	set := view.Config.Policy
 	return Outdated(view, who) && set.HasStaleGroup(who, set.Groups(who.Provider()))
@@ -53,7 +54,8 @@ func AtRoute(view *state.View, who *identity.Identity, route *resource.Route, no
 	return c.Policy.HasStaleGroupAt(who, route.Name) || HidesRestriction(view, who, now)
 }
 
-// AtHost is AtRoute for all routes of a host, which share a cookie and can decide each other's paths.
+// AtHost is like AtRoute for all routes of a host, because they share a cookie and one route's rules can
+// apply to another's paths.
 func AtHost(view *state.View, who *identity.Identity, host string, now time.Time) bool {
 	return Outdated(view, who) &&
 		view.Config.HasRoute(host, func(r *resource.Route) bool { return AtRoute(view, who, r, now) })
@@ -74,8 +76,8 @@ func ForRequests(view *state.View, who *identity.Identity) bool {
 	return false
 }
 
-// HidesRestriction reports whether the user may be in a temporary group that takes access away. A membership
-// counts only while its user is among the group's requesters, which a stale group leaves open.
+// HidesRestriction reports whether the user may be in a temporary group that restricts access. A membership
+// is valid only while the user is among the group's requesters, and a stale group makes that uncertain.
 func HidesRestriction(view *state.View, who *identity.Identity, now time.Time) bool {
 	if !Outdated(view, who) {
 		return false

@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// partial builds a status from the local view. It says nothing about the health of nodes, because they report
-// only to the leader. reason explains why the leader's status is missing.
+// partial builds a status from the local view. It omits node health, because nodes report only to the leader.
+// reason explains why the leader's status is missing.
 func (r *Relay) partial(req *iapmeshv1.GetStatusRequest, reason string) (*iapmeshv1.Status, error) {
 	view := r.config.Views.Load()
 	if view == nil {

@@ -32,7 +32,7 @@ import (
 
 const (
 	connectTimeout = 2 * time.Second
-	fetchTimeout   = 10 * time.Second // the status of a large mesh has many megabytes
+	fetchTimeout   = 10 * time.Second // the status of a large mesh can be many megabytes
 	catchUpTimeout = 2 * time.Second
 
 	// maxFetches keeps callers from using up the connections that the leader allows this node.
@@ -62,7 +62,8 @@ type Config struct {
 	Connect func(ctx context.Context, id, address string) (Conn, error)
 	// Authorize returns an error unless the current view lets the caller read the status.
 	Authorize func(context.Context) error
-	// EngineHealth returns an error if the storage engine is unreachable, so that its leader may be long gone.
+	// EngineHealth returns an error if the storage engine is unreachable, in which case the known leader may be
+	// long gone.
 	EngineHealth func() error
 }
 
@@ -129,8 +130,8 @@ func (r *Relay) bestStatus(
 	return out, nil
 }
 
-// fetch asks the leader over a new connection. The handshake quickly tells a leader that has vanished from
-// one that needs time for a large status, which a call on an established connection cannot.
+// fetch requests the status from the leader over a new connection. Unlike a call on an existing connection,
+// the handshake quickly distinguishes a vanished leader from one that is slow to build a large status.
 func (r *Relay) fetch(
 	ctx context.Context, req *iapmeshv1.GetStatusRequest, leader *txn.NotLeaderError,
 ) (*iapmeshv1.Status, error) {
@@ -169,8 +170,8 @@ func serverName(ctx context.Context) string {
 	return ""
 }
 
-// Server is the leader's side: it serves GetStatus to other control nodes. It never relays, so a request
-// cannot circle between nodes that disagree about the leader.
+// Server serves GetStatus to other control nodes on the leader. It never relays, so a request cannot loop
+// between nodes that disagree about the leader.
 type Server struct {
 	iapmeshv1.UnimplementedClusterServiceServer
 

@@ -1,9 +1,9 @@
-// Package stepup tells users how a new sign-in would get them in: on a page, and in a terminal.
+// Package stepup tells users, on a page or in a terminal, how step-up authentication would give them access.
 //
-// Invariants. A page names only the kinds of what is missing, and no text of a StepUp, because anybody can
-// write one into a link. A command needs no quotes in a shell.
+// A page names only the kinds of missing requirements and never shows text from a StepUp, because anyone can
+// put a StepUp in a link. Suggested commands need no shell quoting.
 //
-// It leaves to node/resource which sign-ins would help, and to node/login to ask for them.
+// Package node/resource determines which sign-ins would help, and node/login requests them.
 package stepup
 
 import (
@@ -13,13 +13,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// PathPage is the page that offers the ways in its query, for an ingress that shows no page of the mesh.
+// PathPage is the path of the page that offers the step-up options in its query. It is used by an ingress
+// that does not show the mesh's own pages.
 const PathPage = "/.iapmesh/step_up"
 
-// Confirm is the text of the button.
+// Confirm is the label of the step-up button.
 const Confirm = "Verify your identity"
 
-// Needs says what a way asks for, such as "a fresh second factor and a managed device".
+// Needs describes what a step-up option requires, such as "recent MFA and a managed device".
 func Needs(way identity.StepUp) string {
 	var all []string
 	switch {
@@ -37,8 +38,8 @@ func Needs(way identity.StepUp) string {
 	return strings.Join(all, " and ")
 }
 
-// Offer makes a message offer some ways, of which there is at least one. The first gets the button, and a
-// button that the message had becomes a link. address says where a way begins.
+// Offer adds step-up options to a message. ways must not be empty. The first option gets the button, and any
+// existing button becomes a link. address returns the URL that starts an option.
 func Offer(
 	m *page.Message, application string, ways []identity.StepUp, address func(identity.StepUp) string,
 ) {
@@ -48,6 +49,7 @@ func Offer(
 		text += " If your browser asks for a certificate, choose this device's certificate."
 	}
 	m.Text = append(m.Text, text)
+
 	var links []page.Link
 	for _, other := range ways[1:] {
 		links = append(links, page.Link{Text: "Use " + Needs(other) + " instead", URL: address(other),
@@ -56,11 +58,12 @@ func Offer(
 	if m.Button.Text != "" {
 		links = append(links, m.Button)
 	}
-	m.Contact, m.Links = "", append(links, m.Links...) // if it fails, that page says whom to ask
+
+	m.Contact, m.Links = "", append(links, m.Links...) // if step-up fails, its error page shows the contact
 	m.Button = page.Link{Text: Confirm, URL: address(ways[0]), Fragment: true}
 }
 
-// Commands tells the user of a command line how to get in at a host.
+// Commands returns instructions for a CLI user to step up for host.
 func Commands(host string, ways []identity.StepUp) string {
 	var text strings.Builder
 	for i, way := range ways {
@@ -78,7 +81,8 @@ func Commands(host string, ways []identity.StepUp) string {
 	return text.String()
 }
 
-// Link tells the user of an MCP client how to get in. address is where the way begins.
+// Link returns instructions for the user of an MCP client to step up. address is the URL that starts the
+// step-up.
 func Link(way identity.StepUp, address string) string {
 	text := "This requires " + Needs(way) + ". Open " + address + " and then reconnect this client."
 	if len(way.Devices) > 0 {

@@ -1,5 +1,5 @@
-// Package tokencache remembers tokens whose signature was verified, so that each request does not verify it
-// again. Whether a token still counts is for the caller to ask, each time.
+// Package tokencache caches tokens whose signature has been verified, to avoid verifying it on every request.
+// The caller must still check on each use that the token is valid.
 package tokencache
 
 import (
@@ -9,34 +9,34 @@ import (
 	"time"
 )
 
-// Entry is a token. The caller makes it, and changes nothing but by atomic fields of Value after Put.
+// Entry is a cached token. The caller creates it, and after Put may modify only the atomic fields of Value.
 type Entry[V any] struct {
 	Token    string
-	Deadline time.Time // when it expires
-	Value    V         // what is known of it
+	Deadline time.Time // when the token expires
+	Value    V         // the caller's data for the token
 
 	hash uint64
 	used atomic.Int64 // Unix seconds
 }
 
-// Touch notes the use once a second, so that cores do not fight over the line.
+// Touch records a use. It writes at most once per second, to avoid cache line contention.
 func (e *Entry[V]) Touch(now time.Time) {
 	if at := now.Unix(); e.used.Load() != at {
 		e.used.Store(at)
 	}
 }
 
-// UsedSince reports whether the token was used at that time or later, to the second.
+// UsedSince reports whether the token was used at or after t, with one-second precision.
 func (e *Entry[V]) UsedSince(t time.Time) bool { return e.used.Load() >= t.Unix() }
 
-// Cache holds entries by their token. A lost race costs one more verification. Only tokens with a valid
-// signature may get in.
+// Cache holds entries keyed by token. A lost race only costs an extra verification. Only tokens with a valid
+// signature may be added.
 type Cache[V any] struct{ table Table[Entry[V]] }
 
-// New makes a cache for about as many tokens.
+// New returns a cache with room for about size tokens.
 func New[V any](size int) *Cache[V] { return &Cache[V]{NewTable[Entry[V]](size)} }
 
-// Get returns the entry of a token; nil if there is none.
+// Get returns the entry for token, or nil if there is none.
 func (c *Cache[V]) Get(token string) *Entry[V] {
 	hash := maphash.String(c.table.Seed, token)
 	bucket := c.table.Bucket(hash)
@@ -48,7 +48,8 @@ func (c *Cache[V]) Get(token string) *Entry[V] {
 	return nil
 }
 
-// Put replaces the same token, an empty slot, an expired entry, or the one that was used longest ago.
+// Put adds e. It replaces an entry for the same token, an empty slot or an expired entry if possible, and
+// otherwise the bucket's least recently used entry.
 func (c *Cache[V]) Put(e *Entry[V], now time.Time) {
 	e.hash = maphash.String(c.table.Seed, e.Token)
 	e.Touch(now)
@@ -68,25 +69,26 @@ func (c *Cache[V]) All(yield func(*Entry[V]) bool) {
 	}
 }
 
-const ways = 8 // entries a bucket
+const ways = 8 // entries per bucket
 
-// Table is a fixed table of buckets, read and written without a lock.
+// Table is a fixed-size, lock-free table of buckets.
 type Table[E any] struct {
-	Seed    maphash.Seed // for the hashes of entries; random, so that nobody outside can aim at a bucket
+	Seed    maphash.Seed // hash seed; random, so that an attacker cannot target a bucket
 	mask    uint64
 	buckets [][ways]atomic.Pointer[E]
 }
 
-// NewTable makes a table for about as many entries.
+// NewTable returns a table with room for about size entries.
 func NewTable[E any](size int) Table[E] {
 	n := uint64(1) << bits.Len(uint((size-1)/ways))
 	return Table[E]{Seed: maphash.MakeSeed(), mask: n - 1, buckets: make([][ways]atomic.Pointer[E], n)}
 }
 
-// Bucket returns the slots in which an entry with this hash can be. An empty slot holds nil.
+// Bucket returns the slots that may hold an entry with the given hash. An empty slot holds nil.
 func (t *Table[E]) Bucket(hash uint64) *[ways]atomic.Pointer[E] { return &t.buckets[hash&t.mask] }
 
-// Put replaces the first slot that is empty or whose entry is obsolete; otherwise the entry of lowest rank.
+// Put stores e in the first slot that is empty or that judge reports as obsolete. If there is none, it
+// replaces the entry with the lowest rank.
 func (t *Table[E]) Put(hash uint64, e *E, judge func(have *E) (obsolete bool, rank int64)) {
 	bucket := t.Bucket(hash)
 	victim, lowest := 0, int64(0)

@@ -2,10 +2,10 @@
 // in memory, and a Reader on a control node adds them up on demand
 // (docs/decisions/0120-proxies-keep-a-day-of-traffic-counts.md).
 //
-// Invariants. A History has a fixed size. Nothing is stored on disk, or sent until a control node asks. An
+// A History has a fixed size. Nothing is stored on disk, and nothing is sent until a control node asks. An
 // interval is complete only if every proxy that belonged to the mesh at that time has reported all of it.
 //
-// It leaves to node/proxy which requests count, and with which Result.
+// Package node/proxy decides which requests are counted, and with which Result.
 //
 // A route takes at most 19 KiB on each proxy that has served it.
 package traffic
@@ -26,15 +26,16 @@ type Result int
 const (
 	Served      Result = iota
 	Failed             // a 5xx response from the proxy or the application, or a failed gateway login
-	Refused            // by the proxy, for any reason but the rate limit
-	RateLimited        // by the route's rate limit
+	Refused            // refused by the proxy for any reason except the rate limit
+	RateLimited        // refused by the route's rate limit
 	numResults
 )
 
 // NoLatency is the latency of a request whose duration says nothing about the application, such as a stream.
 const NoLatency time.Duration = -1
 
-// latencyBuckets is the size of a histogram. Bucket i ends at 2^(i/2) ms, and the last bucket has no end.
+// latencyBuckets is the number of histogram buckets. Bucket i ends at 2^(i/2) ms, and the last bucket is
+// unbounded.
 const latencyBuckets = 34
 
 func bucketOf(latency time.Duration) int {
@@ -103,7 +104,7 @@ type slot struct {
 	latency  [latencyBuckets]uint32
 }
 
-// find returns the interval that contains a time, and its slot, which may still hold another interval.
+// find returns the slot and interval number for a time. The slot may still hold a different interval.
 func (r *rings) find(at time.Time, day bool) (*slot, uint32) {
 	if day {
 		interval := uint32(at.Unix() / (24 * 3600 / dayIntervals))
@@ -144,7 +145,8 @@ func (h *History) add(now time.Time, result Result, latency time.Duration, relay
 	}
 }
 
-// each visits the intervals that had requests. It works on a copy, so that requests do not wait for it.
+// each calls visit for each interval that had requests. It works on a copy, so that it does not block
+// requests.
 func (h *History) each(w Window, visit func(i int, s *slot)) {
 	h.mu.Lock()
 	if h.rings == nil {

@@ -14,12 +14,12 @@ import (
 )
 
 const (
-	maxProxies  = 256 // asked for one page, because each costs a TLS handshake
+	maxProxies  = 256 // proxies queried per console page, since each costs a TLS handshake
 	maxResponse = 1 << 20
 	readTimeout = 2 * time.Second
 )
 
-// Ask gets the counts of one proxy.
+// Ask fetches the counts from one proxy.
 type Ask func(
 	context.Context, *keyring.Node, *iapmeshv1.GetNodeTrafficRequest,
 ) (*iapmeshv1.GetNodeTrafficResponse, error)
@@ -56,7 +56,7 @@ type Series struct {
 type Interval struct {
 	Counts
 
-	reported, missing bool // by at least one proxy
+	reported, missing bool // whether at least one proxy reported or missed the interval
 }
 
 // Complete reports whether the counts are exact. Otherwise, they are a lower bound.
@@ -72,7 +72,7 @@ func (s *Series) Partial() bool {
 	return slices.ContainsFunc(s.Intervals, func(i Interval) bool { return i.missing })
 }
 
-// Route returns the traffic of a route by region. The empty region is the whole mesh.
+// Route returns a route's traffic by region. The empty key holds the total for the whole mesh.
 func (r Reader) Route(ctx context.Context, route string) map[string]*Series {
 	regions := map[string]*Series{"": r.newSeries()}
 
@@ -94,7 +94,8 @@ func (r Reader) Route(ctx context.Context, route string) map[string]*Series {
 	return regions
 }
 
-// Totals returns the counts of each route that exists and had requests. coverage only says what is missing.
+// Totals returns the counts for each route that exists and had requests. coverage only indicates which data
+// is missing.
 func (r Reader) Totals(
 	ctx context.Context, exists func(route string) bool,
 ) (routes map[string]*Counts, coverage *Series) {
@@ -125,7 +126,7 @@ type answer struct {
 	skipped bool
 }
 
-// read calls collect, one call at a time, for each proxy that clients could reach during the window.
+// read calls collect serially for each proxy that clients could reach during the window.
 func (r Reader) read(ctx context.Context, route string, collect func(answer)) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()

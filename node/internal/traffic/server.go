@@ -14,7 +14,7 @@ type Server struct {
 	iapmeshv1.UnimplementedNodeTrafficServiceServer
 
 	Caller func(context.Context) *keyring.Node // returns nil if the caller is not a known node
-	// Report is nil if the node serves no users, though it may have the proxy role.
+	// Report is nil if the node serves no users, even if it has the proxy role.
 	Report func(*iapmeshv1.GetNodeTrafficRequest) *iapmeshv1.GetNodeTrafficResponse
 }
 

@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// deny is an account that a route or policy keeps out by its id.
+// deny is an account that a route or policy denies by user ID.
 type deny struct {
 	account string
 	in      resource.Ref
@@ -23,7 +23,7 @@ func deniesOf(c *resource.Configuration) (all []deny) {
 	return all
 }
 
-// deniedBy lists the accounts that a resource keeps out, sorted. spec may be nil.
+// deniedBy returns the sorted accounts that a resource denies. spec may be nil.
 func deniedBy(spec resource.Spec) []string {
 	accounts := slices.DeleteFunc(namesDeniedBy(spec, spelling.User),
 		func(account string) bool { return providerOf(account) == identity.ServiceProvider })
@@ -31,7 +31,7 @@ func deniedBy(spec resource.Spec) []string {
 	return slices.Compact(accounts)
 }
 
-// namesDeniedBy lists the accounts or e-mail addresses that a resource keeps out.
+// namesDeniedBy returns the accounts or email addresses that a resource denies.
 func namesDeniedBy(spec resource.Spec, kind spelling.Kind) (texts []string) {
 	switch spec := spec.(type) {
 	case *resource.Route:

@@ -16,18 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// HoldsEverywhere reports whether a block has an address that counts at all providers.
+// HoldsEverywhere reports whether a block includes an email address that applies to all providers.
 func HoldsEverywhere(r *keyring.Revocation) bool {
 	return slices.ContainsFunc(r.Addresses.List(), func(a keyring.BlockedAddress) bool { return a.AllProviders })
 }
 
-// usesDefaultNameID reports whether the ids of a provider depend on how a release asks it.
+// usesDefaultNameID reports whether a provider's user IDs depend on the default NameID format, which differs
+// between releases.
 func usesDefaultNameID(p *resource.IdentityProvider) bool {
 	return p.UsesSAML() && p.SAML.SubjectAttribute == "" && p.SAML.NameIDFormat == ""
 }
 
-// events returns the last event of each provider, with the change that is being applied. It warns of a change
-// that can take the addresses of blocks away.
+// events returns the latest event for each provider, including any caused by the change being applied. It
+// also warns if the change could invalidate the email addresses in blocks.
 func (k *check) events() map[string]event {
 	events := map[string]event{}
 	maps.Copy(events, k.history.events)
@@ -40,6 +41,7 @@ func (k *check) events() map[string]event {
 			}
 		}
 	}
+
 	if k.config == k.view.Config {
 		return events
 	}
@@ -50,6 +52,7 @@ func (k *check) events() map[string]event {
 			events[name] = deletion(k.now)
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(after)) {
 		old := before[name]
 		if old == nil {
@@ -81,7 +84,7 @@ func (k *check) changedAddresses(provider string, fields []string) {
 	}
 }
 
-// changedSettings warns of the blocks and denies that are older than the last event of their provider.
+// changedSettings warns about blocks and deny rules that predate their provider's latest event.
 func (k *check) changedSettings() {
 	events := k.events()
 	for _, provider := range slices.Sorted(maps.Keys(events)) {
@@ -103,6 +106,7 @@ func (k *check) changedSettings() {
 				deniedObjects = append(deniedObjects, diag.User.Ref(d.account), diag.Resource(d.in.Kind).Ref(d.in.Name))
 			}
 		}
+
 		remedy := "iapmesh revoke user ACCOUNT --block --email ADDRESS"
 		if e.gone {
 			remedy += " --all-providers"
@@ -135,20 +139,20 @@ func (k *check) blockedUnderAnotherName(account string) bool {
 	return false
 }
 
-// before reports whether something was written before an event. All that exists is older than a change that
-// is being applied, whatever the clock says.
+// before reports whether something was written before an event. Everything that already exists predates the
+// change being applied, regardless of the clock.
 func (k *check) before(written time.Time, e event) bool {
 	return written.Before(e.at) || e.at.Equal(k.now) && k.config != k.view.Config
 }
 
-// confirmed reports whether an account has signed in since an event, and so still has its id.
+// confirmed reports whether an account has signed in since an event, which shows that its ID is unchanged.
 func (k *check) confirmed(account string, e event) bool {
 	who := k.known[account]
 	return who != nil && who.AuthTime.After(e.at.Add(keyring.Skew))
 }
 
-// deniedBefore reports whether a deny is older than an event, and nobody has changed its resource since. The
-// apply that does so still warns.
+// deniedBefore reports whether a deny rule predates an event and its resource has not changed since. The
+// apply that changes the resource still produces the warning.
 func (k *check) deniedBefore(d deny, e event) bool {
 	inForce := k.view.Config.Document(d.in)
 	if inForce.Hash != k.config.Document(d.in).Hash && !slices.Contains(deniedBy(inForce.Spec), d.account) {
@@ -158,7 +162,8 @@ func (k *check) deniedBefore(d deny, e event) bool {
 	return k.before(v.since, e) || v.since.Equal(e.at) && slices.Contains(v.denied, d.account)
 }
 
-// mixedReleases warns of nodes that ask a SAML provider in another way than this one.
+// mixedReleases warns about nodes that request a different NameID format from a SAML provider than this node
+// does.
 func (k *check) mixedReleases() {
 	for _, provider := range slices.Sorted(maps.Keys(k.config.Providers)) {
 		if !usesDefaultNameID(k.config.Providers[provider]) || !k.keepsSomebodyOut(provider) {
@@ -172,6 +177,7 @@ func (k *check) mixedReleases() {
 				others, ids = append(others, n.Name), append(ids, n.ID)
 			}
 		}
+
 		if len(others) > 0 {
 			k.warn(provider, diag.Node.Refs(ids...),
 				"older nodes request a different NameID, so blocked and denied users may get access "+
@@ -186,7 +192,8 @@ func (k *check) keepsSomebodyOut(provider string) bool {
 	}) || slices.ContainsFunc(k.denies, func(d deny) bool { return providerOf(d.account) == provider })
 }
 
-// sharedAddresses warns of each blocked or denied account whose address has another id that gets in.
+// sharedAddresses warns about each blocked or denied account that shares its email address with another ID
+// that still has access.
 func (k *check) sharedAddresses() {
 	byEmail := map[string][]*identity.Identity{}
 	for _, who := range k.known {
@@ -194,7 +201,8 @@ func (k *check) sharedAddresses() {
 			byEmail[email] = append(byEmail[email], who)
 		}
 	}
-	found, users := map[string][]string{}, map[string][]string{} // by provider
+
+	found, users := map[string][]string{}, map[string][]string{} // keyed by provider
 	add := func(account, what string, getsIn func(*identity.Identity) bool) {
 		who := k.known[account]
 		if who == nil {
@@ -209,6 +217,7 @@ func (k *check) sharedAddresses() {
 			}
 		}
 	}
+
 	for _, r := range k.blocks {
 		add(r.Value, r.Value+" (blocked)", func(*identity.Identity) bool { return true })
 	}
@@ -216,6 +225,7 @@ func (k *check) sharedAddresses() {
 		add(d.account, d.account+" (denied in "+d.in.String()+")",
 			func(other *identity.Identity) bool { return escapes(other, k.config.Document(d.in).Spec) })
 	}
+
 	for _, provider := range slices.Sorted(maps.Keys(found)) {
 		slices.Sort(found[provider])
 		k.warn(provider, slices.Sorted(slices.Values(users[provider])),
@@ -224,7 +234,7 @@ func (k *check) sharedAddresses() {
 	}
 }
 
-// escapes reports whether a route or policy that denies some accounts does not name this user.
+// escapes reports whether a user is not covered by the deny rules of a route or policy.
 func escapes(who *identity.Identity, spec resource.Spec) bool {
 	if route, ok := spec.(*resource.Route); ok && !route.Takes(who.Provider()) {
 		return false

@@ -17,37 +17,38 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// event is something after which the users of a provider may have other ids.
+// event is a change after which a provider's users may have different IDs.
 type event struct {
 	at   time.Time
 	why  string
-	gone bool // the provider was deleted, so the address of a block does not help
+	gone bool // the provider was deleted, so a block's email address does not help
 }
 
 func changeOf(fields []string, at time.Time) event {
 	return event{at: at, why: strings.Join(fields, ", ") + " changed"}
 }
 
-// version is when a resource got its present form, and which users it denied before.
+// version records when a resource was last changed, and which users it denied before that.
 type version struct {
 	since  time.Time
 	denied []string
 }
 
-// history is what the past manifests say of the present configuration.
+// history holds what the past manifests reveal about the current configuration.
 type history struct {
-	events   map[string]event         // the last one of each provider
-	versions map[resource.Ref]version // of those resources with denies that were ever replaced
-	deleted  map[string]settings      // what each deleted provider had last
+	events   map[string]event         // the latest event for each provider
+	versions map[resource.Ref]version // for resources with deny rules that have ever been replaced
+	deleted  map[string]settings      // the last settings of each deleted provider
 }
 
-// readHistory walks from the present configuration back to the first. It reads the past manifests and not a
-// record of its own, so it also sees what an older leader or a restore has changed.
+// readHistory walks from the current configuration back to the first. It reads the past manifests rather than
+// keeping its own record, so it also sees changes made by an older leader or a restore.
 func readHistory(ctx context.Context, s store.Reader, v *state.View, denies []deny) (*history, error) {
 	entries, _, err := s.List(ctx, state.PrefixPastManifest)
 	if err != nil {
 		return nil, err
 	}
+
 	w := &walk{store: s, view: v, providers: maps.Clone(v.Config.Providers), host: hostOf(v.Config),
 		latest: providerSettings(v, v.Config, ""), unseen: map[resource.Ref]bool{},
 		history: history{events: map[string]event{}, versions: map[resource.Ref]version{},
@@ -55,6 +56,7 @@ func readHistory(ctx context.Context, s store.Reader, v *state.View, denies []de
 	for _, d := range denies {
 		w.unseen[d.in] = true
 	}
+
 	for _, e := range slices.Backward(entries) {
 		past := new(iapmeshv1.PastManifest)
 		if err := proto.Unmarshal(e.Value, past); err != nil {
@@ -67,18 +69,18 @@ func readHistory(ctx context.Context, s store.Reader, v *state.View, denies []de
 	return &w.history, nil
 }
 
-// walk is at one configuration of the past.
+// walk is a cursor that moves backward through past configurations.
 type walk struct {
 	history
 	store     store.Reader
 	view      *state.View
 	providers map[string]*resource.IdentityProvider
 	host      string
-	latest    map[string]settings   // of each provider, when it last existed
-	unseen    map[resource.Ref]bool // resources with denies whose last change is still to come
+	latest    map[string]settings   // each provider's settings when it last existed
+	unseen    map[resource.Ref]bool // resources with deny rules whose last change has not been reached yet
 }
 
-// back goes to the configuration before.
+// back moves to the previous configuration.
 func (w *walk) back(ctx context.Context, past *iapmeshv1.PastManifest) error {
 	at, touched := state.Time(past.ReplacedAt), false
 	for _, e := range past.Differences {
@@ -90,11 +92,13 @@ func (w *walk) back(ctx context.Context, past *iapmeshv1.PastManifest) error {
 		if err != nil {
 			return err
 		}
+
 		if w.unseen[ref] {
 			delete(w.unseen, ref)
 			w.versions[ref] = version{since: at, denied: deniedBy(spec)}
 			continue
 		}
+
 		touched = true
 		switch spec := spec.(type) {
 		case *resource.Settings:
@@ -107,13 +111,14 @@ func (w *walk) back(ctx context.Context, past *iapmeshv1.PastManifest) error {
 			}
 		}
 	}
+
 	if touched {
 		w.compare(at)
 	}
 	return nil
 }
 
-// compare notes the providers whose ids changed when this configuration was replaced.
+// compare records the providers whose IDs changed when the configuration at the cursor was replaced.
 func (w *walk) compare(at time.Time) {
 	for name, p := range w.providers {
 		if _, found := w.events[name]; found {
@@ -130,7 +135,8 @@ func (w *walk) compare(at time.Time) {
 
 func deletion(at time.Time) event { return event{at: at, why: "it was deleted or renamed", gone: true} }
 
-// read returns a resource of the past; nil if there was none, or if it has the form of 0.1.
+// read returns a past version of a resource. It returns nil if the resource did not exist or is in the 0.1
+// format.
 func (w *walk) read(ctx context.Context, ref resource.Ref, hash []byte) (resource.Spec, error) {
 	if len(hash) != 32 {
 		return nil, nil
@@ -146,7 +152,7 @@ func (w *walk) read(ctx context.Context, ref resource.Ref, hash []byte) (resourc
 	if err := proto.Unmarshal(e.Value, &p); err != nil {
 		return nil, fault.New(fault.Internal, "decode %s: %w", e.Key, err)
 	}
-	doc, _ := resource.FromJSON(ref, p.Spec, p.Source) // see above
+	doc, _ := resource.FromJSON(ref, p.Spec, p.Source) // the 0.1 format fails to parse, which leaves Spec nil
 	return doc.Spec, nil
 }
 
@@ -157,7 +163,8 @@ func hostOf(c *resource.Configuration) string {
 	return c.Settings.SignInHost
 }
 
-// providerSettings has those of all providers. host counts if the configuration has no Settings.
+// providerSettings returns the settings of all providers. host is the sign-in host to use if the
+// configuration has no Settings.
 func providerSettings(v *state.View, c *resource.Configuration, host string) map[string]settings {
 	out := map[string]settings{}
 	for name, p := range c.Providers {

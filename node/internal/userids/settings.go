@@ -11,23 +11,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// effect is what a change of a field can do to the users of a provider.
+// effect describes how changing a field can affect a provider's users.
 type effect int
 
 const (
-	changesIDs       effect = iota // first, so that a field without a row warns
-	changesAddresses               // or whether they count as verified
+	changesIDs       effect = iota // the zero value, so that a field missing from effects warns
+	changesAddresses               // changes email addresses or whether they are verified
 	changesNothing
 )
 
-// signInHost is a field of Settings. It is the mesh's SAML entity ID and its OpenID Connect sector, and a
-// provider may give each of these its own ids.
+// signInHost is the name used for the sign_in_host field of Settings. That host is the mesh's SAML entity ID
+// and OpenID Connect sector identifier, and a provider may issue different user IDs for each value.
 const signInHost = "sign_in_host of Settings"
 
-// effects has a row for each field of an IdentityProvider. It is never written.
+// effects maps each field of an IdentityProvider to its effect. The map is read-only.
 var effects = map[string]effect{
 	"kind":              changesNothing,
-	"name":              changesIDs, // it begins each account
+	"name":              changesIDs, // the name is the prefix of every account
 	"preset":            changesIDs, // GitHub has its own protocol
 	"scim_token.secret": changesNothing,
 	"mfa_acr":           changesNothing,
@@ -65,15 +65,16 @@ var effects = map[string]effect{
 	"shared_signals.scope":                changesNothing,
 }
 
-// settings are the fields of a provider that are set, by their names in effects, each as JSON.
+// settings maps a provider's non-empty fields, named as in effects, to their JSON values.
 type settings map[string]string
 
-// settingsOf leaves out differences that cannot change an id. host is the sign-in host.
+// settingsOf returns a provider's settings, normalized to remove differences that cannot change an ID. host
+// is the sign-in host.
 func settingsOf(v *state.View, spec *resource.IdentityProvider, host string) settings {
 	p := *spec
 	p.OIDC.Issuer = cmp.Or(p.OIDC.Issuer, p.Special().Issuer)
 	if product := p.Product(); product == resource.GitHub || product == resource.Google {
-		p.OIDC.ClientID, host = "", "" // all clients get the same ids
+		p.OIDC.ClientID, host = "", "" // these providers give all clients the same IDs
 	}
 	if p.Preset != resource.GitHub {
 		p.Preset = ""
@@ -85,10 +86,11 @@ func settingsOf(v *state.View, spec *resource.IdentityProvider, host string) set
 		p.SAML.NameIDFormat = ""
 	}
 	if found, err := saml.ParseMetadata([]byte(p.SAML.Metadata), p.SAML.EntityID); err == nil {
-		p.SAML.Metadata = found.EntityID() // a new certificate changes no id
+		p.SAML.Metadata = found.EntityID() // a new certificate does not change IDs
 	}
+
 	out := settings{signInHost: host}
-	doc, _ := json.Marshal(p) // it has only strings and booleans
+	doc, _ := json.Marshal(p) // cannot fail, since p has only strings and booleans
 	out.add("", doc)
 	return out
 }
@@ -109,7 +111,7 @@ func (s settings) add(path string, value json.RawMessage) {
 	}
 }
 
-// differences lists the fields with an effect in which two settings differ.
+// differences returns the fields with effect e that differ between s and other.
 func (s settings) differences(other settings, e effect) []string {
 	all := maps.Clone(s)
 	maps.Copy(all, other)

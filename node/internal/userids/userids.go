@@ -1,9 +1,10 @@
-// Package userids finds the blocks and denies that may no longer match, because their user may have another
-// id: a setting of the provider has changed, nodes of several releases ask it in different ways, or two
-// accounts have one address. Both apply and status print what it finds.
+// Package userids finds blocks and deny rules that may no longer match because their user may have a
+// different ID. This can happen when a provider's setting changes, when nodes running different releases
+// request different NameID formats, or when two accounts share an email address. Both apply and status print
+// the findings.
 //
-// Invariants. It only reads. Each field of an IdentityProvider says whether it can change ids. What cannot be
-// checked is a warning, too. Package keyring decides whom a block refuses.
+// The package only reads state. Each IdentityProvider field is classified by whether it can change IDs.
+// Anything that cannot be checked also produces a warning. Package keyring decides whom a block refuses.
 package userids
 
 import (
@@ -26,32 +27,33 @@ import (
 )
 
 const (
-	// addressWarnedFor is how long a block is named that still holds by its address.
+	// addressWarnedFor is how long to warn about a block that may match only by email address.
 	addressWarnedFor = 30 * 24 * time.Hour
-	// maxNamed bounds the blocks, denies or nodes that one warning names.
+	// maxNamed limits how many blocks, deny rules or nodes one warning lists.
 	maxNamed = 5
 )
 
-// Lookup returns at least the known users who have one of the accounts, or share an address with one.
+// Lookup returns the known users who have one of the accounts or share an email address with one. It may
+// return other users too.
 type Lookup func(ctx context.Context, accounts ...string) ([]identity.Identity, error)
 
-// Checker finds the warnings. It keeps what it has read of a configuration.
+// Checker finds warnings about user IDs. It caches what it has read for the current configuration.
 type Checker struct {
 	store  store.Reader
 	lookup Lookup
 
 	mu      sync.Mutex
-	config  *resource.Configuration // that denies and history are of; guarded by mu
+	config  *resource.Configuration // the configuration that denies and history describe; guarded by mu
 	denies  []deny                  // guarded by mu
-	history *history                // nil: not read yet; guarded by mu
+	history *history                // nil until read; guarded by mu
 }
 
-// New makes a Checker.
+// New returns a new Checker.
 func New(s store.Reader, lookup Lookup) *Checker {
 	return &Checker{store: s, lookup: lookup}
 }
 
-// Warnings returns those of the configuration in force.
+// Warnings returns the warnings for the current configuration.
 func (c *Checker) Warnings(ctx context.Context, v *state.View, now time.Time) []*iapmeshv1.Warning {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -59,7 +61,7 @@ func (c *Checker) Warnings(ctx context.Context, v *state.View, now time.Time) []
 	return c.check(ctx, &check{view: v, config: v.Config, denies: c.denies, now: now})
 }
 
-// OfChange returns the warnings for a configuration that is to replace that of the view.
+// OfChange returns the warnings for next, a configuration that is about to replace the one in v.
 func (c *Checker) OfChange(
 	ctx context.Context, v *state.View, next *resource.Configuration, now time.Time,
 ) finding.List {
@@ -70,35 +72,37 @@ func (c *Checker) OfChange(
 		c.check(ctx, &check{view: v, config: next, denies: deniesOf(next), now: now}))
 }
 
-// follow forgets what was read of another configuration. mu is held.
+// syncConfig resets the cache if v has a different configuration. The caller must hold mu.
 func (c *Checker) follow(v *state.View) {
 	if c.config != v.Config {
 		c.config, c.denies, c.history = v.Config, deniesOf(v.Config), nil
 	}
 }
 
-// check is one search for warnings.
+// check holds the state of one search for warnings.
 type check struct {
 	view    *state.View
 	config  *resource.Configuration
-	denies  []deny // of config
+	denies  []deny // the deny rules in config
 	now     time.Time
-	blocks  []*keyring.Revocation // of users, by account
-	history *history              // up to the configuration of the view
+	blocks  []*keyring.Revocation // user blocks, sorted by account
+	history *history              // history up to the view's configuration
 	known   map[string]*identity.Identity
 	out     []*iapmeshv1.Warning
 }
 
-// check reads what is needed, and finds all warnings. mu is held.
+// check loads the required data and returns all warnings. The caller must hold mu.
 func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 	for _, r := range k.view.Keyring.Revocations[keyring.RevokeSubject] {
 		if r.Block && providerOf(r.Value) != identity.ServiceProvider {
 			k.blocks = append(k.blocks, r)
 		}
 	}
+
 	if len(k.blocks)+len(k.denies) == 0 || len(k.config.Providers) == 0 {
 		return nil
 	}
+
 	slices.SortFunc(k.blocks, func(a, b *keyring.Revocation) int { return cmp.Compare(a.Value, b.Value) })
 	users, err := c.lookup(ctx, k.accounts()...)
 	if err != nil {
@@ -108,12 +112,14 @@ func (c *Checker) check(ctx context.Context, k *check) []*iapmeshv1.Warning {
 	for i := range users {
 		k.known[users[i].Subject] = &users[i]
 	}
+
 	if c.history == nil {
 		c.history, err = readHistory(ctx, c.store, k.view, c.denies)
 		if err != nil {
 			k.warn("", nil, "cannot tell whether a provider has changed since a user was blocked or denied: %v", err)
 		}
 	}
+
 	k.history = cmp.Or(c.history, &history{})
 	k.changedSettings()
 	k.mixedReleases()
