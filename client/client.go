@@ -184,7 +184,8 @@ func (l leaderConn) NewStream(
 	err := l.call(ctx, func(ctx context.Context, conn grpc.ClientConnInterface, own ...grpc.CallOption) error {
 		leader = conn
 		_, err := iapmeshv1.NewClusterServiceClient(conn).GetStatus(ctx, &iapmeshv1.GetStatusRequest{}, own...)
-		if fault.CodeOf(fault.FromStatus(err)) == diag.ErrorRoleRequired { // editors cannot read the status
+		// Editors cannot read the status, so probe with a call that they may make.
+		if fault.CodeOf(fault.FromStatus(err)) == diag.ErrorRoleRequired {
 			probe := &iapmeshv1.GetResourcesRequest{Kind: "Zone"}
 			_, err = iapmeshv1.NewConfigServiceClient(conn).GetResources(ctx, probe, own...)
 		}

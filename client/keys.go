@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	fetchTimeout = 10 * time.Second // generous, so that users in a slow region are not refused
+	fetchTimeout = 10 * time.Second // fetchTimeout is generous, so that users in a slow region are not refused.
 	// oldKeyAfter is how long a request waits for a refresh before it falls back to a stale cached key.
 	oldKeyAfter = time.Second
 	keysMaxAge  = time.Minute // cache lifetime; the mesh's Cache-Control header can shorten it
@@ -107,7 +107,7 @@ func (k *keySet) lookup(
 		if found, age := set.keys[kid], now.Sub(set.at).Abs(); found != nil && age < k.maxAge {
 			return found, nil, nil
 		} else if found != nil && age < keysLimit && !set.at.Before(k.newest) {
-			key = found // stale, but no newer set shows that the key was revoked
+			key = found // the key is stale, but no newer key set shows that it was revoked
 		}
 	}
 

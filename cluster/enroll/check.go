@@ -114,7 +114,7 @@ type Checked struct {
 }
 
 // Check performs a dry run of a join. It uses only the Addresses, Secret, Token and Pinned fields of r. It
-// retries Unavailable errors until patience has elapsed.
+// retries Unavailable errors for the duration given by patience.
 func (r *Request) Check(
 	ctx context.Context, body *iapmeshv1.CheckJoinBody, patience time.Duration,
 ) (*Checked, error) {

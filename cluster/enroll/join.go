@@ -55,7 +55,7 @@ type Request struct {
 // Enrollment is the result of a successful join. It holds everything that a new node needs to start.
 type Enrollment struct {
 	NodeID       string
-	Certificate  tls.Certificate     // leaf, then cross certificates, then roots
+	Certificate  tls.Certificate     // the leaf, followed by the cross certificates and the roots
 	Bundle       []*x509.Certificate // the root certificates
 	ControlNodes []*iapmeshv1.ControlNode
 	MeshID       string

@@ -106,8 +106,9 @@ func (c *Checks) readsNonce(ctx context.Context, network string, at netip.AddrPo
 	}
 }
 
-// AnswerPorts listens on the future node's mesh and gossip addresses, and responds to a control node's probes
-// until stop is called. gossip may be empty. It returns the nonce to include in the dry run request.
+// AnswerPorts listens on the mesh and gossip addresses that the joining node will use, and responds to a
+// control node's probes until stop is called. gossip may be empty. It returns the nonce to include in the dry
+// run request.
 func AnswerPorts(ctx context.Context, mesh, gossip string) (_ []byte, stop func(), _ error) {
 	nonce := derive.Random(nonceSize)
 	var (

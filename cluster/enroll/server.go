@@ -85,8 +85,9 @@ type Server struct {
 	slots   chan struct{}
 	sources ratelimit.Limiter
 	keys    ratelimit.Limiter
-	// verified limits joins by clients that have proved possession of the key. It is separate from keys, so
-	// that a flood of joins that only know the key's ID cannot lock those clients out.
+	// verified limits joins by clients that have proved possession of the provisioning key. It is a separate
+	// limiter, so that a flood of joins from clients that know only the key's ID cannot lock the key's holders
+	// out.
 	proved ratelimit.Limiter
 	// reporters limits ReportDenials calls per authenticated node, so that unauthenticated clients at the same
 	// address cannot exhaust the node's limit.

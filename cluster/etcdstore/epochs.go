@@ -25,7 +25,7 @@ const maxEpochs = 1000
 // The form "2@4711-5000" means that epoch 2 ended because etcd was rolled back, and that only its commits up
 // to index 5000 survived.
 type epochs struct {
-	past    []epoch        // oldest first
+	past    []epoch        // past epochs, oldest first
 	current store.Revision // the revision at which the current epoch started
 }
 

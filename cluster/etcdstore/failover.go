@@ -27,7 +27,7 @@ const (
 	maxRetryPause = 100 * time.Millisecond
 )
 
-// delivery tracks the attempts of a write.
+// delivery tracks the outcome of a write across failover retries.
 type delivery struct {
 	once       bool // the write must not be sent again if an attempt may have been applied
 	unanswered bool // an attempt got no response, so it may have been or may yet be applied
@@ -72,7 +72,8 @@ func failover(members int) grpc.UnaryClientInterceptor {
 			cancel()
 
 			switch code := status.Code(err); {
-			case errors.Is(rpctypes.Error(err), rpctypes.ErrNoLeader): // rejected before it was proposed
+			// Safe to retry: etcd rejected the request before proposing it to Raft.
+			case errors.Is(rpctypes.Error(err), rpctypes.ErrNoLeader):
 				cause = rpctypes.ErrNoLeader.Error()
 			case code != codes.Unavailable && code != codes.DeadlineExceeded && code != codes.Canceled:
 				return err

@@ -152,7 +152,7 @@ func (s *Store) receive(resp clientv3.WatchResponse, open bool) error {
 		return err
 	}
 
-	if resp.IsProgressNotify() { // skip past idle revisions, so that compacting them forces no reload
+	if resp.IsProgressNotify() { // Skip past idle revisions, so that compacting them does not force a reload.
 		s.next = resp.Header.Revision + 1
 	}
 	return s.apply(resp.Events)
@@ -222,7 +222,7 @@ func (s *Store) read(ctx context.Context) error {
 		if epochs.current.Epoch <= seen.Epoch {
 			return s.beginAfter(ctx, seen, epochs, state.Revision())
 		}
-		// The backup may contain the leader's lease, so its term would otherwise continue.
+		// The backup may contain the leader's lease. Revoke it, or the old term would continue in the new epoch.
 		if leads != nil && uint64(leads.term) < epochs.current.Index {
 			if err := s.revoke(ctx, leads.lease); err != nil {
 				return fmt.Errorf("etcd was restored from a backup: end the leader's term: %w", err)
@@ -237,10 +237,12 @@ func (s *Store) read(ctx context.Context) error {
 		}
 	}
 
-	s.head.Store(last) // must precede epochs: a commit that sees epochs also reads head
+	// Store the head before the epochs, because a commit that sees the epochs also reads the head.
+	s.head.Store(last)
 	s.epochs.Store(epochs)
 	s.leader.Store(leads)
-	// The lengths differ at the same revision if this node started while data/ was deleted.
+	// Also publish if the state has more entries at the same revision, which happens if this node started while
+	// data/ was deleted.
 	if have.Revision().Before(state.Revision()) || have.Len() < state.Len() {
 		s.state.Publish(state, nil)
 	}
@@ -330,7 +332,7 @@ func (s *Store) apply(events []*clientv3.Event) error {
 		if at.Before(c.Revision) {
 			if c.Revision.Epoch == at.Epoch {
 				changes = append(changes, c)
-			} // a new epoch restarts all watches instead
+			} // otherwise a new epoch has started, which restarts all watches
 			at = c.Revision
 		}
 		if len(changes) == 0 {

@@ -99,7 +99,8 @@ func (s *Store) noteCampaign(ctx context.Context, err error) error {
 	return err
 }
 
-// renewalsPerTTL is high enough that the lease survives a few renewals sent to an unresponsive member.
+// renewalsPerTTL is the number of lease renewals per TTL. It is high enough that the lease survives a few
+// renewals sent to an unresponsive member.
 const renewalsPerTTL = 6
 
 // keepAlive renews a lease until ctx is done or the lease may have expired. Each renewal is a separate

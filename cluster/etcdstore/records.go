@@ -15,7 +15,8 @@ import (
 
 var _ store.Records = (*Store)(nil)
 
-// recordsPerPage is large because etcd counts all remaining keys of the range for each page.
+// recordsPerPage is the page size for listing records. It is large because etcd counts all remaining keys in
+// the range for each page.
 const recordsPerPage = 4096
 
 // Record implements store.Records.

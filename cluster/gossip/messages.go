@@ -17,12 +17,14 @@ import (
 const MaxMessage = 1024
 
 const (
-	maxSeen     = 8192             // messages remembered for deduplication
-	maxQueued   = 1024             // messages waiting to be gossiped, per pool
-	maxInbox    = 512              // messages waiting for Receive
-	maxState    = 256 << 10        // total message bytes in one push/pull state sync
-	keepSeen    = 10 * time.Minute // how long an authentic message is remembered
-	keepRefused = 5 * time.Second  // short, because a rejected message's signer may soon be in the view
+	maxSeen   = 8192             // messages remembered for deduplication
+	maxQueued = 1024             // messages waiting to be gossiped, per pool
+	maxInbox  = 512              // messages waiting for Receive
+	maxState  = 256 << 10        // total message bytes in one push/pull state sync
+	keepSeen  = 10 * time.Minute // how long an authentic message is remembered
+	// keepRefused is how long a rejected message is remembered. It is short, because the message becomes valid
+	// once the view contains its signer.
+	keepRefused = 5 * time.Second
 
 	maxRecent  = 32              // recent broadcasts that are included in state syncs
 	keepRecent = 2 * time.Minute // how long a broadcast is included in state syncs

@@ -234,8 +234,8 @@ func (p *pool) member(n *memberlist.Node) (Member, error) {
 	return Member{Self: self, Addr: netip.AddrPortFrom(addr.Unmap(), n.Port), Pool: p.name}, nil
 }
 
-// events receives the membership events of one memberlist instance. An instance can still report deaths after
-// it was shut down, so its events are ignored once over is set.
+// events receives the membership events of one memberlist instance. An instance can still report dead members
+// after it was shut down, so its events are ignored once the over flag is set.
 type events struct {
 	pool *pool
 	over atomic.Bool

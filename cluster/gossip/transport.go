@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	labelTimeout        = 5 * time.Second // for an inbound stream to send its pool label
+	labelTimeout        = 5 * time.Second // time allowed for an inbound stream to send its pool label
 	maxStreams          = 256             // concurrent inbound streams
 	maxStreamsPerSource = 64              // concurrent inbound streams from one address
 )
@@ -218,7 +218,7 @@ func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return ips[0], port, nil
 }
 
-// moved reports whether the advertised host name has stopped resolving to told, the IP address that this node
+// moved reports whether the advertised host name has stopped resolving to the IP address that this node
 // announced to its peers.
 func (t *transport) moved(told net.IP) bool {
 	ips, _, err := t.advertised()

@@ -78,8 +78,8 @@ type Client struct {
 // Func performs one RPC. If it returns Unavailable, it may be called again for another control node.
 type Func func(context.Context, iapmeshv1.MeshServiceClient, ...grpc.CallOption) error
 
-// Call runs f against the leader, and keeps searching for a leader until ctx is done. Errors are prefixed
-// with what.
+// Call runs f against the leader, and keeps searching for a leader until ctx is done. The what argument names
+// the operation, and is used as a prefix in error messages.
 func (c *Client) Call(ctx context.Context, what string, f Func) error {
 	return c.callFor(ctx, what,
 		func(ctx context.Context, conn grpc.ClientConnInterface, o ...grpc.CallOption) error {

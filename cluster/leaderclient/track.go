@@ -48,7 +48,9 @@ type outage struct {
 	began time.Time
 	over  chan struct{}           // closed when a leader responds or Track returns
 	errs  atomic.Pointer[[]error] // errors from the most recent round
-	turn  chan time.Time          // earliest time of the next attempt; empty while a call waits for it
+	// turn holds the earliest time at which a waiting call may try a round. It is empty while a call is waiting
+	// for that time.
+	turn chan time.Time
 }
 
 // noteOutage records a failed round of Track, and returns the current outage.

@@ -51,6 +51,6 @@ func (w *leaderWatch) attempt(parent context.Context, n ControlNode, call func(c
 		return err
 	}
 
-	w.every *= 2 // this node's information may be outdated, and n may only be slow
+	w.every *= 2 // Back off, because this node's leader information may be outdated and n may just be slow.
 	return status.Errorf(codes.Unavailable, "node %s did not respond, and is not the leader", n.NodeID)
 }

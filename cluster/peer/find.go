@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	findAfter  = 250 * time.Millisecond // wait for the known address before trying others
+	findAfter  = 250 * time.Millisecond // how long to wait for the known address before trying others
 	findEvery  = time.Second            // minimum interval between searches for a node, after findBurst
 	findBurst  = 5                      // allows several simultaneous dials to search for the same node
 	maxSearch  = 32                     // maximum number of addresses that one search tries

@@ -74,10 +74,10 @@ type Trust interface {
 // Policy specifies which peers a protocol admits. The zero Policy rejects all peers.
 type Policy string
 
-// The available policies. Nobody requests no client certificate, so peers are anonymous and their connections
-// are limited in number and lifetime. KnownNode also admits nodes that were revoked or quarantined or have
-// left, with the same connection limits; use it only for calls that such nodes may still make. The Proxy
-// policy rejects inbound connections from private nodes.
+// The available policies. The Nobody policy requests no client certificate, so peers are anonymous and their
+// connections are limited in number and lifetime. KnownNode also admits nodes that were revoked or
+// quarantined or have left, with the same connection limits; use it only for calls that such nodes may still
+// make. The Proxy policy rejects inbound connections from private nodes.
 const (
 	Nobody      Policy = "nobody"
 	AnyNode     Policy = "node"

@@ -14,7 +14,8 @@ import (
 
 // Pinned dials control nodes on behalf of a joining node, which knows only the hash of the mesh's root CA.
 type Pinned struct {
-	Pin     [32]byte                                                          // keyring.Pin of the mesh root
+	// Hash of the mesh's root CA; see keyring.Pin.
+	Pin     [32]byte
 	NetDial func(ctx context.Context, network, addr string) (net.Conn, error) // defaults to net.Dialer
 	Clock   func() time.Time                                                  // defaults to time.Now
 	// AnyNode also accepts servers that are not control nodes. It is used to ask for the control nodes'

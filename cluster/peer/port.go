@@ -161,10 +161,10 @@ func NewPort(c Config) (*Port, error) {
 // Addr returns the address on which the port listens.
 func (p *Port) Addr() net.Addr { return p.config.Listener.Addr() }
 
-// Listen registers the ALPN protocol name, and returns a listener for the peers that policy admits. Its
-// Accept method returns *Conn values whose handshake is complete. After the listener is closed, the port
-// refuses the protocol. Listen returns an Invalid error if the name is already registered or the policy is
-// not valid.
+// Listen registers an ALPN protocol with the given name, and returns a listener for the peers that policy
+// admits. Its Accept method returns *Conn values whose handshake is complete. After the listener is closed,
+// the port refuses the protocol. Listen returns an Invalid error if the name is already registered or the
+// policy is not valid.
 func (p *Port) Listen(name string, policy Policy) (net.Listener, error) {
 	if name == "" || !policy.valid() {
 		return nil, fault.New(fault.Invalid, "mesh port: protocol %q with policy %q", name, policy)

@@ -17,7 +17,7 @@ const (
 )
 
 // DialOver is like Dial, but uses a connection that a relay has already established to the node. It closes
-// relayed on error.
+// that connection on error.
 func (d *Dialer) DialOver(ctx context.Context, relayed net.Conn, proto, node string) (*Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, d.config.Timeout)
 	defer cancel()

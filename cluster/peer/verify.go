@@ -29,7 +29,7 @@ type credential struct {
 	pub     ed25519.PublicKey
 	id      keyring.ID
 	chain   []*x509.Certificate
-	inbound bool       // the peer dialed this side
+	inbound bool       // whether the peer dialed this node
 	source  netip.Addr // the peer's IP address, if inbound
 	entered bool       // the connection arrived through the entrance
 }
