@@ -80,37 +80,43 @@ type choice struct {
 	Chosen      bool
 }
 
-// serveAccess serves the pages for access on request. It reports whether it has answered.
-func (v *visit) serveAccess() bool {
+// serveAccess serves the pages for access requests. handled is false if the request is for another page.
+func (v *visit) serveAccess() (handled bool, err error) {
 	if v.cfg.Requests == nil || v.host != v.settings.SignInHost ||
 		v.r.Method != http.MethodGet && v.r.Method != http.MethodPost {
-		return false
+		return false, nil
 	}
+	if v.r.URL.Path == pathWaitScript {
+		writeWaitScript(v.w)
+		return true, nil
+	}
+
 	group, isForm := strings.CutPrefix(v.r.URL.Path, PathAccess)
 	id, isRequest := strings.CutPrefix(v.r.URL.Path, PathRequests)
+	if !isForm && !isRequest {
+		return false, nil
+	}
+	if ok, err := v.signedIn(); !ok {
+		return true, err
+	}
+
 	switch {
-	case v.r.URL.Path == pathWaitScript:
-		writeWaitScript(v.w)
-	case !isForm && !isRequest:
-		return false
-	case !v.signedIn():
 	case isForm:
-		v.access(group)
+		return true, v.access(group)
 	case id == "" && v.r.Method == http.MethodGet:
 		v.listWaiting()
-	default:
-		v.accessRequest(id)
+		return true, nil
 	}
-	return true
+	return true, v.accessRequest(id)
 }
 
-// signedIn sets v.who, and v.aim if the address says where the user came from. Otherwise it answers.
-func (v *visit) signedIn() bool {
+// signedIn sets v.who, and v.aim if the URL says where the user came from. If ok is false and there is no
+// error, it has redirected the browser to sign in.
+func (v *visit) signedIn() (ok bool, err error) {
 	post := v.r.Method == http.MethodPost
 	if post && !v.sameOrigin() {
-		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Nothing was changed.", links: v.portalLink()})
-		return false
+		return false, failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
+			text: "Nothing was changed.", links: v.portalLink()}
 	}
 	if t, err := parseReturn(v.host, escapeQuery(v.r.URL.Query().Get("rd"))); err == nil {
 		if route, _, _ := t.route(v.view); route != nil { // any other address is ignored
@@ -121,18 +127,17 @@ func (v *visit) signedIn() bool {
 	s, err := v.ownSession(here)
 	switch {
 	case err != nil:
-		v.failOn(err)
+		return false, err
 	case !post && page.Wanted(v.r) &&
 		(s == nil || stalegroups.ForRequests(v.view, &s.Identity) || v.mustCheck(s)):
-		v.begin(here, nil, wish{})
+		return false, v.begin(here, nil, wish{})
 	case s == nil: // browsers block a form that is redirected to an identity provider
-		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended", text: "Nothing was changed.",
-			links: []page.Link{{Text: "Sign in again", URL: here.url(v.port)}}})
-	default:
-		v.who = s.Identity
-		return true
+		return false, failure{kind: fault.Unauthenticated, title: "Your session has ended", text: "Nothing was changed.",
+			links: []page.Link{{Text: "Sign in again", URL: here.url(v.port)}}}
 	}
-	return false
+
+	v.who = s.Identity
+	return true, nil
 }
 
 // withReturn adds to a path where the user came from.
@@ -181,10 +186,9 @@ func (v *visit) opens(group string) string {
 }
 
 // access shows the form with which the user asks for a group, and handles it.
-func (v *visit) access(name string) {
+func (v *visit) access(name string) error {
 	if !v.view.Config.MayAsk(&v.who, name) { // also if there is no such group: others do not learn the names
-		v.mayNotAsk()
-		return
+		return v.mayNotAsk()
 	}
 	f := accessForm{offer: v.offer(name), User: cmp.Or(v.who.Email, v.who.Subject)}
 	if v.aim.Host != "" {
@@ -194,24 +198,23 @@ func (v *visit) access(name string) {
 	switch {
 	case v.r.Method == http.MethodGet && f.Open != "":
 		v.redirect(codeAccess, v.withReturn(PathRequests+f.Open))
-		return
+		return nil
 	case v.r.Method == http.MethodGet:
 	case v.form("answer") == "withdraw":
-		v.withdraw(name)
-		return
+		return v.withdraw(name)
 	default:
 		r, err := v.ask(name, &d)
 		if err == nil || !page.Wanted(v.r) || fault.Is(err, fault.Internal) {
-			v.changed(r, err)
-			return
+			return v.changed(r, err)
 		}
 		f.Reason, f.Alert, status = v.form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
 	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
 	accessPage().Write(v.w, status, codeAccess, f, "'self'")
+	return nil
 }
 
-func (v *visit) mayNotAsk() {
+func (v *visit) mayNotAsk() error {
 	var names []string
 	for _, o := range v.offers() {
 		names = append(names, o.Name)
@@ -220,8 +223,8 @@ func (v *visit) mayNotAsk() {
 	if len(names) > 0 {
 		text = "You can request: " + strings.Join(names, ", ") + "."
 	}
-	v.fail(failure{kind: fault.Denied, code: codeAccess, title: "You may not ask for this group", text: text,
-		links: v.portalLink()})
+	return failure{kind: fault.Denied, code: codeAccess, title: "You may not ask for this group", text: text,
+		links: v.portalLink()}
 }
 
 // ask sends the form to the leader. d is the default duration, and then the form's.
@@ -240,7 +243,7 @@ func (v *visit) withSource() context.Context {
 }
 
 // withdraw ends the user's open request for a group, and their membership.
-func (v *visit) withdraw(group string) {
+func (v *visit) withdraw(group string) error {
 	var last *iapmeshv1.AccessRequest
 	err := fault.New(fault.NotFound, "you have no open request for %s, and are no member", group)
 	o := v.offer(group)
@@ -252,7 +255,7 @@ func (v *visit) withdraw(group string) {
 			break
 		}
 	}
-	v.changed(last, err)
+	return v.changed(last, err)
 }
 
 // durations are the choices of the form.

@@ -2,7 +2,6 @@ package login
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -84,39 +83,35 @@ func (t target) aliasID() string {
 }
 
 // returnToAddress serves pathReturn. Whatever the cookies hold, it leads to this host.
-func (v *visit) returnToAddress() {
+func (v *visit) returnToAddress() error {
 	uri := cookies.KeptAddress(v.r)
 	if !strings.HasPrefix(uri, "/") || strings.ContainsFunc(uri, func(c rune) bool { return c < ' ' }) {
-		v.fail(failure{kind: fault.NotFound, title: "Open your link again",
+		return failure{kind: fault.NotFound, title: "Open your link again",
 			text:  "Your browser no longer has the long URL that you requested before signing in.",
-			links: v.portalLink()})
-		return
+			links: v.portalLink()}
 	}
 	v.redirect("sign_in", target{v.host, uri}.address(v.port))
+	return nil
 }
 
-// tooLong answers for an address that cannot be kept. route is nil if it is not known.
-func (v *visit) tooLong(t target, route *resource.Route) {
+// tooLong returns the failure for an address that cannot be kept. route is nil if it is not known.
+func (v *visit) tooLong(t target, route *resource.Route) error {
 	signIn := target{t.Host, pathSignIn + "?" + url.Values{"rd": {t.shortPath(v.view, route)}}.Encode()}
-	v.fail(failure{kind: fault.Invalid, status: http.StatusRequestURITooLong, err: errTooLong,
+	return failure{kind: fault.Invalid, status: http.StatusRequestURITooLong, err: errTooLong,
 		title: "This address is too long for a sign-in",
 		text: fmt.Sprintf("Sign-in can only return you to a URL of up to %d bytes. Sign in first, and then open "+
 			"your link again.", cookies.MaxAddress),
-		links: []page.Link{{Text: "Sign in", URL: signIn.url(v.port)}}})
+		links: []page.Link{{Text: "Sign in", URL: signIn.url(v.port)}}}
 }
 
-// linkTooLong answers if err says that the address in a link to sign in is too long.
-func (v *visit) linkTooLong(address string, err error) bool {
-	if !errors.Is(err, errTooLong) {
-		return false
-	}
+// linkTooLong returns the failure for a sign-in link whose return URL is too long.
+func (v *visit) linkTooLong(address string) error {
 	t, route := target{v.host, "/"}, (*resource.Route)(nil)
 	begin, _, _ := strings.Cut(address[:min(len(address), maxURI)], "%") // not within an escape
 	if short, err := parseReturn(v.host, begin); err == nil && short.match(v.view) != nil {
 		t, route = short, short.match(v.view)
 	}
-	v.tooLong(t, route)
-	return true
+	return v.tooLong(t, route)
 }
 
 // escapeQuery escapes what browsers leave in the query of an address, and parseTarget refuses.

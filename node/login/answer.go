@@ -14,7 +14,8 @@ import (
 
 const headerRequestID = "X-Request-Id"
 
-// failure is the answer that says why a step was not taken: a page, or a problem (RFC 9457) for programs.
+// failure is an error that carries its own response: a page, or a problem document (RFC 9457) for programs.
+// A step that returns any other error gets the response that failureOf chooses.
 type failure struct {
 	kind   fault.Kind
 	status int    // default: the kind's
@@ -31,41 +32,62 @@ type failure struct {
 	request string
 }
 
-// fail answers with a failure. Nothing that fails redirects: a browser is never sent round in circles.
-func (v *visit) fail(f failure) {
-	isPage := page.Wanted(v.r)
+// Error implements error.
+func (f failure) Error() string {
+	if f.err != nil {
+		return f.err.Error()
+	}
+	return f.title
+}
+
+// fail records the error that a step has returned, and responds with it. A failure never redirects to a
+// sign-in, because that could cause a redirect loop.
+func (v *visit) fail(err error) {
+	f := v.report(err)
+	if inAddress(v.r) {
+		v.leaveTicket(f)
+		return
+	}
+	v.writeFailure(f)
+}
+
+// report logs and audits an error, and returns its failure with all defaults filled in.
+func (v *visit) report(err error) failure {
+	f := v.failureOf(err)
 	switch {
 	case f.status != 0:
-	case f.kind == fault.Unauthenticated && isPage:
+	case f.kind == fault.Unauthenticated && page.Wanted(v.r):
 		f.status = http.StatusForbidden // 401 asks for a header that no browser sends
 	default:
 		f.status = f.kind.HTTPStatus()
 	}
 	f.code = cmp.Or(f.code, "sign_in_failed")
+
 	id := v.w.Header().Get(headerRequestID)
 	if f.err != nil && fault.Is(f.err, fault.Internal) {
 		v.cfg.Logger.ErrorContext(v.r.Context(), "sign-in step failed", "step", v.r.URL.Path, "host", v.host,
 			"request_id", id, "error", f.err)
 	}
-	switch {
-	case f.request != "":
-		id = f.request
-	case !v.recorded:
+	if f.request == "" && !v.recorded {
 		v.recordFailure(f)
 	}
-	if inAddress(v.r) {
-		v.leaveTicket(f)
-		return
-	}
+	return f
+}
+
+// writeFailure responds with a failure that report has returned.
+func (v *visit) writeFailure(f failure) {
+	id := cmp.Or(f.request, v.w.Header().Get(headerRequestID))
 	if f.retry > 0 {
 		v.w.Header().Set("Retry-After", strconv.Itoa(int(f.retry/time.Second)))
 	}
-	if !isPage {
+
+	if !page.Wanted(v.r) {
 		v.w.Header().Set(page.ResponseHeader, f.code)
 		v.writeJSON(f.status, "application/problem+json", map[string]any{"title": f.title, "detail": f.text,
 			"status": f.status, "code": f.code, "request_id": id})
 		return
 	}
+
 	if f.who && v.settings != nil {
 		f.links = append(f.links[:len(f.links):len(f.links)], v.useOther())
 	}
@@ -83,10 +105,12 @@ func (v *visit) fail(f failure) {
 	m.Write(v.w, f.status, f.code)
 }
 
-// failOn answers for an error that no step expected.
-func (v *visit) failOn(err error) { v.fail(v.failureOf(err)) }
-
+// failureOf returns the response for an error.
 func (v *visit) failureOf(err error) failure {
+	if f, ok := errors.AsType[failure](err); ok {
+		return f
+	}
+
 	switch {
 	case errors.Is(err, session.ErrClosed):
 		return restored(err)
@@ -117,9 +141,7 @@ const (
 	codeRestored = "restored"
 )
 
-// closed answers while the mesh was restored and no operator has confirmed it yet.
-func (v *visit) closed(err error) { v.fail(restored(err)) }
-
+// restored is the failure while a restore of the mesh awaits confirmation.
 func restored(err error) failure {
 	return failure{
 		kind: fault.Unavailable, code: codeRestored, title: "Sign-in is not available yet", err: err,
@@ -128,10 +150,8 @@ func restored(err error) failure {
 	}
 }
 
-// startAgain answers a step that belongs to no sign-in of this browser, or no longer.
-func (v *visit) startAgain(err error, links ...page.Link) { v.fail(cannotFinish(err, links)) }
-
-func cannotFinish(err error, links []page.Link) failure {
+// cannotFinish is the failure for a step that belongs to no open sign-in of this browser.
+func cannotFinish(err error, links ...page.Link) failure {
 	return failure{
 		kind: fault.Invalid, title: "This sign-in cannot be completed", err: err, links: links,
 		text: "It has expired, was already used, or was started in another browser. Go back to the application " +

@@ -157,12 +157,11 @@ func (b *boxes) stateOf(id string, asked request, now time.Time) string {
 // open, or the user went back. The code is not used. The browser is sent to the application again, which lets
 // the user through if they have signed in meanwhile. It is not if that could go on for ever, as without
 // cookies.
-func (v *visit) resume(b *boxes, state string, err error) {
+func (v *visit) resume(b *boxes, state string, err error) error {
 	id, sealed, _ := strings.Cut(state, ".")
 	var asked request
 	if b.openJSON(sealedRequest, id, sealed, &asked) != nil {
-		v.startAgain(err, v.portalLink()...)
-		return
+		return cannotFinish(err, v.portalLink()...)
 	}
 	to := asked.Target.url(v.port)
 	_, _, gone := asked.Target.route(v.view)
@@ -173,9 +172,9 @@ func (v *visit) resume(b *boxes, state string, err error) {
 	expired := v.cfg.Now().Unix() > asked.Expires
 	if gone == nil && !asked.Other && (noSession == nil || replaced || expired) {
 		v.redirect("sign_in", to)
-		return
+		return nil
 	}
-	v.startAgain(err, page.Link{Text: "Open it again", URL: to})
+	return cannotFinish(err, page.Link{Text: "Open it again", URL: to})
 }
 
 // takeAttempt reads the attempt that a callback belongs to, and makes the browser forget it: it is used once.

@@ -72,7 +72,7 @@ func (v *visit) unbind(t *ticket) {
 
 // passTicket is /.iapmesh/handoff on a return host: it sets the cookie and sends the ticket to its host. Both
 // must come from the sign-in host, so nobody is led elsewhere.
-func (v *visit) passTicket() {
+func (v *visit) passTicket() error {
 	query := v.r.URL.Query()
 	var c binding
 	b, err := v.boxes(v.view)
@@ -88,13 +88,14 @@ func (v *visit) passTicket() {
 	by, domain := v.settings.ReturnHost(c.Host)
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		v.failOn(err)
+		return err
 	case err != nil || by != v.host:
-		v.startAgain(err)
+		return cannotFinish(err)
 	default:
 		v.bind(c, domain, seenFor)
 		v.redirect("sign_in", handoffAt(c.Host, url.Values{"ticket": {query.Get("ticket")}}).url(v.port))
 	}
+	return nil
 }
 
 // inAddress reports whether a request's address holds a ticket.
@@ -118,7 +119,7 @@ func (v *visit) leaveTicket(f failure) {
 
 // explainTicket is that page. Anybody can write its address: it does nothing, and leads nowhere but to an
 // application of this host.
-func (v *visit) explainTicket() {
+func (v *visit) explainTicket() error {
 	query := v.r.URL.Query()
 	links := v.portalLink()
 	if t, err := parseTarget(v.host, query.Get("rd")); err == nil {
@@ -144,14 +145,13 @@ func (v *visit) explainTicket() {
 		}
 	}
 	if fault.Is(err, fault.Invalid) || fault.Is(err, fault.Unauthenticated) {
-		f := cannotFinish(nil, links)
+		f := cannotFinish(nil, links...)
 		f.request = id
-		v.fail(f)
-		return
+		return f
 	}
 	f := v.failureOf(err)
 	f.err, f.links, f.request = nil, links, id // it was recorded when the ticket came
-	v.fail(f)
+	return f
 }
 
 // isRequestID reports whether a text looks like the id of a request. It comes from an address, which anybody

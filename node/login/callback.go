@@ -20,67 +20,59 @@ import (
 )
 
 // callback is where identity providers send users back to.
-func (v *visit) callback(query url.Values) {
+func (v *visit) callback(query url.Values) error {
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	a, err := v.takeAttempt(b, query.Get("state"))
 	if err != nil {
-		v.resume(b, query.Get("state"), err)
-		return
+		return v.resume(b, query.Get("state"), err)
 	}
-	result := v.finish(b, a, query)
+	result, err := v.finish(b, a, query)
 	v.metrics.signIns.WithLabelValues(a.Provider, result).Inc()
 	if result == resultOK {
 		v.metrics.seconds.WithLabelValues(a.Provider).Observe(float64(v.cfg.Now().Unix() - a.Began))
 	}
+	return err
 }
 
 // finish takes the code of an attempt to a session, answers, and says how it went.
-func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
+func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, err error) {
 	v.aim, v.provider = a.Request.Target, a.Provider
 	again := page.Link{Text: "Open it again", URL: a.Request.Target.url(v.port)}
 	if a.AtDevice {
-		v.startAgain(fault.New(fault.Invalid, "callback: the browser has not been sent to a provider"), again)
-		return "refused"
+		return "refused", cannotFinish(fault.New(fault.Invalid, "callback: the browser has not been sent to a provider"), again)
 	}
 	if !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost) {
-		v.startAgain(fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in"), again)
-		return "refused"
+		return "refused", cannotFinish(fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in"), again)
 	}
 	p, err := v.client.Expected(v.r.Context(), v.view, a.asked(), query)
 	if err != nil {
 		if fault.Is(err, fault.Unavailable) {
-			v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable",
+			return "provider_unavailable", failure{kind: fault.Unavailable, code: "provider_unavailable",
 				title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
-				text: "Your identity provider, " + a.Provider + ", is not responding. Try again in a few minutes."})
-			return "provider_unavailable"
+				text: "Your identity provider, " + a.Provider + ", is not responding. Try again in a few minutes."}
 		}
-		v.startAgain(err, again)
-		return "refused"
+		return "refused", cannotFinish(err, again)
 	}
 	if code := query.Get("error"); code != "" {
 		// Some providers allow refresh tokens to some clients alone, and do not say so before.
 		if code == "invalid_scope" && a.Offline {
-			v.askProvider(b, p.Online(), a.Request, a.Prompt)
-			return "refused"
+			return "refused", v.askProvider(b, p.Online(), a.Request, a.Prompt)
 		}
 		// Some know no such prompt.
 		if a.Prompt == idpclient.PromptSelect && code != "access_denied" {
-			v.askProvider(b, p, a.Request, idpclient.PromptLogin)
-			return "refused"
+			return "refused", v.askProvider(b, p, a.Request, idpclient.PromptLogin)
 		}
 		why := p.Refusal(query)
 		if errors.Is(why, idpclient.ErrNoSuchClass) || len(a.Request.stepUp().ACR) > 0 {
 			return v.providerFellShort(a, noClass(a.Request.stepUp(), why))
 		}
-		v.fail(failure{
+		return "refused", failure{
 			kind: fault.Denied, who: true, title: "You were not signed in",
 			text: a.Provider + " responded: " + idpclient.Plain(code, 64) + ".", links: []page.Link{again}, err: why,
-		})
-		return "refused"
+		}
 	}
 	found, err := v.client.Exchange(v.r.Context(), v.view, p, a.asked(), query.Get("code"))
 	defer func() {
@@ -89,32 +81,28 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		}
 	}()
 	if errors.Is(err, idpclient.ErrOfflineAccess) {
-		v.askProvider(b, p.Online(), a.Request, a.Prompt)
-		return "refused"
+		return "refused", v.askProvider(b, p.Online(), a.Request, a.Prompt)
 	}
 	if errors.Is(err, idpclient.ErrNoSuchClass) {
 		return v.providerFellShort(a, noClass(a.Request.stepUp(), err))
 	}
 	if oversized, ok := errors.AsType[*idpclient.OversizedTokenError](err); ok {
 		v.who.Subject = oversized.Subject
-		v.fail(failure{kind: fault.KindOf(err), who: true, title: "You were not signed in",
-			text: oversized.Advice(), err: err})
-		return "refused"
+		return "refused", failure{kind: fault.KindOf(err), who: true, title: "You were not signed in",
+			text: oversized.Advice(), err: err}
 	}
 	if limit, ok := errors.AsType[*idpclient.RateLimitError](err); ok {
-		v.fail(failure{kind: fault.Unavailable, code: "provider_unavailable", retry: limit.RetryAfter(),
+		return "provider_unavailable", failure{kind: fault.Unavailable, code: "provider_unavailable", retry: limit.RetryAfter(),
 			title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
 			text: "Your identity provider, " + a.Provider + ", is receiving too many requests. Try again " +
-				"in a minute."})
-		return "provider_unavailable"
+				"in a minute."}
 	}
 	if err != nil {
-		v.fail(failure{
+		return "refused", failure{
 			kind: fault.KindOf(err), title: "You were not signed in",
 			text:  a.Provider + " sent an invalid response.",
 			links: []page.Link{again}, err: err, who: !fault.Is(err, fault.Unavailable),
-		})
-		return "refused"
+		}
 	}
 	// Talking to the provider took time: whoever was blocked, whatever was removed meanwhile, counts.
 	v.refresh()
@@ -152,11 +140,9 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		ID: id, Binding: bound.ForSecret(v.renewal)})
 	if errors.Is(err, session.ErrBlocked) {
 		if err := v.recordBlocked(); err != nil {
-			v.failOn(err)
-			return "failed"
+			return "failed", err
 		}
-		v.failOn(session.ErrBlocked)
-		return "blocked"
+		return "blocked", session.ErrBlocked
 	}
 	if err == nil && v.cfg.Outbox.Full() { // checked first, so that the audit log shows no successful sign-in
 		err = outbox.ErrFull
@@ -165,8 +151,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 		err = v.recordSignIn(s, a.Request.Target, a.Provider, "provider")
 	}
 	if err != nil {
-		v.failOn(err)
-		return "failed"
+		return "failed", err
 	}
 
 	now := account{Session: s.ID, Subject: who.Subject, Provider: a.Provider, IDToken: found.IDToken,
@@ -179,8 +164,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	}
 	now.Admin = isAdministrator(v.view, found.Who) || previous.Admin && !v.isSignedOut(previous)
 	if err := v.keep(s, found, now.Browser); err != nil {
-		v.failOn(err)
-		return "failed"
+		return "failed", err
 	}
 
 	if a.Request.Other { // or other hosts would go on with the account that the user does not want
@@ -198,16 +182,16 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string) {
 	route, candidates, err := a.Request.Target.route(v.view)
 	switch {
 	case err != nil || !slices.Contains(candidates, a.Provider):
-		v.fail(failure{kind: fault.NotFound, title: "This application no longer exists",
+		return resultOK, failure{kind: fault.NotFound, title: "This application no longer exists",
 			text:  "You are signed in, but the application was removed or now requires a different identity provider.",
 			err:   err,
-			links: v.portalLink()})
+			links: v.portalLink()}
 	case route == nil:
 		v.redirect("sign_in", a.Request.Target.url(v.port))
 	default:
-		v.handOver(b, s, a.Request)
+		return resultOK, v.handOver(b, s, a.Request)
 	}
-	return resultOK
+	return resultOK, nil
 }
 
 // endPrevious ends the sessions that the browser had before its user chose another account.

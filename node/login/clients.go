@@ -46,19 +46,17 @@ var clientsPage = lazy.Parse(page.Parse, `{{define "title"}}Your MCP clients{{en
 {{end}}<nav aria-label="Next steps"><a href="{{.Portal}}">Show your applications</a></nav>{{end}}`) // never written
 
 // clients lists the consents of the user, and handles the form that ends one.
-func (v *visit) clients() {
-	if !v.signedIn() {
-		return
+func (v *visit) clients() error {
+	if ok, err := v.signedIn(); !ok {
+		return err
 	}
 	if v.r.Method == http.MethodPost {
-		v.disconnect()
-		return
+		return v.disconnect()
 	}
 	list, err := v.listConsents(v.who.Subject, "")
 	if err != nil {
-		v.fail(failure{kind: fault.Unavailable, title: "Your MCP clients cannot be listed now",
-			text: "Try again in a few seconds.", links: v.portalLink(), err: err})
-		return
+		return failure{kind: fault.Unavailable, title: "Your MCP clients cannot be listed now",
+			text: "Try again in a few seconds.", links: v.portalLink(), err: err}
 	}
 	data := connected{User: cmp.Or(v.who.Email, v.who.Subject), Portal: pathRoutes}
 	for _, c := range list.Consents {
@@ -70,9 +68,10 @@ func (v *visit) clients() {
 			v.when(c.AllowedAt.AsTime()), v.when(c.EndsAt.AsTime())})
 	}
 	clientsPage().Write(v.w, http.StatusOK, "mcp_clients", data, "'self'")
+	return nil
 }
 
-func (v *visit) disconnect() {
+func (v *visit) disconnect() error {
 	req := &iapmeshv1.EndConsentRequest{Subject: v.who.Subject, Id: v.form("end")}
 	if err := v.endConsent(v.who.Subject, req, false); err != nil {
 		title, text := "The client cannot be disconnected now", "Try again in a few seconds."
@@ -80,11 +79,11 @@ func (v *visit) disconnect() {
 			title = "The client is not disconnected everywhere yet"
 			text = "This server now refuses the client and will notify the other servers as soon as it can."
 		}
-		v.fail(failure{kind: fault.Unavailable, title: title, text: text,
-			links: []page.Link{{Text: "Show your MCP clients", URL: pathClients}}, err: err})
-		return
+		return failure{kind: fault.Unavailable, title: title, text: text,
+			links: []page.Link{{Text: "Show your MCP clients", URL: pathClients}}, err: err}
 	}
 	v.redirect("mcp_disconnected", v.signInURL(pathClients, nil))
+	return nil
 }
 
 var (

@@ -131,55 +131,52 @@ var codePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end
 `+page.CopyButton+`{{end}}`) // never written
 
 // commandLine shows the page on which the user confirms, and handles its form.
-func (v *visit) commandLine() {
+func (v *visit) commandLine() error {
 	p, err := programOf(v.r.URL.Query())
 	if err != nil {
-		v.fail(failure{kind: fault.Invalid, title: "This link is not valid", text: "Run iapmesh login again.",
-			err: err})
-		return
+		return failure{kind: fault.Invalid, title: "This link is not valid", text: "Run iapmesh login again.",
+			err: err}
 	}
 	confirmed := v.r.Method == http.MethodPost
 	if confirmed && !v.sameOrigin() {
-		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Run iapmesh login again, and use the form on the page that it opens."})
-		return
+		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
+			text: "Run iapmesh login again, and use the form on the page that it opens."}
 	}
 	here := target{v.settings.SignInHost, PathCommandLine + "?" + p.query().Encode()}
 	renewed := target{here.Host, here.URI + "&" + paramRenewed + "=1"}
-	w, ok := v.readWish()
+	w, err := v.readWish()
 	switch {
-	case !ok:
-		return
+	case err != nil:
+		return err
 	case !w.stepUp.IsZero() && !confirmed:
 		v.redirect("sign_in", v.stepUpURL(renewed, w.stepUp))
-		return
+		return nil
 	case v.host != here.Host:
 		v.redirect("sign_in", here.url(v.port))
-		return
+		return nil
 	}
 	s, err := v.ownSession(here)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	id, key := session.ReadRenewal(v.r)
 	over := s == nil || !v.suffices(s, request{Target: here})
 	switch {
 	case confirmed && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
-		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended",
+		return failure{kind: fault.Unauthenticated, title: "Your session has ended",
 			text: "The CLI was not signed in.", links: []page.Link{{Text: "Sign in again",
-				URL: here.url(v.port)}}})
+				URL: here.url(v.port)}}}
 	case over:
-		v.begin(renewed, nil, wish{})
+		return v.begin(renewed, nil, wish{})
 	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
-		v.begin(renewed, nil, wish{other: true})
+		return v.begin(renewed, nil, wish{other: true})
 	case confirmed && v.tooOldForCLI(s, true):
-		v.fail(failure{kind: fault.Invalid, title: "This page was open for too long",
-			text: "The CLI was not signed in.", links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}})
+		return failure{kind: fault.Invalid, title: "This page was open for too long",
+			text: "The CLI was not signed in.", links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}}
 	case confirmed:
-		v.admitCommandLine(p, s, key)
+		return v.admitCommandLine(p, s, key)
 	case !v.r.URL.Query().Has(paramRenewed) && v.tooOldForCLI(s, false):
-		v.begin(renewed, nil, wish{stepUp: v.lastStepUp()})
+		return v.begin(renewed, nil, wish{stepUp: v.lastStepUp()})
 	default:
 		shown := confirmation{User: cmp.Or(s.Identity.Email, s.Identity.Subject)}
 		if at := loginExpiry(v.view, s); at.After(v.cfg.Now()) {
@@ -194,28 +191,26 @@ func (v *visit) commandLine() {
 		}
 		commandLinePage().Write(v.w, http.StatusOK, "command_line", shown, allowed...)
 	}
+	return nil
 }
 
 // admitCommandLine redirects the browser to the program with a code, or shows the code. With it comes the host
 // to which the program must send it, so an attacker who sent the browser here cannot name another host.
-func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
+func (v *visit) admitCommandLine(p program, s *session.Session, key string) error {
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	proof := v.form(ParamProof)
 	if s.Identity.Device != nil && !isText(proof) { // the page is of an earlier session
-		v.startAgain(fault.New(fault.Invalid, "command line: the form has no proof"),
+		return cannotFinish(fault.New(fault.Invalid, "command line: the form has no proof"),
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
-		return
 	}
 	statement, err := v.confirmSignIn(b, p, s, key)
 	if err != nil {
-		v.fail(failure{kind: fault.Unavailable, title: "The CLI cannot be signed in right now",
+		return failure{kind: fault.Unavailable, title: "The CLI cannot be signed in right now",
 			text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
-			links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, err: err})
-		return
+			links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, err: err}
 	}
 	life := codeLife
 	if p.port == "" {
@@ -227,15 +222,14 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 		err = v.recordSignIn(s, target{Host: v.host}, s.Identity.Provider(), "command line")
 	}
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	if statement != "" {
 		sealed += "." + statement
 	}
 	if p.port == "" {
 		codePage().Write(v.w, http.StatusOK, "command_line", sealed+"@"+v.host+v.port)
-		return
+		return nil
 	}
 	query := url.Values{"code": {sealed}, "state": {p.state}, "host": {v.host + v.port}}
 	status := http.StatusSeeOther
@@ -243,6 +237,7 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) {
 		status = http.StatusTemporaryRedirect // the browser sends the form there, too
 	}
 	v.redirectWith(status, "command_line", p.address()+"/?"+query.Encode())
+	return nil
 }
 
 // confirmSignIn returns an error unless the program will be able to get tokens. If the leader does not know
@@ -290,7 +285,7 @@ func (v *visit) awaitLeader(s *session.Session, key string) error {
 
 // redeemCode exchanges a code for the key of the sign-in, once on this node. Until the code expires, another
 // node would accept it again, but only from the same program, because nobody else has the verifier.
-func (v *visit) redeemCode() {
+func (v *visit) redeemCode() error {
 	var c code
 	challenge := oauth2.S256ChallengeFromVerifier(v.form("verifier"))
 	b, err := v.boxes(v.view)
@@ -308,8 +303,7 @@ func (v *visit) redeemCode() {
 		err = v.seen.Add(challenge, v.cfg.Now(), shownCodeLife)
 	}
 	if err != nil {
-		v.failProgram(err, "This code is not valid", "It has expired, or was requested by a different CLI login.")
-		return
+		return v.failProgram(err, "This code is not valid", "It has expired, or was requested by a different CLI login.")
 	}
 
 	var expires time.Time
@@ -321,30 +315,28 @@ func (v *visit) redeemCode() {
 		offline.Extras
 		Expires time.Time `json:"expires,omitzero"`
 	}{c.CommandLineKey, extras, expires})
+	return nil
 }
 
 // hostToken handles /.iapmesh/token, which gives a program a new token for this host. It ignores cookies:
 // otherwise, scripts of the application could get a token.
-func (v *visit) hostToken() {
+func (v *visit) hostToken() error {
 	if v.host != v.settings.SignInHost { // where a program gets one to sign out
 		own := v.view.Keyring.Nodes[v.cfg.Node]
 		if v.settings.ForSignIn(v.host) || own == nil || !v.view.Config.HasRoute(v.host,
 			func(r *resource.Route) bool { return len(r.IdentityProviders) > 0 && v.view.Selects(own, r) }) {
-			v.fail(failure{kind: fault.NotFound, title: "No application with sign-in is served here"})
-			return
+			return failure{kind: fault.NotFound, title: "No application with sign-in is served here"}
 		}
 	}
 	id, secret := v.form("session"), v.form("secret")
 	if id == "" || secret == "" || len(id)+len(secret) > session.MaxRenewal {
-		v.failOn(fault.New(fault.Invalid, "token: a session and its secret for this host are required"))
-		return
+		return fault.New(fault.Invalid, "token: a session and its secret for this host are required")
 	}
 	key := renewing{host: v.host, id: id, secret: secret}
 	n, err := v.beginRenewal(v.r, v.view, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
-		v.fail(failure{kind: fault.Exhausted, title: "Too many renewals from this address have failed",
-			text: "Try again in a few seconds.", retry: 5 * time.Second, err: err})
-		return
+		return failure{kind: fault.Exhausted, title: "Too many renewals from this address have failed",
+			text: "Try again in a few seconds.", retry: 5 * time.Second, err: err}
 	}
 	var token string
 	var s *session.Session
@@ -355,26 +347,25 @@ func (v *visit) hostToken() {
 	if unavailable && v.r.PostForm.Has(offline.ParamStatement) {
 		f := v.failureOf(err)
 		f.text += " If the mesh has no leader, run `iapmesh login`: a new login works without one."
-		v.fail(f)
-		return
+		return f
 	}
 	if err != nil {
-		v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
-		return
+		return v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
 	}
 	v.writeJSON(http.StatusOK, "application/json", struct {
 		HostToken
 		offline.Extras
 	}{HostToken{token, s.Expires}, v.nextStatement(s, n.proofKey)})
+	return nil
 }
 
-// failProgram is failOn with words of its own for what the program showed.
-func (v *visit) failProgram(err error, title, text string) {
+// failProgram returns the failure for err, with a specific message if the CLI's credential was refused.
+func (v *visit) failProgram(err error, title, text string) error {
 	f := v.failureOf(err)
 	if f.kind == fault.Unauthenticated {
 		f.title, f.text = title, text
 	}
-	v.fail(f)
+	return f
 }
 
 // form returns a field of the form in the request's body; empty if there is none, or if the body is too

@@ -61,27 +61,21 @@ var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.R
 <form method="post"><button name="answer" value="allow">Allow</button> <button name="answer" value="deny" class="quiet">Deny</button></form>
 <nav aria-label="Next steps"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
 
-// authorization returns the request of an MCP client; it answers, and returns nil, if that is not valid.
-func (v *visit) authorization() *oauth.Request {
+// authorization parses the authorization request of an MCP client.
+func (v *visit) authorization() (*oauth.Request, error) {
 	req, err := oauth.ParseRequest(v.view.Config, v.host, v.r.URL.Query())
 	if err == nil && v.host != req.Host && v.host != v.settings.SignInHost {
 		err = fault.New(fault.Invalid, "its parameter resource names another host")
 	}
-	switch {
-	case err != nil:
-		v.refuseClient(err)
-	case req.Refusal != nil:
-		v.recordFailure(failure{status: http.StatusBadRequest, err: req.Refusal})
-		v.redirect("mcp_refused", req.Refused(v.port, req.Refusal))
-	default:
-		return req
+	if err != nil {
+		return nil, v.refuseClient(err)
 	}
-	return nil
+	return req, nil
 }
 
 // refuseClient says why a client is refused. The page has none of the client's text. The record has what an
 // administrator would have to list.
-func (v *visit) refuseClient(err error) {
+func (v *visit) refuseClient(err error) error {
 	query := v.r.URL.Query()
 	f := failure{kind: fault.KindOf(err), code: "mcp_refused", title: "This MCP client cannot be connected",
 		text: "Reason: " + err.Error() + ".",
@@ -90,62 +84,66 @@ func (v *visit) refuseClient(err error) {
 	if f.kind == fault.Unavailable {
 		f.text = "Its metadata document cannot be fetched. Try again in a minute."
 	}
-	v.fail(f)
+	return f
 }
 
 // consent shows the page on which the user answers an MCP client, and handles its form.
-func (v *visit) consent() {
+func (v *visit) consent() error {
 	answered := v.r.Method == http.MethodPost
 	if answered && !v.sameOrigin() {
-		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Connect your MCP client again, and use the form on the page that it opens."})
-		return
+		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
+			text: "Connect your MCP client again, and use the form on the page that it opens."}
 	}
-	req := v.authorization()
-	if req == nil {
-		return
+
+	req, err := v.authorization()
+	if err != nil {
+		return err
 	}
+	if req.Refusal != nil {
+		v.recordFailure(failure{status: http.StatusBadRequest, err: req.Refusal})
+		v.redirect("mcp_refused", req.Refused(v.port, req.Refusal))
+		return nil
+	}
+
 	here := target{v.settings.SignInHost, pathConsent + req.Route.Name + "?" + req.Query().Encode()}
 	if v.host != here.Host {
 		v.redirect("sign_in", here.url(v.port))
-		return
+		return nil
 	}
 	s, err := v.ownSession(here)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	id, key := session.ReadRenewal(v.r)
 	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.needsGroups(v.view, s, req.Host) ||
 		v.mustCheck(s)
 	switch {
 	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
-		v.fail(failure{kind: fault.Unauthenticated, title: "Your session has ended",
+		return failure{kind: fault.Unauthenticated, title: "Your session has ended",
 			text: "The client did not get access.", links: []page.Link{{Text: "Sign in again",
-				URL: here.url(v.port)}}})
+				URL: here.url(v.port)}}}
 	case over:
-		v.begin(here, nil, wish{})
+		return v.begin(here, nil, wish{})
 	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
-		v.begin(here, nil, wish{other: true})
+		return v.begin(here, nil, wish{other: true})
 	default:
 		v.who, v.aim = s.Identity, target{Host: req.Host}
 		name, err := req.Verify(v.r.Context(), v.cfg.Documents) // only now: strangers must not make nodes fetch
 		switch {
 		case err != nil:
-			v.refuseClient(err)
+			return v.refuseClient(err)
 		case answered:
-			v.answerClient(req, s, key, here)
+			return v.answerClient(req, s, key, here)
 		default:
-			v.askUser(req, s, name, here, v.consentEnds(s, key))
+			return v.askUser(req, s, name, here, v.consentEnds(s, key))
 		}
 	}
 }
 
-func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, here target, ends time.Time) {
+func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, here target, ends time.Time) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
-		v.failOn(fault.Wrap(fault.Internal, err)) // it was parsed before
-		return
+		return fault.Wrap(fault.Internal, err) // it was parsed before
 	}
 	q := question{User: cmp.Or(v.who.Email, v.who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
 		Receiver: to.Host, Local: req.Local(), Ends: v.when(ends), Clients: pathClients,
@@ -160,6 +158,7 @@ func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, her
 	v.offerStepUp(&q, req, s, here)
 	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
 	consentPage().Write(v.w, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
+	return nil
 }
 
 // deviceFor is the device that the tokens of a client have; nil if they have none. A hosted client gets none.
@@ -188,7 +187,7 @@ func (v *visit) offerStepUp(q *question, req *oauth.Request, s *session.Session,
 }
 
 // answerClient records the user's answer, and redirects the browser to the client with it.
-func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here target) {
+func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here target) error {
 	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
 		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
 	if deviceFor(v.view, req, s) != nil {
@@ -198,16 +197,14 @@ func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string,
 	to := req.Refused(v.port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
 	if v.form("answer") == "allow" {
 		if err := v.awaitLeader(s, key); err != nil {
-			v.fail(failure{kind: fault.Unavailable, title: "The client cannot be connected now",
+			return failure{kind: fault.Unavailable, title: "The client cannot be connected now",
 				text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
-				links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}, err: err})
-			return
+				links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}, err: err}
 		}
 		says.ExpiresAt = state.Stamp(v.cfg.Now().Add(signins.GrantCodeLife))
 		code, err := signins.SignGrant(key, says)
 		if err != nil {
-			v.failOn(err)
-			return
+			return err
 		}
 		to = req.Allowed(v.port, code)
 	} else {
@@ -215,8 +212,8 @@ func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string,
 		r.Detail[diag.DetailCause] = diag.CauseOther
 	}
 	if err := v.record(r); err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	v.redirect("mcp_consent", to)
+	return nil
 }

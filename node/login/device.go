@@ -126,7 +126,7 @@ func requiresDevice(set *policy.Set, route, path string) bool {
 }
 
 // toDevice sends the browser to device_url, on its way to a provider.
-func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) {
+func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) error {
 	now := v.cfg.Now()
 	id := newAttemptID(now)
 	a := attempt{Request: asked, Provider: provider, Began: now.Unix(), AtDevice: true, Choose: choose}
@@ -135,31 +135,29 @@ func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) 
 		err = v.writeAttempt(b, id, a, http.SameSiteLaxMode)
 	}
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	// If device_url cannot be reached, the user's next try must not lead there again.
 	v.clearCookie(deviceCookie)
 	v.redirect("sign_in", v.settings.DeviceURL+PathDevice+"?"+url.Values{"request": {question}}.Encode())
+	return nil
 }
 
 // deviceShown serves pathDeviceShown.
-func (v *visit) deviceShown() {
+func (v *visit) deviceShown() error {
 	query := v.r.URL.Query()
 	if !query.Has("result") {
-		v.startAgain(fault.New(fault.Invalid, "device: the check belongs to no sign-in of this browser"),
+		return cannotFinish(fault.New(fault.Invalid, "device: the check belongs to no sign-in of this browser"),
 			v.portalLink()...)
-		return
 	}
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	a, result, err := v.takeResult(b, query.Get("state"), query.Get("result"))
 	if err != nil { // no page under this address: the user could be asked to copy it
 		v.redirect("sign_in", v.signInURL(pathDeviceShown, nil))
-		return
+		return nil
 	}
 	v.aim, v.provider = a.Request.Target, a.Provider
 	if d := result.Device; d != nil {
@@ -169,11 +167,10 @@ func (v *visit) deviceShown() {
 		}
 	}
 	if result.Device == nil && len(a.Request.stepUp().Devices) > 0 {
-		v.deviceFellShort(a.Request, result)
-		return
+		return v.deviceFellShort(a.Request, result)
 	}
 	a.Request.Device = result.Device
-	v.toProvider(b, a.Provider, a.Request, a.Choose)
+	return v.toProvider(b, a.Provider, a.Request, a.Choose)
 }
 
 // takeResult opens the result of a check, and takes the attempt that has asked for it. The result is used up
@@ -200,18 +197,18 @@ func (v *visit) takeResult(b *boxes, id, sealed string) (a attempt, r deviceResu
 	return a, r, err
 }
 
-func (v *visit) deviceFellShort(asked request, r deviceResult) {
+func (v *visit) deviceFellShort(asked request, r deviceResult) error {
 	title, text := r.Problem.words()
-	v.stepUpFailed(asked, title, text, fault.New(fault.Denied, "device: %s", r.Reason))
+	return v.stepUpFailed(asked, title, text, fault.New(fault.Denied, "device: %s", r.Reason))
 }
 
 // misdirected answers a check that has come to the port for users. With 421, a browser that has reused a
 // connection to another host opens a new one (RFC 9110 §15.5.20).
-func (v *visit) misdirected() {
-	v.fail(failure{status: http.StatusMisdirectedRequest, title: "Your device cannot be checked",
+func (v *visit) misdirected() error {
+	return failure{status: http.StatusMisdirectedRequest, title: "Your device cannot be checked",
 		text: "For the administrator: device_url points to the HTTPS listener. It must point to the proxies' " +
 			"listen.device, with TCP passthrough.",
-		err: errors.New("device: device_url leads to listen.proxy, not to listen.device")})
+		err: errors.New("device: device_url leads to listen.proxy, not to listen.device")}
 }
 
 // ServeDevice serves the listener that asks for certificates. The caller must have made r.TLS itself, by a
@@ -219,42 +216,43 @@ func (v *visit) misdirected() {
 //
 // A dedicated listener without TLS resumption avoids prompts on other hosts and tickets that outlive a CA.
 func (l *Login) ServeDevice(w http.ResponseWriter, r *http.Request) {
-	v := l.visit(w, r, l.cfg.Views.Load())
-	switch {
-	case v == nil:
+	l.serve(w, r, l.cfg.Views.Load(), (*visit).dispatchDevice)
+}
+
+func (v *visit) dispatchDevice() error {
+	switch r := v.r; {
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
-		v.onlyGet()
+		return v.onlyGet()
 	case r.URL.Path == PathDevice:
-		v.checkDevice()
+		return v.checkDevice()
 	case r.URL.Path == "/":
 		v.testDevice()
 	default:
-		v.fail(failure{kind: fault.NotFound, title: "This page does not exist"})
+		return failure{kind: fault.NotFound, title: "This page does not exist"}
 	}
+	return nil
 }
 
 // checkDevice answers the question of the sign-in host.
-func (v *visit) checkDevice() {
+func (v *visit) checkDevice() error {
 	var q deviceQuestion
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	err = b.openJSON(sealedDevice, "", v.r.URL.Query().Get("request"), &q)
 	if err != nil || v.cfg.Now().Unix() > q.Expires {
-		v.startAgain(err)
-		return
+		return cannotFinish(err)
 	}
 	result := v.shownDevice()
 	result.Expires = v.cfg.Now().Add(resultLife).Unix()
 	sealed, err := b.sealJSON(sealedDevice, q.Attempt, result)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	v.port = q.Port
 	v.redirect("sign_in", v.signInURL(pathDeviceShown, url.Values{"state": {q.Attempt}, "result": {sealed}}))
+	return nil
 }
 
 // shownDevice verifies the certificate of the connection. It looks at no header.

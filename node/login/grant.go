@@ -30,27 +30,28 @@ type grants interface {
 	UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error)
 }
 
-// serveOAuth serves what MCP clients and their users ask for. It reports whether it has answered.
-func (v *visit) serveOAuth() bool {
+// serveOAuth serves what MCP clients and their users ask for. handled is false if the request is for
+// something else.
+func (v *visit) serveOAuth() (handled bool, err error) {
 	c, path, method := v.view.Config, v.r.URL.Path, v.r.Method
 	described := requesttarget.IsMCPMetadata(c, v.host, path)
 	switch {
 	case v.cfg.Grants == nil:
-		return false
+		return false, nil
 	case strings.HasPrefix(path, pathConsent) && v.host == v.settings.SignInHost &&
 		(method == http.MethodGet || method == http.MethodPost):
-		v.consent()
+		return true, v.consent()
 	case path == pathClients && v.host == v.settings.SignInHost && v.cfg.Consents != nil &&
 		(method == http.MethodGet || method == http.MethodPost):
-		v.clients()
+		return true, v.clients()
 	case !described && (!strings.HasPrefix(path, oauth.Prefix) || !requesttarget.HasMCP(c, v.host)):
-		return false
+		return false, nil
 	case method == http.MethodOptions:
 		oauth.Preflight(v.w)
 	case described && (method == http.MethodGet || method == http.MethodHead):
 		oauth.Describe(v.w, v.r, c, v.host, v.port)
 	case path == oauth.PathAuthorize && method == http.MethodGet:
-		v.consent()
+		return true, v.consent()
 	case path == oauth.PathRegister && method == http.MethodPost:
 		v.limitBodyTime()
 		if err := oauth.Register(v.w, v.r, c, v.host); err != nil {
@@ -63,9 +64,9 @@ func (v *visit) serveOAuth() bool {
 		v.limitBodyTime()
 		v.accessToken()
 	default:
-		return false
+		return false, nil
 	}
-	return true
+	return true, nil
 }
 
 // limitBodyTime keeps strangers from holding a request open.

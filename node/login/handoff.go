@@ -76,7 +76,7 @@ func (t ticket) grant() (session.Grant, error) {
 
 // handOver sends the browser back to the target's host with a ticket: signed by this node, which must answer
 // for it, and sealed, because addresses end up in histories and logs.
-func (v *visit) handOver(b *boxes, s *session.Session, asked request) {
+func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 	body := ticket{
 		ID: rand.Text(), State: asked.State, Subject: s.Identity.Subject, Email: s.Identity.Email,
 		Name: s.Identity.Name, Unverified: s.Identity.UnverifiedEmail, Claims: s.Identity.Claims,
@@ -94,13 +94,11 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) {
 	next, cookie := v.bindTicket(&body, asked.Target.Host)
 	signed, err := v.cfg.Minter.Sign(v.view, session.Handoff(asked.Target.Host), body)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	packed, err := pack(signed)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	// The address to return to holds no line end.
 	sealed := b.seal(sealedTicket, asked.Target.Host, append([]byte(asked.Target.URI+"\n"), packed...))
@@ -108,12 +106,12 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) {
 	if next != asked.Target.Host {
 		value, err := b.sealJSON(sealedBinding, next, cookie)
 		if err != nil {
-			v.failOn(err)
-			return
+			return err
 		}
 		query.Set("binding", value)
 	}
 	v.leadBack(asked, handoffAt(next, query).url(v.port))
+	return nil
 }
 
 func handoffAt(host string, query url.Values) target {
@@ -121,17 +119,15 @@ func handoffAt(host string, query url.Values) target {
 }
 
 // redeem is /.iapmesh/handoff on a route's host: it changes a ticket into a session of this host.
-func (v *visit) redeem() {
+func (v *visit) redeem() error {
 	t, token, err := v.openTicket(v.host, v.r.URL.Query().Get("ticket"))
 	v.aim = t
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		v.failOn(err)
-		return
+		return err
 	case err != nil:
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
-		v.startAgain(err)
-		return
+		return cannotFinish(err)
 	}
 	if err := v.redeemToken(t, token); err != nil {
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
@@ -139,14 +135,15 @@ func (v *visit) redeem() {
 		case v.signedInFor(t): // another tab was faster, or the user went back
 			v.redirect("sign_in", v.onward(t))
 		case fault.Is(err, fault.Unauthenticated):
-			v.startAgain(err)
+			return cannotFinish(err)
 		default:
-			v.failOn(err)
+			return err
 		}
-		return
+		return nil
 	}
 	v.metrics.handoffs.WithLabelValues("ok").Inc()
 	v.redirect("sign_in", v.onward(t))
+	return nil
 }
 
 // openTicket opens the ticket of a host.

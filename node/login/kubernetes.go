@@ -17,12 +17,11 @@ type Clusters struct {
 	Hosts []string `json:"hosts"`
 }
 
-func (v *visit) clusters() {
+func (v *visit) clusters() error {
 	token := session.ReadCookie(v.r)
 	s, err := v.awaitSession(token)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	found := Clusters{Hosts: []string{}}
 	for _, r := range v.view.Config.Routes {
@@ -37,4 +36,5 @@ func (v *visit) clusters() {
 	}
 	slices.Sort(found.Hosts)
 	v.writeJSON(http.StatusOK, "application/json", found)
+	return nil
 }

@@ -226,112 +226,132 @@ type visit struct {
 	renewal  string            // the secret of the renewal cookie that this answer sets
 }
 
-// visit looks at the request; it answers, and returns nil, if nothing can be done with it.
-func (l *Login) visit(w http.ResponseWriter, r *http.Request, view *state.View) *visit {
+// serve runs a step for a request. Steps write their response only if they succeed, and serve renders their
+// errors.
+func (l *Login) serve(w http.ResponseWriter, r *http.Request, view *state.View, step func(*visit) error) {
 	v := &visit{Login: l, w: w, r: r, view: view}
+	err := v.prepare()
+	if err == nil {
+		err = step(v)
+	}
+	if err != nil {
+		v.fail(err)
+	}
+}
+
+// prepare reads the request's host and the settings, which every step needs.
+func (v *visit) prepare() error {
 	var ok bool
-	if v.host, v.port, ok = splitHost(r.Host); !ok {
-		v.fail(failure{kind: fault.Invalid, title: "This address is not valid",
-			text: "The request has no valid host name."})
-		return nil
+	if v.host, v.port, ok = splitHost(v.r.Host); !ok {
+		return failure{kind: fault.Invalid, title: "This address is not valid",
+			text: "The request has no valid host name."}
 	}
-	if view == nil || view.Config.Settings == nil || view.Config.Settings.SignInHost == "" {
-		v.fail(failure{
-			kind: fault.Unavailable, title: "Sign-in is not ready",
-			text: "Sign-in is not configured yet.",
-		})
-		return nil
+	if v.view == nil || v.view.Config.Settings == nil || v.view.Config.Settings.SignInHost == "" {
+		return failure{kind: fault.Unavailable, title: "Sign-in is not ready",
+			text: "Sign-in is not configured yet."}
 	}
-	v.settings = view.Config.Settings
-	v.w = page.WithBrand(w, v.settings.Organization.Name, v.settings.Organization.LogoURL)
-	return v
+
+	v.settings = v.view.Config.Settings
+	v.w = page.WithBrand(v.w, v.settings.Organization.Name, v.settings.Organization.LogoURL)
+	return nil
 }
 
 // Begin sends the user of a route to sign in, and back to this request's address afterwards. It always
 // answers.
 func (l *Login) Begin(w http.ResponseWriter, r *http.Request, view *state.View, route *resource.Route) {
-	if v := l.visit(w, r, view); v != nil {
-		v.begin(target{v.host, r.URL.RequestURI()}, route, wish{})
-	}
+	l.serve(w, r, view, func(v *visit) error {
+		return v.begin(target{v.host, r.URL.RequestURI()}, route, wish{})
+	})
 }
 
-func (v *visit) onlyGet() {
+func (v *visit) onlyGet() error {
 	v.w.Header().Set("Allow", "GET, HEAD")
-	v.fail(failure{status: http.StatusMethodNotAllowed, noSignIn: true,
-		title: "This page takes no " + idpclient.Plain(v.r.Method, 16) + " requests"})
+	return failure{status: http.StatusMethodNotAllowed, noSignIn: true,
+		title: "This page takes no " + idpclient.Plain(v.r.Method, 16) + " requests"}
 }
 
 // ServeHTTP serves the paths under Prefix on every host, and all of the hosts for sign-in, where nothing else
 // is. It also serves the OAuth metadata of MCP routes.
 func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	v := l.visit(w, r, l.cfg.Views.Load())
-	if v == nil || v.serveOAuth() || v.serveAccess() {
-		return
+	l.serve(w, r, l.cfg.Views.Load(), (*visit).dispatch)
+}
+
+// dispatch runs the step for the request's path.
+func (v *visit) dispatch() error {
+	if handled, err := v.serveOAuth(); handled {
+		return err
 	}
+	if handled, err := v.serveAccess(); handled {
+		return err
+	}
+
+	r := v.r
 	get := r.Method == http.MethodGet || r.Method == http.MethodHead
 	post := r.Method == http.MethodPost
 	atSignIn := v.host == v.settings.SignInHost
 	if rest, provided := strings.CutPrefix(r.URL.Path, pathProviders); provided && atSignIn &&
 		strings.HasPrefix(rest, "/") {
 		v.passOn(rest)
-		return
+		return nil
 	}
+
 	switch path := r.URL.Path; {
 	case path == PathSignOut && post:
-		v.signOut()
+		return v.signOut()
 	case path == pathCallback && post && atSignIn:
-		v.answered()
+		return v.answered()
 	case path == pathSAMLSignOut && post && atSignIn:
-		v.leftSAML()
+		return v.leftSAML()
 	case path == PathCommandLine && (get || post && atSignIn):
-		v.commandLine()
+		return v.commandLine()
 	case path == PathCode && post && atSignIn:
-		v.redeemCode()
+		return v.redeemCode()
 	case path == PathToken && post:
-		v.hostToken()
+		return v.hostToken()
 	case !get:
-		v.onlyGet()
+		return v.onlyGet()
 	case path == PathSignOut:
 		v.confirmSignOut()
 	case path == pathSignIn && atSignIn:
-		v.signIn()
+		return v.signIn()
 	case path == pathSignIn:
-		v.signInHere()
+		return v.signInHere()
 	case path == stepup.PathPage:
-		v.stepUpPage()
+		return v.stepUpPage()
 	case path == pathDeviceShown && atSignIn:
-		v.deviceShown()
+		return v.deviceShown()
 	case path == PathDevice:
-		v.misdirected()
+		return v.misdirected()
 	case path == pathTogether:
-		v.signInTogether()
+		return v.signInTogether()
 	case path == pathHandoff && inAddress(r) && v.settings.ForSignIn(v.host):
-		v.passTicket()
+		return v.passTicket()
 	case path == pathHandoff && inAddress(r):
-		v.redeem()
+		return v.redeem()
 	case path == pathHandoff:
-		v.explainTicket()
+		return v.explainTicket()
 	case strings.HasPrefix(path, pathReturn):
-		v.returnToAddress()
+		return v.returnToAddress()
 	case path == page.PathScript:
-		page.WriteScript(w)
+		page.WriteScript(v.w)
 	case path == pathRoutes && atSignIn:
-		v.portal()
+		return v.portal()
 	case path == PathClusters && atSignIn:
-		v.clusters()
+		return v.clusters()
 	case path == pathCallback && atSignIn:
-		v.callback(v.r.URL.Query())
+		return v.callback(v.r.URL.Query())
 	case path == pathSAML && atSignIn:
-		v.describe()
+		return v.describe()
 	case path == pathSAMLSignOut && atSignIn:
-		v.leftSAML()
+		return v.leftSAML()
 	case path == pathComplete && atSignIn:
 		v.signedOut()
 	case path == pathRoutes, path == Prefix, path == strings.TrimSuffix(Prefix, "/"),
 		path == "/" && v.settings.ForSignIn(v.host):
 		v.redirect("portal", v.signInURL(pathRoutes, nil))
 	default:
-		v.fail(failure{kind: fault.NotFound, title: "This page does not exist", links: v.portalLink(),
-			noSignIn: true})
+		return failure{kind: fault.NotFound, title: "This page does not exist", links: v.portalLink(),
+			noSignIn: true}
 	}
+	return nil
 }

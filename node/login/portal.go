@@ -63,16 +63,15 @@ type application struct {
 
 // portal lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
 // name or address, and no more than a visit there would.
-func (v *visit) portal() {
+func (v *visit) portal() error {
 	token := session.ReadCookie(v.r)
 	s, err := v.awaitSession(token)
 	switch {
 	case fault.Is(err, fault.Unavailable):
-		v.failOn(err)
-		return
+		return err
 	case err != nil:
 		v.redirect("sign_in", v.signInURL(pathSignIn, nil))
-		return
+		return nil
 	}
 	data := v.emptyPortal(s)
 	typed := v.typed(data.Asked)
@@ -113,6 +112,7 @@ func (v *visit) portal() {
 		v.offerToAsk(data.Refused, *refused, s, token)
 	}
 	portalPage().Write(v.w, http.StatusOK, "portal", data, "'self'")
+	return nil
 }
 
 // awaitSession is identify, and waits for a newer view if the token needs one.

@@ -65,20 +65,18 @@ func (a account) refreshRefused(view *state.View, provider string) bool {
 }
 
 // reauthenticate asks the provider for the user's credentials, once. The second time it refuses the user.
-func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why error) (result string) {
+func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why error) (result string, err error) {
 	if a.Prompt != idpclient.PromptReauthenticate {
 		if !a.Offline {
 			p = p.Online()
 		}
-		v.askProvider(b, p, a.Request, idpclient.PromptReauthenticate)
-		return "reauthenticate"
+		return "reauthenticate", v.askProvider(b, p, a.Request, idpclient.PromptReauthenticate)
 	}
-	v.fail(failure{
+	return "refused", failure{
 		kind: fault.Denied, who: true, title: "You were not signed in", err: why,
 		text:  ReauthenticationText(a.Provider, why),
 		links: []page.Link{{Text: "Open it again", URL: a.Request.Target.url(v.port)}},
-	})
-	return "refused"
+	}
 }
 
 // Reauthenticate returns the question to ask after ErrReauthenticate. ok is false if q was that question

@@ -212,17 +212,17 @@ type waitingRequest struct {
 }
 
 // accessRequest shows a request to those who may read it, and handles their forms.
-func (v *visit) accessRequest(id string) {
+func (v *visit) accessRequest(id string) error {
 	r := v.readable(id)
 	switch {
 	case r == nil: // the same words whether it exists or not
-		v.fail(failure{kind: fault.NotFound, code: codeAccess, title: "There is no such request for you",
+		return failure{kind: fault.NotFound, code: codeAccess, title: "There is no such request for you",
 			text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
 				"Emergency access is also visible to everyone who can request the group. Administrators can find " +
 				"requests in the console. You are signed in as " + cmp.Or(v.who.Email, v.who.Subject) + ".",
-			links: v.portalLink(), who: true})
+			links: v.portalLink(), who: true}
 	case v.r.Method == http.MethodPost && !v.view.MayEnd(&v.who, r):
-		v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
+		return v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
 			"administrator can end the access"))
 	case v.r.Method == http.MethodPost:
 		answer := v.form("answer")
@@ -230,16 +230,16 @@ func (v *visit) accessRequest(id string) {
 		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
 			s.NeedsFactor && page.Wanted(v.r) { // the factor got too old while the page was open
 			requestPage().Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
-			return
+			return nil
 		}
 
 		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.r) {
 			s := v.show(r)
 			s.Conflict = whyNotChanged(err)
 			requestPage().Write(v.w, http.StatusConflict, codeAccess, s, "'self'")
-			return
+			return nil
 		}
-		v.changed(after, err)
+		return v.changed(after, err)
 	case !page.Wanted(v.r):
 		v.writeJSON(http.StatusOK, "application/json", v.details(r))
 	default:
@@ -252,6 +252,7 @@ func (v *visit) accessRequest(id string) {
 		}
 		requestPage().Write(v.w, http.StatusOK, codeAccess, s, "'self'")
 	}
+	return nil
 }
 
 // answerRequest has the leader change a request. The leader checks who may.
@@ -280,20 +281,21 @@ func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, erro
 }
 
 // changed answers a form.
-func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) {
+func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) error {
 	switch {
 	case err != nil:
 		title := "The action failed"
 		if inDoubt(err) {
 			title = "The action could not be confirmed"
 		}
-		v.fail(failure{kind: fault.KindOf(err), code: codeAccess, title: title, err: err,
-			text: whyNotChanged(err), links: []page.Link{{Text: "Go back", URL: v.withReturn(v.r.URL.EscapedPath())}}})
+		return failure{kind: fault.KindOf(err), code: codeAccess, title: title, err: err,
+			text: whyNotChanged(err), links: []page.Link{{Text: "Go back", URL: v.withReturn(v.r.URL.EscapedPath())}}}
 	case page.Wanted(v.r):
 		v.redirect(codeAccess, v.withReturn(PathRequests+r.Id))
 	default:
 		v.writeJSON(http.StatusOK, "application/json", v.summary(r))
 	}
+	return nil
 }
 
 // inDoubt reports whether a change may be committed although its call has failed.

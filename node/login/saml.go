@@ -22,22 +22,21 @@ func (v *visit) samlMesh() (saml.Mesh, error) {
 }
 
 // describe serves the mesh's SAML metadata at /.iapmesh/saml.
-func (v *visit) describe() {
+func (v *visit) describe() error {
 	m, err := v.samlMesh()
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	body, err := m.Metadata()
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	h := v.w.Header()
 	h.Set(page.ResponseHeader, "saml_metadata")
 	h.Set("Content-Type", "application/samlmetadata+xml")
 	h.Set("X-Content-Type-Options", "nosniff")
 	_, _ = v.w.Write(body) // it fails only if the client has disconnected
+	return nil
 }
 
 var samlFormPage = lazy.Parse(page.Parse, `{{define "title"}}{{.Title}}{{end}}
@@ -57,41 +56,39 @@ func writeForm(w http.ResponseWriter, code string, m page.Message, form *saml.Fo
 }
 
 // askSAML sends the browser to a SAML provider.
-func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) {
+func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 	m, err := v.samlMesh()
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	// The state is only the attempt's id: SAML allows providers to return no more than 80 bytes.
 	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(v.view, a.asked(), id))
 	switch {
 	case err != nil:
-		v.failOn(err)
+		return err
 	case form != nil:
 		writeSAMLForm(v.w, p, form)
 	default:
 		v.redirect("sign_in", to)
 	}
+	return nil
 }
 
 // answered handles the answer of a SAML provider: POST /.iapmesh/callback.
-func (v *visit) answered() {
+func (v *visit) answered() error {
 	v.r.Body = http.MaxBytesReader(v.w, v.r.Body, 2*saml.MaxAnswer) // some of its characters are escaped
 	if err := v.r.ParseForm(); err != nil {
-		v.startAgain(fault.New(fault.Invalid, "callback: form: %w", err), v.portalLink()...)
-		return
+		return cannotFinish(fault.New(fault.Invalid, "callback: form: %w", err), v.portalLink()...)
 	}
 	answer, id := v.r.PostForm.Get("SAMLResponse"), v.r.PostForm.Get("RelayState")
 	if answer == "" {
-		v.onlyGet()
-		return
+		return v.onlyGet()
 	}
 	if !v.mayBeOpen(id) {
 		v.askInstead(answer, id)
-		return
+		return nil
 	}
-	v.callback(url.Values{"state": {id}, "code": {answer}})
+	return v.callback(url.Values{"state": {id}, "code": {answer}})
 }
 
 // mayBeOpen reports whether the cookie of an attempt has not expired yet.

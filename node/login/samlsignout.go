@@ -42,25 +42,24 @@ func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml
 // leftSAML handles /.iapmesh/saml/sign_out. SAML providers send browsers here after a sign-out that began in
 // the mesh, and to continue one that began at the provider. A form from another site comes without cookies,
 // so the redirect leads to the page that needs them.
-func (v *visit) leftSAML() {
+func (v *visit) leftSAML() error {
 	asked := v.r.URL.Query()
 	if v.r.Method == http.MethodPost {
 		v.r.Body = http.MaxBytesReader(v.w, v.r.Body, maxSignOutForm)
 		if err := v.r.ParseForm(); err != nil {
-			v.fail(signOutFailure(fault.New(fault.Invalid, "saml: sign-out: form: %w", err)))
-			return
+			return signOutFailure(fault.New(fault.Invalid, "saml: sign-out: form: %w", err))
 		}
 		asked = v.r.PostForm
 	}
 	if asked.Has("SAMLRequest") {
-		v.passOnSignOut(asked)
-		return
+		return v.passOnSignOut(asked)
 	}
 	var query url.Values
 	if saml.Ended(asked.Get("SAMLResponse")) {
 		query = url.Values{"state": {asked.Get("RelayState")}}
 	}
 	v.redirect("signed_out", v.signInURL(pathComplete, query))
+	return nil
 }
 
 func signOutFailure(err error) failure {
@@ -71,18 +70,16 @@ func signOutFailure(err error) failure {
 
 // passOnSignOut forwards a SAML provider's request to end sessions to the leader, and sends the browser back
 // to the provider.
-func (v *visit) passOnSignOut(asked url.Values) {
+func (v *visit) passOnSignOut(asked url.Values) error {
 	failed := signOutFailure(nil)
 	if !v.mayAskLeader() {
 		failed.kind, failed.err = fault.Exhausted, fault.New(fault.Exhausted, "too many requests from this address")
-		v.fail(failed)
-		return
+		return failed
 	}
 	name := v.samlProvider(saml.SignOutIssuer(asked.Get("SAMLRequest")))
 	if name == "" {
 		failed.err = fault.New(fault.Invalid, "saml: the request to sign out is from no known provider")
-		v.fail(failed)
-		return
+		return failed
 	}
 	req := &iapmeshv1.ServeProviderRequest{Method: http.MethodGet, Uri: "/" + name + idpevents.PathSAMLSignOut,
 		Header: map[string]string{idpevents.HeaderPort: v.port}}
@@ -105,13 +102,14 @@ func (v *visit) passOnSignOut(asked url.Values) {
 	switch {
 	case err != nil:
 		failed.kind, failed.err = fault.Unavailable, err
-		v.fail(failed)
+		return failed
 	case resp.Status != http.StatusFound:
 		failed.err = fault.New(fault.Invalid, "provider %s: %.500s", name, resp.Body)
-		v.fail(failed)
+		return failed
 	default:
 		confirmLogout(v, name, resp, v.consoleNotice(own.Admin))
 	}
+	return nil
 }
 
 // confirmLogout sends the browser back to the provider with the leader's LogoutResponse.

@@ -2,6 +2,7 @@ package login
 
 import (
 	"cmp"
+	"errors"
 	"net/http"
 	"net/url"
 	"slices"
@@ -22,47 +23,43 @@ import (
 )
 
 // begin sends the browser to the sign-in host, which will send it back to t, which belongs to route.
-func (v *visit) begin(t target, route *resource.Route, w wish) {
+func (v *visit) begin(t target, route *resource.Route, w wish) error {
 	if err := v.view.Keyring.Closed(); err != nil {
-		v.closed(err)
-		return
+		return restored(err)
 	}
 	if len(t.URI) > cookies.MaxAddress {
-		v.tooLong(t, route)
-		return
+		return v.tooLong(t, route)
 	}
 	asked := v.keepAddress(t, route)
 	if _, _, err := asked.Target.route(v.view); err != nil {
-		v.fail(failure{kind: fault.KindOf(err), title: "There is no sign-in at this address",
-			text: "No application at this address uses sign-in.", err: err})
-		return
+		return failure{kind: fault.KindOf(err), title: "There is no sign-in at this address",
+			text: "No application at this address uses sign-in.", err: err}
 	}
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	asked.State, asked.Expires = stateHash(t.Host, v.state()), v.cfg.Now().Add(attemptLife).Unix()
 	asked.Other, asked.StepUp = w.other, w.stepUp.String()
 	sealed, err := b.sealJSON(sealedRequest, "", asked)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	v.redirect("sign_in", v.signInURL(pathSignIn, url.Values{"request": {sealed}}))
+	return nil
 }
 
 // signInHere is /.iapmesh/sign_in on a route's host: a link, perhaps of another proxy, that names where to
 // return to.
-func (v *visit) signInHere() {
-	w, ok := v.readWish()
-	if !ok {
-		return
+func (v *visit) signInHere() error {
+	w, err := v.readWish()
+	if err != nil {
+		return err
 	}
 	address := cmp.Or(v.r.URL.Query().Get("rd"), "/")
 	t, err := parseReturn(v.host, escapeQuery(address))
-	if v.linkTooLong(address, err) {
-		return
+	if errors.Is(err, errTooLong) {
+		return v.linkTooLong(address)
 	}
 	var route *resource.Route
 	if err == nil {
@@ -70,64 +67,58 @@ func (v *visit) signInHere() {
 	}
 	switch {
 	case err != nil:
-		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "The return URL does not belong to an application that uses sign-in.", err: err})
+		return failure{kind: fault.Invalid, title: "This link is not valid",
+			text: "The return URL does not belong to an application that uses sign-in.", err: err}
 	case t.Host == v.host:
-		v.begin(t, route, w)
+		return v.begin(t, route, w)
 	case t.Host == v.settings.SignInHost && w.stepUp.IsZero():
 		v.redirect("sign_in", t.url(v.port))
 	default: // each host sets its own state cookie
 		query := w.addTo(url.Values{"rd": {t.URI}})
 		v.redirect("sign_in", target{t.Host, pathSignIn + "?" + query.Encode()}.url(v.port))
 	}
+	return nil
 }
 
 // signIn is /.iapmesh/sign_in on the sign-in host.
-func (v *visit) signIn() {
+func (v *visit) signIn() error {
 	if err := v.view.Keyring.Closed(); err != nil {
-		v.closed(err)
-		return
+		return restored(err)
 	}
 	query := v.r.URL.Query()
 	if query.Has("rd") && !query.Has("request") {
-		v.signInHere()
-		return
+		return v.signInHere()
 	}
 	b, err := v.boxes(v.view)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
-	w, ok := v.readWish()
-	if !ok {
-		return
+	w, err := v.readWish()
+	if err != nil {
+		return err
 	}
 	asked := request{Target: target{v.settings.SignInHost, pathRoutes}, Other: w.other, StepUp: w.stepUp.String()}
 	if sealed := query.Get("request"); sealed != "" {
 		if err := b.openJSON(sealedRequest, "", sealed, &asked); err != nil {
-			v.startAgain(err, v.portalLink()...)
-			return
+			return cannotFinish(err, v.portalLink()...)
 		}
 		if v.cfg.Now().Unix() > asked.Expires {
-			v.fail(failure{kind: fault.Invalid, title: "This page was open for too long",
+			return failure{kind: fault.Invalid, title: "This page was open for too long",
 				text:  "Nothing was changed. For your security, sign-in pages expire after 10 minutes.",
 				err:   fault.New(fault.Invalid, "request: expired"),
-				links: []page.Link{{Text: "Start the sign-in again", URL: asked.Target.url(v.port)}}})
-			return
+				links: []page.Link{{Text: "Start the sign-in again", URL: asked.Target.url(v.port)}}}
 		}
 	}
 	v.aim, asked.Fragment = asked.Target, query.Get(paramFragment) == fragmentSaved
 	route, candidates, err := asked.Target.route(v.view)
 	if err != nil {
-		v.fail(failure{kind: fault.NotFound, title: "This application no longer exists",
-			text: "It was removed, or no longer requires sign-in.", err: err, links: v.portalLink()})
-		return
+		return failure{kind: fault.NotFound, title: "This application no longer exists",
+			text: "It was removed, or no longer requires sign-in.", err: err, links: v.portalLink()}
 	}
 	choice := query.Get("provider")
 	s, err := v.ownSession(asked.Target)
 	if err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	if s != nil && !asked.Other && slices.Contains(candidates, s.Identity.Provider()) &&
 		(choice == "" || choice == s.Identity.Provider()) {
@@ -138,18 +129,17 @@ func (v *visit) signIn() {
 	if s != nil && v.suffices(s, asked) && !v.wantsNewSignIn(b, s, asked.Target) {
 		if route == nil {
 			v.redirect("sign_in", asked.Target.url(v.port))
-			return
+			return nil
 		}
 		v.metrics.signIns.WithLabelValues(s.Identity.Provider(), "reused").Inc()
-		v.handOver(b, s, asked)
-		return
+		return v.handOver(b, s, asked)
 	}
 	if asked.Target.path() == pathTogether { // nobody asked for this host: its provider is not worth a question
 		v.redirect("sign_in", v.onward(asked.Target))
-		return
+		return nil
 	}
 	if route != nil && v.saveFragment(asked.Target, query) {
-		return
+		return nil
 	}
 	last := v.account(b)
 	choose := asked.Other || v.hasLeft(last)
@@ -158,17 +148,18 @@ func (v *visit) signIn() {
 	}
 	switch {
 	case choice != "" && !slices.Contains(candidates, choice):
-		v.fail(failure{kind: fault.Invalid, title: "This application does not accept this identity provider"})
+		return failure{kind: fault.Invalid, title: "This application does not accept this identity provider"}
 	case choice == "" && len(candidates) > 1:
 		v.choose(candidates, query)
 	case len(candidates) == 0:
-		v.fail(failure{kind: fault.Unavailable, title: "Sign-in is not ready",
-			text: "No identity provider is configured."})
+		return failure{kind: fault.Unavailable, title: "Sign-in is not ready",
+			text: "No identity provider is configured."}
 	case choice == "":
-		v.signInAnew(b, candidates[0], asked, choose)
+		return v.signInAnew(b, candidates[0], asked, choose)
 	default:
-		v.signInAnew(b, choice, asked, choose)
+		return v.signInAnew(b, choice, asked, choose)
 	}
+	return nil
 }
 
 // suffices reports whether the session of the sign-in host may be used for a request. A step-up never uses it,
@@ -185,16 +176,16 @@ func (v *visit) wantsNewSignIn(b *boxes, s *session.Session, t target) bool {
 }
 
 // signInAnew sends the browser to a provider, by way of device_url if its device is to be checked.
-func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool) {
+func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool) error {
 	switch {
 	case v.wantsDevice(asked):
-		v.toDevice(b, provider, asked, choose)
+		return v.toDevice(b, provider, asked, choose)
 	case len(asked.stepUp().Devices) == 0:
-		v.toProvider(b, provider, asked, choose)
+		return v.toProvider(b, provider, asked, choose)
 	case v.takesDevice(asked.Target):
-		v.deviceFellShort(asked, deviceResult{Problem: noCertificate, Reason: "there is no DeviceAuthority"})
+		return v.deviceFellShort(asked, deviceResult{Problem: noCertificate, Reason: "there is no DeviceAuthority"})
 	default:
-		v.deviceFellShort(asked, deviceResult{Problem: notForPrograms, Reason: "the command line may be elsewhere"})
+		return v.deviceFellShort(asked, deviceResult{Problem: notForPrograms, Reason: "the command line may be elsewhere"})
 	}
 }
 
@@ -303,26 +294,24 @@ func (v *visit) choose(candidates []string, asked url.Values) {
 
 // toProvider sends the browser to an identity provider, which lets the user choose an account if choose says
 // so.
-func (v *visit) toProvider(b *boxes, name string, asked request, choose bool) {
+func (v *visit) toProvider(b *boxes, name string, asked request, choose bool) error {
 	spec := v.view.Config.Providers[name]
 	if spec == nil {
-		v.startAgain(fault.New(fault.NotFound, "provider %s was removed during the sign-in", name))
-		return
+		return cannotFinish(fault.New(fault.NotFound, "provider %s was removed during the sign-in", name))
 	}
 	p, err := v.client.Begin(v.r.Context(), v.view, spec)
 	if err != nil {
-		v.providerDown(name, err)
-		return
+		return v.providerDown(name, err)
 	}
 
 	prompt := promptFor(p, asked, choose)
 	if v.previousAccount(b, account{}).refreshRefused(v.view, name) {
 		prompt = idpclient.PromptReauthenticate
 	}
-	v.askProvider(b, p, asked, prompt)
+	return v.askProvider(b, p, asked, prompt)
 }
 
-func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prompt string) {
+func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prompt string) error {
 	now := v.cfg.Now()
 	id := newAttemptID(now)
 	a := attempt{
@@ -338,26 +327,25 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 		v.renewBrowserCookie()
 	}
 	if err := v.writeAttempt(b, id, a, sent); err != nil {
-		v.failOn(err)
-		return
+		return err
 	}
 	if p.SAML != nil {
-		v.askSAML(p, id, a)
-		return
+		return v.askSAML(p, id, a)
 	}
 	v.redirect("sign_in", p.AuthURL(a.asked(), b.stateOf(id, asked, now)))
+	return nil
 }
 
-func (v *visit) providerDown(name string, err error) {
+func (v *visit) providerDown(name string, err error) error {
 	v.provider = name
 	v.metrics.signIns.WithLabelValues(name, "provider_unavailable").Inc()
-	v.fail(failure{
+	return failure{
 		kind: fault.Unavailable, code: "provider_unavailable", title: "You cannot sign in at the moment",
 		text: "Your identity provider, " + name + ", is not responding. Try again in a few minutes. You can " +
 			"keep using applications that you are already signed in to.",
 		links: []page.Link{{Text: "Try to sign in again", URL: "https://" + v.host + v.port + pathSignIn +
 			"?" + retryQuery(v.r)}}, retry: 10 * time.Second, err: err,
-	})
+	}
 }
 
 // retryQuery keeps what was asked of the sign-in page; a callback's query is used up.

@@ -80,11 +80,10 @@ func (v *visit) confirmSignOut() {
 
 // signOut ends all sessions of the browser in every region, and clears the cookies here and on the sign-in
 // host. The cookies of other hosts stay, but no longer work.
-func (v *visit) signOut() {
+func (v *visit) signOut() error {
 	if !v.sameOrigin() {
-		v.fail(failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Use the form on this page to sign out.", links: []page.Link{{Text: "Sign out", URL: PathSignOut}}})
-		return
+		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
+			text: "Use the form on this page to sign out.", links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 	}
 	b, boxErr := v.boxes(v.view)
 	left, found := v.endOwnSession(b)
@@ -92,7 +91,7 @@ func (v *visit) signOut() {
 	v.clearCookie(stateCookie)
 	if !found {
 		v.redirect("signed_out", v.signInURL(pathComplete, nil))
-		return
+		return nil
 	}
 
 	left.At = v.cfg.Now().Unix()
@@ -113,6 +112,7 @@ func (v *visit) signOut() {
 		code = SignedOutHere
 	}
 	v.redirect(code, v.signInURL(pathComplete, query))
+	return nil
 }
 
 // endOwnSession ends the session that the request's cookies prove, and reports whether they name one.

@@ -1,6 +1,7 @@
 package login
 
 import (
+	"errors"
 	"net/http"
 	"net/url"
 	"slices"
@@ -32,16 +33,15 @@ type wish struct {
 	stepUp identity.StepUp
 }
 
-// readWish reads it from the address. If that is not valid, it answers.
-func (v *visit) readWish() (w wish, ok bool) {
+// readWish parses the wish in the request's URL.
+func (v *visit) readWish() (wish, error) {
 	query := v.r.URL.Query()
 	way, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
 	if err != nil {
-		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "Go back to the application and open it again.", err: err, links: v.portalLink()})
-		return wish{}, false
+		return wish{}, failure{kind: fault.Invalid, title: "This link is not valid",
+			text: "Go back to the application and open it again.", err: err, links: v.portalLink()}
 	}
-	return wish{other: query.Get("account") == otherAccount, stepUp: way}, true
+	return wish{other: query.Get("account") == otherAccount, stepUp: way}, nil
 }
 
 // addTo writes the wish into the query of a link, and returns that.
@@ -63,11 +63,11 @@ func (v *visit) stepUpURL(t target, way identity.StepUp) string {
 
 // stepUpPage serves stepup.PathPage. Anybody can write its address: it does nothing, and leads nowhere but to
 // an application of this host.
-func (v *visit) stepUpPage() {
+func (v *visit) stepUpPage() error {
 	query := v.r.URL.Query()
 	t, err := parseTarget(v.host, escapeQuery(query.Get("rd")))
-	if v.linkTooLong(query.Get("rd"), err) {
-		return
+	if errors.Is(err, errTooLong) {
+		return v.linkTooLong(query.Get("rd"))
 	}
 	if err == nil {
 		_, _, err = t.route(v.view)
@@ -79,13 +79,13 @@ func (v *visit) stepUpPage() {
 		}
 	}
 	if err != nil || len(ways) == 0 {
-		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "Go back to the application and open it again.", err: err, links: v.portalLink()})
-		return
+		return failure{kind: fault.Invalid, title: "This link is not valid",
+			text: "Go back to the application and open it again.", err: err, links: v.portalLink()}
 	}
 	m := page.Message{Links: v.portalLink()}
 	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.stepUpURL(t, way) })
 	m.Write(v.w, http.StatusForbidden, "denied")
+	return nil
 }
 
 // stepUps returns the ways in which a new sign-in would let the user send a request to an application.
@@ -158,18 +158,17 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 }
 
 // stepUpFailed explains a step-up that has not brought what it has asked for.
-func (v *visit) stepUpFailed(asked request, title, text string, err error) {
+func (v *visit) stepUpFailed(asked request, title, text string, err error) error {
 	var links []page.Link
 	if asked.Target.Host != "" {
 		links = append(links, page.Link{Text: "Try again", URL: v.stepUpURL(asked.Target, asked.stepUp())})
 	}
-	v.fail(failure{kind: fault.Denied, code: codeStepUpFailed, title: title, err: err,
-		text: text + " You are still signed in as before.", links: append(links, v.portalLink()...)})
+	return failure{kind: fault.Denied, code: codeStepUpFailed, title: title, err: err,
+		text: text + " You are still signed in as before.", links: append(links, v.portalLink()...)}
 }
 
 // providerFellShort is stepUpFailed for the provider's part.
-func (v *visit) providerFellShort(a attempt, missing *shortfall) (result string) {
-	v.stepUpFailed(a.Request, "This sign-in does not meet the "+
+func (v *visit) providerFellShort(a attempt, missing *shortfall) (result string, err error) {
+	return "refused", v.stepUpFailed(a.Request, "This sign-in does not meet the "+
 		"requirements", a.Provider+" "+missing.text, missing.err)
-	return "refused"
 }

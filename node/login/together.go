@@ -13,17 +13,16 @@ import (
 // ticket. Only what it leads to is special: pathTogether, with the address that the user asked for.
 
 // signInTogether is /.iapmesh/sign_in/together?rd=ADDRESS on a host of a list.
-func (v *visit) signInTogether() {
+func (v *visit) signInTogether() error {
 	t, err := parseTarget(v.host, v.r.URL.RequestURI())
 	if err == nil {
 		_, err = v.asked(t)
 	}
 	if err != nil {
-		v.fail(failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "The return URL does not belong to an application in this list.", err: err})
-		return
+		return failure{kind: fault.Invalid, title: "This link is not valid",
+			text: "The return URL does not belong to an application in this list.", err: err}
 	}
-	v.begin(t, t.match(v.view), wish{})
+	return v.begin(t, t.match(v.view), wish{})
 }
 
 // asked is the address that the user asked for, if t is a step on the way there; otherwise t.
