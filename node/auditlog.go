@@ -193,3 +193,16 @@ func (s *viewSource) controlWriter(id string) *audit.Writer {
 	}
 	return nil
 }
+
+// consoleRefusals records the console's refusals. Anyone can cause a failed sign-in without a user, so those
+// count against the limits for anonymous requests.
+type consoleRefusals struct{ log *auditLog }
+
+// Record logs and audits a refusal, or only counts it if there were too many.
+func (c consoleRefusals) Record(source netip.Addr, r *audit.Record) {
+	if r.Actor.Subject == "" {
+		c.log.refusals.Record(source, r)
+		return
+	}
+	c.log.adminRefusals.Record(source, r)
+}

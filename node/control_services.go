@@ -145,7 +145,7 @@ func (c *controlRole) serveConsole(ctx context.Context, box *outbox.Outbox) erro
 	server := console.New(console.Config{
 		NodeID: c.id.NodeID, NodeKey: c.id.NodeKey(), Views: c.views.Source, Age: c.views.freshness.Age,
 		SignIns: c.signIns, Login: login.NewDirect(c.member, c.logger, c.env.Now), Leader: leader,
-		Aggregator: c.network.dialAggregator, AuditLog: c.auditLog, Refusals: c.auditLog.adminRefusals,
+		Aggregator: c.network.dialAggregator, AuditLog: c.auditLog, Refusals: consoleRefusals{c.auditLog},
 		Connections: c.connections, ReportSignIn: box.AdminSignIn, DialProxy: c.network.dialNode,
 		Certificate: certificates.GetCertificate, Logger: c.quiet, Registerer: c.registry, Now: c.env.Now,
 		AdminSessions: iapmeshv1.NewAdminSessionServiceClient(rpc.Conn(c.leader.client.CallConn)),

@@ -37,161 +37,193 @@ func (v *visit) callback(query url.Values) error {
 	return err
 }
 
-// finish takes the code of an attempt to a session, answers, and says how it went.
+// finish turns the provider's reply to an attempt into a session. result is the label for the sign-in metric.
 func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, err error) {
 	v.aim, v.provider = a.Request.Target, a.Provider
-	again := page.Link{Text: "Open it again", URL: a.Request.Target.url(v.port)}
-	if a.AtDevice {
-		return "refused", cannotFinish(fault.New(fault.Invalid, "callback: the browser has not been sent to a provider"), again)
+	if err := v.checkAttempt(a); err != nil {
+		return resultRefused, cannotFinish(err, v.openAgain(a))
 	}
-	if !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost) {
-		return "refused", cannotFinish(fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in"), again)
-	}
-	p, err := v.client.Expected(v.r.Context(), v.view, a.asked(), query)
-	if err != nil {
-		if fault.Is(err, fault.Unavailable) {
-			return "provider_unavailable", failure{kind: fault.Unavailable, code: "provider_unavailable",
-				title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
-				text: "Your identity provider, " + a.Provider + ", is not responding. Try again in a few minutes."}
-		}
-		return "refused", cannotFinish(err, again)
-	}
-	if code := query.Get("error"); code != "" {
-		// Some providers allow refresh tokens to some clients alone, and do not say so before.
-		if code == "invalid_scope" && a.Offline {
-			return "refused", v.askProvider(b, p.Online(), a.Request, a.Prompt)
-		}
-		// Some know no such prompt.
-		if a.Prompt == idpclient.PromptSelect && code != "access_denied" {
-			return "refused", v.askProvider(b, p, a.Request, idpclient.PromptLogin)
-		}
-		why := p.Refusal(query)
-		if errors.Is(why, idpclient.ErrNoSuchClass) || len(a.Request.stepUp().ACR) > 0 {
-			return v.providerFellShort(a, noClass(a.Request.stepUp(), why))
-		}
-		return "refused", failure{
-			kind: fault.Denied, who: true, title: "You were not signed in",
-			text: a.Provider + " responded: " + idpclient.Plain(code, 64) + ".", links: []page.Link{again}, err: why,
-		}
-	}
-	found, err := v.client.Exchange(v.r.Context(), v.view, p, a.asked(), query.Get("code"))
+
+	outcome := v.client.Interpret(v.r.Context(), v.view, a.asked(), query)
+	p, found := outcome.Provider, outcome.Proof
 	defer func() {
 		if result != resultOK {
-			keepSharedToken(v, p, found)
+			v.keepSharedToken(p, found)
 		}
 	}()
-	if errors.Is(err, idpclient.ErrOfflineAccess) {
-		return "refused", v.askProvider(b, p.Online(), a.Request, a.Prompt)
+	switch {
+	case outcome.Retry != nil:
+		return resultRefused, v.askProvider(b, outcome.Retry.Provider, a.Request, outcome.Retry.Prompt)
+	case outcome.Refusal != nil:
+		return v.explainRefusal(a, outcome.Refusal)
 	}
-	if errors.Is(err, idpclient.ErrNoSuchClass) {
-		return v.providerFellShort(a, noClass(a.Request.stepUp(), err))
-	}
-	if oversized, ok := errors.AsType[*idpclient.OversizedTokenError](err); ok {
-		v.who.Subject = oversized.Subject
-		return "refused", failure{kind: fault.KindOf(err), who: true, title: "You were not signed in",
-			text: oversized.Advice(), err: err}
-	}
-	if limit, ok := errors.AsType[*idpclient.RateLimitError](err); ok {
-		return "provider_unavailable", failure{kind: fault.Unavailable, code: "provider_unavailable", retry: limit.RetryAfter(),
-			title: "You cannot sign in at the moment", links: []page.Link{again}, err: err,
-			text: "Your identity provider, " + a.Provider + ", is receiving too many requests. Try again " +
-				"in a minute."}
-	}
-	if err != nil {
-		return "refused", failure{
-			kind: fault.KindOf(err), title: "You were not signed in",
-			text:  a.Provider + " sent an invalid response.",
-			links: []page.Link{again}, err: err, who: !fault.Is(err, fault.Unavailable),
-		}
-	}
+
 	// Talking to the provider took time: whoever was blocked, whatever was removed meanwhile, counts.
 	v.refresh()
-	who, noGroups := idpclient.KeepGroups(v.r.Context(), v.view, v.cfg.Logger, found)
-	previous := v.previousAccount(b, a.Old)
-	continued := previous // the sessions that the browser keeps beside the new one
-	if a.Request.Other || v.isSignedOut(previous) {
-		continued = account{}
-	}
-	last := continued
-	if last.Subject != who.Subject {
-		last = account{}
-	}
-	missing := checkStepUp(a, found, who, v.cfg.Now()) // by this answer alone
-	v.keepAuthentication(&who, p, a, found, last)
-	p.InferMFA(&who) // the class may have been carried over
-	who.Device = a.Request.Device
-	v.who, v.noGroups = who, noGroups
+	v.who, v.noGroups = idpclient.KeepGroups(v.r.Context(), v.view, v.cfg.Logger, found)
+	past := v.historyOf(b, a)
+	missing := checkStepUp(a, found, v.who, v.cfg.Now()) // by this answer alone
+	v.keepAuthentication(&v.who, p, a, found, past.sameUser)
+	p.InferMFA(&v.who) // the class may have been carried over
+	v.who.Device = a.Request.Device
+
 	if missing != nil {
-		return v.providerFellShort(a, missing)
+		return resultRefused, v.providerFellShort(a, missing)
 	}
 	if err := checkAuthTime(v.view, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	refused := previous.refreshRefused(v.view, a.Provider)
-	if refused && a.Prompt != idpclient.PromptReauthenticate { // not yet known when the attempt began
+	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate { // not yet known when the attempt began
 		return v.reauthenticate(b, p, a, nil)
 	}
 
+	s, err := v.startSession(b, a, outcome, past)
+	switch {
+	case errors.Is(err, session.ErrBlocked):
+		return resultBlocked, err
+	case err != nil:
+		return resultFailed, err
+	}
+	return resultOK, v.continueToTarget(b, s, a)
+}
+
+// checkAttempt returns an error if no provider can have replied to the attempt at this host.
+func (v *visit) checkAttempt(a attempt) error {
+	switch {
+	case a.AtDevice:
+		return fault.New(fault.Invalid, "callback: the browser has not been sent to a provider")
+	case !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost):
+		return fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in")
+	}
+	return nil
+}
+
+// openAgain links to the page where the user started an attempt.
+func (v *visit) openAgain(a attempt) page.Link {
+	return page.Link{Text: "Open it again", URL: a.Request.Target.url(v.port)}
+}
+
+// explainRefusal returns the metric label and the failure for a refused sign-in.
+func (v *visit) explainRefusal(a attempt, r *idpclient.Refusal) (result string, err error) {
+	stepUp := a.Request.stepUp()
+	if r.Reason == idpclient.NoSuchClass || r.Reason == idpclient.Declined && len(stepUp.ACR) > 0 {
+		return resultRefused, v.providerFellShort(a, noClass(stepUp, r))
+	}
+
+	f := failure{kind: fault.KindOf(r), title: "You were not signed in", text: r.Advice(), err: r,
+		links: []page.Link{v.openAgain(a)}}
+	switch r.Reason {
+	case idpclient.Mismatch:
+		return resultRefused, cannotFinish(r, f.links...)
+	case idpclient.Unreachable, idpclient.RateLimited:
+		f.kind, f.code, f.retry = fault.Unavailable, "provider_unavailable", r.RetryAfter
+		f.title = "You cannot sign in at the moment"
+		return resultUnavailable, f
+	case idpclient.OversizedToken:
+		v.who.Subject, f.links = r.Subject, nil // trying again would not help
+	}
+
+	f.who = f.kind != fault.Unavailable
+	return resultRefused, f
+}
+
+// history is what a browser's cookies say about its earlier sign-ins.
+type history struct {
+	previous account // the last sign-in
+	// continued is previous if its sessions stay valid beside the new session. It is zero after a sign-out, or
+	// if the user is switching accounts.
+	continued account
+	sameUser  account // continued if it belongs to the user who is signing in, and otherwise zero
+
+	refreshRefused bool // see account.refreshRefused
+}
+
+// historyOf returns the history of the browser in which v.who is signing in.
+func (v *visit) historyOf(b *boxes, a attempt) history {
+	h := history{previous: v.previousAccount(b, a.Old)}
+	h.refreshRefused = h.previous.refreshRefused(v.view, a.Provider)
+	if !a.Request.Other && !v.isSignedOut(h.previous) {
+		h.continued = h.previous
+	}
+	if h.continued.Subject == v.who.Subject {
+		h.sameUser = h.continued
+	}
+	return h
+}
+
+// startSession creates a session for v.who, records it, queues it for the leader and sets the cookies.
+func (v *visit) startSession(
+	b *boxes, a attempt, outcome idpclient.Outcome, past history,
+) (*session.Session, error) {
+	found := outcome.Proof
 	v.renewal = rand.Text()
 	bound := offline.Binding{Revision: v.view.Revision.Exact(),
 		NoRefreshToken: found.RefreshToken == "" && found.APIToken == ""}
-	id, browser := v.nextSessionID(continued.Session)
-	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: who, Host: v.host,
+	id, browser := v.nextSessionID(past.continued.Session)
+
+	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: v.who, Host: v.host,
 		ID: id, Binding: bound.ForSecret(v.renewal)})
-	if errors.Is(err, session.ErrBlocked) {
-		if err := v.recordBlocked(); err != nil {
-			return "failed", err
-		}
-		return "blocked", session.ErrBlocked
-	}
-	if err == nil && v.cfg.Outbox.Full() { // checked first, so that the audit log shows no successful sign-in
-		err = outbox.ErrFull
-	}
-	if err == nil {
-		err = v.recordSignIn(s, a.Request.Target, a.Provider, "provider")
-	}
-	if err != nil {
-		return "failed", err
+	switch {
+	case errors.Is(err, session.ErrBlocked):
+		return nil, cmp.Or(v.recordBlocked(), session.ErrBlocked)
+	case err != nil:
+		return nil, err
+	case v.cfg.Outbox.Full(): // checked first, so that the audit log shows no successful sign-in
+		return nil, outbox.ErrFull
 	}
 
-	now := account{Session: s.ID, Subject: who.Subject, Provider: a.Provider, IDToken: found.IDToken,
-		Browser: cmp.Or(last.Browser, last.Session, s.ID), AuthTime: who.AuthTime, AMR: who.AMR, ACR: who.ACR}
-	now.inherit(continued)
-	now.StepUp, now.Reauthenticated = a.Request.StepUp, map[string]int64{}
-	maps.Copy(now.Reauthenticated, previous.Reauthenticated)
-	if refused {
-		now.Reauthenticated[a.Provider] = s.SignedInAt.Unix()
+	if err := v.recordSignIn(s, a.Request.Target, a.Provider, "provider"); err != nil {
+		return nil, err
 	}
-	now.Admin = isAdministrator(v.view, found.Who) || previous.Admin && !v.isSignedOut(previous)
-	if err := v.keep(s, found, now.Browser); err != nil {
-		return "failed", err
+	current := v.newAccount(s, a, found, past)
+	if err := v.keep(s, found, current.Browser); err != nil {
+		return nil, err
 	}
 
 	if a.Request.Other { // or other hosts would go on with the account that the user does not want
-		v.endPrevious(previous)
+		v.endPrevious(past.previous)
 	}
 	session.WriteCookie(v.w, token, s.Expires.Sub(v.cfg.Now()))
-	v.setAccount(b, now)
-	if p.SAML != nil {
-		setLogoutCookie(v, b, now)
+	v.setAccount(b, current)
+	if outcome.Provider.SAML != nil {
+		setLogoutCookie(v, b, current)
 	}
 	if browser != "" {
 		v.setCookie(browserCookie, browser, accountLife)
 	}
+	return s, nil
+}
 
-	route, candidates, err := a.Request.Target.route(v.view)
-	switch {
-	case err != nil || !slices.Contains(candidates, a.Provider):
-		return resultOK, failure{kind: fault.NotFound, title: "This application no longer exists",
-			text:  "You are signed in, but the application was removed or now requires a different identity provider.",
-			err:   err,
-			links: v.portalLink()}
-	case route == nil:
-		v.redirect("sign_in", a.Request.Target.url(v.port))
-	default:
-		return resultOK, v.handOver(b, s, a.Request)
+// newAccount returns the content of the account cookie for a new session.
+func (v *visit) newAccount(s *session.Session, a attempt, found idpclient.Proof, past history) account {
+	current := account{Session: s.ID, Subject: v.who.Subject, Provider: a.Provider, IDToken: found.IDToken,
+		Browser:  cmp.Or(past.sameUser.Browser, past.sameUser.Session, s.ID),
+		AuthTime: v.who.AuthTime, AMR: v.who.AMR, ACR: v.who.ACR, StepUp: a.Request.StepUp,
+		Admin: isAdministrator(v.view, found.Who) || past.previous.Admin && !v.isSignedOut(past.previous)}
+	current.inherit(past.continued)
+
+	current.Reauthenticated = map[string]int64{}
+	maps.Copy(current.Reauthenticated, past.previous.Reauthenticated)
+	if past.refreshRefused {
+		current.Reauthenticated[a.Provider] = s.SignedInAt.Unix()
 	}
-	return resultOK, nil
+	return current
+}
+
+// continueToTarget sends a user who has just signed in to the page that they requested.
+func (v *visit) continueToTarget(b *boxes, s *session.Session, a attempt) error {
+	route, candidates, err := a.Request.Target.route(v.view)
+	if err != nil || !slices.Contains(candidates, a.Provider) {
+		return failure{kind: fault.NotFound, title: "This application no longer exists",
+			text: "You are signed in, but the application was removed or now requires a different identity provider.",
+			err:  err, links: v.portalLink()}
+	}
+
+	if route == nil { // the page is on the sign-in host
+		v.redirect("sign_in", a.Request.Target.url(v.port))
+		return nil
+	}
+	return v.handOver(b, s, a.Request)
 }
 
 // endPrevious ends the sessions that the browser had before its user chose another account.

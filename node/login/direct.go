@@ -134,17 +134,15 @@ func (d *Direct) Verify(ctx context.Context, view *state.View, q Question, r Rep
 	if subtle.ConstantTimeCompare([]byte(q.State), []byte(r.State)) != 1 {
 		return nobody, fault.New(fault.Unauthenticated, "callback: it belongs to another sign-in")
 	}
-	p, err := d.client.Expected(ctx, view, q.Attempt.asked(), r.query)
-	if err != nil {
-		return nobody, err
+
+	outcome := d.client.Interpret(ctx, view, q.Attempt.asked(), r.query)
+	switch {
+	case outcome.Retry != nil:
+		return nobody, outcome.Retry
+	case outcome.Refusal != nil:
+		return nobody, outcome.Refusal
 	}
-	if code := r.query.Get("error"); code != "" {
-		return nobody, fault.New(fault.Denied, "provider %s answered %s", p.Name, idpclient.Plain(code, 64))
-	}
-	found, err := d.client.Exchange(ctx, view, p, q.Attempt.asked(), r.query.Get("code"))
-	if err != nil {
-		return nobody, err
-	}
+	found := outcome.Proof
 
 	// Without auth_time, the identity has the token's time of issue, which would make an old MFA look recent.
 	if found.Who.HasMFA() {

@@ -15,7 +15,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const resultOK = "ok"
+// The values of the label "result" for a callback.
+const (
+	resultOK             = "ok"
+	resultRefused        = "refused"
+	resultReauthenticate = "reauthenticate"
+	resultBlocked        = "blocked"
+	resultFailed         = "failed"
+	resultUnavailable    = "provider_unavailable"
+)
 
 type metrics struct {
 	signIns  *prometheus.CounterVec   // by provider and result

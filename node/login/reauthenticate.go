@@ -70,12 +70,12 @@ func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why e
 		if !a.Offline {
 			p = p.Online()
 		}
-		return "reauthenticate", v.askProvider(b, p, a.Request, idpclient.PromptReauthenticate)
+		return resultReauthenticate, v.askProvider(b, p, a.Request, idpclient.PromptReauthenticate)
 	}
-	return "refused", failure{
+	return resultRefused, failure{
 		kind: fault.Denied, who: true, title: "You were not signed in", err: why,
 		text:  ReauthenticationText(a.Provider, why),
-		links: []page.Link{{Text: "Open it again", URL: a.Request.Target.url(v.port)}},
+		links: []page.Link{v.openAgain(a)},
 	}
 }
 

@@ -14,8 +14,8 @@ import (
 // no sign-in.
 //
 // The console and admin login do not need this, because they never request offline_access.
-func keepSharedToken(v *visit, p *idpclient.Provider, found idpclient.Proof) {
-	if !p.SharesRefreshToken() || found.RefreshToken == "" {
+func (v *visit) keepSharedToken(p *idpclient.Provider, found idpclient.Proof) {
+	if found.RefreshToken == "" || !p.SharesRefreshToken() {
 		return
 	}
 

@@ -338,7 +338,7 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 
 func (v *visit) providerDown(name string, err error) error {
 	v.provider = name
-	v.metrics.signIns.WithLabelValues(name, "provider_unavailable").Inc()
+	v.metrics.signIns.WithLabelValues(name, resultUnavailable).Inc()
 	return failure{
 		kind: fault.Unavailable, code: "provider_unavailable", title: "You cannot sign in at the moment",
 		text: "Your identity provider, " + name + ", is not responding. Try again in a few minutes. You can " +

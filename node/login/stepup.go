@@ -168,7 +168,7 @@ func (v *visit) stepUpFailed(asked request, title, text string, err error) error
 }
 
 // providerFellShort is stepUpFailed for the provider's part.
-func (v *visit) providerFellShort(a attempt, missing *shortfall) (result string, err error) {
-	return "refused", v.stepUpFailed(a.Request, "This sign-in does not meet the "+
+func (v *visit) providerFellShort(a attempt, missing *shortfall) error {
+	return v.stepUpFailed(a.Request, "This sign-in does not meet the "+
 		"requirements", a.Provider+" "+missing.text, missing.err)
 }

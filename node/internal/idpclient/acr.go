@@ -2,13 +2,11 @@ package idpclient
 
 import (
 	"encoding/json"
-	"net/url"
 	"slices"
 	"strings"
 
 	"golang.org/x/oauth2"
 
-	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/saml"
@@ -117,17 +115,4 @@ func (p *Provider) classesOf(c Claims, asked []string) []string {
 	}
 	all := slices.Concat(wanted, others)
 	return all[:min(len(all), identity.MaxChoices)]
-}
-
-// Refusal returns the error that an OAuth provider has put into the query of the callback; nil if there is
-// none. It is Denied, and may wrap ErrNoSuchClass. For SAML, Exchange returns that.
-func (p *Provider) Refusal(query url.Values) error {
-	switch code, why := query.Get("error"), query.Get("error_description"); code {
-	case "":
-		return nil
-	case "unmet_authentication_requirements": // OpenID Connect Unmet Authentication Requirements 1.0
-		return fault.New(fault.Denied, "provider %s answered %s: %w: %.300s", p.Name, code, ErrNoSuchClass, why)
-	default:
-		return fault.New(fault.Denied, "provider %s answered %s: %.300s", p.Name, Plain(code, 64), why)
-	}
 }

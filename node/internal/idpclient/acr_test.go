@@ -4,7 +4,6 @@ import (
 	"crypto/ed25519"
 	"encoding/json"
 	"encoding/pem"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -142,14 +141,18 @@ func TestClassesComeOnlyFromTheIDToken(t *testing.T) {
 
 func TestRefusal(t *testing.T) {
 	t.Parallel()
-	p := &idpclient.Provider{Name: "sso"}
-	if err := p.Refusal(url.Values{"code": {"c"}}); err != nil {
-		t.Error(err)
+	client, p, view := classProvider{}.start(t)
+	attempt := idpclient.Attempt{Provider: p.Name, Digest: p.Digest, Verifier: "v"}
+	if got := client.Interpret(t.Context(), view, attempt, url.Values{"code": {"c"}}); got.Refusal != nil {
+		t.Error(got.Refusal)
 	}
-	for code, want := range map[string]bool{"unmet_authentication_requirements": true, "access_denied": false} {
-		err := p.Refusal(url.Values{"error": {code}})
-		if !fault.Is(err, fault.Denied) || errors.Is(err, idpclient.ErrNoSuchClass) != want {
-			t.Errorf("%s: %v", code, err)
+
+	for code, want := range map[string]idpclient.Reason{
+		"unmet_authentication_requirements": idpclient.NoSuchClass, "access_denied": idpclient.Declined,
+	} {
+		got := client.Interpret(t.Context(), view, attempt, url.Values{"error": {code}}).Refusal
+		if got == nil || got.Reason != want || !fault.Is(got, fault.Denied) {
+			t.Errorf("%s: got the refusal %#v, want the reason %d", code, got, want)
 		}
 	}
 }

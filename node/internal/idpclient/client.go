@@ -93,8 +93,8 @@ func (p *Provider) AuthURL(a Attempt, state string) string {
 	return p.oauth("", a.Redirect).AuthCodeURL(state, options...)
 }
 
-// Expected returns the provider to which an attempt went, if the answer is its and it is still the same.
-func (c *Client) Expected(
+// expectedProvider returns the provider to which an attempt went, if the answer is its and it is still the same.
+func (c *Client) expectedProvider(
 	ctx context.Context, view *state.View, a Attempt, query url.Values,
 ) (*Provider, error) {
 	spec := view.Config.Providers[a.Provider]
@@ -114,10 +114,10 @@ func (c *Client) Expected(
 	return p, nil
 }
 
-// Exchange changes a code into a verified identity. It retries briefly if the provider is rate limiting
+// redeem changes a code into a verified identity. It retries briefly if the provider is rate limiting
 // requests, and then returns an error that wraps a *RateLimitError. Beside an error, the Proof has at most
 // the subject and the refresh token that the provider has issued.
-func (c *Client) Exchange(
+func (c *Client) redeem(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
 ) (Proof, error) {
 	if p.SharesRefreshToken() { // the new token must not be lost if the user closes the tab

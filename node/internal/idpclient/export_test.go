@@ -1,11 +1,13 @@
 package idpclient
 
 import (
+	"context"
 	"net/http"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/state"
 )
 
 // IdentityOf makes an identity of claims.
@@ -26,4 +28,9 @@ func RateLimitOf(r *http.Response, now time.Time, github bool) *RateLimitError {
 // ParseRetryAfter reads a Retry-After header.
 func ParseRetryAfter(value string) time.Duration {
 	return parseRetryAfter(http.Header{"Retry-After": {value}}, time.Now())
+}
+
+// Exchange is the part of Interpret that turns a code into a proof.
+func (c *Client) Exchange(ctx context.Context, view *state.View, p *Provider, a Attempt, code string) (Proof, error) {
+	return c.redeem(ctx, view, p, a, code)
 }

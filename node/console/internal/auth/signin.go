@@ -2,7 +2,6 @@ package auth
 
 import (
 	"cmp"
-	"encoding/hex"
 	"errors"
 	"maps"
 	"net/http"
@@ -11,8 +10,6 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
-	"github.com/iapmesh/iapmesh/internal/derive"
-	"github.com/iapmesh/iapmesh/internal/diag"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
@@ -127,7 +124,7 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 	}
 	q, err := h.cfg.Login.NewQuestion(r.Context(), r.View, provider, "https://"+r.Host, choose)
 	if err != nil {
-		h.refuseSignIn(r, identity.Identity{}, err, back)
+		h.refuseSignIn(r, err, back)
 		return
 	}
 	h.askProvider(r, q.Requesting(wantedAuthentication(r)), back)
@@ -144,7 +141,7 @@ func (h *Handler) askProvider(r *web.Request, q login.Question, back string) {
 		err = h.cfg.Login.Ask(r.Writer, r.Request, r.View, q)
 	}
 	if err != nil {
-		h.refuseSignIn(r, identity.Identity{}, err, back)
+		h.refuseSignIn(r, err, back)
 	}
 }
 
@@ -152,7 +149,7 @@ func (h *Handler) askProvider(r *web.Request, q login.Question, back string) {
 func (h *Handler) finishSignIn(r *web.Request) {
 	// Callbacks are rate-limited because each one can cause a request to the identity provider.
 	if !h.sources.Allow(ratelimit.Network(r.SourceIP()).String(), r.Now()) || !tryAcquire(h.callbacks) {
-		h.refuseSignIn(r, identity.Identity{}, fault.New(fault.Unavailable, "too many sign-ins at once"), "/")
+		h.refuseSignIn(r, fault.New(fault.Unavailable, "too many sign-ins at once"), "/")
 		return
 	}
 	defer func() { <-h.callbacks }()
@@ -176,7 +173,7 @@ func (h *Handler) finishSignIn(r *web.Request) {
 		return
 	}
 	if err != nil {
-		h.refuseSignIn(r, who, err, a.Return)
+		h.refuseCallback(r, who, err, a)
 		return
 	}
 
@@ -184,15 +181,24 @@ func (h *Handler) finishSignIn(r *web.Request) {
 	r.Redirect(a.Return)
 }
 
-// followUp returns a reauthentication request for the provider, if reauthenticating could fix err. It allows
-// only one retry, to prevent a redirect loop.
+// followUp returns a new request for the provider, if one could fix err: with a prompt that the provider
+// supports, or for a reauthentication. Each kind is tried only once, to prevent a redirect loop.
 func (h *Handler) followUp(r *web.Request, asked login.Question, err error) (next login.Question, ok bool) {
-	u, isUnmet := errors.AsType[*requirementError](err)
-	canHelp := isUnmet && u.stepUp || errors.Is(err, login.ErrReauthenticate)
-	if !canHelp || r.View.Config.Settings == nil {
+	if r.View.Config.Settings == nil {
 		return next, false
 	}
-	return h.cfg.Login.Reauthenticate(asked.Requesting(wantedAuthentication(r)))
+
+	if retry, ok := errors.AsType[*idpclient.Retry](err); ok {
+		next, err := h.cfg.Login.NewQuestion(r.Context(), r.View, retry.Provider.Name, "https://"+r.Host, false)
+		next.Attempt.Prompt = retry.Prompt
+		return next.Requesting(wantedAuthentication(r)), err == nil
+	}
+
+	u, isUnmet := errors.AsType[*requirementError](err)
+	if isUnmet && u.stepUp || errors.Is(err, login.ErrReauthenticate) {
+		return h.cfg.Login.Reauthenticate(asked.Requesting(wantedAuthentication(r)))
+	}
+	return next, false
 }
 
 // tryAcquire acquires a semaphore without blocking.
@@ -225,67 +231,6 @@ func signInRecord(r *web.Request, who identity.Identity, decision string) *audit
 		Detail:   map[string]string{"action": "console.sign_in"}}
 	maps.Copy(record.Detail, who.SignInDetail())
 	return record
-}
-
-// refuseSignIn records a failed sign-in, and tells the user only what they need to know. who is zero if the
-// user is unknown. The retry button returns to back.
-func (h *Handler) refuseSignIn(r *web.Request, who identity.Identity, err error, back string) {
-	back = cmp.Or(back, "/")
-	id := derive.Random(16)
-	m := page.Message{Title: "You were not signed in", Request: hex.EncodeToString(id),
-		Text: []string{"The sign-in expired, was already completed, or was refused by the " +
-			"identity provider."},
-		Button: page.Link{Text: "Sign in again", URL: signInURL(back, "", false)},
-		Ask:    "If you need help, ask", Contact: "an owner of the mesh"}
-	status, result := http.StatusForbidden, "failed"
-	oversized, isOversized := errors.AsType[*idpclient.OversizedTokenError](err)
-	switch u, isUnmet := errors.AsType[*requirementError](err); {
-	case isUnmet:
-		result, m.Title, m.Text = "refused", u.title, []string{u.advice}
-	case isOversized:
-		result, who.Subject, m.Text = "refused", oversized.Subject, []string{oversized.Advice()}
-	case fault.Is(err, fault.Unavailable):
-		status, m.Title = http.StatusServiceUnavailable, "You cannot sign in at the moment"
-		m.Text = []string{"Try again in a minute. A stored profile works without the identity provider."}
-		if r.View.Keyring.Closed() != nil {
-			m.Text = []string{"The mesh was restored. An owner must first confirm the restore with a stored profile."}
-		}
-	case errors.Is(err, login.ErrReauthenticate):
-		result = "refused"
-		m.Text = []string{login.ReauthenticationText(who.Provider(), err)}
-	case errors.Is(err, errOnlyEditor):
-		result, m.Title = "refused", "Zone editors cannot use the console"
-		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) + ". You can edit the routes " +
-			"of " + zonesText(r, who) + " with the CLI or Terraform.", "To begin, run: iapmesh admin login " + r.Host}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
-	case who.Subject != "":
-		result, m.Title = "refused", "You do not have access to the console"
-		m.Text = []string{"You are signed in as " + cmp.Or(who.Email, who.Subject) +
-			". This account has no role here, or is blocked."}
-		if who.UnverifiedEmail != "" {
-			m.Text = append(m.Text, "Your identity provider has not verified your email address, so the "+
-				"address cannot give you a role.")
-		}
-		m.Button = page.Link{Text: "Use another account", URL: signInURL(back, "", true)}
-		if missing, ok := errors.AsType[*missingGroupsError](err); ok {
-			m.Text = append(m.Text, missing.advice)
-		}
-	}
-	if who.Subject == "" { // anyone can cause these failures, so they must not flood the audit log
-		r.Logger.InfoContext(r.Context(), "a sign-in at the console failed", "request_id", m.Request,
-			"source", r.SourceIP(), "error", err)
-	} else {
-		record := signInRecord(r, who, audit.Deny)
-		record.RequestID, record.Status, record.Reason = m.Request, status, err.Error()
-		record.Detail[diag.DetailCause] = diag.RefusalCause(status, err)
-		if errors.Is(err, errBlocked) {
-			record.Detail[diag.DetailCause] = diag.CauseBlocked
-		}
-		r.Refusals.Record(r.SourceIP(), record)
-	}
-	h.signIns.WithLabelValues(result).Inc()
-	offerToCancelCLI(&m, back)
-	m.Write(r.Writer, status, "sign_in_failed")
 }
 
 var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out of the console{{end}}
