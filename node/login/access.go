@@ -6,7 +6,6 @@ import (
 	_ "embed"
 	"maps"
 	"net/http"
-	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -16,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/internal/callsource"
-	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -36,8 +35,8 @@ import (
 
 // Paths on the sign-in host.
 const (
-	PathAccess   = Prefix + "access/"   // and the name of a temporary group
-	PathRequests = Prefix + "requests/" // and the id of a request
+	PathAccess   = web.PathAccess   // and the name of a temporary group
+	PathRequests = web.PathRequests // and the id of a request
 )
 
 const (
@@ -82,76 +81,38 @@ type choice struct {
 
 // serveAccess serves the pages for access requests. handled is false if the request is for another page.
 func (v *visit) serveAccess() (handled bool, err error) {
-	if v.cfg.Requests == nil || v.host != v.settings.SignInHost ||
-		v.r.Method != http.MethodGet && v.r.Method != http.MethodPost {
+	if v.cfg.Requests == nil || v.Host != v.Settings.SignInHost ||
+		v.HTTP.Method != http.MethodGet && v.HTTP.Method != http.MethodPost {
 		return false, nil
 	}
-	if v.r.URL.Path == pathWaitScript {
-		writeWaitScript(v.w)
+	if v.HTTP.URL.Path == pathWaitScript {
+		writeWaitScript(v.Writer)
 		return true, nil
 	}
 
-	group, isForm := strings.CutPrefix(v.r.URL.Path, PathAccess)
-	id, isRequest := strings.CutPrefix(v.r.URL.Path, PathRequests)
+	group, isForm := strings.CutPrefix(v.HTTP.URL.Path, PathAccess)
+	id, isRequest := strings.CutPrefix(v.HTTP.URL.Path, PathRequests)
 	if !isForm && !isRequest {
 		return false, nil
 	}
-	if ok, err := v.signedIn(); !ok {
+	if ok, err := v.SignedIn(); !ok {
 		return true, err
 	}
 
 	switch {
 	case isForm:
 		return true, v.access(group)
-	case id == "" && v.r.Method == http.MethodGet:
+	case id == "" && v.HTTP.Method == http.MethodGet:
 		v.listWaiting()
 		return true, nil
 	}
 	return true, v.accessRequest(id)
 }
 
-// signedIn sets v.who, and v.aim if the URL says where the user came from. If ok is false and there is no
-// error, it has redirected the browser to sign in.
-func (v *visit) signedIn() (ok bool, err error) {
-	post := v.r.Method == http.MethodPost
-	if post && !v.sameOrigin() {
-		return false, failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Nothing was changed.", links: v.portalLink()}
-	}
-	if t, err := parseReturn(v.host, escapeQuery(v.r.URL.Query().Get("rd"))); err == nil {
-		if route, _, _ := t.route(v.view); route != nil { // any other address is ignored
-			v.aim = t
-		}
-	}
-	here := target{v.host, v.withReturn(v.r.URL.EscapedPath())}
-	s, err := v.ownSession(here)
-	switch {
-	case err != nil:
-		return false, err
-	case !post && page.Wanted(v.r) &&
-		(s == nil || stalegroups.ForRequests(v.view, &s.Identity) || v.mustCheck(s)):
-		return false, v.begin(here, nil, wish{})
-	case s == nil: // browsers block a form that is redirected to an identity provider
-		return false, failure{kind: fault.Unauthenticated, title: "Your session has ended", text: "Nothing was changed.",
-			links: []page.Link{{Text: "Sign in again", URL: here.url(v.port)}}}
-	}
-
-	v.who = s.Identity
-	return true, nil
-}
-
-// withReturn adds to a path where the user came from.
-func (v *visit) withReturn(path string) string {
-	if v.aim.Host == "" {
-		return path
-	}
-	return path + "?" + url.Values{"rd": {v.aim.address(v.port)}}.Encode()
-}
-
 // offers lists the groups that the user may ask for.
 func (v *visit) offers() (all []offer) {
-	for _, name := range slices.Sorted(maps.Keys(v.view.Config.TemporaryGroups)) {
-		if v.cfg.Requests != nil && v.view.Config.MayAsk(&v.who, name) {
+	for _, name := range slices.Sorted(maps.Keys(v.View.Config.TemporaryGroups)) {
+		if v.cfg.Requests != nil && v.View.Config.MayAsk(&v.Who, name) {
 			all = append(all, v.offer(name))
 		}
 	}
@@ -159,15 +120,15 @@ func (v *visit) offers() (all []offer) {
 }
 
 func (v *visit) offer(name string) offer {
-	o := offer{TemporaryGroup: v.view.Config.TemporaryGroups[name], Opens: v.opens(name)}
+	o := offer{TemporaryGroup: v.View.Config.TemporaryGroups[name], Opens: v.opens(name)}
 	var last time.Time
-	for _, r := range v.view.AccessRequestsOf(v.who.Subject) {
+	for _, r := range v.View.AccessRequestsOf(v.Who.Subject) {
 		switch ends := state.Time(r.EndsAt); {
 		case r.Group != name:
 		case state.IsOpen(r, v.cfg.Now()):
 			o.Open = r.Id
 		case state.IsInForce(r, v.cfg.Now()) && ends.After(last) && v.whyInactive(r) == "":
-			last, o.Member, o.Until = ends, r.Id, v.when(ends)
+			last, o.Member, o.Until = ends, r.Id, v.When(ends)
 		}
 	}
 	return o
@@ -176,7 +137,7 @@ func (v *visit) offer(name string) offer {
 func (v *visit) opens(group string) string {
 	const shown = 10
 	var names []string
-	for _, r := range v.view.Config.RoutesOf(group) {
+	for _, r := range v.View.Config.RoutesOf(group) {
 		names = append(names, r.Called())
 	}
 	if len(names) > shown {
@@ -187,30 +148,30 @@ func (v *visit) opens(group string) string {
 
 // access shows the form with which the user asks for a group, and handles it.
 func (v *visit) access(name string) error {
-	if !v.view.Config.MayAsk(&v.who, name) { // also if there is no such group: others do not learn the names
+	if !v.View.Config.MayAsk(&v.Who, name) { // also if there is no such group: others do not learn the names
 		return v.mayNotAsk()
 	}
-	f := accessForm{offer: v.offer(name), User: cmp.Or(v.who.Email, v.who.Subject)}
-	if v.aim.Host != "" {
-		f.Back = v.aim.address(v.port)
+	f := accessForm{offer: v.offer(name), User: cmp.Or(v.Who.Email, v.Who.Subject)}
+	if v.Aim.Host != "" {
+		f.Back = v.Aim.Address(v.Port)
 	}
 	d, status := min(defaultDuration, time.Duration(f.Max)), http.StatusOK
 	switch {
-	case v.r.Method == http.MethodGet && f.Open != "":
-		v.redirect(codeAccess, v.withReturn(PathRequests+f.Open))
+	case v.HTTP.Method == http.MethodGet && f.Open != "":
+		v.Redirect(codeAccess, v.WithReturn(PathRequests+f.Open))
 		return nil
-	case v.r.Method == http.MethodGet:
-	case v.form("answer") == "withdraw":
+	case v.HTTP.Method == http.MethodGet:
+	case v.Form("answer") == "withdraw":
 		return v.withdraw(name)
 	default:
 		r, err := v.ask(name, &d)
-		if err == nil || !page.Wanted(v.r) || fault.Is(err, fault.Internal) {
+		if err == nil || !page.Wanted(v.HTTP) || fault.Is(err, fault.Internal) {
 			return v.changed(r, err)
 		}
-		f.Reason, f.Alert, status = v.form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
+		f.Reason, f.Alert, status = v.Form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
 	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
-	accessPage().Write(v.w, status, codeAccess, f, "'self'")
+	accessPage().Write(v.Writer, status, codeAccess, f, "'self'")
 	return nil
 }
 
@@ -223,23 +184,23 @@ func (v *visit) mayNotAsk() error {
 	if len(names) > 0 {
 		text = "You can request: " + strings.Join(names, ", ") + "."
 	}
-	return failure{kind: fault.Denied, code: codeAccess, title: "You may not ask for this group", text: text,
-		links: v.portalLink()}
+	return web.Failure{Kind: fault.Denied, Code: codeAccess, Title: "You may not ask for this group", Text: text,
+		Links: v.PortalLink()}
 }
 
 // ask sends the form to the leader. d is the default duration, and then the form's.
 func (v *visit) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessRequest, err error) {
-	if text := v.form("duration"); text != "" {
+	if text := v.Form("duration"); text != "" {
 		if *d, err = units.Duration(text); err != nil {
 			return nil, err
 		}
 	}
-	return v.cfg.Requests.Ask(v.withSource(), session.ReadCookie(v.r), group, v.form("reason"), *d)
+	return v.cfg.Requests.Ask(v.withSource(), session.ReadCookie(v.HTTP), group, v.Form("reason"), *d)
 }
 
 // withSource returns the context for a call to the leader, whose audit record gets the user's address.
 func (v *visit) withSource() context.Context {
-	return callsource.Forward(v.r.Context(), v.cfg.ClientIP(v.r, v.view))
+	return callsource.Forward(v.HTTP.Context(), v.cfg.ClientIP(v.HTTP, v.View))
 }
 
 // withdraw ends the user's open request for a group, and their membership.

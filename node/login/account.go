@@ -26,8 +26,6 @@ const (
 	accountLife   = 30 * 24 * time.Hour              // providers remember users for weeks
 	maxCookie     = 3800                             // bytes of value: browsers take 4,096 with name and attributes
 
-	otherAccount = "other" // of the parameter account of the sign-in page
-
 	// maxEarlier limits account.Earlier and account.Others. A sign-out finds a browser's sessions by their IDs
 	// (package sessionid), and needs these lists only if a proxy or the leader runs an older release.
 	maxEarlier = 4
@@ -74,7 +72,7 @@ func (v *visit) account(b *boxes) account {
 		return account{}
 	}
 	var a account
-	plain, retired, err := b.openAged(sealedAccount, "", cookieValue(v.r, accountCookie))
+	plain, retired, err := b.openAged(sealedAccount, "", cookieValue(v.HTTP, accountCookie))
 	if err != nil || json.Unmarshal(plain, &a) != nil {
 		return account{}
 	}
@@ -98,12 +96,12 @@ func (v *visit) previousAccount(b *boxes, atStart account) account {
 		}
 	}
 
-	s, err := session.Signed(v.view, session.ReadCookie(v.r), v.cfg.Now())
-	if err == nil && s.On(v.host) == nil {
+	s, err := session.Signed(v.View, session.ReadCookie(v.HTTP), v.cfg.Now())
+	if err == nil && s.On(v.Host) == nil {
 		return account{Session: s.ID, Subject: s.Identity.Subject}
 	}
 
-	id, secret, _ := strings.Cut(cookieValue(v.r, browserCookie), ".")
+	id, secret, _ := strings.Cut(cookieValue(v.HTTP, browserCookie), ".")
 	if sessionid.Owns(secret, id) {
 		return account{Session: id}
 	}
@@ -112,7 +110,7 @@ func (v *visit) previousAccount(b *boxes, atStart account) account {
 
 // renewBrowserCookie extends the life of browserCookie. A SAML response cannot, because it comes without it.
 func (v *visit) renewBrowserCookie() {
-	value := cookieValue(v.r, browserCookie)
+	value := cookieValue(v.HTTP, browserCookie)
 	if id, secret, _ := strings.Cut(value, "."); sessionid.Owns(secret, id) {
 		v.setCookie(browserCookie, id+"."+secret, accountLife)
 	}
@@ -127,7 +125,7 @@ func (v *visit) nextSessionID(previous string) (id, cookie string) {
 	}
 
 	id = sessionid.Next(previous)
-	_, secret, _ := strings.Cut(cookieValue(v.r, browserCookie), ".")
+	_, secret, _ := strings.Cut(cookieValue(v.HTTP, browserCookie), ".")
 	if !sessionid.Owns(secret, id) {
 		return id, ""
 	}
@@ -142,7 +140,7 @@ func (v *visit) setAccount(b *boxes, a account) {
 		value, err = b.sealJSON(sealedAccount, "", a)
 	}
 	if a.Hint == "" && v.account(b).Hint != "" {
-		hintCookies.Clear(v.w)
+		hintCookies.Clear(v.Writer)
 	}
 	if err == nil && len(value) <= maxCookie {
 		v.setCookie(accountCookie, value, accountLife)
@@ -154,9 +152,9 @@ func (v *visit) setHint(b *boxes, idToken string) string {
 	id := rand.Text()
 	packed, err := pack(idToken)
 	if err != nil || len(idToken) > session.MaxToken ||
-		!hintCookies.Write(v.w, b.seal(sealedAccount, id, packed), accountLife) {
-		v.cfg.Logger.WarnContext(v.r.Context(), "an ID token is too long to keep: the provider may "+
-			"refuse to sign this user out", "provider", v.provider, "bytes", len(idToken))
+		!hintCookies.Write(v.Writer, b.seal(sealedAccount, id, packed), accountLife) {
+		v.cfg.Logger.WarnContext(v.HTTP.Context(), "an ID token is too long to keep: the provider may "+
+			"refuse to sign this user out", "provider", v.Provider, "bytes", len(idToken))
 		return ""
 	}
 	return id
@@ -167,7 +165,7 @@ func (v *visit) idToken(b *boxes, a account) string {
 	if a.Hint == "" {
 		return a.IDToken
 	}
-	packed, err := b.open(sealedAccount, a.Hint, hintCookies.Read(v.r))
+	packed, err := b.open(sealedAccount, a.Hint, hintCookies.Read(v.HTTP))
 	if err != nil {
 		return ""
 	}
@@ -230,7 +228,7 @@ func (a *account) inherit(previous account) {
 // isSignedOut reports whether a sign-out has ended all sessions of the browser. A revocation by an
 // administrator or an identity provider does not count, because it leaves the other sessions open.
 func (v *visit) isSignedOut(a account) bool {
-	r := v.view.Keyring.Revocations[keyring.RevokeSession][a.Session]
+	r := v.View.Keyring.Revocations[keyring.RevokeSession][a.Session]
 	return a.Left || v.checkOutbox(&session.Session{ID: a.Session}) != nil ||
 		r != nil && strings.HasPrefix(r.By, "node/")
 }
@@ -239,7 +237,7 @@ func (v *visit) isSignedOut(a account) bool {
 // application's script can sign them out, too.
 func (v *visit) hasLeft(a account) bool {
 	return v.isSignedOut(a) || slices.ContainsFunc(a.sessions(), func(id string) bool {
-		return v.view.Keyring.Revocations[keyring.RevokeSession][id] != nil
+		return v.View.Keyring.Revocations[keyring.RevokeSession][id] != nil
 	})
 }
 
@@ -250,9 +248,9 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 	var form *saml.Form
 	v.clearCookie(browserCookie)
 	a.Left, a.State, a.IDToken = true, rand.Text(), v.idToken(b, a)
-	if spec := v.view.Config.Providers[a.Provider]; spec != nil {
-		if p, err := v.client.Provider(v.r.Context(), spec); err == nil {
-			if to = p.EndSession(a.IDToken, a.State, v.signInURL(pathComplete, nil)); p.SAML != nil {
+	if spec := v.View.Config.Providers[a.Provider]; spec != nil {
+		if p, err := v.client.Provider(v.HTTP.Context(), spec); err == nil {
+			if to = p.EndSession(a.IDToken, a.State, v.SignInURL(pathComplete, nil)); p.SAML != nil {
 				to, form = v.endSAML(p, a)
 			} else if len(to) > cookies.MaxAddress {
 				form = asForm(to)
@@ -263,7 +261,7 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 	if form != nil {
 		v.setAccount(b, a)
 		m.Text = append(m.Text, "Continue to sign out of "+a.Provider+", too.")
-		writeForm(v.w, "signed_out", m, form)
+		writeForm(v.Writer, "signed_out", m, form)
 		return
 	}
 	if to == "" {
@@ -272,12 +270,12 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 	} else {
 		// Not a redirect: browsers apply the policy of the form that was sent to all redirects after it, and
 		// where a provider leads is its own affair.
-		v.consoleNotice(a.Admin).continueTo(v.w, &m, to)
+		v.consoleNotice(a.Admin).continueTo(v.Writer, &m, to)
 		m.Text = append(m.Text, "You will now be signed out of "+a.Provider+", too.")
 		m.Button = page.Link{Text: "Sign out of " + a.Provider, URL: to}
 	}
 	v.setAccount(b, a)
-	m.Write(v.w, http.StatusOK, "signed_out")
+	m.Write(v.Writer, http.StatusOK, "signed_out")
 }
 
 // asForm changes an address that servers may find too long into a form. An end_session_endpoint must take
@@ -300,15 +298,4 @@ func stillAt(provider string) string {
 // returned reports whether a request comes from the provider that was asked to sign this browser out.
 func (a account) returned(r *http.Request) bool {
 	return a.State != "" && subtle.ConstantTimeCompare([]byte(a.State), []byte(r.URL.Query().Get("state"))) == 1
-}
-
-// useOther leads to a provider that lets the user choose the account, and then to where they were going.
-func (v *visit) useOther() page.Link {
-	query := url.Values{"account": {otherAccount}}
-	link := page.Link{Text: "Use another account", URL: v.signInURL(pathSignIn, query)}
-	if v.aim.Host != "" && v.aim.Host != v.settings.SignInHost {
-		query.Set("rd", v.aim.URI)
-		link.URL = target{v.aim.Host, pathSignIn + "?" + query.Encode()}.url(v.port)
-	}
-	return link
 }

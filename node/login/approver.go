@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -43,7 +44,7 @@ const maxWaiting = 500
 func (v *visit) listed(r *iapmeshv1.AccessRequest) RequestDetails {
 	d := RequestDetails{AccessRequest: v.summary(r), Requester: called(r.Requester),
 		Account: r.Requester.GetSubject(), Reason: r.Reason, AskedAt: state.Time(r.AskedAt)}
-	g := v.view.Config.TemporaryGroups[r.Group]
+	g := v.View.Config.TemporaryGroups[r.Group]
 	if g == nil {
 		return d
 	}
@@ -51,9 +52,9 @@ func (v *visit) listed(r *iapmeshv1.AccessRequest) RequestDetails {
 	if d.State != RequestOpen {
 		return d
 	}
-	d.MayAnswer = v.view.MayAnswer(&v.who, r)
-	d.NeedsFactor = d.MayAnswer && !v.waitsForAnother(r) && g.NeedsFactor(&v.who, v.cfg.Now())
-	if held := v.view.Extended(r, v.cfg.Now()); held != nil {
+	d.MayAnswer = v.View.MayAnswer(&v.Who, r)
+	d.NeedsFactor = d.MayAnswer && !v.waitsForAnother(r) && g.NeedsFactor(&v.Who, v.cfg.Now())
+	if held := v.View.Extended(r, v.cfg.Now()); held != nil {
 		d.Extends = state.Time(held.EndsAt)
 	}
 	return d
@@ -61,8 +62,8 @@ func (v *visit) listed(r *iapmeshv1.AccessRequest) RequestDetails {
 
 func (v *visit) details(r *iapmeshv1.AccessRequest) RequestDetails {
 	d := v.listed(r)
-	if v.view.Config.MayApprove(&v.who, r.Group) {
-		d.Opens = v.view.Config.Opens(r.Group)
+	if v.View.Config.MayApprove(&v.Who, r.Group) {
+		d.Opens = v.View.Config.Opens(r.Group)
 	}
 	return d
 }
@@ -72,15 +73,15 @@ func (v *visit) details(r *iapmeshv1.AccessRequest) RequestDetails {
 func (v *visit) readable(id string) *iapmeshv1.AccessRequest {
 	id = strings.ToLower(id)
 	if len(id) != audit.ShortID {
-		r := v.view.AccessRequest(id)
-		if r == nil || !v.view.MayRead(&v.who, r) {
+		r := v.View.AccessRequest(id)
+		if r == nil || !v.View.MayRead(&v.Who, r) {
 			return nil
 		}
 		return r
 	}
 	var found []*iapmeshv1.AccessRequest
-	for _, r := range v.view.AccessRequests() {
-		if strings.HasPrefix(r.Id, id) && v.view.MayRead(&v.who, r) {
+	for _, r := range v.View.AccessRequests() {
+		if strings.HasPrefix(r.Id, id) && v.View.MayRead(&v.Who, r) {
 			found = append(found, r)
 		}
 	}
@@ -92,15 +93,15 @@ func (v *visit) readable(id string) *iapmeshv1.AccessRequest {
 
 // waitsForAnother reports whether the user has given the first of the two approvals that a request needs.
 func (v *visit) waitsForAnother(r *iapmeshv1.AccessRequest) bool {
-	first := v.view.FirstApproval(r.Id, v.cfg.Now())
-	return first != nil && v.view.Config.TemporaryGroups[r.Group].NeedsTwo() &&
-		state.SamePerson(first.Approver, state.PersonOf(&v.who))
+	first := v.View.FirstApproval(r.Id, v.cfg.Now())
+	return first != nil && v.View.Config.TemporaryGroups[r.Group].NeedsTwo() &&
+		state.SamePerson(first.Approver, state.PersonOf(&v.Who))
 }
 
 // toAnswer lists the requests that wait for the user, the newest first.
 func (v *visit) toAnswer() (all []*iapmeshv1.AccessRequest) {
-	for _, r := range v.view.AccessRequests() {
-		if state.IsOpen(r, v.cfg.Now()) && v.view.MayAnswer(&v.who, r) && !v.waitsForAnother(r) {
+	for _, r := range v.View.AccessRequests() {
+		if state.IsOpen(r, v.cfg.Now()) && v.View.MayAnswer(&v.Who, r) && !v.waitsForAnother(r) {
 			all = append(all, r)
 		}
 	}
@@ -109,8 +110,8 @@ func (v *visit) toAnswer() (all []*iapmeshv1.AccessRequest) {
 
 // listWaiting answers programs. People have the list in the portal.
 func (v *visit) listWaiting() {
-	if page.Wanted(v.r) {
-		v.redirect(codeAccess, pathRoutes)
+	if page.Wanted(v.HTTP) {
+		v.Redirect(codeAccess, web.PathRoutes)
 		return
 	}
 	all := v.toAnswer()
@@ -118,5 +119,5 @@ func (v *visit) listWaiting() {
 	for _, r := range all[:len(all)-list.Omitted] {
 		list.Requests = append(list.Requests, v.listed(r))
 	}
-	v.writeJSON(http.StatusOK, "application/json", list)
+	v.WriteJSON(http.StatusOK, "application/json", list)
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -43,6 +44,12 @@ type request struct {
 	// Device is the one that the browser has shown. Only the cookie of an attempt has it.
 	Device *identity.Device `json:"d,omitempty"`
 }
+
+// target is how a request stores a web.Target. Question exposes this type, so it must not have exported
+// methods, which would become part of the public API.
+type target web.Target
+
+func (r request) target() web.Target { return web.Target(r.Target) }
 
 func (r request) stepUp() identity.StepUp {
 	way, _ := identity.ParseStepUp(r.StepUp) // readWish has seen it
@@ -79,7 +86,7 @@ func (a attempt) asked() idpclient.Attempt {
 // state is the value of this host's state cookie, set anew if there is none. Tabs share it: a ticket consumes
 // it, and a second ticket then finds the session that the first one brought.
 func (v *visit) state() string {
-	value := cookieValue(v.r, stateCookie)
+	value := cookieValue(v.HTTP, stateCookie)
 	if !isText(value) {
 		value = rand.Text()
 	}
@@ -129,7 +136,7 @@ func (v *visit) writeAttempt(b *boxes, id string, a attempt, sent http.SameSite)
 // openAttempts are the ids of the attempts whose cookies the browser still has, the oldest first.
 func (v *visit) openAttempts() []string {
 	var open []string
-	for _, c := range v.r.Cookies() {
+	for _, c := range v.HTTP.Cookies() {
 		if id, ok := strings.CutPrefix(c.Name, attemptPrefix); ok && validAttemptID(id) {
 			open = append(open, id)
 		}
@@ -142,12 +149,12 @@ func (v *visit) openAttempts() []string {
 // even if the attempt's cookie is gone by then.
 func (b *boxes) stateOf(id string, asked request, now time.Time) string {
 	asked.State, asked.Expires = "", now.Add(attemptLife).Unix()
-	if asked.Target.size() > maxStateURI && asked.Alias != "" {
+	if asked.target().Size() > maxStateURI && asked.Alias != "" {
 		asked.Target.URI = asked.Alias
 	}
 	asked.Alias, asked.StepUp, asked.Device = "", "", nil
 	sealed, err := b.sealJSON(sealedRequest, id, asked)
-	if err != nil || asked.Target.size() > maxStateURI {
+	if err != nil || asked.target().Size() > maxStateURI {
 		return id
 	}
 	return id + "." + sealed
@@ -161,17 +168,17 @@ func (v *visit) resume(b *boxes, state string, err error) error {
 	id, sealed, _ := strings.Cut(state, ".")
 	var asked request
 	if b.openJSON(sealedRequest, id, sealed, &asked) != nil {
-		return cannotFinish(err, v.portalLink()...)
+		return cannotFinish(err, v.PortalLink()...)
 	}
-	to := asked.Target.url(v.port)
-	_, _, gone := asked.Target.route(v.view)
-	_, noSession := v.identify(session.ReadCookie(v.r))
+	to := asked.target().URL(v.Port)
+	_, _, gone := asked.target().Route(v.View)
+	_, noSession := v.Identify(session.ReadCookie(v.HTTP))
 	open := v.openAttempts()
 	// By newer ones: ids begin with their time.
 	replaced := len(open) > 0 && !slices.Contains(open, id) && id[:8] <= open[0][:8]
 	expired := v.cfg.Now().Unix() > asked.Expires
 	if gone == nil && !asked.Other && (noSession == nil || replaced || expired) {
-		v.redirect("sign_in", to)
+		v.Redirect("sign_in", to)
 		return nil
 	}
 	return cannotFinish(err, page.Link{Text: "Open it again", URL: to})
@@ -183,7 +190,7 @@ func (v *visit) takeAttempt(b *boxes, state string) (attempt, error) {
 	if !validAttemptID(id) {
 		return attempt{}, fault.New(fault.Invalid, "callback: the state is not valid")
 	}
-	value := cookieValue(v.r, attemptPrefix+id)
+	value := cookieValue(v.HTTP, attemptPrefix+id)
 	if value == "" {
 		return attempt{}, fault.New(fault.Unauthenticated,
 			"callback: this browser did not begin this sign-in, or has finished it already")
@@ -216,13 +223,13 @@ func (v *visit) setCookie(name, value string, life time.Duration) {
 }
 
 func (v *visit) setCookieFor(sent http.SameSite, name, value string, life time.Duration) {
-	http.SetCookie(v.w, &http.Cookie{
+	http.SetCookie(v.Writer, &http.Cookie{
 		Name: name, Value: value, Path: "/", MaxAge: int(life / time.Second), HttpOnly: true, Secure: true,
 		SameSite: sent,
 	})
 }
 
 func (v *visit) clearCookie(name string) {
-	http.SetCookie(v.w, &http.Cookie{Name: name, Path: "/", MaxAge: -1, HttpOnly: true, Secure: true,
+	http.SetCookie(v.Writer, &http.Cookie{Name: name, Path: "/", MaxAge: -1, HttpOnly: true, Secure: true,
 		SameSite: http.SameSiteLaxMode})
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
@@ -35,16 +36,16 @@ func bindingName(t *ticket) string { return "__Secure-iapmesh_handoff_" + t.ID[:
 // ticket's host. Otherwise it takes the window out of reach of whoever opened it. It returns where the ticket
 // goes next: to its host, or first to the return host, which has to set the cookie.
 func (v *visit) bindTicket(t *ticket, host string) (next string, c binding) {
-	by, domain := v.settings.ReturnHost(host)
+	by, domain := v.Settings.ReturnHost(host)
 	// Browsers say how they fetch, and no script can change that. Other clients may not know cookies of a
 	// domain.
-	if by == "" || v.r.Header.Get("Sec-Fetch-Mode") == "" {
-		v.w.Header().Set("Cross-Origin-Opener-Policy", "same-origin")
+	if by == "" || v.HTTP.Header.Get("Sec-Fetch-Mode") == "" {
+		v.Writer.Header().Set("Cross-Origin-Opener-Policy", "same-origin")
 		return host, c
 	}
 	c = binding{host, bindingName(t), rand.Text()}
 	t.Browser = stateHash(host, c.Value)
-	if by == v.host {
+	if by == v.Host {
 		v.bind(c, domain, seenFor)
 		return host, c
 	}
@@ -53,7 +54,7 @@ func (v *visit) bindTicket(t *ticket, host string) (next string, c binding) {
 
 // bind sets the cookie for a domain; with a negative life, the browser forgets it.
 func (v *visit) bind(c binding, domain string, life time.Duration) {
-	http.SetCookie(v.w, &http.Cookie{
+	http.SetCookie(v.Writer, &http.Cookie{
 		Name: c.Name, Value: c.Value, Domain: domain, Path: pathHandoff, MaxAge: int(life.Seconds()),
 		HttpOnly: true, Secure: true, SameSite: http.SameSiteLaxMode,
 	})
@@ -61,11 +62,11 @@ func (v *visit) bind(c binding, domain string, life time.Duration) {
 
 // bound reports whether a ticket came from the browser to which the sign-in host gave it.
 func (v *visit) bound(t *ticket) bool {
-	return t.Browser == "" || sameState(t.Browser, v.host, cookieValue(v.r, bindingName(t)))
+	return t.Browser == "" || sameState(t.Browser, v.Host, cookieValue(v.HTTP, bindingName(t)))
 }
 
 func (v *visit) unbind(t *ticket) {
-	if _, domain := v.settings.ReturnHost(v.host); t.Browser != "" && domain != "" {
+	if _, domain := v.Settings.ReturnHost(v.Host); t.Browser != "" && domain != "" {
 		v.bind(binding{Name: bindingName(t)}, domain, -time.Second)
 	}
 }
@@ -73,27 +74,27 @@ func (v *visit) unbind(t *ticket) {
 // passTicket is /.iapmesh/handoff on a return host: it sets the cookie and sends the ticket to its host. Both
 // must come from the sign-in host, so nobody is led elsewhere.
 func (v *visit) passTicket() error {
-	query := v.r.URL.Query()
+	query := v.HTTP.URL.Query()
 	var c binding
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err == nil {
-		err = b.openJSON(sealedBinding, v.host, query.Get("binding"), &c)
+		err = b.openJSON(sealedBinding, v.Host, query.Get("binding"), &c)
 	}
 	if err == nil {
-		var t target
+		var t web.Target
 		if t, _, err = v.openTicket(c.Host, query.Get("ticket")); err == nil {
-			_, _, err = t.route(v.view)
+			_, _, err = t.Route(v.View)
 		}
 	}
-	by, domain := v.settings.ReturnHost(c.Host)
+	by, domain := v.Settings.ReturnHost(c.Host)
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		return err
-	case err != nil || by != v.host:
+	case err != nil || by != v.Host:
 		return cannotFinish(err)
 	default:
 		v.bind(c, domain, seenFor)
-		v.redirect("sign_in", handoffAt(c.Host, url.Values{"ticket": {query.Get("ticket")}}).url(v.port))
+		v.Redirect("sign_in", handoffAt(c.Host, url.Values{"ticket": {query.Get("ticket")}}).URL(v.Port))
 	}
 	return nil
 }
@@ -102,29 +103,29 @@ func (v *visit) passTicket() error {
 func inAddress(r *http.Request) bool { return r.URL.Path == pathHandoff && r.URL.Query().Has("ticket") }
 
 // leaveTicket leads to a page that says what f says, under an address without the ticket.
-func (v *visit) leaveTicket(f failure) {
-	why := f.kind.String()
-	if f.code == codeBlocked || f.code == codeRestored {
-		why = f.code
+func (v *visit) leaveTicket(f web.Failure) {
+	why := f.Kind.String()
+	if f.Code == web.CodeBlocked || f.Code == web.CodeRestored {
+		why = f.Code
 	}
 	query := url.Values{"failed": {why}}
-	if id := v.w.Header().Get(headerRequestID); isRequestID(id) {
+	if id := v.Writer.Header().Get(web.HeaderRequestID); isRequestID(id) {
 		query.Set("request", id)
 	}
-	if v.aim.URI != "" {
-		query.Set("rd", v.aim.URI)
+	if v.Aim.URI != "" {
+		query.Set("rd", v.Aim.URI)
 	}
-	v.redirect(f.code, pathHandoff+"?"+query.Encode())
+	v.Redirect(f.Code, pathHandoff+"?"+query.Encode())
 }
 
 // explainTicket is that page. Anybody can write its address: it does nothing, and leads nowhere but to an
 // application of this host.
 func (v *visit) explainTicket() error {
-	query := v.r.URL.Query()
-	links := v.portalLink()
-	if t, err := parseTarget(v.host, query.Get("rd")); err == nil {
-		if _, _, err := t.route(v.view); err == nil {
-			links, v.aim = []page.Link{{Text: "Open it again", URL: t.url(v.port)}}, t
+	query := v.HTTP.URL.Query()
+	links := v.PortalLink()
+	if t, err := web.ParseTarget(v.Host, query.Get("rd")); err == nil {
+		if _, _, err := t.Route(v.View); err == nil {
+			links, v.Aim = []page.Link{{Text: "Open it again", URL: t.URL(v.Port)}}, t
 		}
 	}
 	id := query.Get("request")
@@ -133,9 +134,9 @@ func (v *visit) explainTicket() error {
 	}
 	err := fault.New(fault.Invalid, "ticket")
 	switch why := query.Get("failed"); why {
-	case codeBlocked:
+	case web.CodeBlocked:
 		err = session.ErrBlocked
-	case codeRestored:
+	case web.CodeRestored:
 		err = session.ErrClosed
 	default:
 		for _, kind := range fault.Kinds() {
@@ -146,11 +147,11 @@ func (v *visit) explainTicket() error {
 	}
 	if fault.Is(err, fault.Invalid) || fault.Is(err, fault.Unauthenticated) {
 		f := cannotFinish(nil, links...)
-		f.request = id
+		f.RequestID = id
 		return f
 	}
-	f := v.failureOf(err)
-	f.err, f.links, f.request = nil, links, id // it was recorded when the ticket came
+	f := v.FailureOf(err)
+	f.Err, f.Links, f.RequestID = nil, links, id // it was recorded when the ticket came
 	return f
 }
 

@@ -15,13 +15,14 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
 // callback is where identity providers send users back to.
 func (v *visit) callback(query url.Values) error {
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
@@ -39,12 +40,12 @@ func (v *visit) callback(query url.Values) error {
 
 // finish turns the provider's reply to an attempt into a session. result is the label for the sign-in metric.
 func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, err error) {
-	v.aim, v.provider = a.Request.Target, a.Provider
+	v.Aim, v.Provider = a.Request.target(), a.Provider
 	if err := v.checkAttempt(a); err != nil {
 		return resultRefused, cannotFinish(err, v.openAgain(a))
 	}
 
-	outcome := v.client.Interpret(v.r.Context(), v.view, a.asked(), query)
+	outcome := v.client.Interpret(v.HTTP.Context(), v.View, a.asked(), query)
 	p, found := outcome.Provider, outcome.Proof
 	defer func() {
 		if result != resultOK {
@@ -60,17 +61,17 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 
 	// Talking to the provider took time: whoever was blocked, whatever was removed meanwhile, counts.
 	v.refresh()
-	v.who, v.noGroups = idpclient.KeepGroups(v.r.Context(), v.view, v.cfg.Logger, found)
+	v.Who, v.noGroups = idpclient.KeepGroups(v.HTTP.Context(), v.View, v.cfg.Logger, found)
 	past := v.historyOf(b, a)
-	missing := checkStepUp(a, found, v.who, v.cfg.Now()) // by this answer alone
-	v.keepAuthentication(&v.who, p, a, found, past.sameUser)
-	p.InferMFA(&v.who) // the class may have been carried over
-	v.who.Device = a.Request.Device
+	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // by this answer alone
+	v.keepAuthentication(&v.Who, p, a, found, past.sameUser)
+	p.InferMFA(&v.Who) // the class may have been carried over
+	v.Who.Device = a.Request.Device
 
 	if missing != nil {
 		return resultRefused, v.providerFellShort(a, missing)
 	}
-	if err := checkAuthTime(v.view, a, found, v.cfg.Now()); err != nil {
+	if err := checkAuthTime(v.View, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
 	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate { // not yet known when the attempt began
@@ -92,7 +93,7 @@ func (v *visit) checkAttempt(a attempt) error {
 	switch {
 	case a.AtDevice:
 		return fault.New(fault.Invalid, "callback: the browser has not been sent to a provider")
-	case !strings.HasPrefix(a.Redirect, "https://"+v.settings.SignInHost):
+	case !strings.HasPrefix(a.Redirect, "https://"+v.Settings.SignInHost):
 		return fault.New(fault.Invalid, "callback: the sign-in host was changed during the sign-in")
 	}
 	return nil
@@ -100,7 +101,7 @@ func (v *visit) checkAttempt(a attempt) error {
 
 // openAgain links to the page where the user started an attempt.
 func (v *visit) openAgain(a attempt) page.Link {
-	return page.Link{Text: "Open it again", URL: a.Request.Target.url(v.port)}
+	return page.Link{Text: "Open it again", URL: a.Request.target().URL(v.Port)}
 }
 
 // explainRefusal returns the metric label and the failure for a refused sign-in.
@@ -110,20 +111,20 @@ func (v *visit) explainRefusal(a attempt, r *idpclient.Refusal) (result string, 
 		return resultRefused, v.providerFellShort(a, noClass(stepUp, r))
 	}
 
-	f := failure{kind: fault.KindOf(r), title: "You were not signed in", text: r.Advice(), err: r,
-		links: []page.Link{v.openAgain(a)}}
+	f := web.Failure{Kind: fault.KindOf(r), Title: "You were not signed in", Text: r.Advice(), Err: r,
+		Links: []page.Link{v.openAgain(a)}}
 	switch r.Reason {
 	case idpclient.Mismatch:
-		return resultRefused, cannotFinish(r, f.links...)
+		return resultRefused, cannotFinish(r, f.Links...)
 	case idpclient.Unreachable, idpclient.RateLimited:
-		f.kind, f.code, f.retry = fault.Unavailable, "provider_unavailable", r.RetryAfter
-		f.title = "You cannot sign in at the moment"
+		f.Kind, f.Code, f.RetryAfter = fault.Unavailable, "provider_unavailable", r.RetryAfter
+		f.Title = "You cannot sign in at the moment"
 		return resultUnavailable, f
 	case idpclient.OversizedToken:
-		v.who.Subject, f.links = r.Subject, nil // trying again would not help
+		v.Who.Subject, f.Links = r.Subject, nil // trying again would not help
 	}
 
-	f.who = f.kind != fault.Unavailable
+	f.OtherAccount = f.Kind != fault.Unavailable
 	return resultRefused, f
 }
 
@@ -141,11 +142,11 @@ type history struct {
 // historyOf returns the history of the browser in which v.who is signing in.
 func (v *visit) historyOf(b *boxes, a attempt) history {
 	h := history{previous: v.previousAccount(b, a.Old)}
-	h.refreshRefused = h.previous.refreshRefused(v.view, a.Provider)
+	h.refreshRefused = h.previous.refreshRefused(v.View, a.Provider)
 	if !a.Request.Other && !v.isSignedOut(h.previous) {
 		h.continued = h.previous
 	}
-	if h.continued.Subject == v.who.Subject {
+	if h.continued.Subject == v.Who.Subject {
 		h.sameUser = h.continued
 	}
 	return h
@@ -157,11 +158,11 @@ func (v *visit) startSession(
 ) (*session.Session, error) {
 	found := outcome.Proof
 	v.renewal = rand.Text()
-	bound := offline.Binding{Revision: v.view.Revision.Exact(),
+	bound := offline.Binding{Revision: v.View.Revision.Exact(),
 		NoRefreshToken: found.RefreshToken == "" && found.APIToken == ""}
 	id, browser := v.nextSessionID(past.continued.Session)
 
-	token, s, err := v.cfg.Minter.Mint(v.view, session.Grant{Identity: v.who, Host: v.host,
+	token, s, err := v.cfg.Minter.Mint(v.View, session.Grant{Identity: v.Who, Host: v.Host,
 		ID: id, Binding: bound.ForSecret(v.renewal)})
 	switch {
 	case errors.Is(err, session.ErrBlocked):
@@ -172,7 +173,7 @@ func (v *visit) startSession(
 		return nil, outbox.ErrFull
 	}
 
-	if err := v.recordSignIn(s, a.Request.Target, a.Provider, "provider"); err != nil {
+	if err := v.recordSignIn(s, a.Request.target(), a.Provider, "provider"); err != nil {
 		return nil, err
 	}
 	current := v.newAccount(s, a, found, past)
@@ -183,7 +184,7 @@ func (v *visit) startSession(
 	if a.Request.Other { // or other hosts would go on with the account that the user does not want
 		v.endPrevious(past.previous)
 	}
-	session.WriteCookie(v.w, token, s.Expires.Sub(v.cfg.Now()))
+	session.WriteCookie(v.Writer, token, s.Expires.Sub(v.cfg.Now()))
 	v.setAccount(b, current)
 	if outcome.Provider.SAML != nil {
 		setLogoutCookie(v, b, current)
@@ -196,10 +197,10 @@ func (v *visit) startSession(
 
 // newAccount returns the content of the account cookie for a new session.
 func (v *visit) newAccount(s *session.Session, a attempt, found idpclient.Proof, past history) account {
-	current := account{Session: s.ID, Subject: v.who.Subject, Provider: a.Provider, IDToken: found.IDToken,
+	current := account{Session: s.ID, Subject: v.Who.Subject, Provider: a.Provider, IDToken: found.IDToken,
 		Browser:  cmp.Or(past.sameUser.Browser, past.sameUser.Session, s.ID),
-		AuthTime: v.who.AuthTime, AMR: v.who.AMR, ACR: v.who.ACR, StepUp: a.Request.StepUp,
-		Admin: isAdministrator(v.view, found.Who) || past.previous.Admin && !v.isSignedOut(past.previous)}
+		AuthTime: v.Who.AuthTime, AMR: v.Who.AMR, ACR: v.Who.ACR, StepUp: a.Request.StepUp,
+		Admin: isAdministrator(v.View, found.Who) || past.previous.Admin && !v.isSignedOut(past.previous)}
 	current.inherit(past.continued)
 
 	current.Reauthenticated = map[string]int64{}
@@ -212,15 +213,15 @@ func (v *visit) newAccount(s *session.Session, a attempt, found idpclient.Proof,
 
 // continueToTarget sends a user who has just signed in to the page that they requested.
 func (v *visit) continueToTarget(b *boxes, s *session.Session, a attempt) error {
-	route, candidates, err := a.Request.Target.route(v.view)
+	route, candidates, err := a.Request.target().Route(v.View)
 	if err != nil || !slices.Contains(candidates, a.Provider) {
-		return failure{kind: fault.NotFound, title: "This application no longer exists",
-			text: "You are signed in, but the application was removed or now requires a different identity provider.",
-			err:  err, links: v.portalLink()}
+		return web.Failure{Kind: fault.NotFound, Title: "This application no longer exists",
+			Text: "You are signed in, but the application was removed or now requires a different identity provider.",
+			Err:  err, Links: v.PortalLink()}
 	}
 
 	if route == nil { // the page is on the sign-in host
-		v.redirect("sign_in", a.Request.Target.url(v.port))
+		v.Redirect("sign_in", a.Request.target().URL(v.Port))
 		return nil
 	}
 	return v.handOver(b, s, a.Request)
@@ -228,7 +229,7 @@ func (v *visit) continueToTarget(b *boxes, s *session.Session, a attempt) error 
 
 // endPrevious ends the sessions that the browser had before its user chose another account.
 func (v *visit) endPrevious(previous account) {
-	if own, err := v.identify(session.ReadCookie(v.r)); err == nil {
+	if own, err := v.Identify(session.ReadCookie(v.HTTP)); err == nil {
 		v.end(endFor, append([]*session.Session{own}, previous.sessionsExcept(own.ID)...)...)
 		return
 	}
@@ -240,7 +241,7 @@ func (v *visit) endPrevious(previous account) {
 func (v *visit) keepAuthentication(
 	who *identity.Identity, p *idpclient.Provider, a attempt, found idpclient.Proof, last account,
 ) {
-	if a.Prompt != "" || v.cfg.Now().Sub(last.AuthTime) > time.Duration(v.settings.Session.Max) {
+	if a.Prompt != "" || v.cfg.Now().Sub(last.AuthTime) > time.Duration(v.Settings.Session.Max) {
 		return
 	}
 
@@ -264,8 +265,8 @@ func (v *visit) keepAuthentication(
 
 // refresh looks at the newest view, unless it is gone.
 func (v *visit) refresh() {
-	if latest := v.cfg.Views.Load(); latest != nil && !latest.Revision.Before(v.view.Revision) &&
+	if latest := v.cfg.Views.Load(); latest != nil && !latest.Revision.Before(v.View.Revision) &&
 		latest.Config.Settings != nil {
-		v.view, v.settings = latest, latest.Config.Settings
+		v.View, v.Settings = latest, latest.Config.Settings
 	}
 }

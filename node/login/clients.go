@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -20,8 +21,6 @@ import (
 )
 
 // A user disconnects an MCP client on a page of the sign-in host. A client does so itself by RFC 7009.
-
-const pathClients = oauth.Prefix + "clients"
 
 // consents is the leader's ConsentService.
 type consents interface {
@@ -47,42 +46,42 @@ var clientsPage = lazy.Parse(page.Parse, `{{define "title"}}Your MCP clients{{en
 
 // clients lists the consents of the user, and handles the form that ends one.
 func (v *visit) clients() error {
-	if ok, err := v.signedIn(); !ok {
+	if ok, err := v.SignedIn(); !ok {
 		return err
 	}
-	if v.r.Method == http.MethodPost {
+	if v.HTTP.Method == http.MethodPost {
 		return v.disconnect()
 	}
-	list, err := v.listConsents(v.who.Subject, "")
+	list, err := v.listConsents(v.Who.Subject, "")
 	if err != nil {
-		return failure{kind: fault.Unavailable, title: "Your MCP clients cannot be listed now",
-			text: "Try again in a few seconds.", links: v.portalLink(), err: err}
+		return web.Failure{Kind: fault.Unavailable, Title: "Your MCP clients cannot be listed now",
+			Text: "Try again in a few seconds.", Links: v.PortalLink(), Err: err}
 	}
-	data := connected{User: cmp.Or(v.who.Email, v.who.Subject), Portal: pathRoutes}
+	data := connected{User: cmp.Or(v.Who.Email, v.Who.Subject), Portal: web.PathRoutes}
 	for _, c := range list.Consents {
 		route := cmp.Or(c.Route, "An MCP server")
-		if r := v.view.Config.Route(c.Route); r != nil {
+		if r := v.View.Config.Route(c.Route); r != nil {
 			route = r.Called()
 		}
 		data.Clients = append(data.Clients, connectedClient{c.Id, cmp.Or(c.Client, "a client"), route,
-			v.when(c.AllowedAt.AsTime()), v.when(c.EndsAt.AsTime())})
+			v.When(c.AllowedAt.AsTime()), v.When(c.EndsAt.AsTime())})
 	}
-	clientsPage().Write(v.w, http.StatusOK, "mcp_clients", data, "'self'")
+	clientsPage().Write(v.Writer, http.StatusOK, "mcp_clients", data, "'self'")
 	return nil
 }
 
 func (v *visit) disconnect() error {
-	req := &iapmeshv1.EndConsentRequest{Subject: v.who.Subject, Id: v.form("end")}
-	if err := v.endConsent(v.who.Subject, req, false); err != nil {
+	req := &iapmeshv1.EndConsentRequest{Subject: v.Who.Subject, Id: v.Form("end")}
+	if err := v.endConsent(v.Who.Subject, req, false); err != nil {
 		title, text := "The client cannot be disconnected now", "Try again in a few seconds."
 		if errors.Is(err, errConsentQueued) {
 			title = "The client is not disconnected everywhere yet"
 			text = "This server now refuses the client and will notify the other servers as soon as it can."
 		}
-		return failure{kind: fault.Unavailable, title: title, text: text,
-			links: []page.Link{{Text: "Show your MCP clients", URL: pathClients}}, err: err}
+		return web.Failure{Kind: fault.Unavailable, Title: title, Text: text,
+			Links: []page.Link{{Text: "Show your MCP clients", URL: web.PathClients}}, Err: err}
 	}
-	v.redirect("mcp_disconnected", v.signInURL(pathClients, nil))
+	v.Redirect("mcp_disconnected", v.SignInURL(web.PathClients, nil))
 	return nil
 }
 
@@ -96,7 +95,7 @@ func (v *visit) listConsents(subject, sessionID string) (*iapmeshv1.ListConsents
 	if !v.consentCalls.Allow(subject, v.cfg.Now()) {
 		return nil, errConsentCalls
 	}
-	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
+	ctx, cancel := context.WithTimeout(v.HTTP.Context(), renewFor)
 	defer cancel()
 	return v.cfg.Consents.ListConsents(ctx, &iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
 }
@@ -107,7 +106,7 @@ func (v *visit) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified
 	if !v.consentCalls.Allow(by, v.cfg.Now()) {
 		return errConsentCalls
 	}
-	ctx, cancel := context.WithTimeout(v.r.Context(), endFor)
+	ctx, cancel := context.WithTimeout(v.HTTP.Context(), endFor)
 	defer cancel()
 
 	switch v.cfg.Outbox.EndConsent(ctx, req, verified) {
@@ -128,48 +127,48 @@ func (v *visit) consentEnds(s *session.Session, key string) time.Time {
 			return list.SessionEndsAt.AsTime()
 		}
 	}
-	return s.SignedInAt.Add(time.Duration(v.settings.Session.Max))
+	return s.SignedInAt.Add(time.Duration(v.Settings.Session.Max))
 }
 
 // revokeToken is the revocation endpoint. Either token ends the whole consent. A token that does not count is no
 // error (RFC 7009 §2.2).
 func (v *visit) revokeToken() {
-	token, refusal := oauth.ParseRevocation(v.w, v.r)
+	token, refusal := oauth.ParseRevocation(v.Writer, v.HTTP)
 	if refusal != nil {
-		oauth.Write(v.w, http.StatusBadRequest, refusal)
+		oauth.Write(v.Writer, http.StatusBadRequest, refusal)
 		return
 	}
 	s, err := v.bearerOf(token)
 	switch _, notRefresh := signins.ReadGrant(token); {
 	case s != nil && s.Consent == "":
-		oauth.Write(v.w, http.StatusBadRequest, oauth.Error{Code: "unsupported_token_type",
+		oauth.Write(v.Writer, http.StatusBadRequest, oauth.Error{Code: "unsupported_token_type",
 			Description: "this token can only be revoked by ending its sign-in"})
 		return
 	case s != nil:
 		err = v.endConsent(s.Identity.Subject,
 			&iapmeshv1.EndConsentRequest{Subject: s.Identity.Subject, Id: s.Consent}, true)
 	case notRefresh == nil:
-		err = v.endConsent(ratelimit.Network(v.cfg.ClientIP(v.r, v.view)).String(),
+		err = v.endConsent(ratelimit.Network(v.cfg.ClientIP(v.HTTP, v.View)).String(),
 			&iapmeshv1.EndConsentRequest{RefreshToken: token}, false)
 	}
 	if err != nil {
-		v.w.Header().Set(retryAfter, "5")
+		v.Writer.Header().Set(retryAfter, "5")
 		v.refuseToken(http.StatusServiceUnavailable, &oauth.Error{Code: "temporarily_unavailable",
 			Description: "try again in a few seconds"}, err)
 		return
 	}
-	oauth.Write(v.w, http.StatusOK, struct{}{})
+	oauth.Write(v.Writer, http.StatusOK, struct{}{})
 }
 
 // bearerOf returns the session of a token that opens an MCP route of this host; nil if it opens none. An error
 // says that this cannot be told just now, or that the token is refused only on this node so far.
 func (v *visit) bearerOf(token string) (s *session.Session, unknown error) {
-	v.view.Config.HasRoute(v.host, func(r *resource.Route) bool {
+	v.View.Config.HasRoute(v.Host, func(r *resource.Route) bool {
 		if r.MCP == nil {
 			return false
 		}
 		var err error
-		s, err = v.cfg.Verifier.VerifyBearer(v.view, r, token)
+		s, err = v.cfg.Verifier.VerifyBearer(v.View, r, token)
 		if fault.Is(err, fault.Unavailable) || errors.Is(err, outbox.ErrSignedOut) {
 			unknown = err
 		}

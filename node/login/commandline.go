@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/base64"
-	"encoding/json"
 	"errors"
 	"net/http"
 	"net/url"
@@ -18,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/internal/wait"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -32,7 +32,6 @@ import (
 const (
 	codeLife      = time.Minute
 	shownCodeLife = 3 * time.Minute // the user copies it
-	maxForm       = 2 * maxPlain    // bytes
 	askLeaderEach = 100 * time.Millisecond
 )
 
@@ -132,54 +131,54 @@ var codePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end
 
 // commandLine shows the page on which the user confirms, and handles its form.
 func (v *visit) commandLine() error {
-	p, err := programOf(v.r.URL.Query())
+	p, err := programOf(v.HTTP.URL.Query())
 	if err != nil {
-		return failure{kind: fault.Invalid, title: "This link is not valid", text: "Run iapmesh login again.",
-			err: err}
+		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid", Text: "Run iapmesh login again.",
+			Err: err}
 	}
-	confirmed := v.r.Method == http.MethodPost
-	if confirmed && !v.sameOrigin() {
-		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Run iapmesh login again, and use the form on the page that it opens."}
+	confirmed := v.HTTP.Method == http.MethodPost
+	if confirmed && !v.SameOrigin() {
+		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
+			Text: "Run iapmesh login again, and use the form on the page that it opens."}
 	}
-	here := target{v.settings.SignInHost, PathCommandLine + "?" + p.query().Encode()}
-	renewed := target{here.Host, here.URI + "&" + paramRenewed + "=1"}
+	here := web.Target{Host: v.Settings.SignInHost, URI: PathCommandLine + "?" + p.query().Encode()}
+	renewed := web.Target{Host: here.Host, URI: here.URI + "&" + paramRenewed + "=1"}
 	w, err := v.readWish()
 	switch {
 	case err != nil:
 		return err
 	case !w.stepUp.IsZero() && !confirmed:
-		v.redirect("sign_in", v.stepUpURL(renewed, w.stepUp))
+		v.Redirect("sign_in", v.StepUpURL(renewed, w.stepUp))
 		return nil
-	case v.host != here.Host:
-		v.redirect("sign_in", here.url(v.port))
+	case v.Host != here.Host:
+		v.Redirect("sign_in", here.URL(v.Port))
 		return nil
 	}
-	s, err := v.ownSession(here)
+	s, err := v.OwnSession(here)
 	if err != nil {
 		return err
 	}
-	id, key := session.ReadRenewal(v.r)
-	over := s == nil || !v.suffices(s, request{Target: here})
+	id, key := session.ReadRenewal(v.HTTP)
+	over := s == nil || !v.suffices(s, request{Target: target(here)})
 	switch {
 	case confirmed && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
-		return failure{kind: fault.Unauthenticated, title: "Your session has ended",
-			text: "The CLI was not signed in.", links: []page.Link{{Text: "Sign in again",
-				URL: here.url(v.port)}}}
+		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
+			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Sign in again",
+				URL: here.URL(v.Port)}}}
 	case over:
 		return v.begin(renewed, nil, wish{})
 	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
 		return v.begin(renewed, nil, wish{other: true})
 	case confirmed && v.tooOldForCLI(s, true):
-		return failure{kind: fault.Invalid, title: "This page was open for too long",
-			text: "The CLI was not signed in.", links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}}
+		return web.Failure{Kind: fault.Invalid, Title: "This page was open for too long",
+			Text: "The CLI was not signed in.", Links: []page.Link{{Text: "Try again", URL: here.URL(v.Port)}}}
 	case confirmed:
 		return v.admitCommandLine(p, s, key)
-	case !v.r.URL.Query().Has(paramRenewed) && v.tooOldForCLI(s, false):
+	case !v.HTTP.URL.Query().Has(paramRenewed) && v.tooOldForCLI(s, false):
 		return v.begin(renewed, nil, wish{stepUp: v.lastStepUp()})
 	default:
 		shown := confirmation{User: cmp.Or(s.Identity.Email, s.Identity.Subject)}
-		if at := loginExpiry(v.view, s); at.After(v.cfg.Now()) {
+		if at := loginExpiry(v.View, s); at.After(v.cfg.Now()) {
 			shown.Expires = page.OnTime(at, at.UTC().Format("on 2 January, 15:04 MST"))
 		}
 		if d := s.Identity.Device; d != nil {
@@ -189,7 +188,7 @@ func (v *visit) commandLine() error {
 		if p.port != "" {
 			allowed = append(allowed, p.address())
 		}
-		commandLinePage().Write(v.w, http.StatusOK, "command_line", shown, allowed...)
+		commandLinePage().Write(v.Writer, http.StatusOK, "command_line", shown, allowed...)
 	}
 	return nil
 }
@@ -197,29 +196,29 @@ func (v *visit) commandLine() error {
 // admitCommandLine redirects the browser to the program with a code, or shows the code. With it comes the host
 // to which the program must send it, so an attacker who sent the browser here cannot name another host.
 func (v *visit) admitCommandLine(p program, s *session.Session, key string) error {
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
-	proof := v.form(ParamProof)
+	proof := v.Form(ParamProof)
 	if s.Identity.Device != nil && !isText(proof) { // the page is of an earlier session
 		return cannotFinish(fault.New(fault.Invalid, "command line: the form has no proof"),
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
 	}
 	statement, err := v.confirmSignIn(b, p, s, key)
 	if err != nil {
-		return failure{kind: fault.Unavailable, title: "The CLI cannot be signed in right now",
-			text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
-			links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, err: err}
+		return web.Failure{Kind: fault.Unavailable, Title: "The CLI cannot be signed in right now",
+			Text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
+			Links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, Err: err}
 	}
 	life := codeLife
 	if p.port == "" {
 		life = shownCodeLife
 	}
-	sealed, err := b.sealJSON(sealedCode, codeContext(v.host, p.challenge, proof),
-		code{v.cfg.Now().Add(life).Unix(), loginExpiry(v.view, s).Unix(), CommandLineKey{s.ID, key}})
+	sealed, err := b.sealJSON(sealedCode, codeContext(v.Host, p.challenge, proof),
+		code{v.cfg.Now().Add(life).Unix(), loginExpiry(v.View, s).Unix(), CommandLineKey{s.ID, key}})
 	if err == nil {
-		err = v.recordSignIn(s, target{Host: v.host}, s.Identity.Provider(), "command line")
+		err = v.recordSignIn(s, web.Target{Host: v.Host}, s.Identity.Provider(), "command line")
 	}
 	if err != nil {
 		return err
@@ -228,15 +227,15 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) erro
 		sealed += "." + statement
 	}
 	if p.port == "" {
-		codePage().Write(v.w, http.StatusOK, "command_line", sealed+"@"+v.host+v.port)
+		codePage().Write(v.Writer, http.StatusOK, "command_line", sealed+"@"+v.Host+v.Port)
 		return nil
 	}
-	query := url.Values{"code": {sealed}, "state": {p.state}, "host": {v.host + v.port}}
+	query := url.Values{"code": {sealed}, "state": {p.state}, "host": {v.Host + v.Port}}
 	status := http.StatusSeeOther
 	if proof != "" {
 		status = http.StatusTemporaryRedirect // the browser sends the form there, too
 	}
-	v.redirectWith(status, "command_line", p.address()+"/?"+query.Encode())
+	v.RedirectWith(status, "command_line", p.address()+"/?"+query.Encode())
 	return nil
 }
 
@@ -247,7 +246,7 @@ func (v *visit) confirmSignIn(
 	b *boxes, p program, s *session.Session, key string,
 ) (statement string, err error) {
 	if p.takesStatement {
-		statement, err = v.sealStatement(b, codeContext(v.host, p.challenge, v.form(ParamProof)), s, key)
+		statement, err = v.sealStatement(b, codeContext(v.Host, p.challenge, v.Form(ParamProof)), s, key)
 		if err != nil {
 			return "", err
 		}
@@ -256,8 +255,8 @@ func (v *visit) confirmSignIn(
 		return "", v.awaitLeader(s, key)
 	}
 
-	own := renewing{host: v.host, id: s.ID, secret: signins.RenewalSecret(key, v.host)}
-	_, err = v.askLeaderToRenew(v.r.Context(), v.view, own, evidence{session: s, proven: true})
+	own := renewing{host: v.Host, id: s.ID, secret: signins.RenewalSecret(key, v.Host)}
+	_, err = v.askLeaderToRenew(v.HTTP.Context(), v.View, own, evidence{session: s, proven: true})
 	switch {
 	case err == nil:
 		return "", nil
@@ -270,10 +269,10 @@ func (v *visit) confirmSignIn(
 // awaitLeader returns nil when the leader knows the sign-in, which a program without a statement needs.
 // Just after a user has signed in, the leader may not know it yet, and answers as if it were over.
 func (v *visit) awaitLeader(s *session.Session, key string) error {
-	ctx, cancel := context.WithTimeout(v.r.Context(), renewFor)
+	ctx, cancel := context.WithTimeout(v.HTTP.Context(), renewFor)
 	defer cancel()
 	for {
-		_, err := v.cfg.Leader.RenewSession(ctx, s.ID, v.host, signins.RenewalSecret(key, v.host))
+		_, err := v.cfg.Leader.RenewSession(ctx, s.ID, v.Host, signins.RenewalSecret(key, v.Host))
 		if !fault.Is(err, fault.Unauthenticated) || v.cfg.Now().Sub(s.SignedInAt) > renewFor {
 			return err
 		}
@@ -287,14 +286,14 @@ func (v *visit) awaitLeader(s *session.Session, key string) error {
 // node would accept it again, but only from the same program, because nobody else has the verifier.
 func (v *visit) redeemCode() error {
 	var c code
-	challenge := oauth2.S256ChallengeFromVerifier(v.form("verifier"))
-	b, err := v.boxes(v.view)
+	challenge := oauth2.S256ChallengeFromVerifier(v.Form("verifier"))
+	b, err := v.boxes(v.View)
 	if err == nil {
-		err = b.openJSON(sealedCode, codeContext(v.host, challenge, v.form(ParamProof)), v.form("code"), &c)
+		err = b.openJSON(sealedCode, codeContext(v.Host, challenge, v.Form(ParamProof)), v.Form("code"), &c)
 	}
 	var extras offline.Extras
 	if err == nil {
-		extras, err = v.openStatement(b, codeContext(v.host, challenge, v.form(ParamProof)))
+		extras, err = v.openStatement(b, codeContext(v.Host, challenge, v.Form(ParamProof)))
 	}
 	if err == nil && v.cfg.Now().Unix() > c.Expires {
 		err = fault.New(fault.Unauthenticated, "code: it has expired")
@@ -310,7 +309,7 @@ func (v *visit) redeemCode() error {
 	if c.LoginExpires > v.cfg.Now().Unix() {
 		expires = time.Unix(c.LoginExpires, 0).UTC()
 	}
-	v.writeJSON(http.StatusOK, "application/json", struct {
+	v.WriteJSON(http.StatusOK, "application/json", struct {
 		CommandLineKey
 		offline.Extras
 		Expires time.Time `json:"expires,omitzero"`
@@ -321,38 +320,38 @@ func (v *visit) redeemCode() error {
 // hostToken handles /.iapmesh/token, which gives a program a new token for this host. It ignores cookies:
 // otherwise, scripts of the application could get a token.
 func (v *visit) hostToken() error {
-	if v.host != v.settings.SignInHost { // where a program gets one to sign out
-		own := v.view.Keyring.Nodes[v.cfg.Node]
-		if v.settings.ForSignIn(v.host) || own == nil || !v.view.Config.HasRoute(v.host,
-			func(r *resource.Route) bool { return len(r.IdentityProviders) > 0 && v.view.Selects(own, r) }) {
-			return failure{kind: fault.NotFound, title: "No application with sign-in is served here"}
+	if v.Host != v.Settings.SignInHost { // where a program gets one to sign out
+		own := v.View.Keyring.Nodes[v.cfg.Node]
+		if v.Settings.ForSignIn(v.Host) || own == nil || !v.View.Config.HasRoute(v.Host,
+			func(r *resource.Route) bool { return len(r.IdentityProviders) > 0 && v.View.Selects(own, r) }) {
+			return web.Failure{Kind: fault.NotFound, Title: "No application with sign-in is served here"}
 		}
 	}
-	id, secret := v.form("session"), v.form("secret")
+	id, secret := v.Form("session"), v.Form("secret")
 	if id == "" || secret == "" || len(id)+len(secret) > session.MaxRenewal {
 		return fault.New(fault.Invalid, "token: a session and its secret for this host are required")
 	}
-	key := renewing{host: v.host, id: id, secret: secret}
-	n, err := v.beginRenewal(v.r, v.view, key, v.statementEvidence(key))
+	key := renewing{host: v.Host, id: id, secret: secret}
+	n, err := v.beginRenewal(v.HTTP, v.View, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
-		return failure{kind: fault.Exhausted, title: "Too many renewals from this address have failed",
-			text: "Try again in a few seconds.", retry: 5 * time.Second, err: err}
+		return web.Failure{Kind: fault.Exhausted, Title: "Too many renewals from this address have failed",
+			Text: "Try again in a few seconds.", RetryAfter: 5 * time.Second, Err: err}
 	}
 	var token string
 	var s *session.Session
 	if err == nil {
-		token, s, err = n.Wait(v.r.Context())
+		token, s, err = n.Wait(v.HTTP.Context())
 	}
 	unavailable := fault.Is(err, fault.Unavailable) && !errors.Is(err, session.ErrClosed)
-	if unavailable && v.r.PostForm.Has(offline.ParamStatement) {
-		f := v.failureOf(err)
-		f.text += " If the mesh has no leader, run `iapmesh login`: a new login works without one."
+	if unavailable && v.HTTP.PostForm.Has(offline.ParamStatement) {
+		f := v.FailureOf(err)
+		f.Text += " If the mesh has no leader, run `iapmesh login`: a new login works without one."
 		return f
 	}
 	if err != nil {
 		return v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
 	}
-	v.writeJSON(http.StatusOK, "application/json", struct {
+	v.WriteJSON(http.StatusOK, "application/json", struct {
 		HostToken
 		offline.Extras
 	}{HostToken{token, s.Expires}, v.nextStatement(s, n.proofKey)})
@@ -361,30 +360,9 @@ func (v *visit) hostToken() error {
 
 // failProgram returns the failure for err, with a specific message if the CLI's credential was refused.
 func (v *visit) failProgram(err error, title, text string) error {
-	f := v.failureOf(err)
-	if f.kind == fault.Unauthenticated {
-		f.title, f.text = title, text
+	f := v.FailureOf(err)
+	if f.Kind == fault.Unauthenticated {
+		f.Title, f.Text = title, text
 	}
 	return f
-}
-
-// form returns a field of the form in the request's body; empty if there is none, or if the body is too
-// large.
-func (v *visit) form(name string) string {
-	if v.r.PostForm == nil {
-		v.r.Body = http.MaxBytesReader(v.w, v.r.Body, maxForm)
-		if v.r.ParseForm() != nil {
-			v.r.PostForm = url.Values{}
-		}
-	}
-	return v.r.PostForm.Get(name)
-}
-
-func (v *visit) writeJSON(status int, contentType string, answer any) {
-	h := v.w.Header()
-	h.Set("Content-Type", contentType)
-	h.Set("Cache-Control", "no-store")
-	h.Set("X-Content-Type-Options", "nosniff")
-	v.w.WriteHeader(status)
-	_ = json.NewEncoder(v.w).Encode(answer) // it fails only if the client has disconnected
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -30,9 +31,6 @@ import (
 //	tickets.example.com   /.iapmesh/oauth/token            asks the leader, and makes an access token (grant.go)
 //
 // The page is on the sign-in host, because scripts of an application could press its button on their own.
-
-// pathConsent is followed by the name of the route, which says with which providers the user may sign in.
-const pathConsent = oauth.Prefix + "consent/"
 
 // question is what the consent page shows.
 type question struct {
@@ -63,8 +61,8 @@ var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.R
 
 // authorization parses the authorization request of an MCP client.
 func (v *visit) authorization() (*oauth.Request, error) {
-	req, err := oauth.ParseRequest(v.view.Config, v.host, v.r.URL.Query())
-	if err == nil && v.host != req.Host && v.host != v.settings.SignInHost {
+	req, err := oauth.ParseRequest(v.View.Config, v.Host, v.HTTP.URL.Query())
+	if err == nil && v.Host != req.Host && v.Host != v.Settings.SignInHost {
 		err = fault.New(fault.Invalid, "its parameter resource names another host")
 	}
 	if err != nil {
@@ -76,23 +74,23 @@ func (v *visit) authorization() (*oauth.Request, error) {
 // refuseClient says why a client is refused. The page has none of the client's text. The record has what an
 // administrator would have to list.
 func (v *visit) refuseClient(err error) error {
-	query := v.r.URL.Query()
-	f := failure{kind: fault.KindOf(err), code: "mcp_refused", title: "This MCP client cannot be connected",
-		text: "Reason: " + err.Error() + ".",
-		err: fault.New(fault.KindOf(err), "MCP client %.200q with redirect URI %.200q: %w", query.Get("client_id"),
+	query := v.HTTP.URL.Query()
+	f := web.Failure{Kind: fault.KindOf(err), Code: "mcp_refused", Title: "This MCP client cannot be connected",
+		Text: "Reason: " + err.Error() + ".",
+		Err: fault.New(fault.KindOf(err), "MCP client %.200q with redirect URI %.200q: %w", query.Get("client_id"),
 			query.Get("redirect_uri"), err)}
-	if f.kind == fault.Unavailable {
-		f.text = "Its metadata document cannot be fetched. Try again in a minute."
+	if f.Kind == fault.Unavailable {
+		f.Text = "Its metadata document cannot be fetched. Try again in a minute."
 	}
 	return f
 }
 
 // consent shows the page on which the user answers an MCP client, and handles its form.
 func (v *visit) consent() error {
-	answered := v.r.Method == http.MethodPost
-	if answered && !v.sameOrigin() {
-		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Connect your MCP client again, and use the form on the page that it opens."}
+	answered := v.HTTP.Method == http.MethodPost
+	if answered && !v.SameOrigin() {
+		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
+			Text: "Connect your MCP client again, and use the form on the page that it opens."}
 	}
 
 	req, err := v.authorization()
@@ -100,35 +98,35 @@ func (v *visit) consent() error {
 		return err
 	}
 	if req.Refusal != nil {
-		v.recordFailure(failure{status: http.StatusBadRequest, err: req.Refusal})
-		v.redirect("mcp_refused", req.Refused(v.port, req.Refusal))
+		v.RecordFailure(web.Failure{Status: http.StatusBadRequest, Err: req.Refusal})
+		v.Redirect("mcp_refused", req.Refused(v.Port, req.Refusal))
 		return nil
 	}
 
-	here := target{v.settings.SignInHost, pathConsent + req.Route.Name + "?" + req.Query().Encode()}
-	if v.host != here.Host {
-		v.redirect("sign_in", here.url(v.port))
+	here := web.Target{Host: v.Settings.SignInHost, URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
+	if v.Host != here.Host {
+		v.Redirect("sign_in", here.URL(v.Port))
 		return nil
 	}
-	s, err := v.ownSession(here)
+	s, err := v.OwnSession(here)
 	if err != nil {
 		return err
 	}
-	id, key := session.ReadRenewal(v.r)
-	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.needsGroups(v.view, s, req.Host) ||
-		v.mustCheck(s)
+	id, key := session.ReadRenewal(v.HTTP)
+	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.NeedsGroups(v.View, s, req.Host) ||
+		v.MustCheck(s)
 	switch {
 	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
-		return failure{kind: fault.Unauthenticated, title: "Your session has ended",
-			text: "The client did not get access.", links: []page.Link{{Text: "Sign in again",
-				URL: here.url(v.port)}}}
+		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
+			Text: "The client did not get access.", Links: []page.Link{{Text: "Sign in again",
+				URL: here.URL(v.Port)}}}
 	case over:
 		return v.begin(here, nil, wish{})
 	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
 		return v.begin(here, nil, wish{other: true})
 	default:
-		v.who, v.aim = s.Identity, target{Host: req.Host}
-		name, err := req.Verify(v.r.Context(), v.cfg.Documents) // only now: strangers must not make nodes fetch
+		v.Who, v.Aim = s.Identity, web.Target{Host: req.Host}
+		name, err := req.Verify(v.HTTP.Context(), v.cfg.Documents) // only now: strangers must not make nodes fetch
 		switch {
 		case err != nil:
 			return v.refuseClient(err)
@@ -140,24 +138,24 @@ func (v *visit) consent() error {
 	}
 }
 
-func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, here target, ends time.Time) error {
+func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
 		return fault.Wrap(fault.Internal, err) // it was parsed before
 	}
-	q := question{User: cmp.Or(v.who.Email, v.who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
-		Receiver: to.Host, Local: req.Local(), Ends: v.when(ends), Clients: pathClients,
-		OtherAccount: v.signInURL(pathSignIn, url.Values{"rd": {here.URI}, "account": {otherAccount}})}
+	q := question{User: cmp.Or(v.Who.Email, v.Who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
+		Receiver: to.Host, Local: req.Local(), Ends: v.When(ends), Clients: web.PathClients,
+		OtherAccount: v.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
 	if to.Scheme != "http" && to.Scheme != "https" {
 		q.Receiver = to.Scheme + "://" + to.Host
 	}
 	if document, err := url.Parse(req.ID); err == nil {
 		q.Publisher = document.Host
 	}
-	q.Device = deviceFor(v.view, req, s).Name()
+	q.Device = deviceFor(v.View, req, s).Name()
 	v.offerStepUp(&q, req, s, here)
 	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
-	consentPage().Write(v.w, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
+	consentPage().Write(v.Writer, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
 	return nil
 }
 
@@ -170,50 +168,50 @@ func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identi
 }
 
 // offerStepUp says on the consent page if the server would refuse the client with this sign-in.
-func (v *visit) offerStepUp(q *question, req *oauth.Request, s *session.Session, here target) {
-	a := v.application(req.Route, target{req.Host, "/" + strings.Trim(req.Route.Path, "/")})
+func (v *visit) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
+	a := v.application(req.Route, web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")})
 	first := v.requestOf(a, s)
-	first.Principal.Device = deviceFor(v.view, req, s)
+	first.Principal.Device = deviceFor(v.View, req, s)
 	if v.allows(a, first) {
 		return
 	}
 	for _, way := range v.stepUps(a, first) {
 		q.Needs = stepup.Needs(way)
 		if req.Local() || len(way.Devices) == 0 {
-			q.StepUp = v.stepUpURL(here, way)
+			q.StepUp = v.StepUpURL(here, way)
 			return
 		}
 	}
 }
 
 // answerClient records the user's answer, and redirects the browser to the client with it.
-func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here target) error {
+func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here web.Target) error {
 	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
 		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
-	if deviceFor(v.view, req, s) != nil {
+	if deviceFor(v.View, req, s) != nil {
 		says.DeviceNetwork = v.network()
 	}
 	r := v.grantRecord(s, says, "consent")
-	to := req.Refused(v.port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
-	if v.form("answer") == "allow" {
+	to := req.Refused(v.Port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
+	if v.Form("answer") == "allow" {
 		if err := v.awaitLeader(s, key); err != nil {
-			return failure{kind: fault.Unavailable, title: "The client cannot be connected now",
-				text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
-				links: []page.Link{{Text: "Try again", URL: here.url(v.port)}}, err: err}
+			return web.Failure{Kind: fault.Unavailable, Title: "The client cannot be connected now",
+				Text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
+				Links: []page.Link{{Text: "Try again", URL: here.URL(v.Port)}}, Err: err}
 		}
 		says.ExpiresAt = state.Stamp(v.cfg.Now().Add(signins.GrantCodeLife))
 		code, err := signins.SignGrant(key, says)
 		if err != nil {
 			return err
 		}
-		to = req.Allowed(v.port, code)
+		to = req.Allowed(v.Port, code)
 	} else {
 		r.Decision, r.Reason = audit.Deny, "the user has denied the client access"
 		r.Detail[diag.DetailCause] = diag.CauseOther
 	}
-	if err := v.record(r); err != nil {
+	if err := v.Record(r); err != nil {
 		return err
 	}
-	v.redirect("mcp_consent", to)
+	v.Redirect("mcp_consent", to)
 	return nil
 }

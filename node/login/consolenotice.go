@@ -37,7 +37,7 @@ func (v *visit) consoleNotice(admin bool) (links consoleNotice) {
 		return nil
 	}
 
-	console := v.settings.Console
+	console := v.Settings.Console
 	_, port, _ := net.SplitHostPort(v.cfg.ConsoleAddress) // empty if this node has no console
 	if console.Port != 0 {
 		port = strconv.Itoa(console.Port)

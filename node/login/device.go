@@ -11,6 +11,7 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/policy"
@@ -29,7 +30,7 @@ const (
 	// PathDevice is where Settings.device_url asks for the certificate.
 	PathDevice = Prefix + "device"
 
-	pathDeviceShown = pathSignIn + "/device"
+	pathDeviceShown = web.PathSignIn + "/device"
 
 	// deviceCookie says that this browser has shown a device, and is to be asked at its next sign-in, too. It
 	// proves nothing.
@@ -91,8 +92,8 @@ func (p deviceProblem) words() (title, text string) {
 
 // takesDevice reports whether a sign-in that leads to t may have a device. One for a command line that may be
 // on another computer may not.
-func (v *visit) takesDevice(t target) bool {
-	if t.Host != v.settings.SignInHost || t.path() != PathCommandLine {
+func (v *visit) takesDevice(t web.Target) bool {
+	if t.Host != v.Settings.SignInHost || t.Path() != PathCommandLine {
 		return true
 	}
 	_, rest, _ := strings.Cut(t.URI, "?")
@@ -103,17 +104,17 @@ func (v *visit) takesDevice(t target) bool {
 
 // wantsDevice reports whether a new sign-in is to begin with the check of the device.
 func (v *visit) wantsDevice(asked request) bool {
-	if len(v.view.Config.DeviceCAs) == 0 || !v.takesDevice(asked.Target) {
+	if len(v.View.Config.DeviceCAs) == 0 || !v.takesDevice(asked.target()) {
 		return false
 	}
-	if len(asked.stepUp().Devices) > 0 || cookieValue(v.r, deviceCookie) != "" {
+	if len(asked.stepUp().Devices) > 0 || cookieValue(v.HTTP, deviceCookie) != "" {
 		return true
 	}
-	route := asked.Target.match(v.view)
-	if name, ok := strings.CutPrefix(asked.Target.path(), pathConsent); ok && route == nil {
-		route = v.view.Config.Route(name)
+	route := asked.target().Match(v.View)
+	if name, ok := strings.CutPrefix(asked.target().Path(), web.PathConsent); ok && route == nil {
+		route = v.View.Config.Route(name)
 	}
-	return route != nil && requiresDevice(v.view.Config.Policy, route.Name, asked.Target.path())
+	return route != nil && requiresDevice(v.View.Config.Policy, route.Name, asked.target().Path())
 }
 
 // requiresDevice reports whether nobody can open a path without a managed device. It only saves the user a
@@ -130,7 +131,7 @@ func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) 
 	now := v.cfg.Now()
 	id := newAttemptID(now)
 	a := attempt{Request: asked, Provider: provider, Began: now.Unix(), AtDevice: true, Choose: choose}
-	question, err := b.sealJSON(sealedDevice, "", deviceQuestion{id, v.port, now.Add(attemptLife).Unix()})
+	question, err := b.sealJSON(sealedDevice, "", deviceQuestion{id, v.Port, now.Add(attemptLife).Unix()})
 	if err == nil {
 		err = v.writeAttempt(b, id, a, http.SameSiteLaxMode)
 	}
@@ -139,27 +140,27 @@ func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) 
 	}
 	// If device_url cannot be reached, the user's next try must not lead there again.
 	v.clearCookie(deviceCookie)
-	v.redirect("sign_in", v.settings.DeviceURL+PathDevice+"?"+url.Values{"request": {question}}.Encode())
+	v.Redirect("sign_in", v.Settings.DeviceURL+PathDevice+"?"+url.Values{"request": {question}}.Encode())
 	return nil
 }
 
 // deviceShown serves pathDeviceShown.
 func (v *visit) deviceShown() error {
-	query := v.r.URL.Query()
+	query := v.HTTP.URL.Query()
 	if !query.Has("result") {
 		return cannotFinish(fault.New(fault.Invalid, "device: the check belongs to no sign-in of this browser"),
-			v.portalLink()...)
+			v.PortalLink()...)
 	}
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
 	a, result, err := v.takeResult(b, query.Get("state"), query.Get("result"))
 	if err != nil { // no page under this address: the user could be asked to copy it
-		v.redirect("sign_in", v.signInURL(pathDeviceShown, nil))
+		v.Redirect("sign_in", v.SignInURL(pathDeviceShown, nil))
 		return nil
 	}
-	v.aim, v.provider = a.Request.Target, a.Provider
+	v.Aim, v.Provider = a.Request.target(), a.Provider
 	if d := result.Device; d != nil {
 		v.setCookie(deviceCookie, "1", accountLife)
 		if wanted := a.Request.stepUp().Devices; len(wanted) > 0 && !slices.Contains(wanted, d.Authority) {
@@ -205,10 +206,10 @@ func (v *visit) deviceFellShort(asked request, r deviceResult) error {
 // misdirected answers a check that has come to the port for users. With 421, a browser that has reused a
 // connection to another host opens a new one (RFC 9110 §15.5.20).
 func (v *visit) misdirected() error {
-	return failure{status: http.StatusMisdirectedRequest, title: "Your device cannot be checked",
-		text: "For the administrator: device_url points to the HTTPS listener. It must point to the proxies' " +
+	return web.Failure{Status: http.StatusMisdirectedRequest, Title: "Your device cannot be checked",
+		Text: "For the administrator: device_url points to the HTTPS listener. It must point to the proxies' " +
 			"listen.device, with TCP passthrough.",
-		err: errors.New("device: device_url leads to listen.proxy, not to listen.device")}
+		Err: errors.New("device: device_url leads to listen.proxy, not to listen.device")}
 }
 
 // ServeDevice serves the listener that asks for certificates. The caller must have made r.TLS itself, by a
@@ -220,7 +221,7 @@ func (l *Login) ServeDevice(w http.ResponseWriter, r *http.Request) {
 }
 
 func (v *visit) dispatchDevice() error {
-	switch r := v.r; {
+	switch r := v.HTTP; {
 	case r.Method != http.MethodGet && r.Method != http.MethodHead:
 		return v.onlyGet()
 	case r.URL.Path == PathDevice:
@@ -228,7 +229,7 @@ func (v *visit) dispatchDevice() error {
 	case r.URL.Path == "/":
 		v.testDevice()
 	default:
-		return failure{kind: fault.NotFound, title: "This page does not exist"}
+		return web.Failure{Kind: fault.NotFound, Title: "This page does not exist"}
 	}
 	return nil
 }
@@ -236,11 +237,11 @@ func (v *visit) dispatchDevice() error {
 // checkDevice answers the question of the sign-in host.
 func (v *visit) checkDevice() error {
 	var q deviceQuestion
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
-	err = b.openJSON(sealedDevice, "", v.r.URL.Query().Get("request"), &q)
+	err = b.openJSON(sealedDevice, "", v.HTTP.URL.Query().Get("request"), &q)
 	if err != nil || v.cfg.Now().Unix() > q.Expires {
 		return cannotFinish(err)
 	}
@@ -250,8 +251,8 @@ func (v *visit) checkDevice() error {
 	if err != nil {
 		return err
 	}
-	v.port = q.Port
-	v.redirect("sign_in", v.signInURL(pathDeviceShown, url.Values{"state": {q.Attempt}, "result": {sealed}}))
+	v.Port = q.Port
+	v.Redirect("sign_in", v.SignInURL(pathDeviceShown, url.Values{"state": {q.Attempt}, "result": {sealed}}))
 	return nil
 }
 
@@ -260,18 +261,18 @@ func (v *visit) shownDevice() deviceResult {
 	none := func(p deviceProblem, why error) deviceResult {
 		return deviceResult{Problem: p, Reason: fmt.Sprintf("%.400s", why)}
 	}
-	if v.r.TLS == nil || len(v.r.TLS.PeerCertificates) == 0 {
+	if v.HTTP.TLS == nil || len(v.HTTP.TLS.PeerCertificates) == 0 {
 		return none(noCertificate, errors.New("the browser showed no certificate"))
 	}
 	now := v.cfg.Now()
-	d, err := v.view.Config.DeviceOf(v.r.TLS.PeerCertificates[0], now)
+	d, err := v.View.Config.DeviceOf(v.HTTP.TLS.PeerCertificates[0], now)
 	if err != nil {
 		return none(badCertificate, err)
 	}
-	if v.view.Keyring.RevocationOf(&identity.Identity{Device: d}, "", v.view.Revision) != nil {
+	if v.View.Keyring.RevocationOf(&identity.Identity{Device: d}, "", v.View.Revision) != nil {
 		return none(deviceRevoked, fmt.Errorf("%s is blocked", d.Name()))
 	}
-	switch err := v.view.AdmitsDevice(d, now); {
+	switch err := v.View.AdmitsDevice(d, now); {
 	case fault.Is(err, fault.Unavailable):
 		return none(cannotCheck, err)
 	case err != nil:
@@ -286,10 +287,10 @@ func (v *visit) testDevice() {
 	if d := r.Device; d != nil {
 		page.Message{Title: "This is a managed device", Text: []string{"Its name is " + d.Name() + ". Its " +
 			"certificate has the serial number " + d.Serial + ", and is valid until " +
-			page.Time(d.Until, d.Until.UTC().Format("2 Jan 2006")) + "."}}.Write(v.w, http.StatusOK, "device")
+			page.Time(d.Until, d.Until.UTC().Format("2 Jan 2006")) + "."}}.Write(v.Writer, http.StatusOK, "device")
 		return
 	}
 	title, text := r.Problem.words()
 	page.Message{Title: title, Text: []string{text, "For the administrator: " + r.Reason + "."}}.
-		Write(v.w, http.StatusForbidden, "device")
+		Write(v.Writer, http.StatusForbidden, "device")
 }

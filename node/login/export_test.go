@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
@@ -14,15 +15,15 @@ func (l *Login) Patient() { l.client.SetPatience(5 * time.Minute) }
 
 // ParseReturn is parseReturn, as the address that a browser would be sent to.
 func ParseReturn(host, address, port string) (string, error) {
-	t, err := parseReturn(host, address)
+	t, err := web.ParseReturn(host, address)
 	if err != nil {
 		return "", err
 	}
-	return t.url(port), nil
+	return t.URL(port), nil
 }
 
 // SplitHost is splitHost.
-func SplitHost(s string) (host, port string, ok bool) { return splitHost(s) }
+func SplitHost(s string) (host, port string, ok bool) { return web.SplitHost(s) }
 
 // OpenAll tries a text as everything that a browser brings back sealed, and reports whether it was any of it.
 func (l *Login) OpenAll(view *state.View, context, text string) (bool, error) {
@@ -55,7 +56,8 @@ func (l *Login) SurvivesDeparture(before, after *state.View) (opens map[string]b
 		opens[string(p)] = err == nil
 	}
 	value, err := old.sealJSON(sealedAccount, "", account{AMR: []string{"mfa"}})
-	v := &visit{Login: l, r: &http.Request{Header: http.Header{"Cookie": {accountCookie + "=" + value}}}}
+	v := &visit{Login: l, Request: &web.Request{
+		HTTP: &http.Request{Header: http.Header{"Cookie": {accountCookie + "=" + value}}}}}
 	return opens, v.account(b).AMR, err
 }
 

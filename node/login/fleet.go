@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/node/internal/routetext"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/policy"
@@ -18,7 +19,7 @@ const maxServers = 12
 func (v *visit) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
 	port := r.TCPPort()
 	a := application{Route: r, Address: r.Hosts[0] + ":" + port,
-		at: target{r.Example(r.Hosts[0]), resource.TunnelPrefix + port}}
+		at: web.Target{Host: r.Example(r.Hosts[0]), URI: resource.TunnelPrefix + port}}
 	request := v.requestOf(a, s)
 	request.Path = a.at.URI
 	r.Address(&request)
@@ -26,8 +27,8 @@ func (v *visit) fleet(r *resource.Route, s *session.Session, token, asked string
 		request.Host = host
 		return v.allows(a, request)
 	}
-	hosts := v.view.Config.HostsOf(r)
-	kinds := policy.DistinctHosts(hosts, v.view.Config.Policy.Slice(&request))
+	hosts := v.View.Config.HostsOf(r)
+	kinds := policy.DistinctHosts(hosts, v.View.Config.Policy.Slice(&request))
 	if !slices.ContainsFunc(kinds, opens) {
 		return a, false
 	}

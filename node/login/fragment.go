@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
@@ -59,11 +60,11 @@ func runsScripts(r *http.Request) bool {
 }
 
 // saveFragment answers a browser with the script, which asks for this sign-in page again.
-func (v *visit) saveFragment(t target, query url.Values) (answered bool) {
-	if query.Has(paramFragment) || !runsScripts(v.r) {
+func (v *visit) saveFragment(t web.Target, query url.Values) (answered bool) {
+	if query.Has(paramFragment) || !runsScripts(v.HTTP) {
 		return false
 	}
-	again := v.signInURL(pathSignIn, query) + "&" + paramFragment + "="
+	again := v.SignInURL(web.PathSignIn, query) + "&" + paramFragment + "="
 	v.writeFragmentPage(t, again+fragmentNone, again+fragmentSaved)
 	return true
 }
@@ -71,15 +72,15 @@ func (v *visit) saveFragment(t target, query url.Values) (answered bool) {
 // leadBack sends the browser to an address that leads to what was asked for, with its fragment.
 func (v *visit) leadBack(asked request, to string) {
 	if asked.Fragment {
-		v.writeFragmentPage(asked.Target, to, "")
+		v.writeFragmentPage(asked.target(), to, "")
 		return
 	}
-	v.redirect("sign_in", to)
+	v.Redirect("sign_in", to)
 }
 
-func (v *visit) writeFragmentPage(t target, to, saved string) {
+func (v *visit) writeFragmentPage(t web.Target, to, saved string) {
 	sum := sha256.Sum256([]byte(fragmentScript))
-	h := v.w.Header()
+	h := v.Writer.Header()
 	h.Set(page.ResponseHeader, "sign_in")
 	h.Set("Content-Type", "text/html; charset=utf-8")
 	h.Set("Content-Security-Policy", "default-src 'none'; script-src 'sha256-"+
@@ -90,5 +91,5 @@ func (v *visit) writeFragmentPage(t target, to, saved string) {
 	h.Set("Referrer-Policy", "no-referrer")
 	// The key names the target, so that no application gets the fragment of another.
 	data := struct{ To, Saved, Key string }{to, saved, stateHash(t.Host, t.URI)}
-	_ = fragmentPage().Execute(v.w, data) // it fails only if the client has disconnected
+	_ = fragmentPage().Execute(v.Writer, data) // it fails only if the client has disconnected
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -92,7 +93,7 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 		body.AuthTime = t.Unix()
 	}
 	next, cookie := v.bindTicket(&body, asked.Target.Host)
-	signed, err := v.cfg.Minter.Sign(v.view, session.Handoff(asked.Target.Host), body)
+	signed, err := v.cfg.Minter.Sign(v.View, session.Handoff(asked.Target.Host), body)
 	if err != nil {
 		return err
 	}
@@ -110,18 +111,18 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 		}
 		query.Set("binding", value)
 	}
-	v.leadBack(asked, handoffAt(next, query).url(v.port))
+	v.leadBack(asked, handoffAt(next, query).URL(v.Port))
 	return nil
 }
 
-func handoffAt(host string, query url.Values) target {
-	return target{host, pathHandoff + "?" + query.Encode()}
+func handoffAt(host string, query url.Values) web.Target {
+	return web.Target{Host: host, URI: pathHandoff + "?" + query.Encode()}
 }
 
 // redeem is /.iapmesh/handoff on a route's host: it changes a ticket into a session of this host.
 func (v *visit) redeem() error {
-	t, token, err := v.openTicket(v.host, v.r.URL.Query().Get("ticket"))
-	v.aim = t
+	t, token, err := v.openTicket(v.Host, v.HTTP.URL.Query().Get("ticket"))
+	v.Aim = t
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		return err
@@ -133,7 +134,7 @@ func (v *visit) redeem() error {
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
 		switch {
 		case v.signedInFor(t): // another tab was faster, or the user went back
-			v.redirect("sign_in", v.onward(t))
+			v.Redirect("sign_in", v.onward(t))
 		case fault.Is(err, fault.Unauthenticated):
 			return cannotFinish(err)
 		default:
@@ -142,31 +143,31 @@ func (v *visit) redeem() error {
 		return nil
 	}
 	v.metrics.handoffs.WithLabelValues("ok").Inc()
-	v.redirect("sign_in", v.onward(t))
+	v.Redirect("sign_in", v.onward(t))
 	return nil
 }
 
 // openTicket opens the ticket of a host.
-func (v *visit) openTicket(host, sealed string) (target, string, error) {
+func (v *visit) openTicket(host, sealed string) (web.Target, string, error) {
 	bad := fault.New(fault.Unauthenticated, "ticket: cannot be decoded")
 	if sealed == "" || len(sealed) > maxTicket {
-		return target{}, "", bad
+		return web.Target{}, "", bad
 	}
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
-		return target{}, "", err
+		return web.Target{}, "", err
 	}
 	plain, err := b.open(sealedTicket, host, sealed)
 	if err != nil {
-		return target{}, "", err
+		return web.Target{}, "", err
 	}
 	uri, packed, ok := bytes.Cut(plain, []byte("\n"))
 	if !ok {
-		return target{}, "", bad
+		return web.Target{}, "", bad
 	}
-	t, err := parseTarget(host, string(uri))
+	t, err := web.ParseTarget(host, string(uri))
 	if err != nil {
-		return target{}, "", err
+		return web.Target{}, "", err
 	}
 	token, err := unpack(packed)
 	return t, token, err
@@ -174,28 +175,28 @@ func (v *visit) openTicket(host, sealed string) (target, string, error) {
 
 // redeemToken verifies the token, the browser and the ticket's first use, then mints and records. Nothing is
 // set before all holds.
-func (v *visit) redeemToken(t target, token string) error {
+func (v *visit) redeemToken(t web.Target, token string) error {
 	var body ticket
 	route, err := v.verifyTicket(t, token, &body)
-	if waited, waitErr := v.cfg.Verifier.Await(v.r.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
-		v.view = waited
+	if waited, waitErr := v.cfg.Verifier.Await(v.HTTP.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
+		v.View = waited
 		route, err = v.verifyTicket(t, token, &body)
 	}
 	if err != nil {
 		return err
 	}
 	grant, err := body.grant()
-	grant.Host = v.host
+	grant.Host = v.Host
 	switch {
 	case err != nil:
 		return err
 	case !slices.Contains(route.IdentityProviders, grant.Identity.Provider()):
 		return fault.New(fault.Unauthenticated, "ticket: it is from provider %s, which route %s does not accept",
 			grant.Identity.Provider(), route.Name)
-	case !v.coversRoutes(v.view, minterOf(v.view, token)):
+	case !v.CoversRoutes(v.View, minterOf(v.View, token)):
 		return fault.New(fault.Unauthenticated,
 			"ticket: the node that made it serves fewer routes than this one: the nodes that serve %s must serve "+
-				"all routes where users sign in", v.settings.SignInHost)
+				"all routes where users sign in", v.Settings.SignInHost)
 	}
 	// A ticket works once on this node, for the set remembers it, also if it came from another browser, and once
 	// in this browser, for it consumes the cookies. Another node would take it again, within its minute and in
@@ -203,21 +204,21 @@ func (v *visit) redeemToken(t target, token string) error {
 	if err := v.seen.Add(body.ID, v.cfg.Now(), seenFor); err != nil {
 		return err
 	}
-	if !sameState(body.State, v.host, cookieValue(v.r, stateCookie)) || !v.bound(&body) {
+	if !sameState(body.State, v.Host, cookieValue(v.HTTP, stateCookie)) || !v.bound(&body) {
 		return fault.New(fault.Unauthenticated, "ticket: it is for another browser, or was used already")
 	}
 	// The sign-in host has not checked it where the provider does not answer.
-	times := v.view.Config.SessionTimesOf(grant.Identity.Provider())
+	times := v.View.Config.SessionTimesOf(grant.Identity.Provider())
 	grant.Unchecked = v.cfg.Now().Sub(grant.CheckedAt) >= time.Duration(times.Recheck)
-	minted, s, err := v.mint(v.view, grant)
+	minted, s, err := v.mint(v.View, grant)
 	if err != nil {
 		return err
 	}
 	// Or the browser would be sent round in circles.
-	if _, err := v.cfg.Verifier.Verify(v.view, route, minted); err != nil {
+	if _, err := v.cfg.Verifier.Verify(v.View, route, minted); err != nil {
 		return fault.New(fault.Unavailable, "the new session is not valid for route %s: %w", route.Name, err)
 	}
-	if v.needsGroups(v.view, s, v.host) {
+	if v.NeedsGroups(v.View, s, v.Host) {
 		return fault.New(fault.Unavailable, "the new session's groups were read for other policies")
 	}
 	if err := v.recordSignIn(s, t, s.Identity.Provider(), "host"); err != nil {
@@ -225,38 +226,38 @@ func (v *visit) redeemToken(t target, token string) error {
 	}
 	v.clearCookie(stateCookie)
 	v.unbind(&body)
-	session.WriteCookie(v.w, minted, s.CookieLife(v.cfg.Now()))
+	session.WriteCookie(v.Writer, minted, s.CookieLife(v.cfg.Now()))
 	if body.Renewal != "" {
-		session.WriteRenewal(v.w, s.ID, body.Renewal,
-			s.SignedInAt.Add(time.Duration(v.settings.Session.Max)).Sub(v.cfg.Now()))
+		session.WriteRenewal(v.Writer, s.ID, body.Renewal,
+			s.SignedInAt.Add(time.Duration(v.Settings.Session.Max)).Sub(v.cfg.Now()))
 	}
 	if len(route.FrameOrigins) > 0 {
-		session.ForFrames(v.w.Header())
+		session.ForFrames(v.Writer.Header())
 	}
 	return nil
 }
 
-func (v *visit) verifyTicket(t target, token string, body *ticket) (*resource.Route, error) {
-	route, _, err := t.route(v.view)
+func (v *visit) verifyTicket(t web.Target, token string, body *ticket) (*resource.Route, error) {
+	route, _, err := t.Route(v.View)
 	if err != nil {
 		return nil, err
 	}
 	if route == nil { // a ticket for the sign-in host: it needs none
 		return nil, fault.New(fault.Unauthenticated, "ticket: it is not for an application")
 	}
-	return route, v.cfg.Verifier.VerifyAs(v.view, route, session.Handoff(v.host), token, body)
+	return route, v.cfg.Verifier.VerifyAs(v.View, route, session.Handoff(v.Host), token, body)
 }
 
 // signedInFor reports whether the browser has a session that the target would take.
-func (v *visit) signedInFor(t target) bool {
-	route, providers, err := t.route(v.view)
-	token := session.ReadCookie(v.r)
+func (v *visit) signedInFor(t web.Target) bool {
+	route, providers, err := t.Route(v.View)
+	token := session.ReadCookie(v.HTTP)
 	if err != nil || route == nil || token == "" {
 		return false
 	}
-	s, err := v.cfg.Verifier.Verify(v.view, route, token)
-	return err == nil && s.On(v.host) == nil && slices.Contains(providers, s.Identity.Provider()) &&
-		!v.needsGroups(v.view, s, v.host)
+	s, err := v.cfg.Verifier.Verify(v.View, route, token)
+	return err == nil && s.On(v.Host) == nil && slices.Contains(providers, s.Identity.Provider()) &&
+		!v.NeedsGroups(v.View, s, v.Host)
 }
 
 // minterOf is the node that signed a token which was verified just before; empty if it is unknown.

@@ -46,7 +46,7 @@ func loginExpiry(view *state.View, s *session.Session) time.Time {
 // lastStepUp returns the step-up that gave the browser its MFA or class. A new sign-in must repeat it, because
 // a provider may report neither unless it is asked. The device is checked again anyway (see wantsDevice).
 func (v *visit) lastStepUp() identity.StepUp {
-	b, _ := v.boxes(v.view) // without boxes, the account is empty
+	b, _ := v.boxes(v.View) // without boxes, the account is empty
 	way := request{StepUp: v.account(b).StepUp}.stepUp()
 	if !way.MFA && len(way.ACR) == 0 {
 		return identity.StepUp{}
@@ -59,7 +59,7 @@ func (v *visit) lastStepUp() identity.StepUp {
 // tooOldForCLI reports whether a CLI login needs a newer sign-in than s. Once the user has confirmed, it
 // allows for the time spent on the page. An old sign-in is good enough if a new one would fail.
 func (v *visit) tooOldForCLI(s *session.Session, confirmed bool) bool {
-	life := loginLifetime(v.view, s)
+	life := loginLifetime(v.View, s)
 	maxAge := life / newFraction
 	switch {
 	case confirmed:
@@ -69,5 +69,5 @@ func (v *visit) tooOldForCLI(s *session.Session, confirmed bool) bool {
 	}
 
 	return v.cfg.Now().Sub(s.SignedInAt) > maxAge && !v.cfg.Outbox.Full() &&
-		!v.client.IsDown(v.r.Context(), v.view, s.Identity.Provider())
+		!v.client.IsDown(v.HTTP.Context(), v.View, s.Identity.Provider())
 }

@@ -39,7 +39,6 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fallback"
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/fetch"
-	"github.com/iapmesh/iapmesh/internal/identity"
 	"github.com/iapmesh/iapmesh/internal/ratelimit"
 	"github.com/iapmesh/iapmesh/internal/revision"
 	"github.com/iapmesh/iapmesh/keyring"
@@ -48,6 +47,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/internal/seen"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/login/internal/failurelimit"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -56,23 +57,20 @@ import (
 )
 
 // Prefix begins the path of everything that Login serves, on every host.
-const Prefix = "/.iapmesh/"
+const Prefix = web.Prefix
 
 // What the command line of a user asks for.
 const (
-	PathSignOut     = Prefix + "sign_out"          // ends the session of its cookie
-	PathCommandLine = Prefix + "command_line"      // where the user of a command line confirms its sign-in
+	PathSignOut     = web.PathSignOut              // ends the session of its cookie
+	PathCommandLine = web.PathCommandLine          // where the user of a command line confirms its sign-in
 	PathCode        = Prefix + "command_line/code" // changes a code into a CommandLineKey
 	PathToken       = Prefix + "token"             // changes a host's secret into a HostToken
 )
 
 const (
-	pathSignIn   = Prefix + "sign_in"
-	pathTogether = Prefix + "sign_in/together"
 	pathCallback = idpclient.PathCallback
 	pathHandoff  = Prefix + "handoff"
 	pathComplete = Prefix + "sign_out/complete"
-	pathRoutes   = Prefix + "routes"
 
 	pathSAML        = idpclient.PathSAML
 	pathSAMLSignOut = idpclient.PathSAMLSignOut
@@ -142,6 +140,7 @@ type Config struct {
 type Login struct {
 	client   *idpclient.Client
 	cfg      Config
+	env      *web.Env
 	keys     grace.Cache
 	seen     *seen.Set
 	metrics  *metrics
@@ -150,12 +149,12 @@ type Login struct {
 	sources  ratelimit.Limiter // see mayAskLeader
 
 	confirmations   confirmations
-	failedRenewals  failureLimit      // see admitRenewal
-	sessionRenewals ratelimit.Limiter // see admitRenewal
-	consentCalls    ratelimit.Limiter // by user, or by address; see endConsent
-	failedGrants    failureLimit      // see useGrant
-	granted         ratelimit.Limiter // by session
-	passing         chan struct{}     // limits the requests of providers that wait for the leader
+	failedRenewals  failurelimit.Limiter // see admitRenewal
+	sessionRenewals ratelimit.Limiter    // see admitRenewal
+	consentCalls    ratelimit.Limiter    // by user, or by address; see endConsent
+	failedGrants    failurelimit.Limiter // see useGrant
+	granted         ratelimit.Limiter    // by session
+	passing         chan struct{}        // limits the requests of providers that wait for the leader
 }
 
 // New makes a Login.
@@ -188,7 +187,8 @@ func New(cfg Config) (*Login, error) {
 			return nil, err
 		}
 	}
-	return &Login{
+
+	l := &Login{
 		client: idpclient.New(cfg.Secrets, cfg.Logger, cfg.Now),
 		cfg:    cfg, seen: seen.New(maxSeen), metrics: newMetrics(cfg.Registerer),
 		renewals: renewals{of: map[renewing]*renewal{}},
@@ -198,7 +198,11 @@ func New(cfg Config) (*Login, error) {
 		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		consentCalls:    ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 		granted:         ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
-	}, nil
+	}
+	l.env = &web.Env{Node: cfg.Node, Region: cfg.Region, Views: cfg.Views, Verifier: cfg.Verifier,
+		Providers: l.client, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, ClientIP: cfg.ClientIP, Age: cfg.Age,
+		Logger: cfg.Logger, Now: cfg.Now, BeginSignIn: l.beginSignIn}
+	return l, nil
 }
 
 func peerAddress(r *http.Request, _ *state.View) netip.Addr {
@@ -209,28 +213,19 @@ func peerAddress(r *http.Request, _ *state.View) netip.Addr {
 	return at.Addr().Unmap()
 }
 
-// visit is one request, by one view.
+// visit is a request to one of the sign-in and sign-out endpoints.
 type visit struct {
 	*Login
-	w        http.ResponseWriter
-	r        *http.Request
-	view     *state.View
-	settings *resource.Settings
-	host     string            // lower case, no port
-	port     string            // with its colon; empty for the default
-	aim      target            // where the user is going, once that is known
-	provider string            // with which they sign in, once that is known
-	who      identity.Identity // as the provider says; zero: not known
-	noGroups error             // why their groups are not known
-	recorded bool              // the failure that is answered has a record
-	renewal  string            // the secret of the renewal cookie that this answer sets
+	*web.Request
+	noGroups error  // why the user's groups are not known
+	renewal  string // the secret of the renewal cookie that this answer sets
 }
 
 // serve runs a step for a request. Steps write their response only if they succeed, and serve renders their
 // errors.
 func (l *Login) serve(w http.ResponseWriter, r *http.Request, view *state.View, step func(*visit) error) {
-	v := &visit{Login: l, w: w, r: r, view: view}
-	err := v.prepare()
+	v := &visit{Login: l, Request: &web.Request{Env: l.env, Writer: w, HTTP: r, View: view}}
+	err := v.Prepare()
 	if err == nil {
 		err = step(v)
 	}
@@ -239,35 +234,24 @@ func (l *Login) serve(w http.ResponseWriter, r *http.Request, view *state.View, 
 	}
 }
 
-// prepare reads the request's host and the settings, which every step needs.
-func (v *visit) prepare() error {
-	var ok bool
-	if v.host, v.port, ok = splitHost(v.r.Host); !ok {
-		return failure{kind: fault.Invalid, title: "This address is not valid",
-			text: "The request has no valid host name."}
-	}
-	if v.view == nil || v.view.Config.Settings == nil || v.view.Config.Settings.SignInHost == "" {
-		return failure{kind: fault.Unavailable, title: "Sign-in is not ready",
-			text: "Sign-in is not configured yet."}
-	}
-
-	v.settings = v.view.Config.Settings
-	v.w = page.WithBrand(v.w, v.settings.Organization.Name, v.settings.Organization.LogoURL)
-	return nil
-}
-
 // Begin sends the user of a route to sign in, and back to this request's address afterwards. It always
 // answers.
 func (l *Login) Begin(w http.ResponseWriter, r *http.Request, view *state.View, route *resource.Route) {
 	l.serve(w, r, view, func(v *visit) error {
-		return v.begin(target{v.host, r.URL.RequestURI()}, route, wish{})
+		return v.begin(web.Target{Host: v.Host, URI: r.URL.RequestURI()}, route, wish{})
 	})
 }
 
+// beginSignIn implements web.Env.BeginSignIn.
+func (l *Login) beginSignIn(r *web.Request, returnTo web.Target, otherAccount bool) error {
+	v := &visit{Login: l, Request: r}
+	return v.begin(returnTo, nil, wish{other: otherAccount})
+}
+
 func (v *visit) onlyGet() error {
-	v.w.Header().Set("Allow", "GET, HEAD")
-	return failure{status: http.StatusMethodNotAllowed, noSignIn: true,
-		title: "This page takes no " + idpclient.Plain(v.r.Method, 16) + " requests"}
+	v.Writer.Header().Set("Allow", "GET, HEAD")
+	return web.Failure{Status: http.StatusMethodNotAllowed, NoSignIn: true,
+		Title: "This page takes no " + idpclient.Plain(v.HTTP.Method, 16) + " requests"}
 }
 
 // ServeHTTP serves the paths under Prefix on every host, and all of the hosts for sign-in, where nothing else
@@ -285,10 +269,10 @@ func (v *visit) dispatch() error {
 		return err
 	}
 
-	r := v.r
+	r := v.HTTP
 	get := r.Method == http.MethodGet || r.Method == http.MethodHead
 	post := r.Method == http.MethodPost
-	atSignIn := v.host == v.settings.SignInHost
+	atSignIn := v.Host == v.Settings.SignInHost
 	if rest, provided := strings.CutPrefix(r.URL.Path, pathProviders); provided && atSignIn &&
 		strings.HasPrefix(rest, "/") {
 		v.passOn(rest)
@@ -312,9 +296,9 @@ func (v *visit) dispatch() error {
 		return v.onlyGet()
 	case path == PathSignOut:
 		v.confirmSignOut()
-	case path == pathSignIn && atSignIn:
+	case path == web.PathSignIn && atSignIn:
 		return v.signIn()
-	case path == pathSignIn:
+	case path == web.PathSignIn:
 		return v.signInHere()
 	case path == stepup.PathPage:
 		return v.stepUpPage()
@@ -322,36 +306,36 @@ func (v *visit) dispatch() error {
 		return v.deviceShown()
 	case path == PathDevice:
 		return v.misdirected()
-	case path == pathTogether:
+	case path == web.PathTogether:
 		return v.signInTogether()
-	case path == pathHandoff && inAddress(r) && v.settings.ForSignIn(v.host):
+	case path == pathHandoff && inAddress(r) && v.Settings.ForSignIn(v.Host):
 		return v.passTicket()
 	case path == pathHandoff && inAddress(r):
 		return v.redeem()
 	case path == pathHandoff:
 		return v.explainTicket()
-	case strings.HasPrefix(path, pathReturn):
+	case strings.HasPrefix(path, web.PathReturn):
 		return v.returnToAddress()
 	case path == page.PathScript:
-		page.WriteScript(v.w)
-	case path == pathRoutes && atSignIn:
+		page.WriteScript(v.Writer)
+	case path == web.PathRoutes && atSignIn:
 		return v.portal()
 	case path == PathClusters && atSignIn:
 		return v.clusters()
 	case path == pathCallback && atSignIn:
-		return v.callback(v.r.URL.Query())
+		return v.callback(v.HTTP.URL.Query())
 	case path == pathSAML && atSignIn:
 		return v.describe()
 	case path == pathSAMLSignOut && atSignIn:
 		return v.leftSAML()
 	case path == pathComplete && atSignIn:
 		v.signedOut()
-	case path == pathRoutes, path == Prefix, path == strings.TrimSuffix(Prefix, "/"),
-		path == "/" && v.settings.ForSignIn(v.host):
-		v.redirect("portal", v.signInURL(pathRoutes, nil))
+	case path == web.PathRoutes, path == Prefix, path == strings.TrimSuffix(Prefix, "/"),
+		path == "/" && v.Settings.ForSignIn(v.Host):
+		v.Redirect("portal", v.SignInURL(web.PathRoutes, nil))
 	default:
-		return failure{kind: fault.NotFound, title: "This page does not exist", links: v.portalLink(),
-			noSignIn: true}
+		return web.Failure{Kind: fault.NotFound, Title: "This page does not exist", Links: v.PortalLink(),
+			NoSignIn: true}
 	}
 	return nil
 }

@@ -54,8 +54,8 @@ func (l *Login) cookieEvidence(
 
 // statementEvidence returns the evidence in the form of a CLI.
 func (v *visit) statementEvidence(key renewing) evidence {
-	s := v.renewableSession(v.view, v.form(offline.ParamStatement), key.id)
-	if s == nil || !s.Binding.Verify(key.host, key.secret, v.form(offline.ParamSignature)) {
+	s := v.renewableSession(v.View, v.Form(offline.ParamStatement), key.id)
+	if s == nil || !s.Binding.Verify(key.host, key.secret, v.Form(offline.ParamSignature)) {
 		return evidence{}
 	}
 	return evidence{session: s, proven: true}
@@ -64,7 +64,7 @@ func (v *visit) statementEvidence(key renewing) evidence {
 // renewableSession returns nil unless the token is for this session, from a node that this node may trust.
 func (l *Login) renewableSession(view *state.View, token, id string) *session.Session {
 	s, err := session.Renewable(view, token, l.cfg.Now())
-	if err != nil || s.ID != id || l.fromOtherPrivateNode(view, s) || !l.coversRoutes(view, s.MintingNode) {
+	if err != nil || s.ID != id || l.fromOtherPrivateNode(view, s) || !l.env.CoversRoutes(view, s.MintingNode) {
 		return nil
 	}
 	return s

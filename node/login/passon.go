@@ -37,7 +37,7 @@ var reported = []string{"backchannel_logout", "frontchannel_logout", "events", "
 // mayAskLeader limits the requests of each client: one must not use up the limit that the leader has for this
 // proxy.
 func (v *visit) mayAskLeader() bool {
-	return v.sources.Allow(ratelimit.Network(v.cfg.ClientIP(v.r, v.view)).String(), v.cfg.Now())
+	return v.sources.Allow(ratelimit.Network(v.cfg.ClientIP(v.HTTP, v.View)).String(), v.cfg.Now())
 }
 
 // passOn forwards a request to the leader, and returns its answer. Without a leader, it tells the provider to
@@ -46,37 +46,37 @@ func (v *visit) passOn(rest string) {
 	name, path, _ := strings.Cut(strings.TrimPrefix(rest, "/"), "/")
 	kind, _, _ := strings.Cut(path, "/")
 	switch {
-	case v.view.Config.Providers[name] == nil:
-		http.Error(v.w, "there is no identity provider with this name", http.StatusNotFound)
+	case v.View.Config.Providers[name] == nil:
+		http.Error(v.Writer, "there is no identity provider with this name", http.StatusNotFound)
 		return
 	case !slices.Contains(reported, kind):
-		http.Error(v.w, "there is nothing at this address", http.StatusNotFound)
+		http.Error(v.Writer, "there is nothing at this address", http.StatusNotFound)
 		return
 	case !v.mayAskLeader():
-		v.w.Header().Set(retryAfter, idpevents.RetryAfter)
-		http.Error(v.w, "too many requests from this address: try again later", http.StatusTooManyRequests)
+		v.Writer.Header().Set(retryAfter, idpevents.RetryAfter)
+		http.Error(v.Writer, "too many requests from this address: try again later", http.StatusTooManyRequests)
 		return
 	}
-	connection := http.NewResponseController(v.w)
+	connection := http.NewResponseController(v.Writer)
 	_ = connection.SetReadDeadline(time.Now().Add(passOnFor)) // where it can
-	body, err := io.ReadAll(http.MaxBytesReader(v.w, v.r.Body, maxPassedOn))
+	body, err := io.ReadAll(http.MaxBytesReader(v.Writer, v.HTTP.Body, maxPassedOn))
 	_ = connection.SetReadDeadline(time.Time{})
 	var long *http.MaxBytesError
 	switch {
 	case errors.As(err, &long):
-		http.Error(v.w, "the request is too large", http.StatusRequestEntityTooLarge)
+		http.Error(v.Writer, "the request is too large", http.StatusRequestEntityTooLarge)
 		return
 	case err != nil:
-		http.Error(v.w, "the request is incomplete", http.StatusBadRequest)
+		http.Error(v.Writer, "the request is incomplete", http.StatusBadRequest)
 		return
 	}
-	req := &iapmeshv1.ServeProviderRequest{Method: v.r.Method, Uri: rest, Header: map[string]string{},
+	req := &iapmeshv1.ServeProviderRequest{Method: v.HTTP.Method, Uri: rest, Header: map[string]string{},
 		Body: body}
-	if v.r.URL.RawQuery != "" {
-		req.Uri += "?" + v.r.URL.RawQuery
+	if v.HTTP.URL.RawQuery != "" {
+		req.Uri += "?" + v.HTTP.URL.RawQuery
 	}
 	for _, name := range []string{"Accept", "Authorization", "Content-Type", "If-Match"} {
-		if value := v.r.Header.Get(name); value != "" {
+		if value := v.HTTP.Header.Get(name); value != "" {
 			req.Header[name] = value
 		}
 	}
@@ -84,7 +84,7 @@ func (v *visit) passOn(rest string) {
 	// Providers retry SCIM requests and shared signals. Browsers do not retry a logout, and neither does
 	// Keycloak (ResourceAdminManager.java in its source).
 	if strings.HasSuffix(kind, "_logout") && outbox.ShouldRetry(resp, err) {
-		v.cfg.Outbox.RetryLogout(v.r.Context(), req)
+		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
 	}
 	if err != nil {
 		status := http.StatusServiceUnavailable
@@ -92,18 +92,18 @@ func (v *visit) passOn(rest string) {
 			status = http.StatusTooManyRequests
 		}
 		v.passLogs.Do(func() {
-			v.cfg.Logger.WarnContext(v.r.Context(), "an identity provider must repeat what it reports", "provider",
+			v.cfg.Logger.WarnContext(v.HTTP.Context(), "an identity provider must repeat what it reports", "provider",
 				name, "error", err)
 		})
-		v.w.Header().Set(retryAfter, idpevents.RetryAfter)
-		http.Error(v.w, "try again later", status)
+		v.Writer.Header().Set(retryAfter, idpevents.RetryAfter)
+		http.Error(v.Writer, "try again later", status)
 		return
 	}
 	for name, value := range resp.Header {
-		v.w.Header().Set(name, value)
+		v.Writer.Header().Set(name, value)
 	}
-	v.w.WriteHeader(int(resp.Status))
-	_, _ = v.w.Write(resp.Body) // it fails only if the client has disconnected
+	v.Writer.WriteHeader(int(resp.Status))
+	_, _ = v.Writer.Write(resp.Body) // it fails only if the client has disconnected
 }
 
 func (v *visit) askLeader(req *iapmeshv1.ServeProviderRequest) (*iapmeshv1.ServeProviderResponse, error) {
@@ -113,7 +113,7 @@ func (v *visit) askLeader(req *iapmeshv1.ServeProviderRequest) (*iapmeshv1.Serve
 	default:
 		return nil, fault.New(fault.Exhausted, "%d requests of identity providers are under way", passOnAtOnce)
 	}
-	ctx, cancel := context.WithTimeout(v.r.Context(), passOnFor)
+	ctx, cancel := context.WithTimeout(v.HTTP.Context(), passOnFor)
 	defer cancel()
 	return v.cfg.Leader.ServeProvider(ctx, req)
 }

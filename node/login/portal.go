@@ -16,6 +16,7 @@ import (
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -53,7 +54,7 @@ type portal struct {
 // application is a route at one of its addresses.
 type application struct {
 	*resource.Route
-	at      target
+	at      web.Target
 	Address string
 	URL     string
 	// Of a fleet: the first of the listed servers that the user may open, and whether there are more.
@@ -64,13 +65,13 @@ type application struct {
 // portal lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
 // name or address, and no more than a visit there would.
 func (v *visit) portal() error {
-	token := session.ReadCookie(v.r)
-	s, err := v.awaitSession(token)
+	token := session.ReadCookie(v.HTTP)
+	s, err := v.AwaitSession(token)
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		return err
 	case err != nil:
-		v.redirect("sign_in", v.signInURL(pathSignIn, nil))
+		v.Redirect("sign_in", v.SignInURL(web.PathSignIn, nil))
 		return nil
 	}
 	data := v.emptyPortal(s)
@@ -78,7 +79,7 @@ func (v *visit) portal() error {
 	var found []application
 	var refused *application
 	exact := false // the user may open an application with exactly this name
-	for _, r := range v.view.Config.Routes {
+	for _, r := range v.View.Config.Routes {
 		a := v.application(r, typed)
 		if a.at.Host == "" && r.IsFleet() {
 			if a, ok := v.fleet(r, s, token, data.Asked); ok {
@@ -103,7 +104,7 @@ func (v *visit) portal() error {
 		return strings.Compare(strings.ToLower(a.Called()), strings.ToLower(b.Called()))
 	})
 	data.list(found)
-	if v.who = s.Identity; data.Asked == "" {
+	if v.Who = s.Identity; data.Asked == "" {
 		data.Waiting, data.Offers = v.waiting(), v.offers()
 	}
 	if refused != nil && !exact {
@@ -111,33 +112,23 @@ func (v *visit) portal() error {
 		data.Refused = v.whyNot(refused, s, data.Name)
 		v.offerToAsk(data.Refused, *refused, s, token)
 	}
-	portalPage().Write(v.w, http.StatusOK, "portal", data, "'self'")
+	portalPage().Write(v.Writer, http.StatusOK, "portal", data, "'self'")
 	return nil
 }
 
-// awaitSession is identify, and waits for a newer view if the token needs one.
-func (v *visit) awaitSession(token string) (*session.Session, error) {
-	s, err := v.identify(token)
-	if waited, waitErr := v.cfg.Verifier.Await(v.r.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
-		v.view = waited
-		return v.identify(token)
-	}
-	return s, err
-}
-
 func (v *visit) emptyPortal(s *session.Session) *portal {
-	owner := v.settings.Organization
+	owner := v.Settings.Organization
 	p := &portal{Organization: owner.Name, Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
 		Logo: template.URL(owner.LogoURL()), // it is empty, or an image in base64
-		Self: pathRoutes, SignOut: PathSignOut, Asked: strings.TrimSpace(v.r.URL.Query().Get("q")),
-		Login: "iapmesh login " + v.settings.SignInHost + v.port,
+		Self: web.PathRoutes, SignOut: PathSignOut, Asked: strings.TrimSpace(v.HTTP.URL.Query().Get("q")),
+		Login: "iapmesh login " + v.Settings.SignInHost + v.Port,
 		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",
-			Contact: v.settings.Contact}}
+			Contact: v.Settings.Contact}}
 	if p.Missing.Contact == "" {
 		p.Missing.Text = []string{"Is an application missing? Go to its URL to see who to contact."}
 	}
-	if stalegroups.Anywhere(v.view, &s.Identity) {
-		p.Update = pathSignIn
+	if stalegroups.Anywhere(v.View, &s.Identity) {
+		p.Update = web.PathSignIn
 	}
 	return p
 }
@@ -177,37 +168,37 @@ func heading(found int, asked string) string {
 }
 
 // typed is the address that a user may have typed into the search box; otherwise the zero target.
-func (v *visit) typed(text string) target {
+func (v *visit) typed(text string) web.Target {
 	text, _, _ = strings.Cut(strings.TrimPrefix(strings.TrimPrefix(text, "https://"), "http://"), "#")
 	if !strings.Contains(text, "/") {
 		text += "/"
 	}
-	t, err := parseReturn(v.host, "https://"+text)
+	t, err := web.ParseReturn(v.Host, "https://"+text)
 	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would take it for a flag
-		return target{}
+		return web.Target{}
 	}
 	return t
 }
 
 // application is a route at the address that the user typed, if that is one of it, or else at the first that can
 // be linked to. It has no host if there is none.
-func (v *visit) application(r *resource.Route, typed target) application {
+func (v *visit) application(r *resource.Route, typed web.Target) application {
 	a := application{Route: r}
 	port := r.TCPPort()
 	for _, h := range r.Hosts {
 		if !strings.HasPrefix(h, "*") {
-			a.at = target{h, "/" + strings.Trim(r.Path, "/")}
+			a.at = web.Target{Host: h, URI: "/" + strings.Trim(r.Path, "/")}
 			break
 		}
 	}
-	if typed.Host != "" && typed.match(v.view) == r {
+	if typed.Host != "" && typed.Match(v.View) == r {
 		a.at = typed
 	}
-	a.Address = a.at.Host + strings.TrimSuffix(a.at.path(), "/")
+	a.Address = a.at.Host + strings.TrimSuffix(a.at.Path(), "/")
 	if port != "" {
 		a.at.URI, a.Address = resource.TunnelPrefix+port, a.at.Host+":"+port
 	}
-	a.URL = a.at.url(v.port)
+	a.URL = a.at.URL(v.Port)
 	return a
 }
 
@@ -219,7 +210,7 @@ func (a *application) contains(text string) bool {
 // mayOpen decides about one address, as if the user also were in some temporary groups. What needs a step-up
 // counts: the application's own page offers that.
 func (v *visit) mayOpen(a application, s *session.Session, token string, also ...string) bool {
-	_, err := v.cfg.Verifier.Verify(v.view, a.Route, token)
+	_, err := v.cfg.Verifier.Verify(v.View, a.Route, token)
 	return (err == nil || errors.As(err, new(*session.ProviderError))) && v.withinReach(a, s, also...)
 }
 
@@ -231,9 +222,9 @@ func (v *visit) requestOf(a application, s *session.Session, also ...string) pol
 	}
 	r := policy.Request{
 		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
-		SourceIP: v.cfg.ClientIP(v.r, v.view), Region: v.cfg.Region, Now: v.cfg.Now(), KeyringAge: age,
+		SourceIP: v.cfg.ClientIP(v.HTTP, v.View), Region: v.cfg.Region, Now: v.cfg.Now(), KeyringAge: age,
 	}
-	r.Principal.Temporary = append(v.view.Memberships(&s.Identity, r.Now).Groups(), also...)
+	r.Principal.Temporary = append(v.View.Memberships(&s.Identity, r.Now).Groups(), also...)
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
 	} else if a.MCP != nil { // as the first request of a client, which has no tool
@@ -243,7 +234,7 @@ func (v *visit) requestOf(a application, s *session.Session, also ...string) pol
 }
 
 func (v *visit) allows(a application, r policy.Request) bool {
-	got, err := requesttarget.Predict(v.view.Config, r, a.at.URI, v.view.HasProxy)
+	got, err := requesttarget.Predict(v.View.Config, r, a.at.URI, v.View.HasProxy)
 	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
 }
 
@@ -254,11 +245,11 @@ func (v *visit) whyNot(a *application, s *session.Session, who string) *page.Mes
 	if by := s.Identity.Provider(); !a.Takes(by) && len(a.IdentityProviders) > 0 {
 		names := strings.Join(a.IdentityProviders, " or ")
 		m.Text = append(m.Text, "You have signed in with "+by+". "+a.Called()+" accepts only "+names+".")
-		m.Button = page.Link{Text: "Sign in with " + names, URL: target{a.at.Host,
-			pathSignIn + "?" + url.Values{"rd": {a.at.URI}}.Encode()}.url(v.port)}
+		m.Button = page.Link{Text: "Sign in with " + names, URL: web.Target{Host: a.at.Host,
+			URI: web.PathSignIn + "?" + url.Values{"rd": {a.at.URI}}.Encode()}.URL(v.Port)}
 		return &m
 	}
-	m.Ask, m.Contact = "To get access, ask", v.view.Config.ContactOf(a.Route)
+	m.Ask, m.Contact = "To get access, ask", v.View.Config.ContactOf(a.Route)
 	return &m
 }
 
@@ -266,12 +257,12 @@ func (v *visit) whyNot(a *application, s *session.Session, who string) *page.Mes
 // is the last choice.
 func (v *visit) offerToAsk(m *page.Message, a application, s *session.Session, token string) {
 	if a.TCPPort() == "" && a.MCP == nil && a.Kubernetes == nil {
-		v.aim = a.at
+		v.Aim = a.at
 	}
 	for _, o := range v.offers() {
 		if (m.Button.URL == "" || !o.SelfApproval) && v.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
 			m.Ask = "For permanent access, ask"
-			m.Button = page.Link{Text: "Request temporary access", URL: v.withReturn(PathAccess + o.Name)}
+			m.Button = page.Link{Text: "Request temporary access", URL: v.WithReturn(PathAccess + o.Name)}
 		}
 	}
 }

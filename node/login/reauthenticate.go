@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/offline"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/state"
 )
@@ -72,10 +73,10 @@ func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why e
 		}
 		return resultReauthenticate, v.askProvider(b, p, a.Request, idpclient.PromptReauthenticate)
 	}
-	return resultRefused, failure{
-		kind: fault.Denied, who: true, title: "You were not signed in", err: why,
-		text:  ReauthenticationText(a.Provider, why),
-		links: []page.Link{v.openAgain(a)},
+	return resultRefused, web.Failure{
+		Kind: fault.Denied, OtherAccount: true, Title: "You were not signed in", Err: why,
+		Text:  ReauthenticationText(a.Provider, why),
+		Links: []page.Link{v.openAgain(a)},
 	}
 }
 

@@ -68,14 +68,14 @@ func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) 
 		CheckedAt: state.Stamp(s.CheckedAt), RefreshToken: found.RefreshToken, ProviderSession: found.Session,
 		ApiToken: found.APIToken, Browser: browser, AuthTimeSigned: !found.AuthTime.IsZero(),
 	}
-	if ip := v.cfg.ClientIP(v.r, v.view); ip.IsValid() {
+	if ip := v.cfg.ClientIP(v.HTTP, v.View); ip.IsValid() {
 		in.SourceAddress = ip.String()
 	}
-	if err := v.cfg.Outbox.SignIn(v.r.Context(), in); err != nil {
+	if err := v.cfg.Outbox.SignIn(v.HTTP.Context(), in); err != nil {
 		return err
 	}
 
-	session.WriteRenewal(v.w, s.ID, v.renewal, time.Duration(v.settings.Session.Max))
+	session.WriteRenewal(v.Writer, s.ID, v.renewal, time.Duration(v.Settings.Session.Max))
 	return nil
 }
 
@@ -83,7 +83,7 @@ func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) 
 // The cookie of the sign-in host has the key; without that cookie, the secret is empty.
 func (v *visit) renewalFor(s *session.Session, host string) (secret string, bound offline.Binding) {
 	key := v.renewal
-	if id, own := session.ReadRenewal(v.r); key == "" && id == s.ID {
+	if id, own := session.ReadRenewal(v.HTTP); key == "" && id == s.ID {
 		key = own
 	}
 	if key != "" {
@@ -209,7 +209,7 @@ func (l *Login) renewBy(
 func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (finish func(error)) {
 	source := ratelimit.Network(l.cfg.ClientIP(r, view)).String()
 	if e.session == nil {
-		return l.failedRenewals.begin(source, l.cfg.Now)
+		return l.failedRenewals.Begin(source, l.cfg.Now)
 	}
 
 	source += " " + e.session.ID
@@ -337,7 +337,7 @@ func (l *Login) renew(
 	var grant session.Grant
 	switch resp := answer.resp; {
 	case answer.err == nil:
-		if !l.coversRoutes(view, resp.NodeId) {
+		if !l.env.CoversRoutes(view, resp.NodeId) {
 			return "", nil, fault.New(fault.Unauthenticated, "the user signed in at a node with fewer routes")
 		}
 		grant.Identity, grant.Minted = signins.IdentityOf(resp.Identity), state.RevisionOf(resp.Revision)

@@ -17,6 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 	"github.com/iapmesh/iapmesh/internal/text/units"
 	"github.com/iapmesh/iapmesh/node/internal/optional"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/state"
@@ -95,7 +96,7 @@ func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.Ge
 
 func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	a := AccessRequest{ID: r.Id, Group: r.Group, Seconds: r.Duration.GetSeconds(), AnsweredBy: called(r.Approver),
-		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.signInURL(PathRequests+r.Id, nil),
+		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.SignInURL(PathRequests+r.Id, nil),
 		GrantedSeconds: int64(state.Granted(r) / time.Second), RefusalReason: r.RefusalReason}
 	first := r.FirstApproval
 	switch now := v.cfg.Now(); {
@@ -103,8 +104,8 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 		a.State = RequestOpen
 
 		// The leader's answer to an approval is newer than the view, and that approval counts.
-		if proto.Equal(first, v.view.AccessRequest(r.Id).GetFirstApproval()) {
-			first = v.view.FirstApproval(r.Id, now)
+		if proto.Equal(first, v.View.AccessRequest(r.Id).GetFirstApproval()) {
+			first = v.View.FirstApproval(r.Id, now)
 		}
 	case state.IsInForce(r, now):
 		a.State, a.Inactive = RequestApproved, v.whyInactive(r)
@@ -118,7 +119,7 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 		a.State = RequestEnded
 	}
 	a.FirstApprover, a.FirstSeconds = called(first.GetApprover()), first.GetDuration().GetSeconds()
-	g := v.view.Config.TemporaryGroups[r.Group]
+	g := v.View.Config.TemporaryGroups[r.Group]
 	if a.State == RequestOpen && g != nil && g.NeedsTwo() || a.State != RequestOpen && first != nil {
 		a.Approvals = 2
 	}
@@ -126,33 +127,33 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 }
 
 func (v *visit) whyInactive(r *iapmeshv1.AccessRequest) string {
-	if r.Requester.GetSubject() != v.who.Subject {
-		return v.view.WhyInactive(r)
+	if r.Requester.GetSubject() != v.Who.Subject {
+		return v.View.WhyInactive(r)
 	}
-	return v.view.WhyInactive(r, v.who)
+	return v.View.WhyInactive(r, v.Who)
 }
 
 func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
 	s := shownRequest{RequestDetails: v.details(r), Duration: phrase.Duration(r.Duration.AsDuration()),
-		Asked: v.when(state.Time(r.AskedAt)), Until: v.when(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy,
-		Own: r.Requester.GetSubject() == v.who.Subject, MayEnd: v.view.MayEnd(&v.who, r),
-		Applications: v.opens(r.Group), Again: v.withReturn(PathAccess + r.Group)}
+		Asked: v.When(state.Time(r.AskedAt)), Until: v.When(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy,
+		Own: r.Requester.GetSubject() == v.Who.Subject, MayEnd: v.View.MayEnd(&v.Who, r),
+		Applications: v.opens(r.Group), Again: v.WithReturn(PathAccess + r.Group)}
 	if r.Granted != nil {
 		s.Granted = phrase.Duration(r.Granted.AsDuration())
 	}
-	g := v.view.Config.TemporaryGroups[r.Group]
+	g := v.View.Config.TemporaryGroups[r.Group]
 	if g == nil {
 		return s
 	}
 	s.Groups, s.IsFirst = strings.Join(g.Approvers, ", "), v.waitsForAnother(r)
 	if !s.Extends.IsZero() {
-		s.AddsTo, s.Longest = v.when(s.Extends), phrase.Duration(time.Duration(g.Max))
+		s.AddsTo, s.Longest = v.When(s.Extends), phrase.Duration(time.Duration(g.Max))
 	}
 	if s.NeedsFactor {
 		s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), v.confirmURL(r.Id)
 	}
 	longest := min(r.Duration.AsDuration(), time.Duration(g.Max))
-	if first := v.view.FirstApproval(r.Id, v.cfg.Now()); first != nil {
+	if first := v.View.FirstApproval(r.Id, v.cfg.Now()); first != nil {
 		longest = min(longest, first.Duration.AsDuration())
 		s.Granted = phrase.Duration(first.Duration.AsDuration())
 	}
@@ -175,22 +176,10 @@ func grantChoices(asked, longest time.Duration) []choice {
 
 // confirmURL leads through the user's provider, which is to ask for a second factor, and back to a request.
 func (v *visit) confirmURL(id string) string {
-	if p := v.view.Config.Providers[v.who.Provider()]; p == nil || !p.CanReauthenticate() {
+	if p := v.View.Config.Providers[v.Who.Provider()]; p == nil || !p.CanReauthenticate() {
 		return ""
 	}
-	return v.stepUpURL(target{v.host, PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
-}
-
-// when writes a time for a page, which shows it in the reader's zone.
-func (v *visit) when(t time.Time) string {
-	d, text := t.Sub(v.cfg.Now()), page.Time(t, t.UTC().Format("2 Jan 15:04 UTC"))
-	switch {
-	case d > 0:
-		return text + " (in " + phrase.About(d) + ")"
-	case d > -time.Minute:
-		return text + " (just now)"
-	}
-	return text + " (" + phrase.Count(phrase.Rounded(-d)) + " ago)"
+	return v.StepUpURL(web.Target{Host: v.Host, URI: PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
 }
 
 // waiting lists the requests that wait for the user, for the portal.
@@ -198,7 +187,7 @@ func (v *visit) waiting() (all []waitingRequest) {
 	for _, r := range v.toAnswer() {
 		a := v.summary(r)
 		all = append(all, waitingRequest{AccessRequest: a, Who: called(r.Requester),
-			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.when(state.Time(r.AskedAt)),
+			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.When(state.Time(r.AskedAt)),
 			FirstDuration: phrase.Duration(time.Duration(a.FirstSeconds) * time.Second)})
 	}
 	return all
@@ -216,51 +205,51 @@ func (v *visit) accessRequest(id string) error {
 	r := v.readable(id)
 	switch {
 	case r == nil: // the same words whether it exists or not
-		return failure{kind: fault.NotFound, code: codeAccess, title: "There is no such request for you",
-			text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
+		return web.Failure{Kind: fault.NotFound, Code: codeAccess, Title: "There is no such request for you",
+			Text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
 				"Emergency access is also visible to everyone who can request the group. Administrators can find " +
-				"requests in the console. You are signed in as " + cmp.Or(v.who.Email, v.who.Subject) + ".",
-			links: v.portalLink(), who: true}
-	case v.r.Method == http.MethodPost && !v.view.MayEnd(&v.who, r):
+				"requests in the console. You are signed in as " + cmp.Or(v.Who.Email, v.Who.Subject) + ".",
+			Links: v.PortalLink(), OtherAccount: true}
+	case v.HTTP.Method == http.MethodPost && !v.View.MayEnd(&v.Who, r):
 		return v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
 			"administrator can end the access"))
-	case v.r.Method == http.MethodPost:
-		answer := v.form("answer")
+	case v.HTTP.Method == http.MethodPost:
+		answer := v.Form("answer")
 		after, err := v.answerRequest(r.Id, answer)
 		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
-			s.NeedsFactor && page.Wanted(v.r) { // the factor got too old while the page was open
-			requestPage().Write(v.w, http.StatusForbidden, codeAccess, s, "'self'")
+			s.NeedsFactor && page.Wanted(v.HTTP) { // the factor got too old while the page was open
+			requestPage().Write(v.Writer, http.StatusForbidden, codeAccess, s, "'self'")
 			return nil
 		}
 
-		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.r) {
+		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.HTTP) {
 			s := v.show(r)
 			s.Conflict = whyNotChanged(err)
-			requestPage().Write(v.w, http.StatusConflict, codeAccess, s, "'self'")
+			requestPage().Write(v.Writer, http.StatusConflict, codeAccess, s, "'self'")
 			return nil
 		}
 		return v.changed(after, err)
-	case !page.Wanted(v.r):
-		v.writeJSON(http.StatusOK, "application/json", v.details(r))
+	case !page.Wanted(v.HTTP):
+		v.WriteJSON(http.StatusOK, "application/json", v.details(r))
 	default:
 		s := v.show(r)
-		if s.Own && s.State == RequestApproved && s.Inactive == "" && v.aim.Host != "" {
+		if s.Own && s.State == RequestApproved && s.Inactive == "" && v.Aim.Host != "" {
 			// Not a redirect: browsers block one that follows a form to another host. And within this second,
 			// the node that serves the application has the membership, too.
-			s.Back = v.aim.address(v.port)
-			v.w.Header().Set("Refresh", "1; url="+s.Back)
+			s.Back = v.Aim.Address(v.Port)
+			v.Writer.Header().Set("Refresh", "1; url="+s.Back)
 		}
-		requestPage().Write(v.w, http.StatusOK, codeAccess, s, "'self'")
+		requestPage().Write(v.Writer, http.StatusOK, codeAccess, s, "'self'")
 	}
 	return nil
 }
 
 // answerRequest has the leader change a request. The leader checks who may.
 func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
-	ctx, token := v.withSource(), session.ReadCookie(v.r)
+	ctx, token := v.withSource(), session.ReadCookie(v.HTTP)
 	detailed, can := v.cfg.Requests.(optional.DetailedAnswers)
 	if can && answer == "refuse" {
-		return detailed.RefuseBecause(ctx, token, id, v.form("reason"))
+		return detailed.RefuseBecause(ctx, token, id, v.Form("reason"))
 	}
 	if text, found := strings.CutPrefix(answer, AnswerApproveFor); can && found {
 		d, err := units.Duration(text)
@@ -288,12 +277,12 @@ func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) error {
 		if inDoubt(err) {
 			title = "The action could not be confirmed"
 		}
-		return failure{kind: fault.KindOf(err), code: codeAccess, title: title, err: err,
-			text: whyNotChanged(err), links: []page.Link{{Text: "Go back", URL: v.withReturn(v.r.URL.EscapedPath())}}}
-	case page.Wanted(v.r):
-		v.redirect(codeAccess, v.withReturn(PathRequests+r.Id))
+		return web.Failure{Kind: fault.KindOf(err), Code: codeAccess, Title: title, Err: err,
+			Text: whyNotChanged(err), Links: []page.Link{{Text: "Go back", URL: v.WithReturn(v.HTTP.URL.EscapedPath())}}}
+	case page.Wanted(v.HTTP):
+		v.Redirect(codeAccess, v.WithReturn(PathRequests+r.Id))
 	default:
-		v.writeJSON(http.StatusOK, "application/json", v.summary(r))
+		v.WriteJSON(http.StatusOK, "application/json", v.summary(r))
 	}
 	return nil
 }

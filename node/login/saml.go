@@ -9,6 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 )
@@ -18,7 +19,7 @@ import (
 // (docs/decisions/0034).
 
 func (v *visit) samlMesh() (saml.Mesh, error) {
-	return v.client.SAMLMesh(v.view, v.port)
+	return v.client.SAMLMesh(v.View, v.Port)
 }
 
 // describe serves the mesh's SAML metadata at /.iapmesh/saml.
@@ -31,11 +32,11 @@ func (v *visit) describe() error {
 	if err != nil {
 		return err
 	}
-	h := v.w.Header()
+	h := v.Writer.Header()
 	h.Set(page.ResponseHeader, "saml_metadata")
 	h.Set("Content-Type", "application/samlmetadata+xml")
 	h.Set("X-Content-Type-Options", "nosniff")
-	_, _ = v.w.Write(body) // it fails only if the client has disconnected
+	_, _ = v.Writer.Write(body) // it fails only if the client has disconnected
 	return nil
 }
 
@@ -62,25 +63,25 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 		return err
 	}
 	// The state is only the attempt's id: SAML allows providers to return no more than 80 bytes.
-	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(v.view, a.asked(), id))
+	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(v.View, a.asked(), id))
 	switch {
 	case err != nil:
 		return err
 	case form != nil:
-		writeSAMLForm(v.w, p, form)
+		writeSAMLForm(v.Writer, p, form)
 	default:
-		v.redirect("sign_in", to)
+		v.Redirect("sign_in", to)
 	}
 	return nil
 }
 
 // answered handles the answer of a SAML provider: POST /.iapmesh/callback.
 func (v *visit) answered() error {
-	v.r.Body = http.MaxBytesReader(v.w, v.r.Body, 2*saml.MaxAnswer) // some of its characters are escaped
-	if err := v.r.ParseForm(); err != nil {
-		return cannotFinish(fault.New(fault.Invalid, "callback: form: %w", err), v.portalLink()...)
+	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer) // some of its characters are escaped
+	if err := v.HTTP.ParseForm(); err != nil {
+		return cannotFinish(fault.New(fault.Invalid, "callback: form: %w", err), v.PortalLink()...)
 	}
-	answer, id := v.r.PostForm.Get("SAMLResponse"), v.r.PostForm.Get("RelayState")
+	answer, id := v.HTTP.PostForm.Get("SAMLResponse"), v.HTTP.PostForm.Get("RelayState")
 	if answer == "" {
 		return v.onlyGet()
 	}
@@ -105,9 +106,9 @@ func (v *visit) mayBeOpen(id string) bool {
 // used. Instead a new attempt begins, which the provider answers at once because the user is signed in there.
 func (v *visit) askInstead(answer, relayState string) {
 	// At the provider, administrators can configure a RelayState: the address of the application to open.
-	if t, err := parseReturn(v.host, relayState); err == nil && t.Host != v.host {
-		if _, _, err := t.route(v.view); err == nil {
-			v.redirect("sign_in", t.url(v.port))
+	if t, err := web.ParseReturn(v.Host, relayState); err == nil && t.Host != v.Host {
+		if _, _, err := t.Route(v.View); err == nil {
+			v.Redirect("sign_in", t.URL(v.Port))
 			return
 		}
 	}
@@ -115,17 +116,17 @@ func (v *visit) askInstead(answer, relayState string) {
 	if name := v.samlProvider(saml.Issuer(answer)); name != "" {
 		query = url.Values{"provider": {name}}
 	}
-	v.redirect("sign_in", v.signInURL(pathSignIn, query))
+	v.Redirect("sign_in", v.SignInURL(web.PathSignIn, query))
 }
 
 // samlProvider returns the name of the provider with this entity ID. It is empty if there is none, or
 // several, because the metadata of one provider can claim the entity ID of another.
 func (v *visit) samlProvider(entityID string) (found string) {
-	for name, spec := range v.view.Config.Providers {
+	for name, spec := range v.View.Config.Providers {
 		if entityID == "" || !spec.UsesSAML() {
 			continue
 		}
-		if p, err := v.client.Provider(v.r.Context(), spec); err == nil && p.SAML.EntityID() == entityID {
+		if p, err := v.client.Provider(v.HTTP.Context(), spec); err == nil && p.SAML.EntityID() == entityID {
 			if found != "" {
 				return ""
 			}

@@ -10,6 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/idpevents"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/saml"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -33,7 +34,7 @@ func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml
 		form, err = m.EndByForm(p.SAML, session, "_"+a.State, a.State)
 	}
 	if err != nil {
-		v.cfg.Logger.WarnContext(v.r.Context(), "cannot sign a user out at the identity provider", "provider",
+		v.cfg.Logger.WarnContext(v.HTTP.Context(), "cannot sign a user out at the identity provider", "provider",
 			p.Name, "error", err)
 	}
 	return to, form
@@ -43,13 +44,13 @@ func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml
 // the mesh, and to continue one that began at the provider. A form from another site comes without cookies,
 // so the redirect leads to the page that needs them.
 func (v *visit) leftSAML() error {
-	asked := v.r.URL.Query()
-	if v.r.Method == http.MethodPost {
-		v.r.Body = http.MaxBytesReader(v.w, v.r.Body, maxSignOutForm)
-		if err := v.r.ParseForm(); err != nil {
+	asked := v.HTTP.URL.Query()
+	if v.HTTP.Method == http.MethodPost {
+		v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, maxSignOutForm)
+		if err := v.HTTP.ParseForm(); err != nil {
 			return signOutFailure(fault.New(fault.Invalid, "saml: sign-out: form: %w", err))
 		}
-		asked = v.r.PostForm
+		asked = v.HTTP.PostForm
 	}
 	if asked.Has("SAMLRequest") {
 		return v.passOnSignOut(asked)
@@ -58,14 +59,14 @@ func (v *visit) leftSAML() error {
 	if saml.Ended(asked.Get("SAMLResponse")) {
 		query = url.Values{"state": {asked.Get("RelayState")}}
 	}
-	v.redirect("signed_out", v.signInURL(pathComplete, query))
+	v.Redirect("signed_out", v.SignInURL(pathComplete, query))
 	return nil
 }
 
-func signOutFailure(err error) failure {
-	return failure{kind: fault.Invalid, title: "You may still be signed in here", err: err,
-		text:  "The identity provider sent an invalid sign-out request.",
-		links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
+func signOutFailure(err error) web.Failure {
+	return web.Failure{Kind: fault.Invalid, Title: "You may still be signed in here", Err: err,
+		Text:  "The identity provider sent an invalid sign-out request.",
+		Links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 }
 
 // passOnSignOut forwards a SAML provider's request to end sessions to the leader, and sends the browser back
@@ -73,38 +74,38 @@ func signOutFailure(err error) failure {
 func (v *visit) passOnSignOut(asked url.Values) error {
 	failed := signOutFailure(nil)
 	if !v.mayAskLeader() {
-		failed.kind, failed.err = fault.Exhausted, fault.New(fault.Exhausted, "too many requests from this address")
+		failed.Kind, failed.Err = fault.Exhausted, fault.New(fault.Exhausted, "too many requests from this address")
 		return failed
 	}
 	name := v.samlProvider(saml.SignOutIssuer(asked.Get("SAMLRequest")))
 	if name == "" {
-		failed.err = fault.New(fault.Invalid, "saml: the request to sign out is from no known provider")
+		failed.Err = fault.New(fault.Invalid, "saml: the request to sign out is from no known provider")
 		return failed
 	}
 	req := &iapmeshv1.ServeProviderRequest{Method: http.MethodGet, Uri: "/" + name + idpevents.PathSAMLSignOut,
-		Header: map[string]string{idpevents.HeaderPort: v.port}}
+		Header: map[string]string{idpevents.HeaderPort: v.Port}}
 	own := samlAccount(v, name)
 	if own.IDToken != "" {
 		req.Header[idpevents.HeaderBrowserSession] = own.IDToken
 	}
-	if v.r.Method == http.MethodPost {
+	if v.HTTP.Method == http.MethodPost {
 		req.Method, req.Body = http.MethodPost, []byte(asked.Encode())
 		req.Header["Content-Type"] = "application/x-www-form-urlencoded"
 	} else {
-		req.Uri += "?" + v.r.URL.RawQuery // as it is signed
+		req.Uri += "?" + v.HTTP.URL.RawQuery // as it is signed
 	}
 	resp, err := v.askLeader(req)
 	if outbox.ShouldRetry(resp, err) {
-		v.cfg.Outbox.RetryLogout(v.r.Context(), req)
-		failed.text = "The identity provider asked to sign you out, but its request cannot be verified right now."
+		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
+		failed.Text = "The identity provider asked to sign you out, but its request cannot be verified right now."
 	}
 
 	switch {
 	case err != nil:
-		failed.kind, failed.err = fault.Unavailable, err
+		failed.Kind, failed.Err = fault.Unavailable, err
 		return failed
 	case resp.Status != http.StatusFound:
-		failed.err = fault.New(fault.Invalid, "provider %s: %.500s", name, resp.Body)
+		failed.Err = fault.New(fault.Invalid, "provider %s: %.500s", name, resp.Body)
 		return failed
 	default:
 		confirmLogout(v, name, resp, v.consoleNotice(own.Admin))
@@ -120,16 +121,16 @@ func confirmLogout(v *visit, provider string, resp *iapmeshv1.ServeProviderRespo
 
 	var form *saml.Form
 	to := resp.Header["Location"]
-	visible := cmp.Or(v.r.Header.Get("Sec-Fetch-Dest"), "document") == "document" // not in a frame
+	visible := cmp.Or(v.HTTP.Header.Get("Sec-Fetch-Dest"), "document") == "document" // not in a frame
 	switch {
 	case json.Unmarshal(resp.Body, &form) == nil && form != nil:
-		writeForm(v.w, "signed_out", m, form)
+		writeForm(v.Writer, "signed_out", m, form)
 	case to != "" && len(notice) > 0 && visible:
-		notice.continueTo(v.w, &m, to)
+		notice.continueTo(v.Writer, &m, to)
 		m.Button = page.Link{Text: "Continue", URL: to}
-		m.Write(v.w, http.StatusOK, "signed_out")
+		m.Write(v.Writer, http.StatusOK, "signed_out")
 	default:
-		v.redirect("signed_out", cmp.Or(to, v.signInURL(pathComplete, nil)))
+		v.Redirect("signed_out", cmp.Or(to, v.SignInURL(pathComplete, nil)))
 	}
 }
 
@@ -151,7 +152,7 @@ func setLogoutCookie(v *visit, b *boxes, a account) {
 
 // samlAccount returns the browser's last sign-in with a SAML provider, or the zero value if it is unknown.
 func samlAccount(v *visit, provider string) account {
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err != nil {
 		return account{}
 	}
@@ -161,10 +162,10 @@ func samlAccount(v *visit, provider string) account {
 	if last.Provider != provider {
 		own = account{}
 		name := logoutCookiePrefix + provider
-		_ = b.openJSON(sealedAccount, name, cookieValue(v.r, name), &own) // it stays zero
+		_ = b.openJSON(sealedAccount, name, cookieValue(v.HTTP, name), &own) // it stays zero
 	}
 
-	s, err := v.identify(session.ReadCookie(v.r))
-	own.Admin = own.Admin || last.Admin || err == nil && isAdministrator(v.view, s.Identity)
+	s, err := v.Identify(session.ReadCookie(v.HTTP))
+	own.Admin = own.Admin || last.Admin || err == nil && isAdministrator(v.View, s.Identity)
 	return own
 }

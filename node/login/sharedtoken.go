@@ -20,9 +20,9 @@ func (v *visit) keepSharedToken(p *idpclient.Provider, found idpclient.Proof) {
 	}
 
 	now := state.Stamp(v.cfg.Now())
-	err := v.cfg.Outbox.SignIn(context.WithoutCancel(v.r.Context()), &iapmeshv1.SignIn{
+	err := v.cfg.Outbox.SignIn(context.WithoutCancel(v.HTTP.Context()), &iapmeshv1.SignIn{
 		SessionId: rand.Text(), Identity: &iapmeshv1.UserIdentity{Subject: found.Who.Subject},
-		Revision: state.RevisionProto(v.view.Revision), SignedInAt: now, CheckedAt: now,
+		Revision: state.RevisionProto(v.View.Revision), SignedInAt: now, CheckedAt: now,
 		RefreshToken: found.RefreshToken,
 	})
 	if err != nil {

@@ -7,12 +7,12 @@ import (
 	"errors"
 	"net/http"
 	"net/url"
-	"strings"
 	"time"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/node/signins"
@@ -63,34 +63,34 @@ var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out{{end}}
 // confirmSignOut shows the form: a link must not sign anybody out.
 func (v *visit) confirmSignOut() {
 	// Without a cookie, this host cannot tell which sessions to end. The sign-in host can.
-	renewal, _ := session.ReadRenewal(v.r)
-	if v.host != v.settings.SignInHost && renewal == "" && session.ReadCookie(v.r) == "" {
-		v.redirect("sign_out", v.signInURL(PathSignOut, nil))
+	renewal, _ := session.ReadRenewal(v.HTTP)
+	if v.Host != v.Settings.SignInHost && renewal == "" && session.ReadCookie(v.HTTP) == "" {
+		v.Redirect("sign_out", v.SignInURL(PathSignOut, nil))
 		return
 	}
 
 	name := ""
-	if s, err := v.identify(session.ReadCookie(v.r)); err == nil {
+	if s, err := v.Identify(session.ReadCookie(v.HTTP)); err == nil {
 		name = cmp.Or(s.Identity.Email, s.Identity.Subject)
 	}
 	// The answer to the form leads on to the sign-in host.
-	signOutPage().Write(v.w, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",
-		"https://"+v.settings.SignInHost+v.port)
+	signOutPage().Write(v.Writer, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",
+		"https://"+v.Settings.SignInHost+v.Port)
 }
 
 // signOut ends all sessions of the browser in every region, and clears the cookies here and on the sign-in
 // host. The cookies of other hosts stay, but no longer work.
 func (v *visit) signOut() error {
-	if !v.sameOrigin() {
-		return failure{kind: fault.Denied, code: "cross_site", title: "This form came from another site",
-			text: "Use the form on this page to sign out.", links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
+	if !v.SameOrigin() {
+		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
+			Text: "Use the form on this page to sign out.", Links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 	}
-	b, boxErr := v.boxes(v.view)
+	b, boxErr := v.boxes(v.View)
 	left, found := v.endOwnSession(b)
-	session.ClearCookie(v.w, v.r)
+	session.ClearCookie(v.Writer, v.HTTP)
 	v.clearCookie(stateCookie)
 	if !found {
-		v.redirect("signed_out", v.signInURL(pathComplete, nil))
+		v.Redirect("signed_out", v.SignInURL(pathComplete, nil))
 		return nil
 	}
 
@@ -111,19 +111,19 @@ func (v *visit) signOut() error {
 	if !left.Ended {
 		code = SignedOutHere
 	}
-	v.redirect(code, v.signInURL(pathComplete, query))
+	v.Redirect(code, v.SignInURL(pathComplete, query))
 	return nil
 }
 
 // endOwnSession ends the session that the request's cookies prove, and reports whether they name one.
 func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
-	token := session.ReadCookie(v.r)
-	s, tokenErr := v.identify(token)
+	token := session.ReadCookie(v.HTTP)
+	s, tokenErr := v.Identify(token)
 	var renewErr error
 	if tokenErr != nil { // its token has expired, but connections may outlast that
 		s, renewErr = v.renewable()
 	}
-	if s == nil && v.host == v.settings.SignInHost { // or another host has one
+	if s == nil && v.Host == v.Settings.SignInHost { // or another host has one
 		s = v.account(b).signIn()
 	}
 
@@ -133,25 +133,25 @@ func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 			sessions = append(sessions, &session.Session{ID: newest, Identity: s.Identity})
 		}
 		return signOutNote{Session: cmp.Or(s.Open.Successor, s.ID), signOutStatus: v.end(endFor, sessions...),
-			Admin: isAdministrator(v.view, s.Identity), Subject: s.Identity.Subject, Email: s.Identity.Email}, true
+			Admin: isAdministrator(v.View, s.Identity), Subject: s.Identity.Subject, Email: s.Identity.Email}, true
 	}
 
 	// This host's session may have ended while the browser has others. The sign-in host ends those.
 	pending := errors.Is(errors.Join(tokenErr, renewErr), outbox.ErrSignedOut)
 	if errors.Is(tokenErr, session.ErrRevoked) {
-		if s, err := session.Signed(v.view, token, v.cfg.Now()); err == nil && s.On(v.host) == nil {
+		if s, err := session.Signed(v.View, token, v.cfg.Now()); err == nil && s.On(v.Host) == nil {
 			return signOutNote{Session: s.ID, signOutStatus: signOutStatus{Ended: !pending, Queued: pending},
-				Admin: isAdministrator(v.view, s.Identity), Subject: s.Identity.Subject, Email: s.Identity.Email}, true
+				Admin: isAdministrator(v.View, s.Identity), Subject: s.Identity.Subject, Email: s.Identity.Email}, true
 		}
 	}
 	if !pending && (renewErr == nil || fault.Is(renewErr, fault.Unauthenticated)) {
 		return signOutNote{}, false
 	}
 
-	id, secret := session.ReadRenewal(v.r)
-	note = signOutNote{Renewal: &renewalClaim{Session: id, Host: v.host, Secret: secret}, renewalQueued: pending}
+	id, secret := session.ReadRenewal(v.HTTP)
+	note = signOutNote{Renewal: &renewalClaim{Session: id, Host: v.Host, Secret: secret}, renewalQueued: pending}
 	if fault.Is(renewErr, fault.Unavailable) {
-		result := v.cfg.Outbox.SignOutUnverified(v.r.Context(), id, v.host, secret)
+		result := v.cfg.Outbox.SignOutUnverified(v.HTTP.Context(), id, v.Host, secret)
 		note.renewalQueued = pending || result == outbox.Queued
 	}
 	return note, true
@@ -159,15 +159,15 @@ func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 
 // renewable returns the session that the request's renewal cookie proves. Both are nil if there is no cookie.
 func (v *visit) renewable() (*session.Session, error) {
-	id, secret := session.ReadRenewal(v.r)
+	id, secret := session.ReadRenewal(v.HTTP)
 	if id == "" {
 		return nil, nil
 	}
-	n, err := v.renewBy(v.r, v.view, v.host, id, secret, nil)
+	n, err := v.renewBy(v.HTTP, v.View, v.Host, id, secret, nil)
 	if err != nil {
 		return nil, err
 	}
-	_, s, err := n.Wait(v.r.Context())
+	_, s, err := n.Wait(v.HTTP.Context())
 	return s, err
 }
 
@@ -177,14 +177,14 @@ const SignedOutHere = "signed_out_here"
 // end signs sessions out and records that. It waits for the leader for at most timeout, and leaves the rest
 // to the outbox.
 func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOutStatus {
-	ctx, cancel := context.WithTimeout(v.r.Context(), timeout)
+	ctx, cancel := context.WithTimeout(v.HTTP.Context(), timeout)
 	defer cancel()
 
 	worst := outbox.Delivered
 	for _, s := range sessions {
-		result := v.cfg.Outbox.SignOut(ctx, s.ID, s.Identity.Subject, session.ReadCookie(v.r))
+		result := v.cfg.Outbox.SignOut(ctx, s.ID, s.Identity.Subject, session.ReadCookie(v.HTTP))
 		if err := v.recordSignOut(s, result); err != nil {
-			v.cfg.Logger.ErrorContext(v.r.Context(), "sign-out not recorded", "error", err)
+			v.cfg.Logger.ErrorContext(v.HTTP.Context(), "sign-out not recorded", "error", err)
 		}
 		worst = min(worst, result)
 	}
@@ -195,12 +195,12 @@ func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOut
 // note of a sign-out of this very browser, or the provider's word on one, it ends nothing.
 func (v *visit) signedOut() {
 	var note signOutNote
-	b, err := v.boxes(v.view)
+	b, err := v.boxes(v.View)
 	if err == nil {
-		err = b.openJSON(sealedSignOut, "", v.r.URL.Query().Get("note"), &note)
+		err = b.openJSON(sealedSignOut, "", v.HTTP.URL.Query().Get("note"), &note)
 	}
 	valid := err == nil && v.cfg.Now().Unix()-note.At <= int64(attemptLife/time.Second)
-	own, err := v.identify(session.ReadCookie(v.r))
+	own, err := v.Identify(session.ReadCookie(v.HTTP))
 	last := v.account(b)
 	if valid && v.holdsKeyOf(note.Renewal) {
 		note.Session = note.Renewal.Session
@@ -213,21 +213,21 @@ func (v *visit) signedOut() {
 		last.Session, last.Earlier, last.Others = note.Session, nil, nil
 	}
 	if err != nil || own == nil || valid && own.ID == note.Session {
-		session.ClearCookie(v.w, v.r)
+		session.ClearCookie(v.Writer, v.HTTP)
 		own = nil
 	}
 	m := page.Message{Title: "You are signed out",
-		Button: page.Link{Text: "Sign in again", URL: v.signInURL(pathSignIn, nil)}}
+		Button: page.Link{Text: "Sign in again", URL: v.SignInURL(web.PathSignIn, nil)}}
 	switch {
 	case own != nil: // of another sign-in, or whoever sent the user here could not prove a sign-out
-		m.Title, m.Text = "You are still signed in here", []string{"You have another session on " + v.host + "."}
+		m.Title, m.Text = "You are still signed in here", []string{"You have another session on " + v.Host + "."}
 		if !valid {
 			m.Alert, m.Text = notSignedOut, nil
 		}
-		m.Button, m.Links = page.Link{Text: "Sign out", URL: PathSignOut}, v.portalLink()
+		m.Button, m.Links = page.Link{Text: "Sign out", URL: PathSignOut}, v.PortalLink()
 	case valid:
 		sayEnded(&m, note.signOutStatus)
-	case last.returned(v.r):
+	case last.returned(v.HTTP):
 		sayEnded(&m, signOutStatus{Ended: last.Ended, Queued: last.Queued})
 		m.Text = append(m.Text, "You are signed out of "+last.Provider+", too.")
 		last.State, last.Gone = "", true
@@ -243,7 +243,7 @@ func (v *visit) signedOut() {
 
 	last.Admin = last.Admin || valid && note.Admin
 	v.consoleNotice(last.Admin).addTo(&m)
-	if last.Session == "" && !valid && len(v.settings.Console.Hosts) > 0 {
+	if last.Session == "" && !valid && len(v.Settings.Console.Hosts) > 0 {
 		// This browser may have opened only the console, but strangers must not learn the console's address.
 		m.Text = append(m.Text, "If you use the admin console, sign out there separately.")
 	}
@@ -260,13 +260,13 @@ func (v *visit) signedOut() {
 		m.Text = append(m.Text, "You may still be signed in at "+last.Provider+".")
 		m.Links = append(m.Links, page.Link{Text: "Sign out of " + last.Provider, URL: PathSignOut})
 	}
-	m.Write(v.w, http.StatusOK, "signed_out")
+	m.Write(v.Writer, http.StatusOK, "signed_out")
 }
 
 // holdsKeyOf reports whether another host's renewal cookie derives from the key that this browser has on the
 // sign-in host. The claim may be nil.
 func (v *visit) holdsKeyOf(claim *renewalClaim) bool {
-	id, key := session.ReadRenewal(v.r)
+	id, key := session.ReadRenewal(v.HTTP)
 	return claim != nil && id != "" && id == claim.Session &&
 		subtle.ConstantTimeCompare([]byte(signins.RenewalSecret(key, claim.Host)), []byte(claim.Secret)) == 1
 }
@@ -310,17 +310,4 @@ func sayEnded(m *page.Message, status signOutStatus) {
 		m.Alert = "Your sign-out could not be confirmed, so other applications may still be accessible from " +
 			"this browser. To be safe, clear this browser's cookies."
 	}
-}
-
-// sameOrigin reports whether a form came from this very host: the browser must say so (Fetch Metadata, or
-// Origin), and must not say otherwise. SameSite alone would let sibling hosts in.
-func (v *visit) sameOrigin() bool {
-	sites, origins := v.r.Header["Sec-Fetch-Site"], v.r.Header["Origin"]
-	if len(sites) > 1 || len(origins) > 1 || len(sites)+len(origins) == 0 {
-		return false
-	}
-	if len(sites) == 1 && sites[0] != "same-origin" {
-		return false
-	}
-	return len(origins) == 0 || strings.EqualFold(origins[0], "https://"+v.host+v.port)
 }

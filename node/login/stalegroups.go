@@ -7,21 +7,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// needsGroups reports whether the user's groups must be read again before a session is passed on to a host.
-// The sign-in host stands for all hosts, because the portal, the CLI and MCP clients sign in there.
-func (l *Login) needsGroups(view *state.View, s *session.Session, host string) bool {
-	switch who := &s.Identity; {
-	case !stalegroups.Outdated(view, who):
-		return false
-	case !stalegroups.Supported(view): // an older proxy would send the browser back
-		return true
-	case host == view.Config.Settings.SignInHost:
-		return stalegroups.Anywhere(view, who)
-	default:
-		return stalegroups.AtHost(view, who, host, l.cfg.Now())
-	}
-}
-
 // clientNeedsSignIn reports whether an MCP client could refresh its token forever without getting the groups
 // that its route uses. refreshable means that the leader can ask the provider.
 func (l *Login) clientNeedsSignIn(

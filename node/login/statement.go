@@ -16,14 +16,14 @@ const maxShownStatement = 3500
 func (v *visit) mintStatement(s *session.Session, key ed25519.PublicKey) (string, error) {
 	g := grantOf(s)
 	g.Binding = g.Binding.ForKey(key)
-	statement, _, err := v.mint(v.view, g)
+	statement, _, err := v.mint(v.View, g)
 	return statement, err
 }
 
 // sealStatement returns the statement for the sign-in host's session, encrypted like the code that it
 // accompanies. It is empty if the session is not bound to the key, or could not be renewed without a leader.
 func (v *visit) sealStatement(b *boxes, context string, s *session.Session, key string) (string, error) {
-	if !s.Binding.Matches(key) || !v.mayRenewOffline(v.view, v.host, evidence{session: s, proven: true}) {
+	if !s.Binding.Matches(key) || !v.mayRenewOffline(v.View, v.Host, evidence{session: s, proven: true}) {
 		return "", nil
 	}
 
@@ -40,9 +40,9 @@ func (v *visit) sealStatement(b *boxes, context string, s *session.Session, key 
 
 // openStatement decrypts the result of sealStatement, if the request has one.
 func (v *visit) openStatement(b *boxes, context string) (offline.Extras, error) {
-	sealed := v.form(offline.ParamStatement)
+	sealed := v.Form(offline.ParamStatement)
 	if sealed == "" {
-		return offline.Extras{AskSignInHost: v.r.PostForm.Has(offline.ParamStatement)}, nil
+		return offline.Extras{AskSignInHost: v.HTTP.PostForm.Has(offline.ParamStatement)}, nil
 	}
 
 	packed, err := b.open(sealedCode, statementContext(context), sealed)
@@ -58,10 +58,10 @@ func statementContext(codeContext string) string { return "statement:" + codeCon
 // nextStatement returns what accompanies a CLI's new token. key is empty unless the leader has confirmed the
 // sign-in.
 func (v *visit) nextStatement(s *session.Session, key ed25519.PublicKey) offline.Extras {
-	if len(key) == 0 || !v.r.PostForm.Has(offline.ParamStatement) {
+	if len(key) == 0 || !v.HTTP.PostForm.Has(offline.ParamStatement) {
 		return offline.Extras{}
 	}
-	if own := v.view.Keyring.Nodes[v.cfg.Node]; v.host != v.settings.SignInHost && own.RouteSelector != "" {
+	if own := v.View.Keyring.Nodes[v.cfg.Node]; v.Host != v.Settings.SignInHost && own.RouteSelector != "" {
 		return offline.Extras{AskSignInHost: true}
 	}
 

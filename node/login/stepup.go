@@ -12,6 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 	"github.com/iapmesh/iapmesh/node/internal/idpclient"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
 	"github.com/iapmesh/iapmesh/policy"
@@ -35,19 +36,19 @@ type wish struct {
 
 // readWish parses the wish in the request's URL.
 func (v *visit) readWish() (wish, error) {
-	query := v.r.URL.Query()
+	query := v.HTTP.URL.Query()
 	way, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
 	if err != nil {
-		return wish{}, failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "Go back to the application and open it again.", err: err, links: v.portalLink()}
+		return wish{}, web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
+			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
-	return wish{other: query.Get("account") == otherAccount, stepUp: way}, nil
+	return wish{other: query.Get("account") == web.AccountOther, stepUp: way}, nil
 }
 
 // addTo writes the wish into the query of a link, and returns that.
 func (w wish) addTo(query url.Values) url.Values {
 	if w.other {
-		query.Set("account", otherAccount)
+		query.Set("account", web.AccountOther)
 	}
 	if !w.stepUp.IsZero() {
 		query.Set(identity.StepUpParameter, w.stepUp.String())
@@ -55,22 +56,16 @@ func (w wish) addTo(query url.Values) url.Values {
 	return query
 }
 
-// stepUpURL begins a step-up that leads to t.
-func (v *visit) stepUpURL(t target, way identity.StepUp) string {
-	query := wish{stepUp: way}.addTo(url.Values{"rd": {t.URI}})
-	return target{t.Host, pathSignIn + "?" + query.Encode()}.url(v.port)
-}
-
 // stepUpPage serves stepup.PathPage. Anybody can write its address: it does nothing, and leads nowhere but to
 // an application of this host.
 func (v *visit) stepUpPage() error {
-	query := v.r.URL.Query()
-	t, err := parseTarget(v.host, escapeQuery(query.Get("rd")))
-	if errors.Is(err, errTooLong) {
+	query := v.HTTP.URL.Query()
+	t, err := web.ParseTarget(v.Host, web.EscapeQuery(query.Get("rd")))
+	if errors.Is(err, web.ErrTooLong) {
 		return v.linkTooLong(query.Get("rd"))
 	}
 	if err == nil {
-		_, _, err = t.route(v.view)
+		_, _, err = t.Route(v.View)
 	}
 	var ways []identity.StepUp
 	for _, text := range query[identity.StepUpParameter] {
@@ -79,18 +74,18 @@ func (v *visit) stepUpPage() error {
 		}
 	}
 	if err != nil || len(ways) == 0 {
-		return failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "Go back to the application and open it again.", err: err, links: v.portalLink()}
+		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
+			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
-	m := page.Message{Links: v.portalLink()}
-	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.stepUpURL(t, way) })
-	m.Write(v.w, http.StatusForbidden, "denied")
+	m := page.Message{Links: v.PortalLink()}
+	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.StepUpURL(t, way) })
+	m.Write(v.Writer, http.StatusForbidden, "denied")
 	return nil
 }
 
 // stepUps returns the ways in which a new sign-in would let the user send a request to an application.
 func (v *visit) stepUps(a application, r policy.Request) []identity.StepUp {
-	return v.view.Config.StepUps(a.Route, r.Principal, r.Now, func(after identity.Identity) bool {
+	return v.View.Config.StepUps(a.Route, r.Principal, r.Now, func(after identity.Identity) bool {
 		r.Principal = after
 		return v.allows(a, r)
 	})
@@ -161,10 +156,10 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 func (v *visit) stepUpFailed(asked request, title, text string, err error) error {
 	var links []page.Link
 	if asked.Target.Host != "" {
-		links = append(links, page.Link{Text: "Try again", URL: v.stepUpURL(asked.Target, asked.stepUp())})
+		links = append(links, page.Link{Text: "Try again", URL: v.StepUpURL(asked.target(), asked.stepUp())})
 	}
-	return failure{kind: fault.Denied, code: codeStepUpFailed, title: title, err: err,
-		text: text + " You are still signed in as before.", links: append(links, v.portalLink()...)}
+	return web.Failure{Kind: fault.Denied, Code: codeStepUpFailed, Title: title, Err: err,
+		Text: text + " You are still signed in as before.", Links: append(links, v.PortalLink()...)}
 }
 
 // providerFellShort is stepUpFailed for the provider's part.

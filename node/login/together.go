@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
 )
 
 // A page can call the API of another host only if the browser has a session there, and a call cannot sign
@@ -14,53 +15,53 @@ import (
 
 // signInTogether is /.iapmesh/sign_in/together?rd=ADDRESS on a host of a list.
 func (v *visit) signInTogether() error {
-	t, err := parseTarget(v.host, v.r.URL.RequestURI())
+	t, err := web.ParseTarget(v.Host, v.HTTP.URL.RequestURI())
 	if err == nil {
 		_, err = v.asked(t)
 	}
 	if err != nil {
-		return failure{kind: fault.Invalid, title: "This link is not valid",
-			text: "The return URL does not belong to an application in this list.", err: err}
+		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
+			Text: "The return URL does not belong to an application in this list.", Err: err}
 	}
-	return v.begin(t, t.match(v.view), wish{})
+	return v.begin(t, t.Match(v.View), wish{})
 }
 
 // asked is the address that the user asked for, if t is a step on the way there; otherwise t.
-func (v *visit) asked(t target) (target, error) {
+func (v *visit) asked(t web.Target) (web.Target, error) {
 	u, err := url.ParseRequestURI(t.URI)
-	if err != nil || u.Path != pathTogether {
+	if err != nil || u.Path != web.PathTogether {
 		return t, nil
 	}
-	to, err := parseReturn(t.Host, u.Query().Get("rd"))
+	to, err := web.ParseReturn(t.Host, u.Query().Get("rd"))
 	if err != nil {
 		return t, err
 	}
-	if !slices.Contains(v.settings.SignedInWith(to.Host), t.Host) {
+	if !slices.Contains(v.Settings.SignedInWith(to.Host), t.Host) {
 		return t, fault.New(fault.Invalid, "users do not sign in to %s together with %s", t.Host, to.Host)
 	}
-	_, _, err = to.route(v.view)
+	_, _, err = to.Route(v.View)
 	return to, err
 }
 
 // onward is where the browser goes once it has a session for t, or cannot get one: to the next host of the
 // list, and after the last one to what the user asked for.
-func (v *visit) onward(t target) string {
+func (v *visit) onward(t web.Target) string {
 	to, err := v.asked(t)
 	if err != nil { // the configuration has changed
-		return v.signInURL(pathRoutes, nil)
+		return v.SignInURL(web.PathRoutes, nil)
 	}
-	hosts := v.settings.SignedInWith(to.Host)
+	hosts := v.Settings.SignedInWith(to.Host)
 	if i := slices.Index(hosts, t.Host) + 1; i < len(hosts) {
-		step := func(to target) target {
-			return target{hosts[i], pathTogether + "?" + url.Values{"rd": {to.address(v.port)}}.Encode()}
+		step := func(to web.Target) web.Target {
+			return web.Target{Host: hosts[i], URI: web.PathTogether + "?" + url.Values{"rd": {to.Address(v.Port)}}.Encode()}
 		}
 		next := step(to)
-		if len(next.URI) > maxURI && to.size() > maxShort {
-			next = step(to.alias(v.view, to.match(v.view)))
+		if len(next.URI) > maxURI && to.Size() > maxShort {
+			next = step(to.Alias(v.View, to.Match(v.View)))
 		}
 		if len(next.URI) <= maxURI {
-			return next.url(v.port)
+			return next.URL(v.Port)
 		}
 	}
-	return to.url(v.port)
+	return to.URL(v.Port)
 }

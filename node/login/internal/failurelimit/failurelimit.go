@@ -1,4 +1,6 @@
-package login
+// Package failurelimit rate-limits clients whose calls to the leader keep failing, without limiting the
+// successful calls from the same address.
+package failurelimit
 
 import (
 	"sync"
@@ -10,25 +12,28 @@ import (
 )
 
 const (
+	failureEvery = 50 * time.Millisecond
+	failureBurst = 100
+
 	maxPendingPerAddress = 8192
 	maxFailingAddresses  = 10_000
 )
 
-// failureLimit limits the calls to the leader that fail, for each client address. A call that is still
+// Limiter limits the calls to the leader that fail, for each client address. A call that is still
 // pending is no failure, because thousands of valid users may share an address. Instead, refusals beyond the
 // limit become a debt that the address has to wait out. The zero value is ready to use.
-type failureLimit struct {
+type Limiter struct {
 	mu        sync.Mutex
 	addresses map[string]*addressBudget // guarded by mu
 }
 
 type addressBudget struct {
 	failures *rate.Limiter
-	pending  int // guarded by failureLimit.mu
+	pending  int // guarded by Limiter.mu
 }
 
-// begin admits a call, or returns nil. The caller passes the call's result to finish.
-func (f *failureLimit) begin(address string, now func() time.Time) (finish func(error)) {
+// Begin admits a call, or returns nil. The caller passes the call's result to finish.
+func (f *Limiter) Begin(address string, now func() time.Time) (finish func(error)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 
@@ -37,7 +42,7 @@ func (f *failureLimit) begin(address string, now func() time.Time) (finish func(
 		if f.addresses == nil || len(f.addresses) >= maxFailingAddresses {
 			f.addresses = map[string]*addressBudget{}
 		}
-		b = &addressBudget{failures: rate.NewLimiter(rate.Every(passOnEach), passOnBurst)}
+		b = &addressBudget{failures: rate.NewLimiter(rate.Every(failureEvery), failureBurst)}
 		f.addresses[address] = b
 	}
 	if b.pending >= maxPendingPerAddress || b.failures.TokensAt(now()) < 1 {

@@ -1,4 +1,4 @@
-package login
+package web
 
 import (
 	"maps"
@@ -13,21 +13,24 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// target is where a sign-in leads: a host and what is asked for there. The port is the browser's own at each
+// Target is where a sign-in leads: a host and what is asked for there. The port is the browser's own at each
 // step.
-type target struct {
+type Target struct {
 	Host string `json:"h"`
 	URI  string `json:"u"` // escaped path, and query
 }
 
-// parseTarget checks a target by its form alone.
-func parseTarget(host, uri string) (target, error) {
-	bad := func(why string) (target, error) {
-		return target{}, fault.New(fault.Invalid, "address to return to: %s", why)
+// ErrTooLong means that a return URL does not fit into cookies.
+var ErrTooLong = fault.New(fault.Invalid, "address to return to: longer than %d bytes", cookies.MaxAddress)
+
+// ParseTarget checks a target by its form alone.
+func ParseTarget(host, uri string) (Target, error) {
+	bad := func(why string) (Target, error) {
+		return Target{}, fault.New(fault.Invalid, "address to return to: %s", why)
 	}
 	switch {
 	case len(uri) > cookies.MaxAddress:
-		return target{}, errTooLong
+		return Target{}, ErrTooLong
 	case !strings.HasPrefix(uri, "/"), strings.HasPrefix(uri, "//"):
 		return bad("must be a path")
 	case strings.ContainsFunc(uri, func(c rune) bool { return c <= ' ' || c >= 0x7f || c == '\\' || c == '#' }):
@@ -38,40 +41,41 @@ func parseTarget(host, uri string) (target, error) {
 		strings.ContainsAny(u.Path, "\\\x00\r\n") || strings.HasPrefix(u.Path, "//") {
 		return bad("it is not a plain path")
 	}
-	if h, port, ok := splitHost(host); !ok || port != "" || h != host {
+	if h, port, ok := SplitHost(host); !ok || port != "" || h != host {
 		return bad("the host is missing")
 	}
-	return target{host, uri}, nil
+	return Target{Host: host, URI: uri}, nil
 }
 
-// parseReturn reads the address that a link to sign_in gives: a path of this host, or an https URL. Whether
-// it belongs to a route is for route to say.
-func parseReturn(host, address string) (target, error) {
+// ParseReturn reads the address that a link to sign_in gives: a path of this host, or an https URL. Whether
+// it belongs to a route is for Route to say.
+func ParseReturn(host, address string) (Target, error) {
 	if strings.HasPrefix(address, "/") {
-		return parseTarget(host, address)
+		return ParseTarget(host, address)
 	}
 	rest, ok := strings.CutPrefix(address, "https://")
 	if !ok {
-		return target{}, fault.New(fault.Invalid, "address to return to: must be a path or an https URL")
+		return Target{}, fault.New(fault.Invalid, "address to return to: must be a path or an https URL")
 	}
 	// Cut by hand at the first character that any parser might end the host at: what is left must be a host and
 	// nothing else.
 	end := strings.IndexAny(rest, "/?#\\")
 	if end < 0 {
-		return parseTarget(strings.ToLower(rest), "/")
+		return ParseTarget(strings.ToLower(rest), "/")
 	}
 	authority, uri := rest[:end], rest[end:]
 	if uri[0] == '?' {
 		uri = "/" + uri
 	}
-	h, _, ok := splitHost(authority)
+	h, _, ok := SplitHost(authority)
 	if !ok {
-		return target{}, fault.New(fault.Invalid, "address to return to: the host is missing")
+		return Target{}, fault.New(fault.Invalid, "address to return to: the host is missing")
 	}
-	return parseTarget(h, uri)
+	return ParseTarget(h, uri)
 }
 
-func (t target) path() string {
+// Path returns the unescaped path of the URI.
+func (t Target) Path() string {
 	u, err := url.ParseRequestURI(t.URI)
 	if err != nil {
 		return "" // matches no route
@@ -79,27 +83,28 @@ func (t target) path() string {
 	return u.Path
 }
 
-func (t target) match(view *state.View) *resource.Route {
+// Match returns the route that serves the target, or nil.
+func (t Target) Match(view *state.View) *resource.Route {
 	if view.Config.Settings.ForSignIn(t.Host) {
 		return nil // whatever a wildcard says
 	}
-	path := t.path()
-	if path == pathTogether {
+	path := t.Path()
+	if path == PathTogether {
 		return view.Config.SignInRoute(t.Host)
 	}
 	return view.Config.Match(t.Host, path)
 }
 
-// route returns the target's route in a view, and the providers that a user may sign in with. The sign-in
+// Route returns the target's route in a view, and the providers that a user may sign in with. The sign-in
 // host itself has no route, and takes them all, except on the consent page of a route.
-func (t target) route(view *state.View) (*resource.Route, []string, error) {
+func (t Target) Route(view *state.View) (*resource.Route, []string, error) {
 	if s := view.Config.Settings; s != nil && t.Host == s.SignInHost {
-		if name, ok := strings.CutPrefix(t.path(), pathConsent); ok && view.Config.Route(name) != nil {
+		if name, ok := strings.CutPrefix(t.Path(), PathConsent); ok && view.Config.Route(name) != nil {
 			return nil, view.Config.Route(name).IdentityProviders, nil
 		}
 		return nil, slices.Sorted(maps.Keys(view.Config.Providers)), nil
 	}
-	route := t.match(view)
+	route := t.Match(view)
 	switch {
 	case route == nil:
 		return nil, nil, fault.New(fault.NotFound, "no application is served at %s", t.Host)
@@ -109,19 +114,19 @@ func (t target) route(view *state.View) (*resource.Route, []string, error) {
 	return route, route.IdentityProviders, nil
 }
 
-// url is where a browser is sent to reach the target.
-func (t target) url(port string) string {
+// URL is where a browser is sent to reach the target.
+func (t Target) URL(port string) string {
 	if id := t.aliasID(); id != "" {
-		t.URI = pathReturn + id
+		t.URI = PathReturn + id
 	}
-	return t.address(port)
+	return t.Address(port)
 }
 
-// address is the target as a URL, also if it is an alias.
-func (t target) address(port string) string { return "https://" + t.Host + port + t.URI }
+// Address is the target as a URL, also if it is an alias.
+func (t Target) Address(port string) string { return "https://" + t.Host + port + t.URI }
 
-// splitHost takes the Host header apart: a lower-case DNS name, and the port with its colon, empty for 443.
-func splitHost(s string) (host, port string, ok bool) {
+// SplitHost takes the Host header apart: a lower-case DNS name, and the port with its colon, empty for 443.
+func SplitHost(s string) (host, port string, ok bool) {
 	host, number, found := strings.Cut(s, ":")
 	if found {
 		n, err := strconv.ParseUint(number, 10, 16)
@@ -141,11 +146,11 @@ func splitHost(s string) (host, port string, ok bool) {
 	return host, port, true
 }
 
-// signInURL is a page of the sign-in host, on the port of the region that the user is on.
-func (v *visit) signInURL(path string, query url.Values) string {
-	u := "https://" + v.settings.SignInHost + v.port + path
-	if len(query) > 0 {
-		u += "?" + query.Encode()
+// EscapeQuery escapes what browsers leave in the query of an address, and ParseTarget refuses.
+func EscapeQuery(address string) string {
+	path, query, found := strings.Cut(address, "?")
+	if !found {
+		return address
 	}
-	return u
+	return path + "?" + strings.ReplaceAll(query, `\`, "%5C")
 }

@@ -1,0 +1,90 @@
+package web
+
+import (
+	"context"
+	"encoding/hex"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/audit"
+	"github.com/iapmesh/iapmesh/internal/diag"
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/internal/identity"
+	"github.com/iapmesh/iapmesh/node/session"
+)
+
+const recordFor = 10 * time.Second
+
+// kindOfFailure tells a sign-in that failed from a refusal at a page for users who are signed in. Alerts count
+// the first kind.
+func (r *Request) kindOfFailure(f Failure) audit.Kind {
+	path := r.HTTP.URL.Path
+	forSignedIn := slices.ContainsFunc([]string{PathAccess, PathRequests, PathClients, PathRoutes, PathClusters},
+		func(prefix string) bool { return strings.HasPrefix(path, prefix) })
+	switch {
+	case f.NoSignIn, forSignedIn && r.Provider == "":
+		return audit.KindDecision
+	case path == PathSignOut:
+		return audit.KindSignOut
+	}
+	return audit.KindSignIn
+}
+
+// RecordFailure records why a page says that something failed: an administrator finds the reason by the id on
+// the page. Anybody can cause failures, so Refusals limits the records.
+func (r *Request) RecordFailure(f Failure) {
+	detail := map[string]string{diag.DetailCause: diag.RefusalCause(f.Status, f.Err)}
+	if r.Provider != "" {
+		detail["provider"] = r.Provider
+	}
+	if r.Aim.Host != "" {
+		detail["target"] = r.Aim.Host
+	}
+	rec := r.NewRecord(r.kindOfFailure(f), audit.Deny, r.Who, detail)
+	rec.Status, rec.Reason = f.Status, f.Title
+	if f.Err != nil {
+		rec.Reason = f.Err.Error()
+	}
+	r.Refusals.Record(r.ClientIP(r.HTTP, r.View), rec)
+}
+
+// NewRecord returns an audit record for this request.
+func (r *Request) NewRecord(
+	kind audit.Kind, decision string, who identity.Identity, detail map[string]string,
+) *audit.Record {
+	rec := &audit.Record{
+		Kind: kind, Time: r.Now(), RequestID: r.Writer.Header().Get(HeaderRequestID), Method: r.HTTP.Method,
+		Host: r.Host, Path: r.HTTP.URL.Path,
+		Actor: audit.Actor{Subject: who.Subject, Email: who.Email}, Decision: decision,
+		Node: r.Node, Region: r.Region, Detail: detail,
+	}
+	if ip := r.ClientIP(r.HTTP, r.View); ip.IsValid() {
+		rec.SourceIP = ip.String()
+	}
+	if r.View == nil {
+		return rec
+	}
+	rec.Manifest, rec.Revision = hex.EncodeToString(r.View.Config.Digest[:]), audit.Revision(r.View.Revision)
+	if own := r.View.Keyring.Nodes[r.Node]; own != nil {
+		rec.Actor.ProvisioningKey = own.ProvisioningKey
+	}
+	return rec
+}
+
+// SetSession adds a session and its signer to a record.
+func (r *Request) SetSession(rec *audit.Record, s *session.Session) {
+	rec.Actor.SessionID, rec.Actor.SigningKID = s.ID, s.KID
+	rec.Actor.MintingNode, rec.Actor.MintingProvisioningKey = s.MintingNode, s.MintingKey
+}
+
+// Record waits until the record is durable, also if the browser does not. Its error is Unavailable: without a
+// record, nothing happens.
+func (r *Request) Record(rec *audit.Record) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.HTTP.Context()), recordFor)
+	defer cancel()
+	if err := r.AuditLog.Record(ctx, rec); err != nil {
+		return fault.New(fault.Unavailable, "record %s: %w", rec.Kind, err)
+	}
+	return nil
+}

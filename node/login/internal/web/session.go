@@ -1,0 +1,159 @@
+package web
+
+import (
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/iapmesh/iapmesh/internal/fault"
+	"github.com/iapmesh/iapmesh/keyring"
+	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/page"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/node/state"
+)
+
+// SignedIn sets r.Who, and r.Aim if the URL says where the user came from. If ok is false and there is no
+// error, it has redirected the browser to sign in.
+func (r *Request) SignedIn() (ok bool, err error) {
+	post := r.HTTP.Method == http.MethodPost
+	if post && !r.SameOrigin() {
+		return false, Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
+			Text: "Nothing was changed.", Links: r.PortalLink()}
+	}
+	if t, err := ParseReturn(r.Host, EscapeQuery(r.HTTP.URL.Query().Get("rd"))); err == nil {
+		if route, _, _ := t.Route(r.View); route != nil { // any other address is ignored
+			r.Aim = t
+		}
+	}
+	here := Target{Host: r.Host, URI: r.WithReturn(r.HTTP.URL.EscapedPath())}
+	s, err := r.OwnSession(here)
+	switch {
+	case err != nil:
+		return false, err
+	case !post && page.Wanted(r.HTTP) &&
+		(s == nil || stalegroups.ForRequests(r.View, &s.Identity) || r.MustCheck(s)):
+		return false, r.BeginSignIn(r, here, false)
+	case s == nil: // browsers block a form that is redirected to an identity provider
+		return false, Failure{Kind: fault.Unauthenticated, Title: "Your session has ended", Text: "Nothing was changed.",
+			Links: []page.Link{{Text: "Sign in again", URL: here.URL(r.Port)}}}
+	}
+
+	r.Who = s.Identity
+	return true, nil
+}
+
+// AwaitSession is Identify, and waits for a newer view if the token needs one.
+func (r *Request) AwaitSession(token string) (*session.Session, error) {
+	s, err := r.Identify(token)
+	if waited, waitErr := r.Verifier.Await(r.HTTP.Context(), r.Views, err); err != nil && waitErr == nil {
+		r.View = waited
+		return r.Identify(token)
+	}
+	return s, err
+}
+
+// OwnSession is the session that this browser has on the sign-in host, if it counts for the target and may be
+// passed on; nil if there is none. An error says that this cannot be told just now.
+func (r *Request) OwnSession(t Target) (*session.Session, error) {
+	token := session.ReadCookie(r.HTTP)
+	if token == "" {
+		return nil, nil
+	}
+	s, err := r.verify(t, token)
+	if waited, waitErr := r.Verifier.Await(r.HTTP.Context(), r.Views, err); err != nil && waitErr == nil {
+		r.View = waited
+		s, err = r.verify(t, token)
+	}
+	if fault.Is(err, fault.Unavailable) {
+		return nil, err
+	}
+	if err != nil || !r.CoversRoutes(r.View, s.MintingNode) || r.endedFor(t, s) {
+		return nil, nil
+	}
+	return s, nil
+}
+
+// endedFor reports whether the leader no longer renews a sign-in on the target's host, because a private node
+// of that host was revoked. Only a new sign-in helps then. A command line and an MCP client name their host
+// later. A sign-in of the last minute is spared, or the browser would go to the provider again and again.
+func (r *Request) endedFor(t Target, s *session.Session) bool {
+	for n := range r.View.RevokedAfter(s.Minted, s.SignedInAt) {
+		if n.Private && r.Now().Sub(s.SignedInAt) > keyring.Skew && (r.View.SpeaksFor(n, t.Host) ||
+			t.Host == r.Host && (t.Path() == PathCommandLine || strings.HasPrefix(t.Path(), PathConsent))) {
+			return true
+		}
+	}
+	return false
+}
+
+func (r *Request) verify(t Target, token string) (*session.Session, error) {
+	route, _, err := t.Route(r.View)
+	switch {
+	case err != nil:
+		return nil, err
+	case route == nil:
+		return r.Identify(token)
+	}
+	s, err := r.Verifier.Verify(r.View, route, token)
+	if err == nil {
+		err = s.On(r.Host)
+	}
+	return s, err
+}
+
+// Identify says whose session on this host a token is.
+func (r *Request) Identify(token string) (*session.Session, error) {
+	s, err := r.Verifier.Identify(r.View, token)
+	if err == nil {
+		err = s.On(r.Host)
+	}
+	return s, err
+}
+
+// CoversRoutes reports whether a node may handle identity for every route that this node does. What a node
+// with a narrower selector signed must not become a session of this node, which counts for more: whoever has
+// taken the other would have taken all.
+func (e *Env) CoversRoutes(view *state.View, minter string) bool {
+	if minter == e.Node {
+		return true
+	}
+	own, other := view.Keyring.Nodes[e.Node], view.Keyring.Nodes[minter]
+	if own == nil || other == nil {
+		return false
+	}
+	return !slices.ContainsFunc(view.Config.Routes,
+		func(r *resource.Route) bool { return view.Selects(own, r) && !view.Selects(other, r) })
+}
+
+// MustCheck reports whether the provider is to be asked again through the browser, which goes unnoticed while
+// the provider knows the user. One that does not answer is not asked: the session continues.
+func (r *Request) MustCheck(s *session.Session) bool {
+	times := r.View.Config.SessionTimesOf(s.Identity.Provider())
+	if r.Now().Sub(s.CheckedAt) < time.Duration(times.Recheck)/2 {
+		return false
+	}
+	spec := r.View.Config.Providers[s.Identity.Provider()]
+	if spec == nil {
+		return true
+	}
+	_, err := r.Providers.Provider(r.HTTP.Context(), spec)
+	return err == nil
+}
+
+// NeedsGroups reports whether the user's groups must be read again before a session is passed on to a host.
+// The sign-in host stands for all hosts, because the portal, the CLI and MCP clients sign in there.
+func (e *Env) NeedsGroups(view *state.View, s *session.Session, host string) bool {
+	switch who := &s.Identity; {
+	case !stalegroups.Outdated(view, who):
+		return false
+	case !stalegroups.Supported(view): // an older proxy would send the browser back
+		return true
+	case host == view.Config.Settings.SignInHost:
+		return stalegroups.Anywhere(view, who)
+	default:
+		return stalegroups.AtHost(view, who, host, e.Now())
+	}
+}
