@@ -47,6 +47,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/outbox"
 	"github.com/iapmesh/iapmesh/node/internal/seen"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
 	"github.com/iapmesh/iapmesh/node/login/internal/failurelimit"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -97,6 +98,14 @@ type auditLog interface {
 // refusals records sign-ins that failed, as long as they are few; spool.Refusals is one.
 type refusals interface {
 	Record(source netip.Addr, r *audit.Record)
+}
+
+// accessRequests changes requests at the leader, for the user whose session token it gets.
+type accessRequests interface {
+	Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error)
+	Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
+	Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
+	Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 }
 
 // Config configures Login. Fields are required unless their comment says otherwise.
@@ -265,7 +274,8 @@ func (v *visit) dispatch() error {
 	if handled, err := v.serveOAuth(); handled {
 		return err
 	}
-	if handled, err := v.serveAccess(); handled {
+	requests := accessrequest.For(v.Request, v.cfg.Requests)
+	if handled, err := requests.Serve(); handled {
 		return err
 	}
 
@@ -319,7 +329,7 @@ func (v *visit) dispatch() error {
 	case path == page.PathScript:
 		page.WriteScript(v.Writer)
 	case path == web.PathRoutes && atSignIn:
-		return v.portal()
+		return v.portal(requests)
 	case path == PathClusters && atSignIn:
 		return v.clusters()
 	case path == pathCallback && atSignIn:

@@ -16,6 +16,7 @@ import (
 	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
+	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -42,13 +43,13 @@ type portal struct {
 	Search        bool
 	Asked         string // what the user searches for
 	Websites      []application
-	Servers       []application    // with TCP
-	MCP           []application    // servers for AI agents, which a browser cannot open
-	Login         string           // the command that signs in a terminal
-	Refused       *page.Message    // why they may not open the application with exactly this name or address
-	Missing       page.Message     // what to do if an application is not in the list
-	Waiting       []waitingRequest // that the user may answer
-	Offers        []offer
+	Servers       []application               // with TCP
+	MCP           []application               // servers for AI agents, which a browser cannot open
+	Login         string                      // the command that signs in a terminal
+	Refused       *page.Message               // why they may not open the application with exactly this name or address
+	Missing       page.Message                // what to do if an application is not in the list
+	Waiting       []accessrequest.PortalEntry // that the user may answer
+	Offers        []accessrequest.Offer
 }
 
 // application is a route at one of its addresses.
@@ -64,7 +65,7 @@ type application struct {
 
 // portal lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
 // name or address, and no more than a visit there would.
-func (v *visit) portal() error {
+func (v *visit) portal(requests *accessrequest.Handler) error {
 	token := session.ReadCookie(v.HTTP)
 	s, err := v.AwaitSession(token)
 	switch {
@@ -105,12 +106,12 @@ func (v *visit) portal() error {
 	})
 	data.list(found)
 	if v.Who = s.Identity; data.Asked == "" {
-		data.Waiting, data.Offers = v.waiting(), v.offers()
+		data.Waiting, data.Offers = requests.Waiting(), requests.Offers()
 	}
 	if refused != nil && !exact {
 		data.Heading = "You do not have access to " + refused.Called()
 		data.Refused = v.whyNot(refused, s, data.Name)
-		v.offerToAsk(data.Refused, *refused, s, token)
+		v.offerToAsk(data.Refused, *refused, s, token, requests.Offers())
 	}
 	portalPage().Write(v.Writer, http.StatusOK, "portal", data, "'self'")
 	return nil
@@ -255,11 +256,13 @@ func (v *visit) whyNot(a *application, s *session.Session, who string) *page.Mes
 
 // offerToAsk adds the link to a temporary group with which the user could open an application. Emergency access
 // is the last choice.
-func (v *visit) offerToAsk(m *page.Message, a application, s *session.Session, token string) {
+func (v *visit) offerToAsk(
+	m *page.Message, a application, s *session.Session, token string, offers []accessrequest.Offer,
+) {
 	if a.TCPPort() == "" && a.MCP == nil && a.Kubernetes == nil {
 		v.Aim = a.at
 	}
-	for _, o := range v.offers() {
+	for _, o := range offers {
 		if (m.Button.URL == "" || !o.SelfApproval) && v.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
 			m.Ask = "For permanent access, ask"
 			m.Button = page.Link{Text: "Request temporary access", URL: v.WithReturn(PathAccess + o.Name)}

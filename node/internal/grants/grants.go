@@ -9,8 +9,8 @@
 //   - Every approval passes the same checks, and only grant creates a membership.
 //   - Every step is recorded in the audit log, with the access request's ID as the request ID.
 //
-// Package node/state decides whether a request is valid, the gate enforces memberships, and node/login serves
-// the pages.
+// Package node/state decides whether a request is valid, the gate enforces memberships, and
+// node/login/internal/accessrequest serves the pages.
 package grants
 
 import (

@@ -1,4 +1,4 @@
-package login
+package accessrequest
 
 import (
 	"cmp"
@@ -94,21 +94,21 @@ type shownRequest struct {
 
 func called(p *iapmeshv1.AccessPerson) string { return cmp.Or(p.GetEmail(), p.GetSubject()) }
 
-func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
+func (h *Handler) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	a := AccessRequest{ID: r.Id, Group: r.Group, Seconds: r.Duration.GetSeconds(), AnsweredBy: called(r.Approver),
-		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: v.SignInURL(PathRequests+r.Id, nil),
+		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: h.SignInURL(web.PathRequests+r.Id, nil),
 		GrantedSeconds: int64(state.Granted(r) / time.Second), RefusalReason: r.RefusalReason}
 	first := r.FirstApproval
-	switch now := v.cfg.Now(); {
+	switch now := h.Now(); {
 	case state.IsOpen(r, now):
 		a.State = RequestOpen
 
 		// The leader's answer to an approval is newer than the view, and that approval counts.
-		if proto.Equal(first, v.View.AccessRequest(r.Id).GetFirstApproval()) {
-			first = v.View.FirstApproval(r.Id, now)
+		if proto.Equal(first, h.View.AccessRequest(r.Id).GetFirstApproval()) {
+			first = h.View.FirstApproval(r.Id, now)
 		}
 	case state.IsInForce(r, now):
-		a.State, a.Inactive = RequestApproved, v.whyInactive(r)
+		a.State, a.Inactive = RequestApproved, h.whyInactive(r)
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_OPEN:
 		a.State = RequestExpired
 	case r.State == iapmeshv1.AccessRequestState_ACCESS_REQUEST_STATE_REFUSED:
@@ -119,41 +119,41 @@ func (v *visit) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 		a.State = RequestEnded
 	}
 	a.FirstApprover, a.FirstSeconds = called(first.GetApprover()), first.GetDuration().GetSeconds()
-	g := v.View.Config.TemporaryGroups[r.Group]
+	g := h.View.Config.TemporaryGroups[r.Group]
 	if a.State == RequestOpen && g != nil && g.NeedsTwo() || a.State != RequestOpen && first != nil {
 		a.Approvals = 2
 	}
 	return a
 }
 
-func (v *visit) whyInactive(r *iapmeshv1.AccessRequest) string {
-	if r.Requester.GetSubject() != v.Who.Subject {
-		return v.View.WhyInactive(r)
+func (h *Handler) whyInactive(r *iapmeshv1.AccessRequest) string {
+	if r.Requester.GetSubject() != h.Who.Subject {
+		return h.View.WhyInactive(r)
 	}
-	return v.View.WhyInactive(r, v.Who)
+	return h.View.WhyInactive(r, h.Who)
 }
 
-func (v *visit) show(r *iapmeshv1.AccessRequest) shownRequest {
-	s := shownRequest{RequestDetails: v.details(r), Duration: phrase.Duration(r.Duration.AsDuration()),
-		Asked: v.When(state.Time(r.AskedAt)), Until: v.When(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy,
-		Own: r.Requester.GetSubject() == v.Who.Subject, MayEnd: v.View.MayEnd(&v.Who, r),
-		Applications: v.opens(r.Group), Again: v.WithReturn(PathAccess + r.Group)}
+func (h *Handler) show(r *iapmeshv1.AccessRequest) shownRequest {
+	s := shownRequest{RequestDetails: h.details(r), Duration: phrase.Duration(r.Duration.AsDuration()),
+		Asked: h.When(state.Time(r.AskedAt)), Until: h.When(state.Time(r.EndsAt)), WithdrawnBy: r.WithdrawnBy,
+		Own: r.Requester.GetSubject() == h.Who.Subject, MayEnd: h.View.MayEnd(&h.Who, r),
+		Applications: h.opens(r.Group), Again: h.WithReturn(web.PathAccess + r.Group)}
 	if r.Granted != nil {
 		s.Granted = phrase.Duration(r.Granted.AsDuration())
 	}
-	g := v.View.Config.TemporaryGroups[r.Group]
+	g := h.View.Config.TemporaryGroups[r.Group]
 	if g == nil {
 		return s
 	}
-	s.Groups, s.IsFirst = strings.Join(g.Approvers, ", "), v.waitsForAnother(r)
+	s.Groups, s.IsFirst = strings.Join(g.Approvers, ", "), h.waitsForAnother(r)
 	if !s.Extends.IsZero() {
-		s.AddsTo, s.Longest = v.When(s.Extends), phrase.Duration(time.Duration(g.Max))
+		s.AddsTo, s.Longest = h.When(s.Extends), phrase.Duration(time.Duration(g.Max))
 	}
 	if s.NeedsFactor {
-		s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), v.confirmURL(r.Id)
+		s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), h.confirmURL(r.Id)
 	}
 	longest := min(r.Duration.AsDuration(), time.Duration(g.Max))
-	if first := v.View.FirstApproval(r.Id, v.cfg.Now()); first != nil {
+	if first := h.View.FirstApproval(r.Id, h.Now()); first != nil {
 		longest = min(longest, first.Duration.AsDuration())
 		s.Granted = phrase.Duration(first.Duration.AsDuration())
 	}
@@ -175,81 +175,81 @@ func grantChoices(asked, longest time.Duration) []choice {
 }
 
 // confirmURL leads through the user's provider, which is to ask for a second factor, and back to a request.
-func (v *visit) confirmURL(id string) string {
-	if p := v.View.Config.Providers[v.Who.Provider()]; p == nil || !p.CanReauthenticate() {
+func (h *Handler) confirmURL(id string) string {
+	if p := h.View.Config.Providers[h.Who.Provider()]; p == nil || !p.CanReauthenticate() {
 		return ""
 	}
-	return v.StepUpURL(web.Target{Host: v.Host, URI: PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
+	return h.StepUpURL(web.Target{Host: h.Host, URI: web.PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
 }
 
-// waiting lists the requests that wait for the user, for the portal.
-func (v *visit) waiting() (all []waitingRequest) {
-	for _, r := range v.toAnswer() {
-		a := v.summary(r)
-		all = append(all, waitingRequest{AccessRequest: a, Who: called(r.Requester),
-			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: v.When(state.Time(r.AskedAt)),
+// Waiting lists the requests that wait for the user, for the portal.
+func (h *Handler) Waiting() (all []PortalEntry) {
+	for _, r := range h.toAnswer() {
+		a := h.summary(r)
+		all = append(all, PortalEntry{AccessRequest: a, Who: called(r.Requester),
+			Duration: phrase.Duration(r.Duration.AsDuration()), Asked: h.When(state.Time(r.AskedAt)),
 			FirstDuration: phrase.Duration(time.Duration(a.FirstSeconds) * time.Second)})
 	}
 	return all
 }
 
-// waitingRequest is a line of the portal.
-type waitingRequest struct {
+// PortalEntry is a line of the portal.
+type PortalEntry struct {
 	AccessRequest
 	Who, Duration, Asked string
 	FirstDuration        string // what the first of two approvers has granted
 }
 
 // accessRequest shows a request to those who may read it, and handles their forms.
-func (v *visit) accessRequest(id string) error {
-	r := v.readable(id)
+func (h *Handler) accessRequest(id string) error {
+	r := h.readable(id)
 	switch {
 	case r == nil: // the same words whether it exists or not
 		return web.Failure{Kind: fault.NotFound, Code: codeAccess, Title: "There is no such request for you",
 			Text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
 				"Emergency access is also visible to everyone who can request the group. Administrators can find " +
-				"requests in the console. You are signed in as " + cmp.Or(v.Who.Email, v.Who.Subject) + ".",
-			Links: v.PortalLink(), OtherAccount: true}
-	case v.HTTP.Method == http.MethodPost && !v.View.MayEnd(&v.Who, r):
-		return v.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
+				"requests in the console. You are signed in as " + cmp.Or(h.Who.Email, h.Who.Subject) + ".",
+			Links: h.PortalLink(), OtherAccount: true}
+	case h.HTTP.Method == http.MethodPost && !h.View.MayEnd(&h.Who, r):
+		return h.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
 			"administrator can end the access"))
-	case v.HTTP.Method == http.MethodPost:
-		answer := v.Form("answer")
-		after, err := v.answerRequest(r.Id, answer)
-		if s := v.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
-			s.NeedsFactor && page.Wanted(v.HTTP) { // the factor got too old while the page was open
-			requestPage().Write(v.Writer, http.StatusForbidden, codeAccess, s, "'self'")
+	case h.HTTP.Method == http.MethodPost:
+		answer := h.Form("answer")
+		after, err := h.answerRequest(r.Id, answer)
+		if s := h.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
+			s.NeedsFactor && page.Wanted(h.HTTP) { // the factor got too old while the page was open
+			requestPage().Write(h.Writer, http.StatusForbidden, codeAccess, s, "'self'")
 			return nil
 		}
 
-		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, v.cfg.Now()) && page.Wanted(v.HTTP) {
-			s := v.show(r)
+		if fault.Is(err, fault.Conflict) && !state.IsOpen(r, h.Now()) && page.Wanted(h.HTTP) {
+			s := h.show(r)
 			s.Conflict = whyNotChanged(err)
-			requestPage().Write(v.Writer, http.StatusConflict, codeAccess, s, "'self'")
+			requestPage().Write(h.Writer, http.StatusConflict, codeAccess, s, "'self'")
 			return nil
 		}
-		return v.changed(after, err)
-	case !page.Wanted(v.HTTP):
-		v.WriteJSON(http.StatusOK, "application/json", v.details(r))
+		return h.changed(after, err)
+	case !page.Wanted(h.HTTP):
+		h.WriteJSON(http.StatusOK, "application/json", h.details(r))
 	default:
-		s := v.show(r)
-		if s.Own && s.State == RequestApproved && s.Inactive == "" && v.Aim.Host != "" {
+		s := h.show(r)
+		if s.Own && s.State == RequestApproved && s.Inactive == "" && h.Aim.Host != "" {
 			// Not a redirect: browsers block one that follows a form to another host. And within this second,
 			// the node that serves the application has the membership, too.
-			s.Back = v.Aim.Address(v.Port)
-			v.Writer.Header().Set("Refresh", "1; url="+s.Back)
+			s.Back = h.Aim.Address(h.Port)
+			h.Writer.Header().Set("Refresh", "1; url="+s.Back)
 		}
-		requestPage().Write(v.Writer, http.StatusOK, codeAccess, s, "'self'")
+		requestPage().Write(h.Writer, http.StatusOK, codeAccess, s, "'self'")
 	}
 	return nil
 }
 
 // answerRequest has the leader change a request. The leader checks who may.
-func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
-	ctx, token := v.withSource(), session.ReadCookie(v.HTTP)
-	detailed, can := v.cfg.Requests.(optional.DetailedAnswers)
+func (h *Handler) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
+	ctx, token := h.withSource(), session.ReadCookie(h.HTTP)
+	detailed, can := h.leader.(optional.DetailedAnswers)
 	if can && answer == "refuse" {
-		return detailed.RefuseBecause(ctx, token, id, v.Form("reason"))
+		return detailed.RefuseBecause(ctx, token, id, h.Form("reason"))
 	}
 	if text, found := strings.CutPrefix(answer, AnswerApproveFor); can && found {
 		d, err := units.Duration(text)
@@ -260,17 +260,17 @@ func (v *visit) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, erro
 	}
 	switch answer {
 	case "approve":
-		return v.cfg.Requests.Approve(ctx, token, id)
+		return h.leader.Approve(ctx, token, id)
 	case "refuse":
-		return v.cfg.Requests.Refuse(ctx, token, id)
+		return h.leader.Refuse(ctx, token, id)
 	case "withdraw":
-		return v.cfg.Requests.Withdraw(ctx, token, id)
+		return h.leader.Withdraw(ctx, token, id)
 	}
 	return nil, fault.New(fault.Invalid, "the answer must be approve, refuse or withdraw")
 }
 
 // changed answers a form.
-func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) error {
+func (h *Handler) changed(r *iapmeshv1.AccessRequest, err error) error {
 	switch {
 	case err != nil:
 		title := "The action failed"
@@ -278,11 +278,11 @@ func (v *visit) changed(r *iapmeshv1.AccessRequest, err error) error {
 			title = "The action could not be confirmed"
 		}
 		return web.Failure{Kind: fault.KindOf(err), Code: codeAccess, Title: title, Err: err,
-			Text: whyNotChanged(err), Links: []page.Link{{Text: "Go back", URL: v.WithReturn(v.HTTP.URL.EscapedPath())}}}
-	case page.Wanted(v.HTTP):
-		v.Redirect(codeAccess, v.WithReturn(PathRequests+r.Id))
+			Text: whyNotChanged(err), Links: []page.Link{{Text: "Go back", URL: h.WithReturn(h.HTTP.URL.EscapedPath())}}}
+	case page.Wanted(h.HTTP):
+		h.Redirect(codeAccess, h.WithReturn(web.PathRequests+r.Id))
 	default:
-		v.WriteJSON(http.StatusOK, "application/json", v.summary(r))
+		h.WriteJSON(http.StatusOK, "application/json", h.summary(r))
 	}
 	return nil
 }
@@ -301,7 +301,7 @@ func whyNotChanged(err error) string {
 	return strings.ToUpper(text[:1]) + text[1:] + "."
 }
 
-const pathWaitScript = Prefix + "wait.js"
+const pathWaitScript = web.Prefix + "wait.js"
 
 // waitScript loads the page of an open request again when there is news. A page that reloads itself all the
 // time could not be used with a keyboard or a screen reader.

@@ -1,4 +1,7 @@
-package login
+// Package accessrequest serves the pages and the JSON API with which users request a temporary group, and
+// approvers answer them. It shows requests from this node's view, and sends every change to the leader, which
+// authorizes it (node/internal/grants).
+package accessrequest
 
 import (
 	"cmp"
@@ -33,32 +36,35 @@ import (
 // The pages are on the sign-in host, because scripts of an application could press their buttons. A client that
 // wants no page gets an AccessRequest.
 
-// Paths on the sign-in host.
-const (
-	PathAccess   = web.PathAccess   // and the name of a temporary group
-	PathRequests = web.PathRequests // and the id of a request
-)
-
 const (
 	codeAccess      = "access_request"
 	defaultDuration = time.Hour
 )
 
-// accessRequests changes requests at the leader, for the user whose session token it gets.
-type accessRequests interface {
+// Leader changes requests at the leader, for the user whose session token it gets.
+type Leader interface {
 	Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error)
 	Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 	Refuse(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 	Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 }
 
+// Handler serves one HTTP request.
+type Handler struct {
+	*web.Request
+	leader Leader
+}
+
+// For returns the Handler for an HTTP request. If leader is nil, users cannot request access.
+func For(r *web.Request, leader Leader) *Handler { return &Handler{r, leader} }
+
 //go:embed access.html
 var accessText string
 
 var accessPage = lazy.Parse(page.Parse, accessText) // never written
 
-// offer is a temporary group, as a user sees it who may ask for it.
-type offer struct {
+// Offer is a temporary group, as a user sees it who may ask for it.
+type Offer struct {
 	*resource.TemporaryGroup
 	Opens  string // the applications whose policies name it
 	Open   string // the id of the user's open request; empty: they have none
@@ -68,7 +74,7 @@ type offer struct {
 
 // accessForm is what accessPage shows.
 type accessForm struct {
-	offer
+	Offer
 	User, Reason, Alert, Back string
 	Durations                 []choice
 	Longest                   string // the group's max
@@ -79,65 +85,65 @@ type choice struct {
 	Chosen      bool
 }
 
-// serveAccess serves the pages for access requests. handled is false if the request is for another page.
-func (v *visit) serveAccess() (handled bool, err error) {
-	if v.cfg.Requests == nil || v.Host != v.Settings.SignInHost ||
-		v.HTTP.Method != http.MethodGet && v.HTTP.Method != http.MethodPost {
+// Serve serves the pages for access requests. handled is false if the request is for another page.
+func (h *Handler) Serve() (handled bool, err error) {
+	if h.leader == nil || h.Host != h.Settings.SignInHost ||
+		h.HTTP.Method != http.MethodGet && h.HTTP.Method != http.MethodPost {
 		return false, nil
 	}
-	if v.HTTP.URL.Path == pathWaitScript {
-		writeWaitScript(v.Writer)
+	if h.HTTP.URL.Path == pathWaitScript {
+		writeWaitScript(h.Writer)
 		return true, nil
 	}
 
-	group, isForm := strings.CutPrefix(v.HTTP.URL.Path, PathAccess)
-	id, isRequest := strings.CutPrefix(v.HTTP.URL.Path, PathRequests)
+	group, isForm := strings.CutPrefix(h.HTTP.URL.Path, web.PathAccess)
+	id, isRequest := strings.CutPrefix(h.HTTP.URL.Path, web.PathRequests)
 	if !isForm && !isRequest {
 		return false, nil
 	}
-	if ok, err := v.SignedIn(); !ok {
+	if ok, err := h.SignedIn(); !ok {
 		return true, err
 	}
 
 	switch {
 	case isForm:
-		return true, v.access(group)
-	case id == "" && v.HTTP.Method == http.MethodGet:
-		v.listWaiting()
+		return true, h.access(group)
+	case id == "" && h.HTTP.Method == http.MethodGet:
+		h.listWaiting()
 		return true, nil
 	}
-	return true, v.accessRequest(id)
+	return true, h.accessRequest(id)
 }
 
-// offers lists the groups that the user may ask for.
-func (v *visit) offers() (all []offer) {
-	for _, name := range slices.Sorted(maps.Keys(v.View.Config.TemporaryGroups)) {
-		if v.cfg.Requests != nil && v.View.Config.MayAsk(&v.Who, name) {
-			all = append(all, v.offer(name))
+// Offers lists the groups that the user may ask for.
+func (h *Handler) Offers() (all []Offer) {
+	for _, name := range slices.Sorted(maps.Keys(h.View.Config.TemporaryGroups)) {
+		if h.leader != nil && h.View.Config.MayAsk(&h.Who, name) {
+			all = append(all, h.offer(name))
 		}
 	}
 	return all
 }
 
-func (v *visit) offer(name string) offer {
-	o := offer{TemporaryGroup: v.View.Config.TemporaryGroups[name], Opens: v.opens(name)}
+func (h *Handler) offer(name string) Offer {
+	o := Offer{TemporaryGroup: h.View.Config.TemporaryGroups[name], Opens: h.opens(name)}
 	var last time.Time
-	for _, r := range v.View.AccessRequestsOf(v.Who.Subject) {
+	for _, r := range h.View.AccessRequestsOf(h.Who.Subject) {
 		switch ends := state.Time(r.EndsAt); {
 		case r.Group != name:
-		case state.IsOpen(r, v.cfg.Now()):
+		case state.IsOpen(r, h.Now()):
 			o.Open = r.Id
-		case state.IsInForce(r, v.cfg.Now()) && ends.After(last) && v.whyInactive(r) == "":
-			last, o.Member, o.Until = ends, r.Id, v.When(ends)
+		case state.IsInForce(r, h.Now()) && ends.After(last) && h.whyInactive(r) == "":
+			last, o.Member, o.Until = ends, r.Id, h.When(ends)
 		}
 	}
 	return o
 }
 
-func (v *visit) opens(group string) string {
+func (h *Handler) opens(group string) string {
 	const shown = 10
 	var names []string
-	for _, r := range v.View.Config.RoutesOf(group) {
+	for _, r := range h.View.Config.RoutesOf(group) {
 		names = append(names, r.Called())
 	}
 	if len(names) > shown {
@@ -147,37 +153,37 @@ func (v *visit) opens(group string) string {
 }
 
 // access shows the form with which the user asks for a group, and handles it.
-func (v *visit) access(name string) error {
-	if !v.View.Config.MayAsk(&v.Who, name) { // also if there is no such group: others do not learn the names
-		return v.mayNotAsk()
+func (h *Handler) access(name string) error {
+	if !h.View.Config.MayAsk(&h.Who, name) { // also if there is no such group: others do not learn the names
+		return h.mayNotAsk()
 	}
-	f := accessForm{offer: v.offer(name), User: cmp.Or(v.Who.Email, v.Who.Subject)}
-	if v.Aim.Host != "" {
-		f.Back = v.Aim.Address(v.Port)
+	f := accessForm{Offer: h.offer(name), User: cmp.Or(h.Who.Email, h.Who.Subject)}
+	if h.Aim.Host != "" {
+		f.Back = h.Aim.Address(h.Port)
 	}
 	d, status := min(defaultDuration, time.Duration(f.Max)), http.StatusOK
 	switch {
-	case v.HTTP.Method == http.MethodGet && f.Open != "":
-		v.Redirect(codeAccess, v.WithReturn(PathRequests+f.Open))
+	case h.HTTP.Method == http.MethodGet && f.Open != "":
+		h.Redirect(codeAccess, h.WithReturn(web.PathRequests+f.Open))
 		return nil
-	case v.HTTP.Method == http.MethodGet:
-	case v.Form("answer") == "withdraw":
-		return v.withdraw(name)
+	case h.HTTP.Method == http.MethodGet:
+	case h.Form("answer") == "withdraw":
+		return h.withdraw(name)
 	default:
-		r, err := v.ask(name, &d)
-		if err == nil || !page.Wanted(v.HTTP) || fault.Is(err, fault.Internal) {
-			return v.changed(r, err)
+		r, err := h.ask(name, &d)
+		if err == nil || !page.Wanted(h.HTTP) || fault.Is(err, fault.Internal) {
+			return h.changed(r, err)
 		}
-		f.Reason, f.Alert, status = v.Form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
+		f.Reason, f.Alert, status = h.Form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
 	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
-	accessPage().Write(v.Writer, status, codeAccess, f, "'self'")
+	accessPage().Write(h.Writer, status, codeAccess, f, "'self'")
 	return nil
 }
 
-func (v *visit) mayNotAsk() error {
+func (h *Handler) mayNotAsk() error {
 	var names []string
-	for _, o := range v.offers() {
+	for _, o := range h.Offers() {
 		names = append(names, o.Name)
 	}
 	text := "There are no groups that you can request."
@@ -185,38 +191,38 @@ func (v *visit) mayNotAsk() error {
 		text = "You can request: " + strings.Join(names, ", ") + "."
 	}
 	return web.Failure{Kind: fault.Denied, Code: codeAccess, Title: "You may not ask for this group", Text: text,
-		Links: v.PortalLink()}
+		Links: h.PortalLink()}
 }
 
 // ask sends the form to the leader. d is the default duration, and then the form's.
-func (v *visit) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessRequest, err error) {
-	if text := v.Form("duration"); text != "" {
+func (h *Handler) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessRequest, err error) {
+	if text := h.Form("duration"); text != "" {
 		if *d, err = units.Duration(text); err != nil {
 			return nil, err
 		}
 	}
-	return v.cfg.Requests.Ask(v.withSource(), session.ReadCookie(v.HTTP), group, v.Form("reason"), *d)
+	return h.leader.Ask(h.withSource(), session.ReadCookie(h.HTTP), group, h.Form("reason"), *d)
 }
 
 // withSource returns the context for a call to the leader, whose audit record gets the user's address.
-func (v *visit) withSource() context.Context {
-	return callsource.Forward(v.HTTP.Context(), v.cfg.ClientIP(v.HTTP, v.View))
+func (h *Handler) withSource() context.Context {
+	return callsource.Forward(h.HTTP.Context(), h.ClientIP(h.HTTP, h.View))
 }
 
 // withdraw ends the user's open request for a group, and their membership.
-func (v *visit) withdraw(group string) error {
+func (h *Handler) withdraw(group string) error {
 	var last *iapmeshv1.AccessRequest
 	err := fault.New(fault.NotFound, "you have no open request for %s, and are no member", group)
-	o := v.offer(group)
+	o := h.offer(group)
 	for _, id := range []string{o.Open, o.Member} {
 		if id == "" {
 			continue
 		}
-		if last, err = v.answerRequest(id, "withdraw"); err != nil {
+		if last, err = h.answerRequest(id, "withdraw"); err != nil {
 			break
 		}
 	}
-	return v.changed(last, err)
+	return h.changed(last, err)
 }
 
 // durations are the choices of the form.

@@ -1,4 +1,4 @@
-package login
+package accessrequest
 
 import (
 	"net/http"
@@ -41,10 +41,10 @@ type WaitingRequests struct {
 const maxWaiting = 500
 
 // listed is a request without what its group opens.
-func (v *visit) listed(r *iapmeshv1.AccessRequest) RequestDetails {
-	d := RequestDetails{AccessRequest: v.summary(r), Requester: called(r.Requester),
+func (h *Handler) listed(r *iapmeshv1.AccessRequest) RequestDetails {
+	d := RequestDetails{AccessRequest: h.summary(r), Requester: called(r.Requester),
 		Account: r.Requester.GetSubject(), Reason: r.Reason, AskedAt: state.Time(r.AskedAt)}
-	g := v.View.Config.TemporaryGroups[r.Group]
+	g := h.View.Config.TemporaryGroups[r.Group]
 	if g == nil {
 		return d
 	}
@@ -52,36 +52,36 @@ func (v *visit) listed(r *iapmeshv1.AccessRequest) RequestDetails {
 	if d.State != RequestOpen {
 		return d
 	}
-	d.MayAnswer = v.View.MayAnswer(&v.Who, r)
-	d.NeedsFactor = d.MayAnswer && !v.waitsForAnother(r) && g.NeedsFactor(&v.Who, v.cfg.Now())
-	if held := v.View.Extended(r, v.cfg.Now()); held != nil {
+	d.MayAnswer = h.View.MayAnswer(&h.Who, r)
+	d.NeedsFactor = d.MayAnswer && !h.waitsForAnother(r) && g.NeedsFactor(&h.Who, h.Now())
+	if held := h.View.Extended(r, h.Now()); held != nil {
 		d.Extends = state.Time(held.EndsAt)
 	}
 	return d
 }
 
-func (v *visit) details(r *iapmeshv1.AccessRequest) RequestDetails {
-	d := v.listed(r)
-	if v.View.Config.MayApprove(&v.Who, r.Group) {
-		d.Opens = v.View.Config.Opens(r.Group)
+func (h *Handler) details(r *iapmeshv1.AccessRequest) RequestDetails {
+	d := h.listed(r)
+	if h.View.Config.MayApprove(&h.Who, r.Group) {
+		d.Opens = h.View.Config.Opens(r.Group)
 	}
 	return d
 }
 
 // readable returns the request with this id, which may be cut as lists show it. It returns nil unless there
 // is exactly one that the user may read.
-func (v *visit) readable(id string) *iapmeshv1.AccessRequest {
+func (h *Handler) readable(id string) *iapmeshv1.AccessRequest {
 	id = strings.ToLower(id)
 	if len(id) != audit.ShortID {
-		r := v.View.AccessRequest(id)
-		if r == nil || !v.View.MayRead(&v.Who, r) {
+		r := h.View.AccessRequest(id)
+		if r == nil || !h.View.MayRead(&h.Who, r) {
 			return nil
 		}
 		return r
 	}
 	var found []*iapmeshv1.AccessRequest
-	for _, r := range v.View.AccessRequests() {
-		if strings.HasPrefix(r.Id, id) && v.View.MayRead(&v.Who, r) {
+	for _, r := range h.View.AccessRequests() {
+		if strings.HasPrefix(r.Id, id) && h.View.MayRead(&h.Who, r) {
 			found = append(found, r)
 		}
 	}
@@ -92,16 +92,16 @@ func (v *visit) readable(id string) *iapmeshv1.AccessRequest {
 }
 
 // waitsForAnother reports whether the user has given the first of the two approvals that a request needs.
-func (v *visit) waitsForAnother(r *iapmeshv1.AccessRequest) bool {
-	first := v.View.FirstApproval(r.Id, v.cfg.Now())
-	return first != nil && v.View.Config.TemporaryGroups[r.Group].NeedsTwo() &&
-		state.SamePerson(first.Approver, state.PersonOf(&v.Who))
+func (h *Handler) waitsForAnother(r *iapmeshv1.AccessRequest) bool {
+	first := h.View.FirstApproval(r.Id, h.Now())
+	return first != nil && h.View.Config.TemporaryGroups[r.Group].NeedsTwo() &&
+		state.SamePerson(first.Approver, state.PersonOf(&h.Who))
 }
 
 // toAnswer lists the requests that wait for the user, the newest first.
-func (v *visit) toAnswer() (all []*iapmeshv1.AccessRequest) {
-	for _, r := range v.View.AccessRequests() {
-		if state.IsOpen(r, v.cfg.Now()) && v.View.MayAnswer(&v.Who, r) && !v.waitsForAnother(r) {
+func (h *Handler) toAnswer() (all []*iapmeshv1.AccessRequest) {
+	for _, r := range h.View.AccessRequests() {
+		if state.IsOpen(r, h.Now()) && h.View.MayAnswer(&h.Who, r) && !h.waitsForAnother(r) {
 			all = append(all, r)
 		}
 	}
@@ -109,15 +109,15 @@ func (v *visit) toAnswer() (all []*iapmeshv1.AccessRequest) {
 }
 
 // listWaiting answers programs. People have the list in the portal.
-func (v *visit) listWaiting() {
-	if page.Wanted(v.HTTP) {
-		v.Redirect(codeAccess, web.PathRoutes)
+func (h *Handler) listWaiting() {
+	if page.Wanted(h.HTTP) {
+		h.Redirect(codeAccess, web.PathRoutes)
 		return
 	}
-	all := v.toAnswer()
+	all := h.toAnswer()
 	list := WaitingRequests{Requests: []RequestDetails{}, Omitted: max(0, len(all)-maxWaiting)}
 	for _, r := range all[:len(all)-list.Omitted] {
-		list.Requests = append(list.Requests, v.listed(r))
+		list.Requests = append(list.Requests, h.listed(r))
 	}
-	v.WriteJSON(http.StatusOK, "application/json", list)
+	h.WriteJSON(http.StatusOK, "application/json", list)
 }
