@@ -2,6 +2,7 @@ package login
 
 import (
 	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
+	"github.com/iapmesh/iapmesh/node/login/internal/portal"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 )
 
@@ -34,3 +35,11 @@ type RequestDetails = accessrequest.RequestDetails
 
 // WaitingRequests is the response at PathRequests: the requests that the user can answer.
 type WaitingRequests = accessrequest.WaitingRequests
+
+// PathClusters lists the Kubernetes clusters that the user of a cookie may open, as Clusters. It is on the
+// sign-in host.
+const PathClusters = web.PathClusters
+
+// Clusters is the response at PathClusters. It has a host for each route with `kubernetes`, sorted, with the
+// port if that is not 443. A route that has only wildcard hosts is left out.
+type Clusters = portal.Clusters

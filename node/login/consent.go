@@ -15,6 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
+	"github.com/iapmesh/iapmesh/node/login/internal/portal"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/session"
@@ -169,13 +170,11 @@ func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identi
 
 // offerStepUp says on the consent page if the server would refuse the client with this sign-in.
 func (v *visit) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
-	a := v.application(req.Route, web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")})
-	first := v.requestOf(a, s)
-	first.Principal.Device = deviceFor(v.View, req, s)
-	if v.allows(a, first) {
-		return
-	}
-	for _, way := range v.stepUps(a, first) {
+	at := web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")}
+	client := *s
+	client.Identity.Device = deviceFor(v.View, req, s)
+
+	for _, way := range portal.RequiredStepUps(v.Request, req.Route, at, &client) {
 		q.Needs = stepup.Needs(way)
 		if req.Local() || len(way.Devices) == 0 {
 			q.StepUp = v.StepUpURL(here, way)

@@ -49,6 +49,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
 	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
 	"github.com/iapmesh/iapmesh/node/login/internal/failurelimit"
+	"github.com/iapmesh/iapmesh/node/login/internal/portal"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
@@ -329,9 +330,9 @@ func (v *visit) dispatch() error {
 	case path == page.PathScript:
 		page.WriteScript(v.Writer)
 	case path == web.PathRoutes && atSignIn:
-		return v.portal(requests)
+		return portal.Serve(v.Request, requests)
 	case path == PathClusters && atSignIn:
-		return v.clusters()
+		return portal.ServeClusters(v.Request)
 	case path == pathCallback && atSignIn:
 		return v.callback(v.HTTP.URL.Query())
 	case path == pathSAML && atSignIn:

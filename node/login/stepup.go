@@ -14,8 +14,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
-	"github.com/iapmesh/iapmesh/node/session"
-	"github.com/iapmesh/iapmesh/policy"
 )
 
 // A step-up is a new sign-in that asks for what a rule demands: a fresh factor, a class of authentication or
@@ -81,20 +79,6 @@ func (v *visit) stepUpPage() error {
 	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.StepUpURL(t, way) })
 	m.Write(v.Writer, http.StatusForbidden, "denied")
 	return nil
-}
-
-// stepUps returns the ways in which a new sign-in would let the user send a request to an application.
-func (v *visit) stepUps(a application, r policy.Request) []identity.StepUp {
-	return v.View.Config.StepUps(a.Route, r.Principal, r.Now, func(after identity.Identity) bool {
-		r.Principal = after
-		return v.allows(a, r)
-	})
-}
-
-// withinReach reports whether the user may open an application, at once or after a step-up.
-func (v *visit) withinReach(a application, s *session.Session, also ...string) bool {
-	r := v.requestOf(a, s, also...)
-	return v.allows(a, r) || a.Takes(s.Identity.Provider()) && len(v.stepUps(a, r)) > 0
 }
 
 // promptFor is the prompt with which a provider is asked for a request.

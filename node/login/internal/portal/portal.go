@@ -1,9 +1,10 @@
-package login
+// Package portal lists the applications and Kubernetes clusters that a user may open. It predicts the policy
+// decision for the first request to each route. The list grants nothing: the proxy still decides each request.
+package portal
 
 import (
 	"cmp"
 	_ "embed"
-	"errors"
 	"fmt"
 	"html/template"
 	"net/http"
@@ -13,7 +14,6 @@ import (
 
 	"github.com/iapmesh/iapmesh/internal/fault"
 	"github.com/iapmesh/iapmesh/internal/identity"
-	requesttarget "github.com/iapmesh/iapmesh/internal/target"
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 	"github.com/iapmesh/iapmesh/node/internal/stalegroups"
 	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
@@ -21,7 +21,6 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 	"github.com/iapmesh/iapmesh/node/resource"
 	"github.com/iapmesh/iapmesh/node/session"
-	"github.com/iapmesh/iapmesh/policy"
 )
 
 //go:embed portal.html
@@ -31,6 +30,9 @@ var portalPage = lazy.Parse(page.Parse, portalText) // never written
 
 // searchFrom is the number of applications from which on the portal has a search box. Fewer fit on a screen.
 const searchFrom = 13
+
+// handler evaluates routes for the user of one request.
+type handler struct{ *web.Request }
 
 // portal is what portalPage shows.
 type portal struct {
@@ -63,27 +65,28 @@ type application struct {
 	moreServers bool
 }
 
-// portal lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
+// Serve lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
 // name or address, and no more than a visit there would.
-func (v *visit) portal(requests *accessrequest.Handler) error {
-	token := session.ReadCookie(v.HTTP)
-	s, err := v.AwaitSession(token)
+func Serve(req *web.Request, requests *accessrequest.Handler) error {
+	h := &handler{req}
+	token := session.ReadCookie(h.HTTP)
+	s, err := h.AwaitSession(token)
 	switch {
 	case fault.Is(err, fault.Unavailable):
 		return err
 	case err != nil:
-		v.Redirect("sign_in", v.SignInURL(web.PathSignIn, nil))
+		h.Redirect("sign_in", h.SignInURL(web.PathSignIn, nil))
 		return nil
 	}
-	data := v.emptyPortal(s)
-	typed := v.typed(data.Asked)
+	data := h.emptyPortal(s)
+	typed := h.typed(data.Asked)
 	var found []application
 	var refused *application
 	exact := false // the user may open an application with exactly this name
-	for _, r := range v.View.Config.Routes {
-		a := v.application(r, typed)
+	for _, r := range h.View.Config.Routes {
+		a := h.application(r, typed)
 		if a.at.Host == "" && r.IsFleet() {
-			if a, ok := v.fleet(r, s, token, data.Asked); ok {
+			if a, ok := h.fleet(r, s, token, data.Asked); ok {
 				found = append(found, a)
 			}
 			continue
@@ -94,7 +97,7 @@ func (v *visit) portal(requests *accessrequest.Handler) error {
 			(r.Title != "" || len(r.IdentityProviders) > 0) && a.contains(data.Asked)
 		switch {
 		case a.at.Host == "" || !named && !listed:
-		case v.mayOpen(a, s, token):
+		case h.mayOpen(a, s, token):
 			found = append(found, a)
 			exact = exact || named
 		case named:
@@ -105,30 +108,30 @@ func (v *visit) portal(requests *accessrequest.Handler) error {
 		return strings.Compare(strings.ToLower(a.Called()), strings.ToLower(b.Called()))
 	})
 	data.list(found)
-	if v.Who = s.Identity; data.Asked == "" {
+	if h.Who = s.Identity; data.Asked == "" {
 		data.Waiting, data.Offers = requests.Waiting(), requests.Offers()
 	}
 	if refused != nil && !exact {
 		data.Heading = "You do not have access to " + refused.Called()
-		data.Refused = v.whyNot(refused, s, data.Name)
-		v.offerToAsk(data.Refused, *refused, s, token, requests.Offers())
+		data.Refused = h.whyNot(refused, s, data.Name)
+		h.offerToAsk(data.Refused, *refused, s, token, requests.Offers())
 	}
-	portalPage().Write(v.Writer, http.StatusOK, "portal", data, "'self'")
+	portalPage().Write(h.Writer, http.StatusOK, "portal", data, "'self'")
 	return nil
 }
 
-func (v *visit) emptyPortal(s *session.Session) *portal {
-	owner := v.Settings.Organization
+func (h *handler) emptyPortal(s *session.Session) *portal {
+	owner := h.Settings.Organization
 	p := &portal{Organization: owner.Name, Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
 		Logo: template.URL(owner.LogoURL()), // it is empty, or an image in base64
-		Self: web.PathRoutes, SignOut: PathSignOut, Asked: strings.TrimSpace(v.HTTP.URL.Query().Get("q")),
-		Login: "iapmesh login " + v.Settings.SignInHost + v.Port,
+		Self: web.PathRoutes, SignOut: web.PathSignOut, Asked: strings.TrimSpace(h.HTTP.URL.Query().Get("q")),
+		Login: "iapmesh login " + h.Settings.SignInHost + h.Port,
 		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",
-			Contact: v.Settings.Contact}}
+			Contact: h.Settings.Contact}}
 	if p.Missing.Contact == "" {
 		p.Missing.Text = []string{"Is an application missing? Go to its URL to see who to contact."}
 	}
-	if stalegroups.Anywhere(v.View, &s.Identity) {
+	if stalegroups.Anywhere(h.View, &s.Identity) {
 		p.Update = web.PathSignIn
 	}
 	return p
@@ -169,12 +172,12 @@ func heading(found int, asked string) string {
 }
 
 // typed is the address that a user may have typed into the search box; otherwise the zero target.
-func (v *visit) typed(text string) web.Target {
+func (h *handler) typed(text string) web.Target {
 	text, _, _ = strings.Cut(strings.TrimPrefix(strings.TrimPrefix(text, "https://"), "http://"), "#")
 	if !strings.Contains(text, "/") {
 		text += "/"
 	}
-	t, err := web.ParseReturn(v.Host, "https://"+text)
+	t, err := web.ParseReturn(h.Host, "https://"+text)
 	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would take it for a flag
 		return web.Target{}
 	}
@@ -183,23 +186,23 @@ func (v *visit) typed(text string) web.Target {
 
 // application is a route at the address that the user typed, if that is one of it, or else at the first that can
 // be linked to. It has no host if there is none.
-func (v *visit) application(r *resource.Route, typed web.Target) application {
+func (h *handler) application(r *resource.Route, typed web.Target) application {
 	a := application{Route: r}
 	port := r.TCPPort()
-	for _, h := range r.Hosts {
-		if !strings.HasPrefix(h, "*") {
-			a.at = web.Target{Host: h, URI: "/" + strings.Trim(r.Path, "/")}
+	for _, host := range r.Hosts {
+		if !strings.HasPrefix(host, "*") {
+			a.at = web.Target{Host: host, URI: "/" + strings.Trim(r.Path, "/")}
 			break
 		}
 	}
-	if typed.Host != "" && typed.Match(v.View) == r {
+	if typed.Host != "" && typed.Match(h.View) == r {
 		a.at = typed
 	}
 	a.Address = a.at.Host + strings.TrimSuffix(a.at.Path(), "/")
 	if port != "" {
 		a.at.URI, a.Address = resource.TunnelPrefix+port, a.at.Host+":"+port
 	}
-	a.URL = a.at.URL(v.Port)
+	a.URL = a.at.URL(h.Port)
 	return a
 }
 
@@ -208,64 +211,33 @@ func (a *application) contains(text string) bool {
 		strings.ToLower(text))
 }
 
-// mayOpen decides about one address, as if the user also were in some temporary groups. What needs a step-up
-// counts: the application's own page offers that.
-func (v *visit) mayOpen(a application, s *session.Session, token string, also ...string) bool {
-	_, err := v.cfg.Verifier.Verify(v.View, a.Route, token)
-	return (err == nil || errors.As(err, new(*session.ProviderError))) && v.withinReach(a, s, also...)
-}
-
-// requestOf is the first that the user would send to an application.
-func (v *visit) requestOf(a application, s *session.Session, also ...string) policy.Request {
-	age, known := v.cfg.Age()
-	if !known {
-		age = -1
-	}
-	r := policy.Request{
-		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
-		SourceIP: v.cfg.ClientIP(v.HTTP, v.View), Region: v.cfg.Region, Now: v.cfg.Now(), KeyringAge: age,
-	}
-	r.Principal.Temporary = append(v.View.Memberships(&s.Identity, r.Now).Groups(), also...)
-	if a.TCPPort() != "" {
-		r.Method = http.MethodConnect
-	} else if a.MCP != nil { // as the first request of a client, which has no tool
-		r.Method = http.MethodPost
-	}
-	return r
-}
-
-func (v *visit) allows(a application, r policy.Request) bool {
-	got, err := requesttarget.Predict(v.View.Config, r, a.at.URI, v.View.HasProxy)
-	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
-}
-
 // whyNot says what the owner of the application wrote, and nothing of why a policy refuses.
-func (v *visit) whyNot(a *application, s *session.Session, who string) *page.Message {
+func (h *handler) whyNot(a *application, s *session.Session, who string) *page.Message {
 	m := page.Message{Title: "Access to " + a.Called(), Text: []string{strings.TrimSpace("You are signed in as " + who +
 		". " + a.ForWhom())}}
 	if by := s.Identity.Provider(); !a.Takes(by) && len(a.IdentityProviders) > 0 {
 		names := strings.Join(a.IdentityProviders, " or ")
 		m.Text = append(m.Text, "You have signed in with "+by+". "+a.Called()+" accepts only "+names+".")
 		m.Button = page.Link{Text: "Sign in with " + names, URL: web.Target{Host: a.at.Host,
-			URI: web.PathSignIn + "?" + url.Values{"rd": {a.at.URI}}.Encode()}.URL(v.Port)}
+			URI: web.PathSignIn + "?" + url.Values{"rd": {a.at.URI}}.Encode()}.URL(h.Port)}
 		return &m
 	}
-	m.Ask, m.Contact = "To get access, ask", v.View.Config.ContactOf(a.Route)
+	m.Ask, m.Contact = "To get access, ask", h.View.Config.ContactOf(a.Route)
 	return &m
 }
 
 // offerToAsk adds the link to a temporary group with which the user could open an application. Emergency access
 // is the last choice.
-func (v *visit) offerToAsk(
+func (h *handler) offerToAsk(
 	m *page.Message, a application, s *session.Session, token string, offers []accessrequest.Offer,
 ) {
 	if a.TCPPort() == "" && a.MCP == nil && a.Kubernetes == nil {
-		v.Aim = a.at
+		h.Aim = a.at
 	}
 	for _, o := range offers {
-		if (m.Button.URL == "" || !o.SelfApproval) && v.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
+		if (m.Button.URL == "" || !o.SelfApproval) && h.mayOpen(a, s, token, identity.TemporaryPrefix+o.Name) {
 			m.Ask = "For permanent access, ask"
-			m.Button = page.Link{Text: "Request temporary access", URL: v.WithReturn(PathAccess + o.Name)}
+			m.Button = page.Link{Text: "Request temporary access", URL: h.WithReturn(web.PathAccess + o.Name)}
 		}
 	}
 }

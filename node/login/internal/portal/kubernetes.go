@@ -1,4 +1,4 @@
-package login
+package portal
 
 import (
 	"net/http"
@@ -8,34 +8,32 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// PathClusters lists the Kubernetes clusters that the user of a cookie may open, as Clusters. It is on the
-// sign-in host.
-const PathClusters = web.PathClusters
-
 // Clusters has a host for each route with `kubernetes`, sorted, with the port if that is not 443. A route that
 // has only wildcard hosts is left out.
 type Clusters struct {
 	Hosts []string `json:"hosts"`
 }
 
-func (v *visit) clusters() error {
-	token := session.ReadCookie(v.HTTP)
-	s, err := v.AwaitSession(token)
+// ServeClusters lists the Kubernetes clusters that the user may open.
+func ServeClusters(req *web.Request) error {
+	h := &handler{req}
+	token := session.ReadCookie(h.HTTP)
+	s, err := h.AwaitSession(token)
 	if err != nil {
 		return err
 	}
 	found := Clusters{Hosts: []string{}}
-	for _, r := range v.View.Config.Routes {
+	for _, r := range h.View.Config.Routes {
 		if r.Kubernetes == nil {
 			continue
 		}
-		a := v.application(r, web.Target{})
+		a := h.application(r, web.Target{})
 		a.at.URI = "/api" // kubectl's first request
-		if a.at.Host != "" && v.mayOpen(a, s, token) {
-			found.Hosts = append(found.Hosts, a.at.Host+v.Port)
+		if a.at.Host != "" && h.mayOpen(a, s, token) {
+			found.Hosts = append(found.Hosts, a.at.Host+h.Port)
 		}
 	}
 	slices.Sort(found.Hosts)
-	v.WriteJSON(http.StatusOK, "application/json", found)
+	h.WriteJSON(http.StatusOK, "application/json", found)
 	return nil
 }

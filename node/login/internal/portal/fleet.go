@@ -1,4 +1,4 @@
-package login
+package portal
 
 import (
 	"slices"
@@ -16,24 +16,24 @@ const maxServers = 12
 
 // fleet is a route with many servers as one application; false if the user may open none that fits the
 // search.
-func (v *visit) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
+func (h *handler) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
 	port := r.TCPPort()
 	a := application{Route: r, Address: r.Hosts[0] + ":" + port,
 		at: web.Target{Host: r.Example(r.Hosts[0]), URI: resource.TunnelPrefix + port}}
-	request := v.requestOf(a, s)
+	request := h.requestOf(a, s)
 	request.Path = a.at.URI
 	r.Address(&request)
 	opens := func(host string) bool {
 		request.Host = host
-		return v.allows(a, request)
+		return h.allows(a, request)
 	}
-	hosts := v.View.Config.HostsOf(r)
-	kinds := policy.DistinctHosts(hosts, v.View.Config.Policy.Slice(&request))
+	hosts := h.View.Config.HostsOf(r)
+	kinds := policy.DistinctHosts(hosts, h.View.Config.Policy.Slice(&request))
 	if !slices.ContainsFunc(kinds, opens) {
 		return a, false
 	}
 	a.at.Host = request.Host
-	if !v.mayOpen(a, s, token) {
+	if !h.mayOpen(a, s, token) {
 		return a, false
 	}
 	fits := a.contains(asked)

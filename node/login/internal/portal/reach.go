@@ -1,0 +1,70 @@
+package portal
+
+import (
+	"errors"
+	"net/http"
+
+	"github.com/iapmesh/iapmesh/internal/identity"
+	requesttarget "github.com/iapmesh/iapmesh/internal/target"
+	"github.com/iapmesh/iapmesh/node/login/internal/web"
+	"github.com/iapmesh/iapmesh/node/resource"
+	"github.com/iapmesh/iapmesh/node/session"
+	"github.com/iapmesh/iapmesh/policy"
+)
+
+// mayOpen decides about one address, as if the user also were in some temporary groups. What needs a step-up
+// counts: the application's own page offers that.
+func (h *handler) mayOpen(a application, s *session.Session, token string, also ...string) bool {
+	_, err := h.Verifier.Verify(h.View, a.Route, token)
+	return (err == nil || errors.As(err, new(*session.ProviderError))) && h.withinReach(a, s, also...)
+}
+
+// requestOf is the first that the user would send to an application.
+func (h *handler) requestOf(a application, s *session.Session, also ...string) policy.Request {
+	age, known := h.Age()
+	if !known {
+		age = -1
+	}
+	r := policy.Request{
+		Principal: s.Identity, Method: http.MethodGet, Host: a.at.Host,
+		SourceIP: h.ClientIP(h.HTTP, h.View), Region: h.Region, Now: h.Now(), KeyringAge: age,
+	}
+	r.Principal.Temporary = append(h.View.Memberships(&s.Identity, r.Now).Groups(), also...)
+	if a.TCPPort() != "" {
+		r.Method = http.MethodConnect
+	} else if a.MCP != nil { // as the first request of a client, which has no tool
+		r.Method = http.MethodPost
+	}
+	return r
+}
+
+func (h *handler) allows(a application, r policy.Request) bool {
+	got, err := requesttarget.Predict(h.View.Config, r, a.at.URI, h.View.HasProxy)
+	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
+}
+
+// stepUps returns the ways in which a new sign-in would let the user send a request to an application.
+func (h *handler) stepUps(a application, r policy.Request) []identity.StepUp {
+	return h.View.Config.StepUps(a.Route, r.Principal, r.Now, func(after identity.Identity) bool {
+		r.Principal = after
+		return h.allows(a, r)
+	})
+}
+
+// withinReach reports whether the user may open an application, at once or after a step-up.
+func (h *handler) withinReach(a application, s *session.Session, also ...string) bool {
+	r := h.requestOf(a, s, also...)
+	return h.allows(a, r) || a.Takes(s.Identity.Provider()) && len(h.stepUps(a, r)) > 0
+}
+
+// RequiredStepUps returns the step-ups after which a session could open a route at an address. It returns
+// nothing if the session already can, or if no step-up would help.
+func RequiredStepUps(r *web.Request, route *resource.Route, at web.Target, s *session.Session) []identity.StepUp {
+	h := &handler{r}
+	a := h.application(route, at)
+	first := h.requestOf(a, s)
+	if h.allows(a, first) {
+		return nil
+	}
+	return h.stepUps(a, first)
+}
