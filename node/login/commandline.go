@@ -252,7 +252,7 @@ func (v *visit) confirmSignIn(
 		}
 	}
 	if statement == "" || p.port == "" && len(statement) > maxShownStatement {
-		return "", v.awaitLeader(s, key)
+		return "", v.awaitLeader(v.Request, s, key)
 	}
 
 	own := renewing{host: v.Host, id: s.ID, secret: signins.RenewalSecret(key, v.Host)}
@@ -263,17 +263,17 @@ func (v *visit) confirmSignIn(
 	case fault.Is(err, fault.Unavailable):
 		return statement, nil
 	}
-	return "", v.awaitLeader(s, key)
+	return "", v.awaitLeader(v.Request, s, key)
 }
 
 // awaitLeader returns nil when the leader knows the sign-in, which a program without a statement needs.
 // Just after a user has signed in, the leader may not know it yet, and answers as if it were over.
-func (v *visit) awaitLeader(s *session.Session, key string) error {
-	ctx, cancel := context.WithTimeout(v.HTTP.Context(), renewFor)
+func (l *Login) awaitLeader(r *web.Request, s *session.Session, key string) error {
+	ctx, cancel := context.WithTimeout(r.HTTP.Context(), renewFor)
 	defer cancel()
 	for {
-		_, err := v.cfg.Leader.RenewSession(ctx, s.ID, v.Host, signins.RenewalSecret(key, v.Host))
-		if !fault.Is(err, fault.Unauthenticated) || v.cfg.Now().Sub(s.SignedInAt) > renewFor {
+		_, err := l.cfg.Leader.RenewSession(ctx, s.ID, r.Host, signins.RenewalSecret(key, r.Host))
+		if !fault.Is(err, fault.Unauthenticated) || l.cfg.Now().Sub(s.SignedInAt) > renewFor {
 			return err
 		}
 		if wait.Sleep(ctx, askLeaderEach) != nil {

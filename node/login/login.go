@@ -21,7 +21,8 @@
 // do not become sessions of one with a wide one.
 //
 // It leaves to others who may see what (policy), what a session is (node/session), and when a sign-in is
-// called for (node/proxy).
+// called for (node/proxy). Login also dispatches to the portal, the access request pages and the OAuth server
+// for MCP clients, which are in node/login/internal.
 package login
 
 import (
@@ -49,6 +50,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/stepup"
 	"github.com/iapmesh/iapmesh/node/login/internal/accessrequest"
 	"github.com/iapmesh/iapmesh/node/login/internal/failurelimit"
+	"github.com/iapmesh/iapmesh/node/login/internal/mcpauth"
 	"github.com/iapmesh/iapmesh/node/login/internal/portal"
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 	"github.com/iapmesh/iapmesh/node/page"
@@ -109,6 +111,17 @@ type accessRequests interface {
 	Withdraw(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
 }
 
+// grants is the leader's GrantService.
+type grants interface {
+	UseGrant(ctx context.Context, req *iapmeshv1.UseGrantRequest) (*iapmeshv1.UseGrantResponse, error)
+}
+
+// consents is the leader's ConsentService.
+type consents interface {
+	ListConsents(ctx context.Context, req *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
+	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error
+}
+
 // Config configures Login. Fields are required unless their comment says otherwise.
 type Config struct {
 	Node     string // id of this node
@@ -151,6 +164,7 @@ type Login struct {
 	client   *idpclient.Client
 	cfg      Config
 	env      *web.Env
+	mcp      *mcpauth.Server
 	keys     grace.Cache
 	seen     *seen.Set
 	metrics  *metrics
@@ -161,9 +175,6 @@ type Login struct {
 	confirmations   confirmations
 	failedRenewals  failurelimit.Limiter // see admitRenewal
 	sessionRenewals ratelimit.Limiter    // see admitRenewal
-	consentCalls    ratelimit.Limiter    // by user, or by address; see endConsent
-	failedGrants    failurelimit.Limiter // see useGrant
-	granted         ratelimit.Limiter    // by session
 	passing         chan struct{}        // limits the requests of providers that wait for the leader
 }
 
@@ -206,12 +217,12 @@ func New(cfg Config) (*Login, error) {
 		confirmations:   confirmations{bySession: map[string]confirmedCheck{}},
 		sources:         ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
-		consentCalls:    ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
-		granted:         ratelimit.Limiter{Rate: rate.Every(grantEach), Burst: grantBurst},
 	}
 	l.env = &web.Env{Node: cfg.Node, Region: cfg.Region, Views: cfg.Views, Verifier: cfg.Verifier,
 		Providers: l.client, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, ClientIP: cfg.ClientIP, Age: cfg.Age,
 		Logger: cfg.Logger, Now: cfg.Now, BeginSignIn: l.beginSignIn}
+	l.mcp = mcpauth.New(mcpauth.Config{Grants: cfg.Grants, Consents: cfg.Consents, Outbox: cfg.Outbox,
+		Documents: cfg.Documents, Mint: l.mint, AwaitLeader: l.awaitLeader})
 	return l, nil
 }
 
@@ -272,7 +283,7 @@ func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 
 // dispatch runs the step for the request's path.
 func (v *visit) dispatch() error {
-	if handled, err := v.serveOAuth(); handled {
+	if handled, err := v.mcp.Serve(v.Request); handled {
 		return err
 	}
 	requests := accessrequest.For(v.Request, v.cfg.Requests)

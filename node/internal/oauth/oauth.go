@@ -7,8 +7,8 @@
 // only to a loopback address or to a URI that the route lists. Metadata documents are fetched only from hosts
 // that the route lists.
 //
-// User authentication, the consent page and audit records are handled by node/login, access tokens by
-// node/session, and codes and refresh tokens by node/signins.
+// User authentication, the consent page and audit records are handled by node/login/internal/mcpauth, access
+// tokens by node/session, and codes and refresh tokens by node/signins.
 //
 // Clients may omit the resource parameter if the host has only one MCP route. While a disconnection is queued
 // for the leader, the proxy that queued it refuses the client, unless the client sent only its refresh token.

@@ -1,4 +1,4 @@
-package login
+package mcpauth
 
 import (
 	"cmp"
@@ -61,21 +61,21 @@ var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.R
 <nav aria-label="Next steps"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
 
 // authorization parses the authorization request of an MCP client.
-func (v *visit) authorization() (*oauth.Request, error) {
-	req, err := oauth.ParseRequest(v.View.Config, v.Host, v.HTTP.URL.Query())
-	if err == nil && v.Host != req.Host && v.Host != v.Settings.SignInHost {
+func (h *handler) authorization() (*oauth.Request, error) {
+	req, err := oauth.ParseRequest(h.View.Config, h.Host, h.HTTP.URL.Query())
+	if err == nil && h.Host != req.Host && h.Host != h.Settings.SignInHost {
 		err = fault.New(fault.Invalid, "its parameter resource names another host")
 	}
 	if err != nil {
-		return nil, v.refuseClient(err)
+		return nil, h.refuseClient(err)
 	}
 	return req, nil
 }
 
 // refuseClient says why a client is refused. The page has none of the client's text. The record has what an
 // administrator would have to list.
-func (v *visit) refuseClient(err error) error {
-	query := v.HTTP.URL.Query()
+func (h *handler) refuseClient(err error) error {
+	query := h.HTTP.URL.Query()
 	f := web.Failure{Kind: fault.KindOf(err), Code: "mcp_refused", Title: "This MCP client cannot be connected",
 		Text: "Reason: " + err.Error() + ".",
 		Err: fault.New(fault.KindOf(err), "MCP client %.200q with redirect URI %.200q: %w", query.Get("client_id"),
@@ -87,76 +87,76 @@ func (v *visit) refuseClient(err error) error {
 }
 
 // consent shows the page on which the user answers an MCP client, and handles its form.
-func (v *visit) consent() error {
-	answered := v.HTTP.Method == http.MethodPost
-	if answered && !v.SameOrigin() {
+func (h *handler) consent() error {
+	answered := h.HTTP.Method == http.MethodPost
+	if answered && !h.SameOrigin() {
 		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
 			Text: "Connect your MCP client again, and use the form on the page that it opens."}
 	}
 
-	req, err := v.authorization()
+	req, err := h.authorization()
 	if err != nil {
 		return err
 	}
 	if req.Refusal != nil {
-		v.RecordFailure(web.Failure{Status: http.StatusBadRequest, Err: req.Refusal})
-		v.Redirect("mcp_refused", req.Refused(v.Port, req.Refusal))
+		h.RecordFailure(web.Failure{Status: http.StatusBadRequest, Err: req.Refusal})
+		h.Redirect("mcp_refused", req.Refused(h.Port, req.Refusal))
 		return nil
 	}
 
-	here := web.Target{Host: v.Settings.SignInHost, URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
-	if v.Host != here.Host {
-		v.Redirect("sign_in", here.URL(v.Port))
+	here := web.Target{Host: h.Settings.SignInHost, URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
+	if h.Host != here.Host {
+		h.Redirect("sign_in", here.URL(h.Port))
 		return nil
 	}
-	s, err := v.OwnSession(here)
+	s, err := h.OwnSession(here)
 	if err != nil {
 		return err
 	}
-	id, key := session.ReadRenewal(v.HTTP)
-	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || v.NeedsGroups(v.View, s, req.Host) ||
-		v.MustCheck(s)
+	id, key := session.ReadRenewal(h.HTTP)
+	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || h.NeedsGroups(h.View, s, req.Host) ||
+		h.MustCheck(s)
 	switch {
 	case answered && (over || id != s.ID): // browsers block a form that is redirected to an identity provider
 		return web.Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
 			Text: "The client did not get access.", Links: []page.Link{{Text: "Sign in again",
-				URL: here.URL(v.Port)}}}
+				URL: here.URL(h.Port)}}}
 	case over:
-		return v.begin(here, nil, wish{})
+		return h.BeginSignIn(h.Request, here, false)
 	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
-		return v.begin(here, nil, wish{other: true})
+		return h.BeginSignIn(h.Request, here, true)
 	default:
-		v.Who, v.Aim = s.Identity, web.Target{Host: req.Host}
-		name, err := req.Verify(v.HTTP.Context(), v.cfg.Documents) // only now: strangers must not make nodes fetch
+		h.Who, h.Aim = s.Identity, web.Target{Host: req.Host}
+		name, err := req.Verify(h.HTTP.Context(), h.cfg.Documents) // only now: strangers must not make nodes fetch
 		switch {
 		case err != nil:
-			return v.refuseClient(err)
+			return h.refuseClient(err)
 		case answered:
-			return v.answerClient(req, s, key, here)
+			return h.answerClient(req, s, key, here)
 		default:
-			return v.askUser(req, s, name, here, v.consentEnds(s, key))
+			return h.askUser(req, s, name, here, h.consentEnds(s, key))
 		}
 	}
 }
 
-func (v *visit) askUser(req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time) error {
+func (h *handler) askUser(req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
 		return fault.Wrap(fault.Internal, err) // it was parsed before
 	}
-	q := question{User: cmp.Or(v.Who.Email, v.Who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
-		Receiver: to.Host, Local: req.Local(), Ends: v.When(ends), Clients: web.PathClients,
-		OtherAccount: v.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
+	q := question{User: cmp.Or(h.Who.Email, h.Who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
+		Receiver: to.Host, Local: req.Local(), Ends: h.When(ends), Clients: web.PathClients,
+		OtherAccount: h.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
 	if to.Scheme != "http" && to.Scheme != "https" {
 		q.Receiver = to.Scheme + "://" + to.Host
 	}
 	if document, err := url.Parse(req.ID); err == nil {
 		q.Publisher = document.Host
 	}
-	q.Device = deviceFor(v.View, req, s).Name()
-	v.offerStepUp(&q, req, s, here)
+	q.Device = deviceFor(h.View, req, s).Name()
+	h.offerStepUp(&q, req, s, here)
 	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
-	consentPage().Write(v.Writer, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
+	consentPage().Write(h.Writer, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
 	return nil
 }
 
@@ -169,48 +169,48 @@ func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identi
 }
 
 // offerStepUp says on the consent page if the server would refuse the client with this sign-in.
-func (v *visit) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
+func (h *handler) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
 	at := web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")}
 	client := *s
-	client.Identity.Device = deviceFor(v.View, req, s)
+	client.Identity.Device = deviceFor(h.View, req, s)
 
-	for _, way := range portal.RequiredStepUps(v.Request, req.Route, at, &client) {
+	for _, way := range portal.RequiredStepUps(h.Request, req.Route, at, &client) {
 		q.Needs = stepup.Needs(way)
 		if req.Local() || len(way.Devices) == 0 {
-			q.StepUp = v.StepUpURL(here, way)
+			q.StepUp = h.StepUpURL(here, way)
 			return
 		}
 	}
 }
 
 // answerClient records the user's answer, and redirects the browser to the client with it.
-func (v *visit) answerClient(req *oauth.Request, s *session.Session, key string, here web.Target) error {
+func (h *handler) answerClient(req *oauth.Request, s *session.Session, key string, here web.Target) error {
 	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
 		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
-	if deviceFor(v.View, req, s) != nil {
-		says.DeviceNetwork = v.network()
+	if deviceFor(h.View, req, s) != nil {
+		says.DeviceNetwork = h.network()
 	}
-	r := v.grantRecord(s, says, "consent")
-	to := req.Refused(v.Port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
-	if v.Form("answer") == "allow" {
-		if err := v.awaitLeader(s, key); err != nil {
+	r := h.grantRecord(s, says, "consent")
+	to := req.Refused(h.Port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
+	if h.Form("answer") == "allow" {
+		if err := h.cfg.AwaitLeader(h.Request, s, key); err != nil {
 			return web.Failure{Kind: fault.Unavailable, Title: "The client cannot be connected now",
 				Text:  "Try again in a few seconds. If that does not help, sign out, and connect the client again.",
-				Links: []page.Link{{Text: "Try again", URL: here.URL(v.Port)}}, Err: err}
+				Links: []page.Link{{Text: "Try again", URL: here.URL(h.Port)}}, Err: err}
 		}
-		says.ExpiresAt = state.Stamp(v.cfg.Now().Add(signins.GrantCodeLife))
+		says.ExpiresAt = state.Stamp(h.Now().Add(signins.GrantCodeLife))
 		code, err := signins.SignGrant(key, says)
 		if err != nil {
 			return err
 		}
-		to = req.Allowed(v.Port, code)
+		to = req.Allowed(h.Port, code)
 	} else {
 		r.Decision, r.Reason = audit.Deny, "the user has denied the client access"
 		r.Detail[diag.DetailCause] = diag.CauseOther
 	}
-	if err := v.Record(r); err != nil {
+	if err := h.Record(r); err != nil {
 		return err
 	}
-	v.Redirect("mcp_consent", to)
+	h.Redirect("mcp_consent", to)
 	return nil
 }

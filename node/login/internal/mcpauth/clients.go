@@ -1,4 +1,4 @@
-package login
+package mcpauth
 
 import (
 	"cmp"
@@ -22,12 +22,6 @@ import (
 
 // A user disconnects an MCP client on a page of the sign-in host. A client does so itself by RFC 7009.
 
-// consents is the leader's ConsentService.
-type consents interface {
-	ListConsents(ctx context.Context, req *iapmeshv1.ListConsentsRequest) (*iapmeshv1.ListConsentsResponse, error)
-	EndConsent(ctx context.Context, req *iapmeshv1.EndConsentRequest) error
-}
-
 // connected is what clientsPage shows.
 type connected struct {
 	User, Portal string
@@ -45,34 +39,34 @@ var clientsPage = lazy.Parse(page.Parse, `{{define "title"}}Your MCP clients{{en
 {{end}}<nav aria-label="Next steps"><a href="{{.Portal}}">Show your applications</a></nav>{{end}}`) // never written
 
 // clients lists the consents of the user, and handles the form that ends one.
-func (v *visit) clients() error {
-	if ok, err := v.SignedIn(); !ok {
+func (h *handler) clients() error {
+	if ok, err := h.SignedIn(); !ok {
 		return err
 	}
-	if v.HTTP.Method == http.MethodPost {
-		return v.disconnect()
+	if h.HTTP.Method == http.MethodPost {
+		return h.disconnect()
 	}
-	list, err := v.listConsents(v.Who.Subject, "")
+	list, err := h.listConsents(h.Who.Subject, "")
 	if err != nil {
 		return web.Failure{Kind: fault.Unavailable, Title: "Your MCP clients cannot be listed now",
-			Text: "Try again in a few seconds.", Links: v.PortalLink(), Err: err}
+			Text: "Try again in a few seconds.", Links: h.PortalLink(), Err: err}
 	}
-	data := connected{User: cmp.Or(v.Who.Email, v.Who.Subject), Portal: web.PathRoutes}
+	data := connected{User: cmp.Or(h.Who.Email, h.Who.Subject), Portal: web.PathRoutes}
 	for _, c := range list.Consents {
 		route := cmp.Or(c.Route, "An MCP server")
-		if r := v.View.Config.Route(c.Route); r != nil {
+		if r := h.View.Config.Route(c.Route); r != nil {
 			route = r.Called()
 		}
 		data.Clients = append(data.Clients, connectedClient{c.Id, cmp.Or(c.Client, "a client"), route,
-			v.When(c.AllowedAt.AsTime()), v.When(c.EndsAt.AsTime())})
+			h.When(c.AllowedAt.AsTime()), h.When(c.EndsAt.AsTime())})
 	}
-	clientsPage().Write(v.Writer, http.StatusOK, "mcp_clients", data, "'self'")
+	clientsPage().Write(h.Writer, http.StatusOK, "mcp_clients", data, "'self'")
 	return nil
 }
 
-func (v *visit) disconnect() error {
-	req := &iapmeshv1.EndConsentRequest{Subject: v.Who.Subject, Id: v.Form("end")}
-	if err := v.endConsent(v.Who.Subject, req, false); err != nil {
+func (h *handler) disconnect() error {
+	req := &iapmeshv1.EndConsentRequest{Subject: h.Who.Subject, Id: h.Form("end")}
+	if err := h.endConsent(h.Who.Subject, req, false); err != nil {
 		title, text := "The client cannot be disconnected now", "Try again in a few seconds."
 		if errors.Is(err, errConsentQueued) {
 			title = "The client is not disconnected everywhere yet"
@@ -81,7 +75,7 @@ func (v *visit) disconnect() error {
 		return web.Failure{Kind: fault.Unavailable, Title: title, Text: text,
 			Links: []page.Link{{Text: "Show your MCP clients", URL: web.PathClients}}, Err: err}
 	}
-	v.Redirect("mcp_disconnected", v.SignInURL(web.PathClients, nil))
+	h.Redirect("mcp_disconnected", h.SignInURL(web.PathClients, nil))
 	return nil
 }
 
@@ -91,25 +85,25 @@ var (
 	errConsentUnsaved = fault.New(fault.Unavailable, "the request could be neither delivered nor queued")
 )
 
-func (v *visit) listConsents(subject, sessionID string) (*iapmeshv1.ListConsentsResponse, error) {
-	if !v.consentCalls.Allow(subject, v.cfg.Now()) {
+func (h *handler) listConsents(subject, sessionID string) (*iapmeshv1.ListConsentsResponse, error) {
+	if !h.consentCalls.Allow(subject, h.Now()) {
 		return nil, errConsentCalls
 	}
-	ctx, cancel := context.WithTimeout(v.HTTP.Context(), renewFor)
+	ctx, cancel := context.WithTimeout(h.HTTP.Context(), leaderTimeout)
 	defer cancel()
-	return v.cfg.Consents.ListConsents(ctx, &iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
+	return h.cfg.Consents.ListConsents(ctx, &iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
 }
 
 // endConsent returns nil if the consent has ended, or there is none. The call counts against the limit of by.
 // See outbox.Outbox.EndConsent for verified.
-func (v *visit) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified bool) error {
-	if !v.consentCalls.Allow(by, v.cfg.Now()) {
+func (h *handler) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified bool) error {
+	if !h.consentCalls.Allow(by, h.Now()) {
 		return errConsentCalls
 	}
-	ctx, cancel := context.WithTimeout(v.HTTP.Context(), endFor)
+	ctx, cancel := context.WithTimeout(h.HTTP.Context(), leaderTimeout)
 	defer cancel()
 
-	switch v.cfg.Outbox.EndConsent(ctx, req, verified) {
+	switch h.cfg.Outbox.EndConsent(ctx, req, verified) {
 	case outbox.Delivered:
 		return nil
 	case outbox.Queued:
@@ -121,54 +115,54 @@ func (v *visit) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified
 
 // consentEnds is when a consent that the user gives now ends at the latest. Only the leader knows whether it
 // can ask the provider until the end of the sign-in.
-func (v *visit) consentEnds(s *session.Session, key string) time.Time {
-	if v.cfg.Consents != nil && v.awaitLeader(s, key) == nil {
-		if list, _ := v.listConsents(s.Identity.Subject, s.ID); list.GetSessionEndsAt() != nil {
+func (h *handler) consentEnds(s *session.Session, key string) time.Time {
+	if h.cfg.Consents != nil && h.cfg.AwaitLeader(h.Request, s, key) == nil {
+		if list, _ := h.listConsents(s.Identity.Subject, s.ID); list.GetSessionEndsAt() != nil {
 			return list.SessionEndsAt.AsTime()
 		}
 	}
-	return s.SignedInAt.Add(time.Duration(v.Settings.Session.Max))
+	return s.SignedInAt.Add(time.Duration(h.Settings.Session.Max))
 }
 
 // revokeToken is the revocation endpoint. Either token ends the whole consent. A token that does not count is no
 // error (RFC 7009 §2.2).
-func (v *visit) revokeToken() {
-	token, refusal := oauth.ParseRevocation(v.Writer, v.HTTP)
+func (h *handler) revokeToken() {
+	token, refusal := oauth.ParseRevocation(h.Writer, h.HTTP)
 	if refusal != nil {
-		oauth.Write(v.Writer, http.StatusBadRequest, refusal)
+		oauth.Write(h.Writer, http.StatusBadRequest, refusal)
 		return
 	}
-	s, err := v.bearerOf(token)
+	s, err := h.bearerOf(token)
 	switch _, notRefresh := signins.ReadGrant(token); {
 	case s != nil && s.Consent == "":
-		oauth.Write(v.Writer, http.StatusBadRequest, oauth.Error{Code: "unsupported_token_type",
+		oauth.Write(h.Writer, http.StatusBadRequest, oauth.Error{Code: "unsupported_token_type",
 			Description: "this token can only be revoked by ending its sign-in"})
 		return
 	case s != nil:
-		err = v.endConsent(s.Identity.Subject,
+		err = h.endConsent(s.Identity.Subject,
 			&iapmeshv1.EndConsentRequest{Subject: s.Identity.Subject, Id: s.Consent}, true)
 	case notRefresh == nil:
-		err = v.endConsent(ratelimit.Network(v.cfg.ClientIP(v.HTTP, v.View)).String(),
+		err = h.endConsent(ratelimit.Network(h.ClientIP(h.HTTP, h.View)).String(),
 			&iapmeshv1.EndConsentRequest{RefreshToken: token}, false)
 	}
 	if err != nil {
-		v.Writer.Header().Set(retryAfter, "5")
-		v.refuseToken(http.StatusServiceUnavailable, &oauth.Error{Code: "temporarily_unavailable",
+		h.Writer.Header().Set("Retry-After", "5")
+		h.refuseToken(http.StatusServiceUnavailable, &oauth.Error{Code: "temporarily_unavailable",
 			Description: "try again in a few seconds"}, err)
 		return
 	}
-	oauth.Write(v.Writer, http.StatusOK, struct{}{})
+	oauth.Write(h.Writer, http.StatusOK, struct{}{})
 }
 
 // bearerOf returns the session of a token that opens an MCP route of this host; nil if it opens none. An error
 // says that this cannot be told just now, or that the token is refused only on this node so far.
-func (v *visit) bearerOf(token string) (s *session.Session, unknown error) {
-	v.View.Config.HasRoute(v.Host, func(r *resource.Route) bool {
+func (h *handler) bearerOf(token string) (s *session.Session, unknown error) {
+	h.View.Config.HasRoute(h.Host, func(r *resource.Route) bool {
 		if r.MCP == nil {
 			return false
 		}
 		var err error
-		s, err = v.cfg.Verifier.VerifyBearer(v.View, r, token)
+		s, err = h.Verifier.VerifyBearer(h.View, r, token)
 		if fault.Is(err, fault.Unavailable) || errors.Is(err, outbox.ErrSignedOut) {
 			unknown = err
 		}
