@@ -47,8 +47,9 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 		unavailable bool
 	}{
 		{name: "user is not assigned",
-			script: providerScript{callback: refuse("access_denied", "User is not assigned to the client application")},
-			page:   "dev responded: access_denied.", reason: "User is not assigned to the client application"},
+			script: providerScript{callback: refuse("access_denied",
+				"User is not assigned to the client application")},
+			page: "dev responded: access_denied.", reason: "User is not assigned to the client application"},
 		{name: "internal error",
 			script: providerScript{callback: refuse("server_error", "The directory is offline")},
 			page:   "dev responded: server_error.", reason: "The directory is offline"},

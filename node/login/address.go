@@ -42,7 +42,7 @@ func (v *visit) keepAddress(t web.Target, route *resource.Route) request {
 	return request{Target: target(alias)}
 }
 
-// returnToAddress serves pathReturn. Whatever the cookies hold, it leads to this host.
+// returnToAddress serves web.PathReturn. Whatever the cookies hold, it leads to this host.
 func (v *visit) returnToAddress() error {
 	uri := cookies.KeptAddress(v.HTTP)
 	if !strings.HasPrefix(uri, "/") || strings.ContainsFunc(uri, func(c rune) bool { return c < ' ' }) {
@@ -56,7 +56,8 @@ func (v *visit) returnToAddress() error {
 
 // tooLong returns the failure for an address that cannot be kept. route is nil if it is not known.
 func (v *visit) tooLong(t web.Target, route *resource.Route) error {
-	signIn := web.Target{Host: t.Host, URI: web.PathSignIn + "?" + url.Values{"rd": {t.ShortPath(v.View, route)}}.Encode()}
+	signIn := web.Target{Host: t.Host,
+		URI: web.PathSignIn + "?" + url.Values{"rd": {t.ShortPath(v.View, route)}}.Encode()}
 	return web.Failure{Kind: fault.Invalid, Status: http.StatusRequestURITooLong, Err: web.ErrTooLong,
 		Title: "This address is too long for a sign-in",
 		Text: fmt.Sprintf("Sign-in can only return you to a URL of up to %d bytes. Sign in first, and then open "+

@@ -74,7 +74,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	if err := checkAuthTime(v.View, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate { // not yet known when the attempt began
+	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate { // unknown when the attempt began
 		return v.reauthenticate(b, p, a, nil)
 	}
 

@@ -302,7 +302,8 @@ func (v *visit) redeemCode() error {
 		err = v.seen.Add(challenge, v.cfg.Now(), shownCodeLife)
 	}
 	if err != nil {
-		return v.failProgram(err, "This code is not valid", "It has expired, or was requested by a different CLI login.")
+		return v.failProgram(err, "This code is not valid",
+			"It has expired, or was requested by a different CLI login.")
 	}
 
 	var expires time.Time
@@ -349,7 +350,8 @@ func (v *visit) hostToken() error {
 		return f
 	}
 	if err != nil {
-		return v.failProgram(err, "Your sign-in has ended", "It has expired or was revoked, or it is for another mesh.")
+		return v.failProgram(err, "Your sign-in has ended",
+			"It has expired or was revoked, or it is for another mesh.")
 	}
 	v.WriteJSON(http.StatusOK, "application/json", struct {
 		HostToken

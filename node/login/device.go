@@ -42,7 +42,7 @@ const (
 // deviceQuestion is what the sign-in host sends to device_url.
 type deviceQuestion struct {
 	Attempt string `json:"a"`
-	Port    string `json:"p,omitempty"` // of the sign-in host, as visit.port
+	Port    string `json:"p,omitempty"` // of the sign-in host, as in web.Request
 	Expires int64  `json:"e"`
 }
 

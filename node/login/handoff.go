@@ -178,7 +178,7 @@ func (v *visit) openTicket(host, sealed string) (web.Target, string, error) {
 func (v *visit) redeemToken(t web.Target, token string) error {
 	var body ticket
 	route, err := v.verifyTicket(t, token, &body)
-	if waited, waitErr := v.cfg.Verifier.Await(v.HTTP.Context(), v.cfg.Views, err); err != nil && waitErr == nil {
+	if waited, waitErr := v.Verifier.Await(v.HTTP.Context(), v.Views, err); err != nil && waitErr == nil {
 		v.View = waited
 		route, err = v.verifyTicket(t, token, &body)
 	}

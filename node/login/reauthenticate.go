@@ -66,7 +66,9 @@ func (a account) refreshRefused(view *state.View, provider string) bool {
 }
 
 // reauthenticate asks the provider for the user's credentials, once. The second time it refuses the user.
-func (v *visit) reauthenticate(b *boxes, p *idpclient.Provider, a attempt, why error) (result string, err error) {
+func (v *visit) reauthenticate(
+	b *boxes, p *idpclient.Provider, a attempt, why error,
+) (result string, err error) {
 	if a.Prompt != idpclient.PromptReauthenticate {
 		if !a.Offline {
 			p = p.Online()

@@ -77,7 +77,8 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 
 // answered handles the answer of a SAML provider: POST /.iapmesh/callback.
 func (v *visit) answered() error {
-	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer) // some of its characters are escaped
+	// The limit allows for escaped characters.
+	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer)
 	if err := v.HTTP.ParseForm(); err != nil {
 		return cannotFinish(fault.New(fault.Invalid, "callback: form: %w", err), v.PortalLink()...)
 	}

@@ -95,7 +95,8 @@ func (v *visit) signIn() error {
 	if err != nil {
 		return err
 	}
-	asked := request{Target: target(web.Target{Host: v.Settings.SignInHost, URI: web.PathRoutes}), Other: w.other, StepUp: w.stepUp.String()}
+	asked := request{Target: target{Host: v.Settings.SignInHost, URI: web.PathRoutes},
+		Other: w.other, StepUp: w.stepUp.String()}
 	if sealed := query.Get("request"); sealed != "" {
 		if err := b.openJSON(sealedRequest, "", sealed, &asked); err != nil {
 			return cannotFinish(err, v.PortalLink()...)
@@ -132,7 +133,8 @@ func (v *visit) signIn() error {
 		v.metrics.signIns.WithLabelValues(s.Identity.Provider(), "reused").Inc()
 		return v.handOver(b, s, asked)
 	}
-	if asked.target().Path() == web.PathTogether { // nobody asked for this host: its provider is not worth a question
+	if asked.target().Path() == web.PathTogether {
+		// nobody asked for this host: its provider is not worth a question
 		v.Redirect("sign_in", v.onward(asked.target()))
 		return nil
 	}
@@ -183,7 +185,8 @@ func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool
 	case v.takesDevice(asked.target()):
 		return v.deviceFellShort(asked, deviceResult{Problem: noCertificate, Reason: "there is no DeviceAuthority"})
 	default:
-		return v.deviceFellShort(asked, deviceResult{Problem: notForPrograms, Reason: "the command line may be elsewhere"})
+		return v.deviceFellShort(asked,
+			deviceResult{Problem: notForPrograms, Reason: "the command line may be elsewhere"})
 	}
 }
 

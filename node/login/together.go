@@ -11,7 +11,7 @@ import (
 // A page can call the API of another host only if the browser has a session there, and a call cannot sign
 // anybody in. Therefore a sign-in at one host of a list (sign_in_together) goes on to the others before the
 // user sees the page, one after the other. Each is a sign-in like any other, with its own state cookie and
-// ticket. Only what it leads to is special: pathTogether, with the address that the user asked for.
+// ticket. Only what it leads to is special: web.PathTogether, with the address that the user asked for.
 
 // signInTogether is /.iapmesh/sign_in/together?rd=ADDRESS on a host of a list.
 func (v *visit) signInTogether() error {
@@ -53,7 +53,8 @@ func (v *visit) onward(t web.Target) string {
 	hosts := v.Settings.SignedInWith(to.Host)
 	if i := slices.Index(hosts, t.Host) + 1; i < len(hosts) {
 		step := func(to web.Target) web.Target {
-			return web.Target{Host: hosts[i], URI: web.PathTogether + "?" + url.Values{"rd": {to.Address(v.Port)}}.Encode()}
+			return web.Target{Host: hosts[i],
+				URI: web.PathTogether + "?" + url.Values{"rd": {to.Address(v.Port)}}.Encode()}
 		}
 		next := step(to)
 		if len(next.URI) > maxURI && to.Size() > maxShort {

@@ -93,7 +93,8 @@ func (p *Provider) AuthURL(a Attempt, state string) string {
 	return p.oauth("", a.Redirect).AuthCodeURL(state, options...)
 }
 
-// expectedProvider returns the provider to which an attempt went, if the answer is its and it is still the same.
+// expectedProvider returns the provider to which an attempt went, if the reply comes from that provider
+// and its configuration has not changed.
 func (c *Client) expectedProvider(
 	ctx context.Context, view *state.View, a Attempt, query url.Values,
 ) (*Provider, error) {

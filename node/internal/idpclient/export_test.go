@@ -31,6 +31,8 @@ func ParseRetryAfter(value string) time.Duration {
 }
 
 // Exchange is the part of Interpret that turns a code into a proof.
-func (c *Client) Exchange(ctx context.Context, view *state.View, p *Provider, a Attempt, code string) (Proof, error) {
+func (c *Client) Exchange(
+	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
+) (Proof, error) {
 	return c.redeem(ctx, view, p, a, code)
 }

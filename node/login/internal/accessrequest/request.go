@@ -179,7 +179,8 @@ func (h *Handler) confirmURL(id string) string {
 	if p := h.View.Config.Providers[h.Who.Provider()]; p == nil || !p.CanReauthenticate() {
 		return ""
 	}
-	return h.StepUpURL(web.Target{Host: h.Host, URI: web.PathRequests + id}, identity.StepUp{Fresh: true, MFA: true})
+	return h.StepUpURL(web.Target{Host: h.Host, URI: web.PathRequests + id},
+		identity.StepUp{Fresh: true, MFA: true})
 }
 
 // Waiting lists the requests that wait for the user, for the portal.
@@ -211,8 +212,8 @@ func (h *Handler) accessRequest(id string) error {
 				"requests in the console. You are signed in as " + cmp.Or(h.Who.Email, h.Who.Subject) + ".",
 			Links: h.PortalLink(), OtherAccount: true}
 	case h.HTTP.Method == http.MethodPost && !h.View.MayEnd(&h.Who, r):
-		return h.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an approver or an "+
-			"administrator can end the access"))
+		return h.changed(nil, fault.New(fault.Denied, "you may only read this request: its requester, an "+
+			"approver or an administrator can end the access"))
 	case h.HTTP.Method == http.MethodPost:
 		answer := h.Form("answer")
 		after, err := h.answerRequest(r.Id, answer)
@@ -278,7 +279,8 @@ func (h *Handler) changed(r *iapmeshv1.AccessRequest, err error) error {
 			title = "The action could not be confirmed"
 		}
 		return web.Failure{Kind: fault.KindOf(err), Code: codeAccess, Title: title, Err: err,
-			Text: whyNotChanged(err), Links: []page.Link{{Text: "Go back", URL: h.WithReturn(h.HTTP.URL.EscapedPath())}}}
+			Text:  whyNotChanged(err),
+			Links: []page.Link{{Text: "Go back", URL: h.WithReturn(h.HTTP.URL.EscapedPath())}}}
 	case page.Wanted(h.HTTP):
 		h.Redirect(codeAccess, h.WithReturn(web.PathRequests+r.Id))
 	default:

@@ -91,7 +91,8 @@ func (h *handler) listConsents(subject, sessionID string) (*iapmeshv1.ListConsen
 	}
 	ctx, cancel := context.WithTimeout(h.HTTP.Context(), leaderTimeout)
 	defer cancel()
-	return h.cfg.Consents.ListConsents(ctx, &iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
+	return h.cfg.Consents.ListConsents(ctx,
+		&iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
 }
 
 // endConsent returns nil if the consent has ended, or there is none. The call counts against the limit of by.

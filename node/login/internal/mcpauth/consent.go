@@ -104,7 +104,8 @@ func (h *handler) consent() error {
 		return nil
 	}
 
-	here := web.Target{Host: h.Settings.SignInHost, URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
+	here := web.Target{Host: h.Settings.SignInHost,
+		URI: web.PathConsent + req.Route.Name + "?" + req.Query().Encode()}
 	if h.Host != here.Host {
 		h.Redirect("sign_in", here.URL(h.Port))
 		return nil
@@ -139,13 +140,15 @@ func (h *handler) consent() error {
 	}
 }
 
-func (h *handler) askUser(req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time) error {
+func (h *handler) askUser(
+	req *oauth.Request, s *session.Session, name string, here web.Target, ends time.Time,
+) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
 		return fault.Wrap(fault.Internal, err) // it was parsed before
 	}
-	q := question{User: cmp.Or(h.Who.Email, h.Who.Subject), Route: req.Route.Called(), Host: req.Host, Name: name,
-		Receiver: to.Host, Local: req.Local(), Ends: h.When(ends), Clients: web.PathClients,
+	q := question{User: cmp.Or(h.Who.Email, h.Who.Subject), Route: req.Route.Called(), Host: req.Host,
+		Name: name, Receiver: to.Host, Local: req.Local(), Ends: h.When(ends), Clients: web.PathClients,
 		OtherAccount: h.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
 	if to.Scheme != "http" && to.Scheme != "https" {
 		q.Receiver = to.Scheme + "://" + to.Host

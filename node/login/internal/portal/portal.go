@@ -1,5 +1,6 @@
 // Package portal lists the applications and Kubernetes clusters that a user may open. It predicts the policy
-// decision for the first request to each route. The list grants nothing: the proxy still decides each request.
+// decision for the first request to each route. The list grants nothing: the proxy still decides each
+// request.
 package portal
 
 import (
@@ -45,13 +46,14 @@ type portal struct {
 	Search        bool
 	Asked         string // what the user searches for
 	Websites      []application
-	Servers       []application               // with TCP
-	MCP           []application               // servers for AI agents, which a browser cannot open
-	Login         string                      // the command that signs in a terminal
-	Refused       *page.Message               // why they may not open the application with exactly this name or address
-	Missing       page.Message                // what to do if an application is not in the list
-	Waiting       []accessrequest.PortalEntry // that the user may answer
-	Offers        []accessrequest.Offer
+	Servers       []application // with TCP
+	MCP           []application // servers for AI agents, which a browser cannot open
+	Login         string        // the command that signs in a terminal
+	Refused       *page.Message // why they may not open the application with exactly this name or address
+	Missing       page.Message  // what to do if an application is not in the list
+
+	Waiting []accessrequest.PortalEntry // that the user may answer
+	Offers  []accessrequest.Offer
 }
 
 // application is a route at one of its addresses.
@@ -65,8 +67,8 @@ type application struct {
 	moreServers bool
 }
 
-// Serve lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows their
-// name or address, and no more than a visit there would.
+// Serve lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows
+// their name or address, and no more than a visit there would.
 func Serve(req *web.Request, requests *accessrequest.Handler) error {
 	h := &handler{req}
 	token := session.ReadCookie(h.HTTP)

@@ -59,7 +59,9 @@ func (h *handler) withinReach(a application, s *session.Session, also ...string)
 
 // RequiredStepUps returns the step-ups after which a session could open a route at an address. It returns
 // nothing if the session already can, or if no step-up would help.
-func RequiredStepUps(r *web.Request, route *resource.Route, at web.Target, s *session.Session) []identity.StepUp {
+func RequiredStepUps(
+	r *web.Request, route *resource.Route, at web.Target, s *session.Session,
+) []identity.StepUp {
 	h := &handler{r}
 	a := h.application(route, at)
 	first := h.requestOf(a, s)

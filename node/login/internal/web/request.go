@@ -2,8 +2,8 @@
 // the user's session on the sign-in host, return URLs, responses and audit records.
 //
 // A handler either writes a response or returns an error, never both. Package login passes the error to
-// [Request.Report] and [Request.WriteFailure], so each failure is audited and rendered once. Return a [Failure]
-// to choose the page.
+// [Request.Report] and [Request.WriteFailure], so each failure is audited and rendered once. Return a
+// [Failure] to choose the page.
 package web
 
 import (

@@ -37,7 +37,8 @@ func (r *Request) SignedIn() (ok bool, err error) {
 		(s == nil || stalegroups.ForRequests(r.View, &s.Identity) || r.MustCheck(s)):
 		return false, r.BeginSignIn(r, here, false)
 	case s == nil: // browsers block a form that is redirected to an identity provider
-		return false, Failure{Kind: fault.Unauthenticated, Title: "Your session has ended", Text: "Nothing was changed.",
+		return false, Failure{Kind: fault.Unauthenticated, Title: "Your session has ended",
+			Text:  "Nothing was changed.",
 			Links: []page.Link{{Text: "Sign in again", URL: here.URL(r.Port)}}}
 	}
 
