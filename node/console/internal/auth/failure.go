@@ -41,6 +41,10 @@ func (h *Handler) refuseCallback(r *web.Request, who identity.Identity, err erro
 	}
 	if who.Subject == "" {
 		logAnonymousFailure(r, m.Request, err)
+
+		// Strangers must not be able to write admin records, and only proxies may write sign-in records.
+		record.Kind = audit.KindRefusals
+		record.Refusals = &audit.Span{Count: 1, Reason: record.Reason, From: record.Time, To: record.Time}
 		if provider := a.Question.Attempt.Provider; provider != "" {
 			record.Detail["provider"] = provider
 		}
