@@ -35,7 +35,7 @@ func RunAlone(
 	defer waiting.Stop()
 
 	err = fault.New(fault.Unavailable, "the engine did not become its own leader within %v", leadWithin)
-	// RunAsLeader's error only reports that the leading context was canceled, so it is ignored.
+	// RunAsLeader's error only reports that its context was canceled, so it is ignored.
 	_ = s.RunAsLeader(leading, func(ctx context.Context, _ store.Term) error {
 		defer cancel()
 		waiting.Stop()

@@ -21,8 +21,8 @@ const (
 	commandRecords = 3
 )
 
-// command is a decoded log entry. It starts a new epoch if epoch is nonzero. Otherwise it commits txn, to the
-// records if records is set and to the state if not.
+// command is a decoded log entry. If epoch is nonzero, the command starts a new epoch. Otherwise it applies
+// txn, either to store.Records (if the records field is set) or to the replicated map.
 type command struct {
 	txn     store.Txn
 	records bool

@@ -7,7 +7,7 @@ import (
 )
 
 // barrierEntry is the term and index of the last barrier. The log is known to be applied up to that index,
-// even though not every entry reaches the state machine. Only the running quorum round accesses it.
+// even though not every entry reaches the state machine. Only the quorum round in progress accesses it.
 type settled struct{ term, index uint64 }
 
 // confirm runs one quorum round. It appends no log entry while there are no writes, so the disks of an idle
@@ -47,7 +47,7 @@ func (s *Store) confirm(r *raft.Raft) error {
 }
 
 // confirmedSince reports whether a majority of voters acknowledged this member as the leader of term, in
-// response to requests sent after since.
+// response to requests sent after the given time.
 func (s *Store) confirmedSince(r *raft.Raft, term uint64, since time.Time) bool {
 	voters, confirmed := 0, 0
 	for _, m := range r.GetConfiguration().Configuration().Servers {

@@ -27,7 +27,8 @@ type fsm struct {
 
 	// onCommitted is called with the last index of each batch from raft, before readers see the batch.
 	onCommitted func(notice) error
-	onRewritten func(snapshot io.Reader) // called if the leader's log or snapshot lacks applied entries
+	// onRewritten is called if the leader's log or snapshot lacks entries that this member has already applied.
+	onRewritten func(snapshot io.Reader)
 
 	// halted is the first error that onCommitted returned. That batch was skipped, so no later batch can be
 	// applied.

@@ -184,7 +184,7 @@ func (s *logStore) replay(f *fsm, snapshot, marked uint64) error {
 		if l.Type == raft.LogConfiguration && i > snapshot {
 			s.members = raft.DecodeConfiguration(l.Data)
 		}
-		if i <= committed && i > f.applied.Load() { // the snapshot contains the earlier entries
+		if i <= committed && i > f.applied.Load() { // skip earlier entries, which the snapshot already contains
 			logs = append(logs, l)
 		}
 		if len(logs) == batch || i == last || i == committed {

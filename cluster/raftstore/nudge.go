@@ -98,8 +98,8 @@ func (p *nudgedPipeline) run() {
 	}
 }
 
-// commitIndexFor returns the commit index that is safe to send to a follower, given that last describes the
-// entries sent so far. The result is never lower than the commit index in last.
+// commitIndexFor returns the commit index that is safe to send to a follower. The last argument is the most
+// recent request sent to that follower, and the result is never lower than that request's commit index.
 func (n notice) within(last *raft.AppendEntriesRequest) uint64 {
 	if n.term > last.Term { // this member was deposed and learned of the commit from the new leader
 		return last.LeaderCommitIndex

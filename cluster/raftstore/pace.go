@@ -30,7 +30,8 @@ func (p *pace) relax() {
 	p.calm.Store(&calm)
 }
 
-// wait blocks until the next heartbeat is due, given that the previous heartbeat was sent at last.
+// wait blocks until the next heartbeat is due. The last argument is the time at which the previous heartbeat
+// was sent.
 func (p *pace) wait(last time.Time, ending <-chan struct{}) {
 	select {
 	case <-time.After(p.every - time.Since(last)):

@@ -83,10 +83,12 @@ type Config struct {
 	RPCTimeout        time.Duration // timeout for each raft RPC; default 10s
 	SnapshotInterval  time.Duration // how often to check whether a snapshot is due; default 30s
 	SnapshotThreshold uint64        // number of log entries between snapshots; default 8192
-	TrailingLogs      uint64        // entries kept after a snapshot for lagging followers; default 10240
-	MaxRPCsInFlight   int           // limit on pipelined RPCs per follower; default 130
-	History           int           // number of recent changes kept for resuming watches; default 1024
-	DiskStall         time.Duration // write timeout that triggers ErrDiskStalled; default 5s
+	// TrailingLogs is the number of log entries that are retained when a snapshot is taken, so that lagging
+	// followers can catch up. The default is 10240.
+	TrailingLogs    uint64
+	MaxRPCsInFlight int           // limit on pipelined RPCs per follower; default 130
+	History         int           // number of recent changes kept for resuming watches; default 1024
+	DiskStall       time.Duration // write timeout that triggers ErrDiskStalled; default 5s
 
 	// Ask queries another control node at startup, so that this member can decide whether it is safe to vote.
 	// last is the last index in this member's log. Known lists nodes to query in addition to the voters in the

@@ -106,9 +106,9 @@ func (s *logStore) DeleteRange(from, to uint64) error {
 	return s.LogStore.DeleteRange(from, to)
 }
 
-// extends reports whether the state sent by the leader can be a descendant of the local state, present, which
-// includes all commits up to applied. Every entry in sent that was written at or before applied must have the
-// same revision in present.
+// extends reports whether the state sent by the leader can be a descendant of the local state, which includes
+// all commits up to the applied index. Every sent entry that was written at or before that index must have
+// the same revision in the local state.
 func extends(sent, present *statemap.State, applied uint64) bool {
 	for e := range sent.All() {
 		if have, _ := present.Get(e.Key); e.Revision.Index <= applied && !e.Revision.Same(have.Revision) {

@@ -132,8 +132,8 @@ func (s *Store) watchDisk(ctx context.Context) error {
 	tick := time.NewTicker(look)
 	defer tick.Stop()
 
-	// A stall must be seen on two consecutive checks, and late records the first. If the process itself was
-	// paused, the write will have finished by the second check.
+	// A stall must be seen on two consecutive checks; late is set by the first one. This avoids a false alarm
+	// when the whole process was paused, because the write then finishes before the second check.
 	late := false
 	for {
 		select {

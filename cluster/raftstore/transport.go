@@ -105,8 +105,8 @@ type retryTransport struct {
 // Consumer implements raft.Transport.
 func (t *retryTransport) Consumer() <-chan raft.RPC { return t.inbound.requests }
 
-// receive calls note for each incoming request and then forwards the request to raft, until the member shuts
-// down.
+// receive passes each incoming request to the note callback and then forwards it to raft, until the member
+// shuts down.
 func (t *retryTransport) receive(early *earlyRequests, note func(request any)) {
 	pass := func(rpc raft.RPC) {
 		note(rpc.Command)
@@ -222,7 +222,8 @@ func (t *retryTransport) AppendEntriesPipeline(
 	return t.NetworkTransport.AppendEntriesPipeline(id, t.stream.target(id, target))
 }
 
-// InstallSnapshot implements raft.Transport. It does not retry, because data can be read only once.
+// InstallSnapshot implements raft.Transport. It does not retry, because the snapshot data can be read only
+// once.
 func (t *retryTransport) InstallSnapshot(
 	id raft.ServerID, target raft.ServerAddress, args *raft.InstallSnapshotRequest,
 	resp *raft.InstallSnapshotResponse, data io.Reader,

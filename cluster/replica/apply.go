@@ -16,7 +16,7 @@ type step struct {
 	scope   string // set only for a reset
 }
 
-// plan computes the steps that result from applying updates to the state now. If an update is invalid, plan
+// plan computes the steps that result from applying updates to the given state. If an update is invalid, plan
 // returns an error along with the steps for the preceding updates.
 func plan(now *statemap.State, updates []update) ([]step, error) {
 	var steps []step

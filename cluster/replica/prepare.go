@@ -24,7 +24,7 @@ type preparedEntry struct {
 	routine   bool
 }
 
-// prepare applies Trim, Recipient and Routine to a commit.
+// prepare applies the Trim, Recipient and Routine callbacks to each entry of a commit.
 func (cfg *ServerConfig) prepare(c store.Change) *preparedCommit {
 	p := &preparedCommit{revision: revisionProto(c.Revision), entries: make([]preparedEntry, len(c.Entries))}
 	for i, e := range c.Entries {

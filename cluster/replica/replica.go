@@ -51,9 +51,9 @@ type Config struct {
 	// Dial connects to a control node. It is called again after each disconnection, and should then choose a
 	// different control node if possible. source identifies the control node in logs.
 	Dial func(ctx context.Context) (client iapmeshv1.MeshServiceClient, source string, err error)
-	// OnPong is called with the response to a ping that was sent at time asked. When the control node
-	// responded, its view had revision at and was no older than age. OnPong is not called if the response has
-	// no age.
+	// OnPong is called for each response to a ping. Its arguments are the time at which the ping was sent, the
+	// revision of the control node's view when it responded, and an upper bound on that view's age. OnPong is
+	// not called if the response has no age.
 	OnPong func(asked time.Time, at store.Revision, age time.Duration)
 	Logger *slog.Logger
 	Now    func() time.Time // clock for ping timestamps and disk retries
@@ -152,7 +152,7 @@ func (r *Replica) open() error {
 		r.cfg.Logger.Warn("the last write to the copy of the state is incomplete, and ignored", "bytes", torn)
 	}
 
-	// An earlier process may have been killed between a write and its sync.
+	// Sync the directory, because an earlier process may have been killed between a write and its sync.
 	var stored store.Revision
 	if err := atomicfile.SyncExisting(r.cfg.Dir); err != nil {
 		r.cfg.Logger.Error("cannot sync the copy of the state on disk", "error", errors.Join(err, r.disk.abandon()))

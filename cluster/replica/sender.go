@@ -14,9 +14,9 @@ import (
 // follower's next ping. Followers ping once a second at different offsets, which spreads the load.
 
 const (
-	// pacedStreams is the number of followers at which a server starts to hold routine commits.
+	// pacedStreams is the number of followers at which a server starts to delay routine commits.
 	pacedStreams = 32
-	// maxHold is the longest that a commit is held if the follower's ping is late.
+	// maxHold is the maximum time that a routine commit is delayed if the follower's ping is late.
 	maxHold = 1100 * time.Millisecond
 	// maxHeldEntries limits the number of entries that a stream holds back. A stream that reaches the limit
 	// flushes immediately.
@@ -27,7 +27,7 @@ const (
 // Raft's goroutines wait in the same queues, and a leader that is silent for a third of a second is replaced.
 type turnstile chan struct{}
 
-// turnstileWidth is how many streams a turnstile admits in each round of the scheduler.
+// turnstileWidth is how many streams can pass through a turnstile at the same time.
 const turnstileWidth = 16
 
 // pass blocks until the caller may write. The caller occupies a slot only while it yields to other
@@ -49,7 +49,7 @@ type sender struct {
 	held        []*iapmeshv1.Change
 	heldEntries int
 	lastPong    time.Time
-	timer       *time.Timer // sends the held commits if no ping arrives; nil until the first one is held
+	timer       *time.Timer // flushes the held commits if no ping arrives; nil until a commit is first held
 }
 
 // sendChange sends the held commits, and then c.

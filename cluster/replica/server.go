@@ -23,10 +23,10 @@ import (
 type ServerConfig struct {
 	Reader store.Reader
 	MeshID string
-	// Scope returns admit, which reports whether a node may receive a key. It must decide from a state no older
-	// than revision at, and wait for such a state if necessary. version identifies the set of admitted keys, so
-	// admit must give the same results as long as version is unchanged. When version changes, the follower
-	// receives the full state again. Scope is called for every change.
+	// Scope returns admit, a function that reports whether a node may receive a key. Scope must decide from a
+	// state that is no older than the given revision, and wait for such a state if necessary. version
+	// identifies the set of admitted keys, so admit must give the same results as long as version is unchanged.
+	// When version changes, the follower receives the full state again. Scope is called for every change.
 	Scope func(ctx context.Context, node string,
 		at store.Revision) (version string, admit func(key string) bool, err error)
 	// Trim, if not nil, returns a value without the parts that no follower needs. It must not modify its
@@ -162,8 +162,8 @@ func (s *Server) leave(o *outgoing) {
 	o.sender.close()
 }
 
-// updatePacing turns the holding of routine commits on or off, based on the number of streams. The caller
-// must hold s.mu.
+// updatePacing enables or disables the delaying of routine commits, based on the number of streams. The
+// caller must hold s.mu.
 func (s *Server) updatePacing() {
 	s.paced.Store(s.cfg.Routine != nil && len(s.streams) >= pacedStreams)
 }
@@ -191,8 +191,8 @@ func (o *outgoing) follow(start *iapmeshv1.FollowStart) error {
 }
 
 // streamScope sends changes until the follower's scope version changes, and then returns the revision and
-// scope to restart from. held admits the keys that the follower already has, and is nil if the follower has
-// no state yet.
+// scope to restart from. The held function reports whether a key is in the scope that the follower already
+// has. It is nil if the follower has no state yet.
 func (o *outgoing) until(
 	after store.Revision, scope string, held func(string) bool,
 ) (store.Revision, string, error) {

@@ -116,8 +116,8 @@ func (m *Map) ended(ctx context.Context) error {
 	}
 }
 
-// awaitNext blocks until a newer state replaces now. It returns an error if ctx is canceled or the Map is
-// closed first.
+// awaitNext blocks until the given state is replaced by a newer one. It returns an error if ctx is canceled
+// or the Map is closed first.
 func (m *Map) pause(ctx context.Context, now *State) error {
 	select {
 	case <-now.replaced:

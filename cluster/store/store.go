@@ -78,12 +78,12 @@ type Reader interface {
 	Get(ctx context.Context, key string) (Entry, error)
 	// List returns the entries under prefix in key order, and the revision at which they were read.
 	List(ctx context.Context, prefix string) ([]Entry, Revision, error)
-	// Watch yields, in order, the commits that follow revision after. It starts with a Reset if after is zero,
-	// has been compacted or is from an earlier epoch, and yields another Reset whenever the consumer falls too
-	// far behind. If after is ahead of the reader, Watch waits rather than yield an older state. The sequence
-	// ends with ctx's error, or with Unavailable when the reader is closed.
+	// Watch yields, in order, the commits that follow the given revision. It starts with a Reset if that
+	// revision is zero, has been compacted or is from an earlier epoch, and yields another Reset whenever the
+	// consumer falls too far behind. If the revision is ahead of the reader, Watch waits rather than yield an
+	// older state. The sequence ends with ctx's error, or with Unavailable when the reader is closed.
 	Watch(ctx context.Context, after Revision) iter.Seq2[Change, error]
-	// Wait blocks until reads reflect revision at or a later revision.
+	// Wait blocks until reads reflect the given revision or a later one.
 	Wait(ctx context.Context, at Revision) error
 }
 
