@@ -62,7 +62,8 @@ func (v *Verifier) Bookmarks() (all []Bookmark) {
 		b.Earlier, b.Findings = 0, slices.Clone(s.report.Findings[:len(b.Findings)])
 		for i := range b.Findings {
 			f := &b.Findings[i]
-			f.To, f.Lost, f.Accepted = min(f.To, b.Size), false, false // flagEach may have extended f past b.Size
+			// flagEach may have extended the finding past the bookmark.
+			f.To, f.Lost, f.Accepted = min(f.To, b.Size), false, false
 		}
 		all = append(all, b)
 	}

@@ -20,8 +20,8 @@ import (
 // MaxNote is the maximum size of a signed checkpoint in bytes.
 const MaxNote = 4 << 10
 
-// Checkpoint describes the current state of a node's Merkle tree. A node signs one every second. It is
-// encoded as a C2SP tlog-checkpoint:
+// Checkpoint describes the current state of a node's Merkle tree. A node signs a checkpoint every second. It
+// is encoded as a C2SP tlog-checkpoint:
 //
 //	iapmesh/audit/v1/<mesh>/<node>/<run>
 //	<size>

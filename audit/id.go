@@ -50,8 +50,9 @@ func ParseID(s string) (ID, error) {
 	return ID{Node: node, Run: run, Seq: n}, nil
 }
 
-// Run identifies the log that a node writes from one start until it stops. It consists of the start time in
-// milliseconds (48 bits) and 16 random bits, so runs sort by age. Its string form is 16 hexadecimal digits.
+// Run identifies the log that a node writes between a start and the following stop. It consists of the start
+// time in milliseconds (48 bits) and 16 random bits, so runs sort by age. Its string form is 16 hexadecimal
+// digits.
 type Run uint64
 
 func (r Run) String() string { return fmt.Sprintf("%016x", uint64(r)) }

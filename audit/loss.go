@@ -136,7 +136,8 @@ func Cover(losses, accepted []Loss) []Loss {
 }
 
 // Accept applies the losses that an owner has accepted, each of which has its acceptance ID in Accepted. If
-// they cover all of a node's losses, the findings that only describe those losses stop being alarming.
+// they cover all of a node's losses, the findings that only describe those losses are marked as accepted, and
+// Finding.Alarming returns false for them.
 func (r Report) Accept(accepted []Loss) {
 	byNode, open := map[string][]Loss{}, map[string]bool{}
 	for _, l := range accepted {
@@ -174,7 +175,8 @@ func (r Report) Losses() []Loss {
 // listLosses derives losses from the findings of one node's runs, which must be sorted oldest first. Each
 // run's report receives the run's own losses and any losses between the previous run and this run.
 func listLosses(runs []*runState) {
-	var signed, settled place // the end of the signed records, and of the runs accounted for so far
+	// Signed is the end of the node's signed records. settled is how far the earlier runs are accounted for.
+	var signed, settled place
 	var settledAt time.Time
 	for _, s := range runs {
 		if s.signed > 0 {

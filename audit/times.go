@@ -46,7 +46,8 @@ func (t *times) repeated(c Checkpoint) bool {
 }
 
 // note tracks the timestamp of a record that the next checkpoint covers. A record may be older than the
-// previous checkpoint if it counts past events or repeats a record of another run (the "of" detail).
+// previous checkpoint if it counts past events or has the "of" detail. That detail marks records that repeat
+// a record of another run, and records that are deliberately written late.
 func (t *times) note(seq uint64, r *Record) {
 	if t.late.at.IsZero() || r.Time.After(t.late.at) {
 		t.late = dated{seq, r.Time}

@@ -175,15 +175,16 @@ type runState struct {
 	from     uint64 // seq of the first record that the next checkpoint will verify
 	next     uint64 // seq of the next record
 	previous map[string]string
-	first    int     // size in bytes of the run's first record, which previous comes from
+	first    int     // size in bytes of the run's first record, which is the source of the previous field
 	repeated *uint64 // the first record of the previous run that this run repeats, or nil
 	writer   *Writer // nil if the node is unknown
 	times    times
-	roots    map[uint64]Hash // the newest verified checkpoint's root by size; the next run refers to it
-	claimed  deletion        // the latest deletion that an edge has claimed
-	deleted  deletion        // the latest deletion whose edge a checkpoint has verified
-	signed   uint64          // the largest size that the node has signed, whether or not the records match
-	dated    int             // number of findings that setUntil has processed
+	// roots maps the size of the newest verified checkpoint to its root, which the next run refers to.
+	roots   map[uint64]Hash
+	claimed deletion // the latest deletion that an edge has claimed
+	deleted deletion // the latest deletion whose edge a checkpoint has verified
+	signed  uint64   // the largest size that the node has signed, whether or not the records match
+	dated   int      // number of findings that setUntil has processed
 
 	mark     mark
 	resumed  uint64     // tree size of the bookmark passed to Resume, or 0
@@ -192,8 +193,10 @@ type runState struct {
 	required uint64     // number of records that the node has reported having
 
 	// The following fields are set by Report.
-	settled    uint64 // every record before this seq is verified or has a finding
-	cutShort   bool   // the next run refers to records of this run that no checkpoint covers
+	settled uint64 // every record before this seq is verified or has a finding
+	// cutShort is true if the next run, a bookmark or the node's own report refers to records of this run that
+	// no checkpoint covers.
+	cutShort   bool
 	lostBefore []Loss // losses in the previous run
 }
 

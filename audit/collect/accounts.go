@@ -25,7 +25,8 @@ func (s *search) resolveAccounts(covered *coverage) error {
 		return nil
 	}
 
-	// The sign-in may have happened at any time, so search the whole log only if some record needs the lookup.
+	// The sign-in may have happened at any time, so the lookup searches the whole log. Skip the lookup unless a
+	// record needs it.
 	wider := f
 	withoutUser(&wider)
 	wider.lacks = auditfacts.LacksTargetEmail

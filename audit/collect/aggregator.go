@@ -32,7 +32,7 @@ type Aggregator struct {
 	metrics *metrics
 	unlock  func() error // releases the directory lock; nil after Close
 	changes changeLog
-	offline bool // true if the store is read-only and has no connection to the mesh
+	offline bool // true if the store was opened read-only, without information about the mesh
 
 	stopping atomic.Bool // true once records from nodes are no longer accepted
 
@@ -51,7 +51,8 @@ type Aggregator struct {
 	remainders map[string]*remainder // by node; guarded by mu
 	retired    map[string]time.Time  // unused index files, with the time they were retired
 	exporters  []*Exporter
-	excess     time.Time // files last written by this time were deleted to enforce the size limit
+	// excess is the size limit's cutoff: files last written at or before this time were deleted.
+	excess time.Time
 }
 
 // formatFile holds the format version of all files in a store, including the files of its exports. If it is

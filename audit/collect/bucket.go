@@ -81,16 +81,18 @@ type bucket struct {
 	tried  chan struct{} // closed after the first listing attempt
 
 	// Guarded by Aggregator.upkeep.
-	use        bucketUse
-	members    map[string][]policy       // retention policies by aggregator
-	owners     map[string]bool           // every aggregator that has been a member or had a pack in the bucket
-	local      map[string]objects.Object // objects that are still on the local disk
-	days       map[string]bool           // prefixes to list next
-	listedAll  time.Time
-	deleted    map[series]uint64    // for each series, the seq before which a marker replaces the records
-	doomed     map[string]time.Time // objects that a marker has replaced, and since when
-	origins    map[string]string    // for each copy's path, the aggregator that received its records first-hand
-	unfinished bool                 // true if more objects remain to be moved
+	use       bucketUse
+	members   map[string][]policy       // retention policies by aggregator
+	owners    map[string]bool           // every aggregator that has been a member or had a pack in the bucket
+	local     map[string]objects.Object // objects that are still on the local disk
+	days      map[string]bool           // prefixes to list next
+	listedAll time.Time
+	// deleted holds, for each series, the sequence number before which a marker replaces the records.
+	deleted map[series]uint64
+	// Objects that a marker has replaced, with the time their deletion was scheduled.
+	doomed     map[string]time.Time
+	origins    map[string]string // for each copy's path, the aggregator that received its records first-hand
+	unfinished bool              // true if more objects remain to be moved
 
 	mu       sync.Mutex
 	listed   time.Time          // start time of the last listing attempt; zero if it failed

@@ -24,7 +24,7 @@ const (
 	listAllEvery = time.Hour
 
 	// sharedPrefix is the name prefix of shared lanes. A shared lane is read-only and has no directory. It
-	// contains the packs and the marker of one of another aggregator's lanes.
+	// contains the packs and the marker of a lane that belongs to another aggregator.
 	sharedPrefix = "shared-"
 )
 

@@ -200,7 +200,8 @@ func (s *settling) isOrphan(c laneStretch) (bool, error) {
 		s.origins[c.path], _ = lastSignature(f.Body)
 	}
 
-	// If this aggregator originally received the records itself, it has since lost its first-hand segment.
+	// Upload the copy if its origin has left the mesh, or if the origin is this aggregator, which must then
+	// have lost its first-hand segment.
 	return s.origins[c.path] == s.a.cfg.Node || s.hasLeft(s.origins[c.path]), nil
 }
 

@@ -102,8 +102,8 @@ type IndexService struct {
 	Aggregator *Aggregator
 }
 
-// CheckIndex implements AuditIndexService. It first reads all segments, and returns a Conflict error that
-// lists any damaged segments.
+// CheckIndex implements AuditIndexService. It first reads all segments. If any are damaged, it returns a
+// Conflict error that names them.
 func (s IndexService) CheckIndex(
 	_ *iapmeshv1.CheckIndexRequest, stream iapmeshv1.AuditIndexService_CheckIndexServer,
 ) error {

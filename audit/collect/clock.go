@@ -23,11 +23,13 @@ const maxAhead = 24 * time.Hour
 type clock struct {
 	on bool // if false, timestamps are left unchanged
 
-	passed []byte    // the last checkpoint read, until its time has been parsed into by
+	passed []byte    // the last checkpoint read; cleared once its storage time has been parsed
 	by     time.Time // a lower bound on when the current records were stored, by the aggregator's clock
 	run    audit.Run
-	until  uint64 // the records of run before this seq had been stored by the time next
-	next   time.Time
+	// until is the sequence number before which the run's records had been stored at the time in the next
+	// field.
+	until uint64
+	next  time.Time
 }
 
 // pass remembers a checkpoint that the cursor has read.

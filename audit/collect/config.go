@@ -30,8 +30,8 @@ type Config struct {
 	// Writer returns what the mesh knows about a node, or nil if the node is unknown. It is used to ensure that
 	// a node can only write records about itself. If Writer is nil, every record is read as it was written.
 	Writer func(node string) *audit.Writer
-	// Trusted reports whether a node may write without limits. Only a small amount of data is accepted from
-	// other nodes (see evicted.go). If nil, all nodes are trusted.
+	// Trusted reports whether a node may write without limits. Only a small amount of data is accepted from an
+	// untrusted node (see maxRemainder). If nil, all nodes are trusted.
 	Trusted func(node string) bool
 	// Convert reports whether closed segments should be converted to indexed packs. Releases before 0.3 cannot
 	// read such a store. Once conversion has started, it cannot be turned off. If nil, conversion does not

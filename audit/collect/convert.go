@@ -22,9 +22,9 @@ const (
 	archiveRetry = time.Minute
 	// convertBatch is the number of segments converted before the open segments are checked again.
 	convertAtOnce = 4
-	// These limit the closed segments that keep an in-memory index, as multiples of the full segment size. The
-	// first applies to segments waiting to be converted, and the second to copies waiting for another
-	// aggregator to upload their records.
+	// These constants limit the total size of the closed segments that keep an in-memory index, in multiples of
+	// the full segment size. The first applies to segments waiting to be converted, and the second to copies
+	// waiting for another aggregator to upload their records.
 	maxWaitingIndexed  = 3
 	maxWithheldIndexed = 8
 )

@@ -51,7 +51,7 @@ type Copier struct {
 
 const (
 	copyLagToReport = time.Minute     // long enough that a restart is not reported
-	answerWithin    = 5 * time.Minute // timeout for a listing, and for each next verified part
+	answerWithin    = 5 * time.Minute // timeout for a listing, and between two verified parts of a response
 	maxPostponed    = 4 * maxListedRuns
 	maxCopyPause    = 600 // in multiples of CopierConfig.Interval
 )
@@ -99,8 +99,8 @@ func (c *Copier) Run(ctx context.Context) error {
 	return nil
 }
 
-// Behind returns the peers, sorted by name, that this aggregator has not been able to confirm it is caught up
-// with for at least a minute. Err is nil if the only cause is a large backlog.
+// Behind returns the peers that this aggregator has lagged behind, or has been unable to compare with, for at
+// least a minute. They are sorted by name. A peer's Err is nil if the only cause is a large backlog.
 func (c *Copier) Behind() []FailingAggregator { return c.behind(copyLagToReport) }
 
 func (c *Copier) behind(least time.Duration) (out []FailingAggregator) {

@@ -39,12 +39,13 @@ type part struct {
 // receiver verifies and stores the response to one FetchRanges call. It treats the response as untrusted.
 type receiver struct {
 	*Copier
-	peer     string
-	run      runKey
-	key      ed25519.PublicKey // public key of the run's node
-	wanted   ranges
-	expired  time.Time // retention would immediately delete records stored by this time
-	replaces string    // path of a damaged segment whose records are treated as missing
+	peer   string
+	run    runKey
+	key    ed25519.PublicKey // public key of the run's node
+	wanted ranges
+	// expired is the retention cutoff: records stored at or before this time would be deleted immediately.
+	expired  time.Time
+	replaces string // path of a damaged segment whose records are treated as missing
 
 	open    *part // the current part; if nil, frames are skipped until the next edge
 	bytes   int   // bytes received since the last verified part
@@ -135,7 +136,8 @@ func (r *receiver) verify(p *part) error {
 
 	aggregator, countersigned := lastSignature(p.note)
 	key, err := r.cfg.AggregatorKey(aggregator)
-	if err != nil { // NotFound would not be reported, which would hide that the records have only one copy
+	// Return Denied, because NotFound is never reported and would hide that the records have only one copy.
+	if err != nil {
 		return fault.New(fault.Denied, "countersignature at %d: %w", next, err)
 	}
 	if p.stored, err = audit.VerifyCountersignature(countersigned, aggregator, key); err != nil {

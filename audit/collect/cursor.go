@@ -20,8 +20,8 @@ type cursor struct {
 	run      audit.Run
 	segments []segment
 	damaged  func(text string) // called for invalid bytes, which are then skipped
-	verifies bool              // the caller detects missing records, so a dropped copy may be skipped
-	strict   bool              // the caller cannot reread later, so an unreadable pack is an error
+	verifies bool              // true if the caller detects missing records, so a dropped copy may be skipped
+	strict   bool              // true if the caller cannot reread later, so an unreadable pack is an error
 
 	// unread is the reason why a pack, or one of its blocks, was skipped. The pack's index and name still
 	// include the skipped records.

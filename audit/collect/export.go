@@ -45,8 +45,8 @@ type Exporter struct {
 	searched time.Time // timestamp of the last record that acceptsOther tried
 	progress exportProgress
 
-	// mu synchronizes the waiting method with Run, the only writer. It guards the fields below, including the
-	// contents of each run.
+	// mu guards the fields below, including the contents of each run. Only Run writes them, and the waiting
+	// method reads them concurrently.
 	mu    sync.Mutex
 	runs  map[runKey]*exportedRun
 	taken map[string]exportPosition // by node/run
@@ -352,7 +352,7 @@ func (e *Exporter) deliver(ctx context.Context, batch []Entry, read []*exportedR
 }
 
 // sendBatch sends records to the receiver. If the receiver refuses them, sendBatch bisects the batch down to
-// a single record. That record is skipped only if the receiver accepts a different record at the same time.
+// a single record. That record is skipped only if the receiver is currently accepting other records.
 // Otherwise the receiver is at fault, and all records wait.
 func (e *Exporter) hand(ctx context.Context, entries []Entry) error {
 	rejected := 0

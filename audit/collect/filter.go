@@ -34,13 +34,14 @@ type Filter struct {
 	From, To         time.Time       // From ≤ time < To
 	ProvisioningKeys map[string]bool // matches any of these provisioning or service key IDs
 	Node             string
-	Kind             audit.Kind // also "change", Searches or Events; audit.KindOutcome excludes events
-	WithoutEvents    bool
-	FirstEvents      bool   // match only the first event of each request
-	RequestID        string // a full ID, or a prefix of at least audit.ShortID characters
-	SessionID        string // a full ID or a prefix, like RequestID
-	Source           netip.Prefix
-	Path             string // matches the path and everything below it
+	// Kind is a record kind, or one of "change", Searches and Events. audit.KindOutcome does not match events.
+	Kind          audit.Kind
+	WithoutEvents bool
+	FirstEvents   bool   // match only the first event of each request
+	RequestID     string // a full ID, or a prefix of at least audit.ShortID characters
+	SessionID     string // a full ID or a prefix, like RequestID
+	Source        netip.Prefix
+	Path          string // matches the path and everything below it
 	// Text matches anything that User, RequestID, SessionID, Source, Path or ProvisioningKeys would match, and
 	// the records of the device or SSH fleet server with this name or host. If Kind is Events, it also matches
 	// statements and commands that contain the text.
@@ -174,7 +175,7 @@ type selector struct {
 	filter  Filter
 	needles []needle
 	text    []Filter // the interpretations of Filter.Text, one of which must match; empty if there is no Text
-	words   words    // text that also selects the events containing it
+	words   words    // normalized Filter.Text; events that contain it also match
 
 	covered *coverage // set if the search follows new records; may be nil
 }
@@ -301,7 +302,8 @@ func (f *Filter) needles() []needle {
 	all := []needle{userNeedle(f.User), needleOf(f.Route), needleOf(f.Decision),
 		needleOf(shortened(f.RequestID)), needleOf(f.SessionID), needleOf(strings.TrimSuffix(f.Path, "/"))}
 	switch f.Kind {
-	case audit.KindForged, audit.KindOutcome: // these also match records stored with another kind
+	// No needle, because records stored with another kind can also match.
+	case audit.KindForged, audit.KindOutcome:
 	case Searches:
 		all = append(all, needleOf(string(audit.KindAdmin)))
 	default:
@@ -311,7 +313,7 @@ func (f *Filter) needles() []needle {
 	if f.device != "" {
 		all = append(all, needle{[]byte(deviceWord)})
 	}
-	if f.lacks != 0 { // among literal records, only events can lack a fact
+	if f.lacks != 0 { // among the records that satisfy auditfacts.IsLiteral, only events can lack a fact
 		all = append(all, needleOf(audit.DetailEvent))
 	}
 	if f.errors {

@@ -89,8 +89,9 @@ func (s *Scrubber) noteLost(lost []audit.Loss) {
 	s.save()
 }
 
-// missing returns the records that are known to have been stored, including those in earlier, but are not in
-// any segment. Records lost from a damaged segment are excluded, because the damage list tracks them.
+// missing returns the records that are known to have been stored but are not in any segment. The records in
+// the earlier argument count as having been stored. Records lost from a damaged segment are excluded, because
+// the damage list tracks them.
 func (s *Scrubber) missing(earlier inventory) ([]audit.Loss, error) {
 	runs, err := s.a.storedRuns("")
 	if err != nil {

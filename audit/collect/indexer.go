@@ -72,7 +72,7 @@ type row struct {
 	offset int64
 	frame  audit.Frame
 	record *audit.Record // nil if the record is invalid or was not wanted
-	joined *audit.Record // record, or a copy of it completed by decisionJoiner
+	joined *audit.Record // the record that filters see: the original, or a copy that decisionJoiner completed
 }
 
 // walk reads from the current position to the end of the segment. It decodes only the records for which
@@ -155,12 +155,14 @@ func newIndexer(r recordReader, run audit.Run) *indexer {
 // indexed describes an indexer's progress.
 type indexed struct {
 	index.Part
-	end    int64
-	next   uint64 // seq after the last indexed record
-	unread error  // as in cursor; if set, the index is missing records that the pack should contain
+	end  int64
+	next uint64 // seq after the last indexed record
+	// unread is set if records that the pack should contain could not be read, and so are missing from the
+	// index.
+	unread error
 }
 
-// catchUp extends the index to cover at least all of s. If also is not nil, it is called for each newly
+// catchUp extends the index to cover at least all of s. The optional callback is called for each newly
 // indexed record.
 func (x *indexer) catchUp(ctx context.Context, s segment, also func(row) error) (indexed, error) {
 	x.mu.Lock()

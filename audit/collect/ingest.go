@@ -256,7 +256,7 @@ func (a *Aggregator) prove(l *runLog, signed []byte) (*iapmeshv1.ShipResponse, e
 		Run: l.run.String(), NextSeq: c.Size, Root: c.Root[:], Note: countersigned}}}, nil
 }
 
-// inspect counts the records that their node is not allowed to write. They are stored anyway, because
+// inspect counts the records that the sending node is not allowed to write. They are stored anyway, because
 // omitting a record would break the proof of later records and block a node over a minor fault. Readers see
 // them as audit.KindForged (see recordReader.read).
 func (a *Aggregator) inspect(l *runLog, records []pendingFrame) {

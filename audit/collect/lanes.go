@@ -67,7 +67,8 @@ func storedLanes(dir string) ([]runKey, error) {
 	return keys, nil
 }
 
-// laneKeys returns the lanes of one node, or of all nodes if only is empty, sorted by node, run and lane.
+// laneKeys returns the lanes of the given node, or of all nodes if the name is empty, sorted by node, run and
+// lane.
 func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 	if only != "" {
 		if err := audit.CheckName(only); err != nil {
@@ -94,8 +95,8 @@ func (a *Aggregator) laneKeys(only string) ([]runKey, error) {
 		func(k runKey) bool { return only != "" && k.node != only }), nil
 }
 
-// storedRuns returns the lanes of one node, or of all nodes if only is empty, grouped by run and sorted by
-// node and run.
+// storedRuns returns the lanes of the given node, or of all nodes if the name is empty. The lanes are grouped
+// by run, and sorted by node and run.
 func (a *Aggregator) storedRuns(only string) ([][]*runLog, error) {
 	keys, err := a.laneKeys(only)
 	if err != nil {
@@ -131,7 +132,7 @@ type stretch struct {
 // stretches returns the lane's durable segments with their record ranges. A marker has an empty range.
 func (l *runLog) stretches() ([]stretch, error) { return l.stretchesIf(true) }
 
-// stretchesIf is like stretches, but if exact is false, a stretch's next may be too high.
+// stretchesIf is like stretches, but if exact is false, the end of a record range may be overestimated.
 func (l *runLog) stretchesIf(exact bool) ([]stretch, error) {
 	segments, size := l.extent()
 	all := make([]stretch, len(segments))

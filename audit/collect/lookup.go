@@ -230,9 +230,11 @@ func (s *search) selection(p *piece) (*selection, error) {
 	return sel, nil
 }
 
-// tally visits the terms within ranges that occur in records from the filter's time range. n is the number of
-// records with the term, except that it is a Unix time for termOpened and only a lower bound of at least 1
-// for termSubject. A term may be visited several times. The filter's other fields must be zero.
+// tally calls visit for each term in ranges that occurs in a record within the filter's time range. The
+// filter's other fields must be zero. A term may be visited several times.
+//
+// n is normally the number of records with the term. For termOpened it is a Unix time, and for termSubject it
+// is a lower bound of at least 1.
 func (s *search) tally(ranges []index.Range, visit func(term []byte, n uint64)) error {
 	var terms termList
 	one := func(r row) {

@@ -67,7 +67,8 @@ func (d *Departure) compare(ctx context.Context) (again bool, why string) {
 	others, answered, unasked := d.askOthers(ctx)
 	var wanted inventory
 	own := errors.ErrUnsupported
-	if conn := d.Running[d.Leaving]; conn != nil { // query it last, to include anything received meanwhile
+	// Query the leaving aggregator last, to include anything it received meanwhile.
+	if conn := d.Running[d.Leaving]; conn != nil {
 		wanted, own = listInventory(ctx, conn)
 	}
 
@@ -131,7 +132,7 @@ func (d *Departure) askOthers(ctx context.Context) (all inventory, answered, una
 }
 
 // mayHave returns the records of the entire log that the other aggregators lack, excluding accepted losses.
-// If they cannot be determined, why explains the reason.
+// If those records cannot be determined, it returns the reason in why.
 func (d *Departure) mayHave(
 	ctx context.Context, others inventory, answered []string,
 ) (lacking []audit.Loss, why string) {
@@ -156,7 +157,7 @@ func (d *Departure) mayHave(
 		wanted.addBefore(n.Id, end.GetRun(), end.GetStored())
 		switch whole := []audit.Loss{{Node: n.Id, ToRun: audit.EndOfLog}}; {
 		case !verify.MakesDecisions(n):
-		case n.Id == d.Leaving && end != nil: // its spool leaves with it
+		case n.Id == d.Leaving && end != nil: // the leaving node's spool is lost with the node
 			wanted.addBefore(n.Id, end.Run, end.Size)
 		case verify.Trusted(n) && !verify.ReportsEnd(n):
 			return nil, "node " + n.Name + " runs a release that does not report where its log ends"

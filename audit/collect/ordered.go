@@ -16,10 +16,11 @@ type track struct {
 	backward bool
 	node     string
 	pieces   []*piece // pieces not yet started, in reading order
-	bounds   []int64  // for each piece, a time that no record in it or a later piece precedes in reading order
-	current  *selection
-	blocks   []int   // unread blocks of current that contain selected records
-	entries  []Entry // entries that have been read but not yet yielded
+	// bounds holds a time for each piece. No record in that piece or a later piece sorts before it.
+	bounds  []int64
+	current *selection
+	blocks  []int   // unread blocks of current that contain selected records
+	entries []Entry // entries that have been read but not yet yielded
 }
 
 func (s *search) newTrack(pieces []*piece, backward bool) *track {
@@ -70,8 +71,8 @@ func (t *track) compare(o *track) int {
 	return order
 }
 
-// advance starts the next piece or reads the next block. When reading backward, it keeps no more than most
-// records from the block.
+// advance starts the next piece or reads the next block. When reading backward, the argument limits how many
+// of the block's records are kept.
 func (t *track) advance(most int) (err error) {
 	if len(t.blocks) == 0 {
 		t.close()

@@ -73,9 +73,8 @@ func (l *runLog) forgetPast() {
 	}
 }
 
-// holds compares a resent record with the stored one. It reports whether the same record or a different one
-// is stored at that position. If both results are false, the record is not stored here. The caller must hold
-// mu.
+// holds compares a resent record with the stored record at the same position, and reports whether they are
+// the same or differ. If both results are false, the record is not stored here. The caller must hold mu.
 func (l *runLog) holds(f audit.Frame) (same, other bool, err error) {
 	if f.Seq >= l.tree.Size() {
 		return false, false, nil

@@ -98,7 +98,9 @@ func rangesOf(message []*iapmeshv1.RecordRange) ranges {
 type holding struct {
 	records ranges
 	deleted uint64 // a marker replaces the records before this seq
-	expired uint64 // like deleted, but by this aggregator's own retention; never fetched again
+	// expired is like deleted, but only counts this aggregator's own retention. These records are never fetched
+	// again.
+	expired uint64
 }
 
 // lacks returns the ranges to fetch from a peer whose holding is offer. They include missing records, and

@@ -5,9 +5,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// An evicted node may still upload the decisions that it made before learning of its eviction. These limits,
-// counted from the start of the aggregator's process, prevent an attacker who controls the node from filling
-// the disk or memory.
+// An evicted node may still upload the decisions that it made before learning of its eviction. These limits
+// prevent an attacker who controls the node from filling the disk or memory. Usage is counted from the start
+// of the aggregator's process.
 const (
 	maxRemainder        = 1 << 30 // bytes of frames; the default size of a spool
 	maxRemainderRuns    = 32

@@ -69,7 +69,7 @@ func (s *Scrubber) repair(ctx context.Context, d damage) error {
 	switch {
 	case err != nil:
 		return err
-	case x == nil && !copies: // some of its records may have been sent to another aggregator
+	case x == nil && !copies: // some of the segment's records may have been sent to another aggregator
 		return r.replace(ctx, lost)
 	case len(open) > 0 && d.State == damageOpen:
 		return obstacle

@@ -36,13 +36,15 @@ type runLog struct {
 	copiedAt  time.Time // when a copy was last stored
 	begunAt   time.Time // when a file was last rotated because of its age
 	openSince time.Time // when closeIfDue first saw records in the last segment
-	latest    []byte    // the newest countersigned checkpoint of tree; if nil, the last stored one is the newest
-	pending   []pendingFrame
-	bytes     int   // total size of pending
-	forked    bool  // the run has forked, so further records are refused
-	accused   bool  // forged records in this run have already been logged
-	review    *past // nil unless the node has resent records
-	closed    bool  // no more writes are allowed, because the files may have a new owner
+	// latest is the newest countersigned checkpoint of the tree. If nil, the last stored checkpoint is the
+	// newest.
+	latest  []byte
+	pending []pendingFrame
+	bytes   int   // total size of pending
+	forked  bool  // true if the run has forked, so further records are refused
+	accused bool  // true once a forged record in this run has been logged
+	review  *past // nil unless the node has resent records
+	closed  bool  // true once writes are refused, because the files may have a new owner
 }
 
 type pendingFrame struct {

@@ -47,8 +47,8 @@ type ScrubConfig struct {
 	// Whole reports whether this aggregator should have the complete log, because it replicates from the others
 	// or is the only aggregator.
 	Whole func() bool
-	// Acknowledged returns each node's first record that no aggregator has acknowledged, for the nodes where
-	// the mesh knows it.
+	// Acknowledged returns the ID of each node's first record that no aggregator has acknowledged. It omits the
+	// nodes for which the mesh does not have this information.
 	Acknowledged func() []audit.ID
 	// Accepted returns all losses that owners have accepted.
 	Accepted func(context.Context) ([]*iapmeshv1.AcceptedLoss, error)

@@ -44,7 +44,7 @@ type piece struct {
 	about index.Part
 	found hits // hits cached by survey; if nil, selection looks them up again
 	empty bool // true if the piece has no selected records
-	idle  bool // true if the piece had no records at the start, so it may be recreated
+	idle  bool // true if the piece had no records when the search started, so it may be recreated
 }
 
 // openIndex is an index file that is opened lazily on the first read.
@@ -218,7 +218,7 @@ func (s *search) outside(p *piece) bool {
 	if s.filter.From.IsZero() || s.a.offline {
 		return false
 	}
-	margin := maxAhead // no record is dated further than this after it was stored
+	margin := maxAhead // a timestamp is never further ahead of the storage time, so no record is missed
 	if s.filter.Newest {
 		margin = clockMargin
 	}
@@ -336,8 +336,8 @@ type selection struct {
 	joiner decisionJoiner
 
 	other index.Set // the rows indexed under termOther
-	// countsRows is set if the caller counts rows using the index and filters only by time. search.read then
-	// adds a record with a readable timestamp to rows without decoding or visiting it.
+	// countsRows is set if the caller counts rows using the index and filters only by time. If a record's
+	// timestamp can be extracted, search.read then adds the record to rows without decoding or visiting it.
 	countsRows bool
 }
 
@@ -350,8 +350,8 @@ func (sel *selection) rowsOf(block int) (from, to uint32) {
 	return blocks[block].Row, to
 }
 
-// read visits the records of a block that are in rows and match the search, ignoring the first skip of those
-// rows. The caller must close the selection's cursor.
+// read visits the records of a block that are in the given set of rows and match the search. skip is the
+// number of leading rows of the set to ignore. The caller must close the selection's cursor.
 func (s *search) read(sel *selection, block int, rows index.Set, skip uint32, visit func(row)) error {
 	b, reader := sel.layout.Blocks[block], *sel.reader
 	reader.clock.on = reader.clock.on && b.Redated

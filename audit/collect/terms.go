@@ -31,16 +31,17 @@ const (
 	termLack     = 'l' // one bit of auditfacts.Lack
 	termMention  = 'm' // another name that Filter.User matches, preceded by a mention prefix
 	termNetwork  = 'n' // a source network, as a string
-	termOpened   = 'o' // subject and route; stores the last second that access was allowed instead of rows
-	termKey      = 'p' // each key that the record refers to
-	termRequest  = 'q' // a hash of the request ID's prefix; different IDs may collide
-	termRoute    = 'r' // route, decision, serving key, minting key, activity
-	termSession  = 's'
-	termResult   = 't' // resultError or resultRateLimited
-	termSubject  = 'u' // subject, serving key, minting key, activity
-	termDevice   = 'v' // the device, in lowercase
-	termRevoked  = 'w' // a session that was revoked
-	termOther    = 'x' // a record that the index does not describe, so every search reads it
+	// Subject and route; instead of rows, it stores when access was last allowed, in Unix seconds.
+	termOpened  = 'o'
+	termKey     = 'p' // each key that the record refers to
+	termRequest = 'q' // a hash of the request ID's prefix; different IDs may collide
+	termRoute   = 'r' // route, decision, serving key, minting key, activity
+	termSession = 's'
+	termResult  = 't' // resultError or resultRateLimited
+	termSubject = 'u' // subject, serving key, minting key, activity
+	termDevice  = 'v' // the device, in lowercase
+	termRevoked = 'w' // a session that was revoked
+	termOther   = 'x' // a record that the index does not describe, so every search reads it
 
 	termsVersion = "4"
 	// maxTerm limits the length of a term. A record with a longer term is indexed only under termOther, so that

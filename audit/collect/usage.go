@@ -159,7 +159,8 @@ func bytesOf(pieces []*piece) (sum int64) {
 	return sum
 }
 
-// refusalBytes is the approximate size of the refusal counts beyond which new counts omit the caller.
+// refusalBytes is a soft limit on the total size of the refusal counts. Beyond it, new counts omit the
+// caller.
 const refusalBytes = 1 << 20
 
 // refusals counts the denied requests in the filter's time range.
