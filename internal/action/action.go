@@ -1,24 +1,24 @@
-// Package action lists all that the leader does and records: the name of each action in the audit log, and
-// whether it may be done while that log has no room. It has no I/O. Package txn enforces the table
+// Package action lists every action that the leader performs and records, with its name in the audit log and
+// whether it is allowed while that log is full. It does no I/O. Package txn enforces the table
 // (docs/decisions/0068-a-change-is-committed-with-its-record.md).
 package action
 
 import "github.com/iapmesh/iapmesh/audit"
 
-// Effect says what becomes of an action while the audit log has no room for its record.
+// Effect determines whether an action is allowed while the audit log is too full to record it.
 type Effect int
 
-// The effects. The zero value is the strictest.
+// The values of Effect. The zero value is the strictest.
 const (
-	Grants    Effect = iota // it can give access, or reveals a secret: it is refused
-	TakesAway               // it only takes access away: it is done, and its record waits
-	Essential               // the mesh needs it to keep running, or to get room again: the same
+	Grants    Effect = iota // may grant access or reveal a secret, so it is refused
+	TakesAway               // only removes access, so it is allowed and recorded later
+	Essential               // needed to keep the mesh running or to free up space; treated like TakesAway
 )
 
-// Action is a row of the table. One name has two rows if its effect depends on the request.
+// Action identifies a row of the action table. Two actions share a name if the effect depends on the request.
 type Action int
 
-// The actions. A new one needs a row in table.
+// The actions. Each new action needs a row in table.
 const (
 	Apply Action = iota + 1
 	ApplyRemoval
@@ -117,10 +117,10 @@ const (
 
 // Row describes an action.
 type Row struct {
-	Name   string // the detail "action" of its record. Joins have none
+	Name   string // value of the record's "action" detail; empty for joins
 	Kind   audit.Kind
 	Effect Effect
-	// A second record, InForce, follows when every node has the change.
+	// Followed indicates that a second record, InForce, is written once the change has reached every node.
 	Followed bool
 }
 
@@ -134,9 +134,9 @@ const (
 	once     = false
 )
 
-var table = [end]Row{ // never written
+var table = [end]Row{ // read-only
 	Apply:          {"apply", admin, Grants, once},
-	ApplyRemoval:   {"apply", admin, TakesAway, once}, // removes only what lets people in, or adds a deny
+	ApplyRemoval:   {"apply", admin, TakesAway, once}, // only removes grants or adds a deny rule
 	ReadPrivateKey: {"resource.read-private-key", admin, Grants, once},
 	SetSecret:      {"secret.set", admin, Grants, once},
 	DeleteSecret:   {"secret.delete", admin, TakesAway, once},
@@ -156,7 +156,7 @@ var table = [end]Row{ // never written
 	ScheduleKey:          {"key.schedule", admin, Grants, once},
 	RequestKeyRotation:   {"key.rotate-request", rotation, Grants, once},
 	ProposeKey:           {"key.propose", rotation, Grants, once},
-	// The rotator has replaced the secret already. If this were refused, no node could join with it.
+	// The rotator has already replaced the secret. If this action were refused, no node could join with it.
 	CompleteRotation: {"key.rotate", rotation, Essential, followed},
 	CloseProposal:    {"key.close-proposal", rotation, TakesAway, once},
 	SuspendKey:       {"key.suspend", admin, TakesAway, followed},
@@ -166,11 +166,11 @@ var table = [end]Row{ // never written
 	Join:           {"", join, Grants, once},
 	JoinAggregator: {"", join, Essential, once},
 	RefuseJoin:     {"", join, TakesAway, once},
-	AddNodeRole:    {"node.add-role", admin, Essential, followed}, // only the role aggregator can be added
+	AddNodeRole:    {"node.add-role", admin, Essential, followed}, // only the aggregator role can be added
 	RebindNode:     {"node.rebind", admin, Grants, followed},
 	FollowRotation: {"node.rebind", rotation, Essential, once},
 	MoveNode:       {"node.move", admin, Essential, once},
-	RecoverNode:    {"node.recover", admin, Essential, once}, // by the renewal of its certificate
+	RecoverNode:    {"node.recover", admin, Essential, once}, // happens when the node renews its certificate
 	ReleaseNode:    {"node.release", admin, Grants, followed},
 	QuarantineNode: {"node.quarantine", revocation, TakesAway, followed},
 	RemoveNode:     {"node.remove", admin, TakesAway, followed},
@@ -184,7 +184,7 @@ var table = [end]Row{ // never written
 	RevokeDevice:     {"revoke.device", revocation, TakesAway, followed},
 	UpdateDeviceCRL:  {"device.update-crl", revocation, Essential, once},
 	RevokeNode:       {"revoke.node", revocation, TakesAway, followed},
-	RevokeKnownKeys:  {"revoke.known_keys", revocation, TakesAway, once}, // a RevokeNode that was interrupted
+	RevokeKnownKeys:  {"revoke.known_keys", revocation, TakesAway, once}, // completes an interrupted RevokeNode
 	RevokeSigningKey: {"revoke.signing_key", revocation, TakesAway, followed},
 	RevokeSSHCA:      {"revoke.signing_key", revocation, TakesAway, once},
 	LiftRevocation:   {"revocation.lift", admin, Grants, followed},
@@ -197,9 +197,10 @@ var table = [end]Row{ // never written
 	EndAccess:      {"access.end", admin, TakesAway, once},
 
 	TestWebhook:        {"webhook.test", admin, Grants, once},
-	DropWebhookMessage: {"webhook.drop", admin, Essential, once}, // else the state would grow without a bound
+	DropWebhookMessage: {"webhook.drop", admin, Essential, once}, // keeps the state from growing without bound
 
-	// The mesh's own keys never leave it. A new one only makes a stolen one useless.
+	// The mesh's internal keys never leave the mesh, so rotating them grants nothing and only invalidates
+	// stolen keys.
 	PrepareCA:          {"ca.prepare", rotation, Essential, once},
 	ActivateCA:         {"ca.activate", rotation, Essential, once},
 	PruneCA:            {"ca.prune", rotation, TakesAway, once},
@@ -214,12 +215,13 @@ var table = [end]Row{ // never written
 	ForceRotation:      {"rotation.force", rotation, Essential, once},
 	ObtainCertificate:  {"certificate.obtain", rotation, Essential, once},
 
-	SaveSnapshot:       {"snapshot.save", admin, Grants, once},
-	RestoreSnapshot:    {"snapshot.restore", admin, Grants, once},
-	ConfirmRestore:     {"snapshot.confirm", admin, Grants, once},
-	ReportDenials:      {"snapshot.report-denials", revocation, TakesAway, once},
-	EndWrites:          {"store.end-writes", admin, Grants, once},
-	ResumeWrites:       {"store.end-writes", admin, Essential, once}, // else nothing could be revoked
+	SaveSnapshot:    {"snapshot.save", admin, Grants, once},
+	RestoreSnapshot: {"snapshot.restore", admin, Grants, once},
+	ConfirmRestore:  {"snapshot.confirm", admin, Grants, once},
+	ReportDenials:   {"snapshot.report-denials", revocation, TakesAway, once},
+	EndWrites:       {"store.end-writes", admin, Grants, once},
+	// Nothing can be revoked until writes resume.
+	ResumeWrites:       {"store.end-writes", admin, Essential, once},
 	ExportSignIns:      {"store.export-sign-ins", admin, Grants, once},
 	MigrateState:       {"state.migrate", admin, Essential, once},
 	EnableFeature:      {"feature.enable", admin, Grants, followed},
@@ -228,10 +230,11 @@ var table = [end]Row{ // never written
 	SettleLostCommits:  {"history.settle", admin, Grants, once},
 	RequestTransfer:    {"control.transfer-request", admin, Essential, once},
 	Transfer:           {"control.transfer", admin, Essential, once},
-	InForce:            {"change.in_force", admin, Essential, once}, // its record gets the kind of the change
+	// The record takes the kind of the original change.
+	InForce: {"change.in_force", admin, Essential, once},
 }
 
-// Row returns the action's row. It is zero for a value that is no action.
+// Row returns the action's row, or the zero Row if a is not a valid action.
 func (a Action) Row() Row {
 	if a <= 0 || a >= end {
 		return Row{}
@@ -248,30 +251,34 @@ func All() []Action {
 	return all
 }
 
-// Upkeep says why a commit needs no record of its own. Such a commit is never refused for lack of room.
+// Upkeep is the reason why a commit needs no audit record of its own. Such a commit is never refused because
+// the audit log is full.
 type Upkeep int
 
-// All that is committed without a record.
+// The kinds of commits that have no audit record.
 const (
-	// A node that has joined confirms it, renews its certificate, or reports its features, its next key
-	// or the end of its audit log.
+	// OfNodes covers a joined node confirming its join, renewing its certificate, or reporting its features,
+	// its next key or the end of its audit log.
 	OfNodes Upkeep = iota + 1
-	// The mesh makes a key of its own, encrypts it for its members, or stores the files of ACME.
+	// OfKeys covers the mesh generating an internal key, encrypting it for its recipients, or storing ACME
+	// files.
 	OfKeys
-	// Something has expired, or gets the right date after a jump of the clock.
+	// Expiry covers entries that expire, or whose dates are corrected after a clock jump.
 	Expiry
-	// How far the logs of control nodes reach, and what they have lost.
+	// OfHistory covers tracking how far the control nodes' logs reach and what they have lost.
 	OfHistory
-	// An upgrade writes down what is in force already.
+	// OfUpgrade covers an upgrade storing state that is already in force.
 	OfUpgrade
-	// A message to a webhook was delivered, has failed, or is out of date.
+	// OfWebhooks covers a webhook message being delivered, failing or becoming obsolete.
 	OfWebhooks
-	// A revocation list of devices has only new dates, or its CA is gone.
+	// OfDeviceCRLs covers a device CRL in which only the dates changed, or whose CA was removed.
 	OfDeviceCRLs
-	// A sign-in has ended or changed, so proxies must not renew its older tokens without a leader.
+	// OfSignIns covers marking a sign-in as ended or changed, so that proxies do not renew its older tokens
+	// without a leader.
 	OfSignIns
-	// The time of the last snapshot, or of the last use of a stored profile.
+	// OfActivity covers storing the time of the last snapshot, or of a stored profile's last use.
 	OfActivity
-	// Another commit of the same action has the record: resources before their manifest, a restore's batches.
+	// Step covers part of an action that another commit records, such as resources written before their
+	// manifest, or the batches of a restore.
 	Step
 )

@@ -1,8 +1,8 @@
-// Package atomicfile writes files that a crash or a power cut leaves whole: the old content or the new one,
-// never a part. It also locks files against other processes.
+// Package atomicfile writes files atomically: after a crash or power cut, a file has either its old or its
+// new content. It also locks files against other processes.
 //
-// github.com/google/renameio does nearly the same, but does not sync the directory: after a power cut, a file
-// that was reported as written could be the old one again, for example a key that was rotated.
+// github.com/google/renameio is similar, but does not sync the directory. After a power cut, a file that was
+// reported as written, such as a rotated key, could revert to its old content.
 package atomicfile
 
 import (
@@ -17,13 +17,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-// File is a new file of mode 0600 that nobody finds under its path before Replace or Place.
+// File is a temporary file with mode 0600 that appears at its final path only after Replace or Place.
 type File struct {
 	*os.File
 	path string
 }
 
-// Create makes a temporary file beside path.
+// Create creates a temporary file in the same directory as path.
 func Create(path string) (*File, error) {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-*") // mode 0600
 	if err != nil {
@@ -32,8 +32,8 @@ func Create(path string) (*File, error) {
 	return &File{f, path}, nil
 }
 
-// Temporary reports whether name is the name of a temporary file that Create made for path. After a crash,
-// such a file is waste.
+// Temporary reports whether name is a temporary file that Create made for path. Such a file can be deleted
+// after a crash.
 func Temporary(name, path string) bool {
 	digits, ok := strings.CutPrefix(name, "."+filepath.Base(path)+"-")
 	return ok && digits != "" && strings.Trim(digits, "0123456789") == ""
@@ -41,14 +41,14 @@ func Temporary(name, path string) bool {
 
 // Discard removes the temporary file, if it is still there.
 func (f *File) Discard() {
-	_ = f.Close() // it was closed, or it is of no use
+	_ = f.Close() // already closed, or about to be removed
 	_ = os.Remove(f.Name())
 }
 
-// Replace makes the file durable under its path, in place of the one that may be there.
+// Replace durably moves the file to its final path, replacing any existing file.
 func (f *File) Replace() error { return f.place(os.Rename) }
 
-// Place makes the file durable under its path. If there is one already, it fails with fs.ErrExist.
+// Place durably moves the file to its final path. It returns fs.ErrExist if the path already exists.
 func (f *File) Place() error { return f.place(os.Link) }
 
 func (f *File) place(name func(from, to string) error) error {
@@ -65,17 +65,17 @@ func (f *File) place(name func(from, to string) error) error {
 	return SyncDir(filepath.Dir(f.path))
 }
 
-// Write replaces the file at path, and its mode. Apart from that it is an atomic and durable os.WriteFile.
+// Write is like os.WriteFile, but atomic and durable. It also replaces the mode of an existing file.
 func Write(path string, data []byte, mode os.FileMode) error {
 	return write(path, data, mode, (*File).Replace)
 }
 
-// WriteNew is Write for a file that must not be there yet: else it fails with fs.ErrExist.
+// WriteNew is like Write, but returns fs.ErrExist if the file already exists.
 func WriteNew(path string, data []byte, mode os.FileMode) error {
 	return write(path, data, mode, (*File).Place)
 }
 
-// WriteJSON is Write of a value as JSON, for its owner only.
+// WriteJSON atomically writes v as JSON to a file with mode 0600.
 func WriteJSON(path string, v any) error {
 	data, err := json.Marshal(v)
 	if err != nil {
@@ -84,7 +84,7 @@ func WriteJSON(path string, v any) error {
 	return Write(path, data, 0o600)
 }
 
-// ReadJSON reads what WriteJSON has written. The error is fs.ErrNotExist if there is no file.
+// ReadJSON decodes a file written by WriteJSON into v. It returns fs.ErrNotExist if the file does not exist.
 func ReadJSON(path string, v any) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -108,7 +108,7 @@ func write(path string, data []byte, mode os.FileMode, place func(*File) error) 
 	return place(f)
 }
 
-// SyncDir makes created, renamed and removed names in the directories durable.
+// SyncDir syncs directories, so that the creation, renaming and removal of their entries is durable.
 func SyncDir(dirs ...string) error {
 	var errs []error
 	for _, dir := range dirs {
@@ -121,8 +121,8 @@ func SyncDir(dirs ...string) error {
 	return errors.Join(errs...)
 }
 
-// SyncExisting makes a directory durable as it is now: its own name, its entries, and the content of its
-// regular files. Call it before relying on files that a killed process may have written but not synced.
+// SyncExisting makes a directory durable in its current state: its own name, its entries, and the contents of
+// its regular files. Call it before relying on files that a killed process may have written but not synced.
 func SyncExisting(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -148,11 +148,12 @@ func SyncExisting(dir string) error {
 	return SyncDir(dir, filepath.Dir(dir))
 }
 
-// Lock locks what os.Open or os.OpenFile returned, a file or a directory, until unlock, which also closes it.
-// Conflict: another process has it locked.
+// Lock takes an exclusive lock on a file or directory. It accepts the results of os.Open or os.OpenFile
+// directly. Calling unlock releases the lock and closes the file. Lock returns Conflict if another process
+// holds a lock.
 func Lock(f *os.File, err error) (unlock func() error, _ error) { return lock(f, err, false) }
 
-// LockShared is Lock for readers: they keep out those who call Lock, but not each other.
+// LockShared is like Lock, but takes a shared lock, which conflicts only with exclusive locks.
 func LockShared(f *os.File, err error) (unlock func() error, _ error) {
 	return lock(f, err, true)
 }
@@ -166,7 +167,8 @@ func lock(f *os.File, err error, shared bool) (func() error, error) {
 			"using %s: %w", f.Name(), err), f.Close())
 	}
 	return func() error {
-		// Closing alone would leave the lock to a child process that another goroutine is just starting.
+		// Unlock explicitly, because a child process that is being forked could otherwise keep the lock after
+		// Close.
 		return errors.Join(system.Unlock(f), f.Close())
 	}, nil
 }

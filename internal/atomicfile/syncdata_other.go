@@ -4,5 +4,5 @@ package atomicfile
 
 import "os"
 
-// SyncData is Sync, because not every system has fdatasync.
+// SyncData falls back to Sync, because not every system has fdatasync.
 func SyncData(f *os.File) error { return f.Sync() }

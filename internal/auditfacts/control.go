@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// readControlPlane reads a record that a control node wrote. Most of its facts are details.
+// readControlPlane extracts the facts from a control node's record. Most of them are in its Detail map.
 func (f *Facts) readControlPlane(r *audit.Record) {
 	detail := r.Detail
 	f.Action, f.Reason = cmp.Or(detail["action"], f.Action), cmp.Or(f.Reason, detail["reason"])
@@ -27,8 +27,8 @@ func (f *Facts) readControlPlane(r *audit.Record) {
 		f.Decision = audit.Deny
 	}
 
-	// What a refused call names is the caller's own text. If searches matched it, a viewer could bury any
-	// user's or key's records under refusals.
+	// The targets of a refused call are chosen by the caller. If searches matched them, a viewer could flood
+	// the results for any user or key with refusals.
 	if f.Decision == audit.Deny {
 		return
 	}
@@ -51,8 +51,8 @@ func (f *Facts) readControlPlane(r *audit.Record) {
 	}
 }
 
-// splitCaller reads the form "ana@example.com (okta/00u1x2)", in which the state stores who ordered an
-// operation. The leader uses it as the subject when it continues the operation.
+// splitCaller parses a name such as "ana@example.com (okta/00u1x2)", the form in which the state stores who
+// started an operation. The leader uses this name as the subject when it continues the operation.
 func splitCaller(name string) (subject, email string) {
 	email, rest, found := strings.Cut(name, " (")
 	subject, closed := strings.CutSuffix(rest, ")")
@@ -82,7 +82,8 @@ func mayHaveEmail(subject string) bool {
 	return kind != "" && kind != "admin" && kind != "service"
 }
 
-// isChange treats an unknown action as a change, so that a new action is never hidden.
+// isChange reports whether an action changes the mesh. Unknown actions count as changes, so that a new action
+// is never hidden.
 func isChange(action, by string) bool {
 	switch action {
 	case audit.ActionSearch, audit.ActionExport, audit.ActionSummarize, audit.ActionReadRecording,
@@ -127,7 +128,7 @@ func (f *Facts) readTargetUser(detail map[string]string) {
 		var addresses []struct {
 			Email string `json:"email"`
 		}
-		_ = json.Unmarshal([]byte(text), &addresses) // a clipped list names nobody
+		_ = json.Unmarshal([]byte(text), &addresses) // a truncated list yields no addresses
 		for _, a := range addresses {
 			f.TargetEmails = appendDistinct(f.TargetEmails, a.Email)
 		}
@@ -170,5 +171,5 @@ func (f *Facts) readRoutes(detail map[string]string) {
 	}
 }
 
-// clipMark ends a text that Record.Clip has cut.
+// clipMark marks a string that Record.Clip has truncated.
 const clipMark = "…+"

@@ -1,12 +1,12 @@
-// Package auditfacts says what an audit record reports: who acted, on whom, from where, under which keys, on
-// which route, and with what result.
+// Package auditfacts extracts the facts from an audit record: who acted, on whom, from where, under which
+// keys, on which route, and with what result.
 //
 // Records keep these facts in different places. A request has them in top-level fields, a join or a block in
-// its details, and a record of an earlier release sometimes only in its reason. [Of] knows all of these
-// places, so that searches, the index and exports agree. It never changes a record.
+// its details, and a record from an earlier release sometimes only in its reason. [Of] handles all of these,
+// so that searches, the index and exports agree. It never modifies a record.
 //
-// The search index stores what Of returns. If the result changes for a stored record, raise termsVersion in
-// package audit/collect.
+// The search index stores what Of returns. If the result changes for a stored record, increment termsVersion
+// in package audit/collect.
 package auditfacts
 
 import (
@@ -20,10 +20,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/legacy"
 )
 
-// Result says how the recorded action ended.
+// Result describes how the recorded action ended.
 type Result string
 
-// The results.
+// The values of Result.
 const (
 	Unknown   Result = ""          // forged, of an unknown kind, or the outcome of a denied request
 	Succeeded Result = "succeeded" // includes an allowed request whose outcome has a separate record
@@ -31,19 +31,20 @@ const (
 	Refused   Result = "refused"
 )
 
-// Facts is what one record reports. A field is zero if the record does not say.
+// Facts holds the information extracted from one record. A field is zero if the record does not provide it.
 type Facts struct {
 	// Subject and Email name who acted: a user, "service/NAME", "admin/NAME", "node/ID", "key/ID" or "leader".
 	Subject, Email string
-	// Target is the subject whom the action was done to, such as a blocked user or a revoked administrator.
+	// Target is the subject that the action affected, such as a blocked user or a revoked administrator.
 	Target       string
 	TargetEmails []string // the target's addresses; a block can cover several
 
-	Session       string // of the actor
-	TargetSession string // that was revoked
-	Device        string // AUTHORITY/ID in lower case, of the actor or of a revocation
+	Session       string // the actor's session
+	TargetSession string // the session that was revoked
+	Device        string // the actor's or the revoked device, as lowercase AUTHORITY/ID
 
-	// Source is where the actor was. It is a single address, except that counted refusals name an IPv6 /64.
+	// Source is the actor's IP address. It is a single address, except that aggregated refusals use an IPv6
+	// /64.
 	Source netip.Prefix
 
 	ServingKey string   // the provisioning key of the node that served the request
@@ -52,11 +53,11 @@ type Facts struct {
 	TargetKeys []string // the keys that a change names
 	IssuedName string   // the name of the key that this record issues
 
-	Route         string   // of the request or connection
-	ChangedRoutes []string // that an apply created, updated, deleted or adopted
+	Route         string   // the route of the request or connection
+	ChangedRoutes []string // routes that an apply created, updated, deleted or adopted
 
-	// Action is the control plane's name for what was done, such as "key.revoke". Other records have their
-	// kind here, such as "join" or "decision", or "event".
+	// Action is the name of a control plane action, such as "key.revoke". For other records, it is the record's
+	// kind, such as "join" or "decision", or "event" for an event.
 	Action string
 	// Change is true if the control plane changed the mesh. Sign-ins, sign-outs, reads, refusals and the
 	// confirmation that a change is in force are not changes.
@@ -65,9 +66,9 @@ type Facts struct {
 	Decision string // audit.Allow or audit.Deny; empty for outcomes and for most changes
 	Result   Result
 	Reason   string // why it was refused or failed, or the reason that an administrator gave
-	Refusals uint64 // how many refusals the record stands for: 0, 1, or the count of a KindRefusals
+	Refusals uint64 // number of refusals represented: 0, 1, or the count in a KindRefusals record
 
-	Lacks Lack // what an earlier release, or a size limit, has left out of the record
+	Lacks Lack // facts that are missing because of an earlier release or a size limit
 }
 
 // Of returns the facts of a record of any kind and release. It does not allocate for the record of an allowed
@@ -169,9 +170,9 @@ func (f *Facts) readRefusals(r *audit.Record) {
 	}
 }
 
-// IsLiteral reports whether [Of] derives nothing from an encoded record, so that a search can look for its
-// facts in the JSON without decoding it. That is true of allowed requests and of their outcomes and events,
-// which are most of a log.
+// IsLiteral reports whether all facts of an encoded record appear verbatim in its JSON, so that a search can
+// match them without decoding it. That is true of allowed requests and their outcomes and events, which make
+// up most of a log.
 func IsLiteral(body []byte) bool {
 	switch {
 	case bytes.HasPrefix(body, []byte(`{"kind":"decision"`)):
@@ -197,7 +198,7 @@ func appendDistinct(list []string, values ...string) []string {
 	return list
 }
 
-// ParseSource reads an IP address or a network. The result is not valid if the text is neither.
+// ParseSource parses an IP address or a CIDR network. It returns an invalid prefix if text is neither.
 func ParseSource(text string) netip.Prefix {
 	if text == "" {
 		return netip.Prefix{}

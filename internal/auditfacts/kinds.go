@@ -9,10 +9,10 @@ const (
 	KindChange audit.Kind = "change" // see Facts.Change
 )
 
-// FilterVersion is the QueryResponse.filter_version from which an aggregator's filters use this package.
+// FilterVersion is the lowest QueryResponse.filter_version at which an aggregator's filters use this package.
 const FilterVersion = 2
 
-// StoredKinds lists the kinds that records have.
+// StoredKinds returns the kinds that stored records can have.
 func StoredKinds() []audit.Kind {
 	return []audit.Kind{
 		audit.KindDecision, audit.KindOutcome, audit.KindSignIn, audit.KindSignOut, audit.KindGroups,

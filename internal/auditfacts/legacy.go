@@ -11,7 +11,8 @@ const (
 	LacksActor Lack = 1 << iota
 	// LacksSource marks an administrator's change, or an event, without a source address.
 	LacksSource
-	// LacksExactCount marks a count of release 0.6 or earlier that may include refusals with their own record.
+	// LacksExactCount marks a refusal count from release 0.6 or earlier, which may include refusals that also
+	// have their own record.
 	LacksExactCount
 	// LacksRoutes marks an apply whose list of changes was too long for one record.
 	LacksRoutes
@@ -23,8 +24,8 @@ const (
 	LacksService
 )
 
-// NeedsDecision reports whether a record is an outcome that says nothing about its request. [CopyRequest]
-// completes such a record.
+// NeedsDecision reports whether a record is an outcome that lacks the fields of its request. [CopyRequest]
+// fills them in.
 func NeedsDecision(r *audit.Record) bool {
 	return r.Kind == audit.KindOutcome && !r.DecisionID.IsZero() && r.SourceIP == "" && r.Host == "" &&
 		r.Method == "" && r.Actor.Subject == "" && r.Actor.ProvisioningKey == ""

@@ -6,18 +6,18 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// Details with which a proxy describes a refused token whose signature was valid. They are not in
-// Record.Actor, because the caller was not authenticated, and must not use the room that a spool keeps for
-// users.
+// Detail keys with which a proxy describes a refused token whose signature was valid. These values are not in
+// Record.Actor, because the caller was not authenticated and must not use the spool space reserved for users.
 const (
 	DetailKey    = "key"    // the ID of the service key that signed the token
-	DetailCaller = "caller" // the subject that the token proved, such as "service/ci"
+	DetailCaller = "caller" // the token's verified subject, such as "service/ci"
 )
 
 // DetailDenied marks the outcome of a denied request, whose status is not the application's.
 const DetailDenied = "denied"
 
-// CallerError is the refusal of a token whose signature was valid, for example because its key is revoked.
+// CallerError is the error for a token that was refused although its signature was valid, for example because
+// its key is revoked.
 type CallerError struct {
 	Subject string
 	Key     string // empty if a platform signed the token
@@ -26,7 +26,7 @@ type CallerError struct {
 
 func (e *CallerError) Error() string { return e.Err.Error() }
 
-// Unwrap returns the refusal.
+// Unwrap returns the underlying error.
 func (e *CallerError) Unwrap() error { return e.Err }
 
 // AddCaller adds the subject and key of a [CallerError] in err to the record of the refusal.
@@ -42,8 +42,8 @@ func AddCaller(r *audit.Record, err error) {
 	}
 }
 
-// CopyRequest gives an outcome record the actor, source and target of its decision, so that a search that
-// finds the decision also finds the status and size.
+// CopyRequest copies the actor, source and target from a decision record to its outcome record, so that a
+// search that finds the decision also finds the status and size.
 func CopyRequest(outcome, decision *audit.Record) {
 	outcome.Actor, outcome.SourceIP = decision.Actor, decision.SourceIP
 	outcome.Method, outcome.Host, outcome.Path = decision.Method, decision.Host, decision.Path

@@ -10,20 +10,22 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// An aggregator has the records that nodes sent to it, and may have copies of other aggregators' records. The
-// sum of the first-hand counts misses what a lost aggregator had, and one aggregator's count with copies
-// misses what it has not copied yet. Neither counts a copy twice, so the larger count is used.
+// An aggregator has the records that nodes sent to it directly, and may have copies of other aggregators'
+// records. Summing the direct counts misses the records of a lost aggregator, while a single aggregator's
+// count with copies misses the records that it has not copied yet. Neither method counts a record twice, so
+// the larger count is used.
 
-// Summary is what one aggregator counts. The zero value counts nothing.
+// Summary holds one aggregator's counts, without and with copied records. The zero value is an empty summary.
 type Summary struct {
 	FirstHand, WithCopies *iapmeshv1.SummarizeResponse
 }
 
-// Summarize is the method of a client of AuditService.
+// Summarize is the signature of AuditServiceClient.Summarize.
 type Summarize func(context.Context, *iapmeshv1.SummarizeRequest,
 	...grpc.CallOption) (*iapmeshv1.SummarizeResponse, error)
 
-// AskSummary has one of so many aggregators count. Its errors are those of summarize.
+// AskSummary requests a Summary from one aggregator. aggregators is the number of aggregators in the mesh.
+// Errors from summarize are returned unchanged.
 func AskSummary(
 	ctx context.Context, summarize Summarize, req *iapmeshv1.SummarizeRequest, aggregators int,
 	opts ...grpc.CallOption,
@@ -41,7 +43,7 @@ func AskSummary(
 	return a, nil
 }
 
-// TotalActivity returns the counts of the whole mesh, by the id of the key.
+// TotalActivity combines the aggregators' summaries into mesh-wide counts, by key ID.
 func TotalActivity(answers []Summary) map[string]*iapmeshv1.KeyActivity {
 	total := map[string]*iapmeshv1.KeyActivity{}
 	of := func(key string) *iapmeshv1.KeyActivity {
@@ -50,11 +52,13 @@ func TotalActivity(answers []Summary) map[string]*iapmeshv1.KeyActivity {
 		}
 		return total[key]
 	}
+
 	for _, a := range answers {
 		for _, k := range a.FirstHand.GetKeys() {
 			AddActivity(of(k.ProvisioningKey), k)
 		}
 	}
+
 	for _, a := range answers {
 		for _, k := range a.WithCopies.GetKeys() {
 			mergeActivity(of(k.ProvisioningKey), k, func(x, y uint64) uint64 { return max(x, y) })
@@ -63,7 +67,7 @@ func TotalActivity(answers []Summary) map[string]*iapmeshv1.KeyActivity {
 	return total
 }
 
-// AddActivity adds the counts of other records. more may be nil.
+// AddActivity adds the counts in more, which may be nil, to the counts in to.
 func AddActivity(to, more *iapmeshv1.KeyActivity) {
 	mergeActivity(to, more, func(x, y uint64) uint64 { return x + y })
 }
@@ -75,6 +79,7 @@ func mergeActivity(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint6
 	to.CallsRefused = both(to.CallsRefused, more.GetCallsRefused())
 	to.Subjects = slices.Compact(slices.Sorted(slices.Values(slices.Concat(to.Subjects, more.GetSubjects()))))
 	to.MoreSubjects = to.MoreSubjects || more.GetMoreSubjects()
+
 	type kind struct{ route, decision, by string }
 	rows := map[kind]*iapmeshv1.DecisionCount{}
 	for _, d := range to.Decisions {
@@ -89,7 +94,7 @@ func mergeActivity(to, more *iapmeshv1.KeyActivity, both func(x, y uint64) uint6
 	}
 }
 
-// Refusals returns the refused requests of the whole mesh, from answers to a request for them.
+// Refusals combines the aggregators' refusal summaries into mesh-wide counts of refused requests.
 func Refusals(answers []Summary) (counts []*iapmeshv1.RefusalCount, total uint64) {
 	sum := func(counts []*iapmeshv1.RefusalCount) (n uint64) {
 		for _, c := range counts {

@@ -13,16 +13,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Releases before 0.7 limit an answer in two ways. Their aggregators filter only by a record's top-level
-// fields, which an upgrade repairs for all records. Their control nodes record less, which is permanent.
+// Releases before 0.7 limit search results in two ways. Their aggregators filter only by a record's top-level
+// fields, which an upgrade fixes for all records. Their control nodes record less, which is permanent.
 
-// The number of nodes and keys that a message lists.
+// The maximum numbers of nodes and keys to list in a message.
 const (
 	listedNodes = 3
 	listedKeys  = 10
 )
 
-// detailVersion is the detail in which the first record of a run has the node's version, since release 0.7.
+// detailVersion is the detail key that holds the node's version in the first record of a run, since release
+// 0.7.
 const detailVersion = "version"
 
 // selectsKind reports whether a query can return a record of one of the kinds.
@@ -45,7 +46,7 @@ func filtersBySource(req *iapmeshv1.QueryRequest) bool {
 	return req.SourceAddress != "" || addressErr == nil || networkErr == nil
 }
 
-// checkAggregators reports what older aggregators omit, and rewrites the query so that they can answer it.
+// checkAggregators reports what older aggregators omit, and rewrites the query so that they can run it.
 func (s *planning) checkAggregators() {
 	var old []string
 	for _, a := range s.Aggregators {
@@ -129,7 +130,8 @@ func (s *planning) checkControlNodes(ctx context.Context) {
 	}
 }
 
-// unrecordedByOldControlNodes says what a query asks for that release 0.6 does not record, or returns "".
+// unrecordedByOldControlNodes describes the information that a query selects but release 0.6 does not record.
+// It returns "" if there is none.
 func unrecordedByOldControlNodes(req *iapmeshv1.QueryRequest) string {
 	if !selectsControlRecords(req) || req.Kind == string(audit.KindJoin) || req.Device != "" {
 		return ""
@@ -142,7 +144,7 @@ func unrecordedByOldControlNodes(req *iapmeshv1.QueryRequest) string {
 	if refusals && selectsKind(req, audit.KindAdmin) {
 		what = append(what, "refused administrative calls")
 	}
-	// For a source filter, the aggregators report the changes that have no address.
+	// With a source filter, the aggregators already report the changes that have no address.
 	if req.Decision != audit.Deny && req.Kind == string(auditfacts.KindChange) && !filtersBySource(req) {
 		what = append(what, "the source address of changes")
 	}
@@ -156,7 +158,7 @@ func (s *planning) searches(n *iapmeshv1.Node) bool {
 }
 
 // oldRunsEnd returns when the last control node stopped running an older release, or the zero time if none
-// did so in the period of the search. The record with which an older release begins a run has no version.
+// ran one during the search period. Older releases are recognized by run records without a version.
 func (s *planning) oldRunsEnd(ctx context.Context) (until time.Time, complete bool) {
 	complete = true
 	for _, n := range s.ControlNodes {
@@ -168,7 +170,7 @@ func (s *planning) oldRunsEnd(ctx context.Context) (until time.Time, complete bo
 		complete = complete && answered
 		slices.SortFunc(runs, func(a, b audit.Record) int { return b.Time.Compare(a.Time) })
 
-		end := time.Now() // the record of the present run may not have arrived yet
+		end := time.Now() // the current run's record may not have arrived yet
 		if isGone(n) {
 			end = n.StateSince.AsTime()
 		}
@@ -192,7 +194,7 @@ func isGone(n *iapmeshv1.Node) bool {
 	return n.State == iapmeshv1.NodeState_NODE_STATE_LEFT || n.State == iapmeshv1.NodeState_NODE_STATE_REVOKED
 }
 
-// nodesRun begins a sentence, such as "aggregator a runs" or "aggregators a, b run".
+// nodesRun returns the start of a sentence, such as "aggregator a runs" or "aggregators a, b run".
 func nodesRun(role string, names []string) string {
 	verb := " run"
 	if len(names) == 1 {

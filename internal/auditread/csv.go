@@ -18,13 +18,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditfacts"
 )
 
-// In CSV, a record is one line. Each cell goes through writeRow, so that no spreadsheet reads a part of a
-// cell as a formula. The caller chooses the records, and calls WriteCSVIncomplete if some are missing.
+// In CSV output, each record is one line. Every cell goes through writeRow, so that no spreadsheet interprets
+// any part of it as a formula. The caller selects the records, and calls WriteCSVIncomplete if some are
+// missing.
 
-// cell is a text with the name of its column.
+// cell is a CSV value together with its column name.
 type cell struct{ column, text string }
 
-// cells lists the cells of a record. Scripts rely on their order: add new ones at the end.
+// cells returns the cells of a record. Scripts rely on the column order, so add new columns at the end.
 func cells(id, nodeName string, r *audit.Record) []cell {
 	number := func(n int64) string {
 		if n == 0 {
@@ -32,10 +33,12 @@ func cells(id, nodeName string, r *audit.Record) []cell {
 		}
 		return strconv.FormatInt(n, 10)
 	}
+
 	var duration string
 	if r.DurationMS != 0 {
 		duration = strconv.FormatFloat(r.DurationMS, 'f', -1, 64)
 	}
+
 	var detail []string
 	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
 		detail = append(detail, key+"="+r.Detail[key])
@@ -43,14 +46,16 @@ func cells(id, nodeName string, r *audit.Record) []cell {
 	if span := cmp.Or(r.Gap, r.Refusals); span != nil {
 		detail = append(detail, fmt.Sprintf("%d times: %s", span.Count, span.Reason))
 	}
-	var used map[string]string // the details of other kinds mean other things
+
+	var used map[string]string // nil for other kinds, whose details have different meanings
 	if r.Kind == audit.KindDecision || r.Kind == audit.KindOutcome {
 		used = r.Detail
 	}
 	event, command := used[audit.DetailEvent], cmp.Or(used["sql"], used["command"])
-	if event == "result" { // its command is the answer of the database
+	if event == "result" { // here, the "command" detail holds the database's response
 		command = ""
 	}
+
 	facts := auditfacts.Of(r)
 	return []cell{
 		{"time", r.Time.UTC().Format("2006-01-02T15:04:05.000Z")}, {"kind", string(r.Kind)},
@@ -87,13 +92,14 @@ func WriteCSV(w io.Writer, id, nodeName string, r *audit.Record) error {
 	return writeRow(w, row)
 }
 
-// WriteCSVIncomplete writes a row of the kind INCOMPLETE, whose reason says what the file lacks. It has no
-// record_id, unlike all records.
+// WriteCSVIncomplete writes a row of kind INCOMPLETE, whose reason explains what the file is missing. Unlike
+// real records, the row has no record_id.
 func WriteCSVIncomplete(w io.Writer, now time.Time, why string) error {
 	return WriteCSV(w, "", "", &audit.Record{Kind: "INCOMPLETE", Time: now, Reason: why})
 }
 
-// writeRow writes a row at once: --follow must not hold it back, and the screen takes only whole lines.
+// writeRow writes a row in a single unbuffered call, because --follow must not delay it and terminal output
+// accepts only complete lines.
 func writeRow(w io.Writer, row []string) error {
 	for i, text := range row {
 		row[i] = withoutFormulas(text)
@@ -106,10 +112,11 @@ func writeRow(w io.Writer, row []string) error {
 	return err
 }
 
-// escaped writes characters that end a cell or a line, or that reorder text, as \u000a.
+// escaped replaces the characters that could end a cell or line, or reorder text, with escapes such as
+// \u000a.
 func escaped(text string) string {
 	var out strings.Builder
-	for _, r := range text { // what is not UTF-8 becomes U+FFFD
+	for _, r := range text { // invalid UTF-8 becomes U+FFFD
 		if unicode.IsControl(r) || unicode.In(r, unicode.Bidi_Control, unicode.Zl, unicode.Zp) {
 			fmt.Fprintf(&out, `\u%04x`, r)
 		} else {
@@ -119,12 +126,13 @@ func escaped(text string) string {
 	return out.String()
 }
 
-// formulaSigns begin a formula, also in their full-width and small forms, which some spreadsheets convert.
+// formulaSigns are the characters that start a formula, including their full-width and small forms, which
+// some spreadsheets convert.
 const formulaSigns = "=+-@\uff1d\uff0b\uff0d\uff20\ufe66\ufe62\ufe63\ufe6b\u2212"
 
-// withoutFormulas returns a text of which no spreadsheet reads a part as a formula (CWE-1236). In many
-// countries, spreadsheets split lines at semicolons, and then ignore the quotes around a cell. So each part
-// between semicolons is treated as a cell. Tabs and line ends, which also split, are escaped.
+// withoutFormulas escapes text so that no spreadsheet interprets any part of it as a formula (CWE-1236). In
+// many locales, spreadsheets split lines at semicolons and ignore the quotes around a cell, so each part
+// between semicolons is treated as a cell. Tabs and line breaks, which also split cells, are escaped.
 func withoutFormulas(text string) string {
 	parts := strings.Split(escaped(text), ";")
 	for i, part := range parts {

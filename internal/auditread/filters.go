@@ -23,8 +23,8 @@ func checkFilters(req *iapmeshv1.QueryRequest, resp *iapmeshv1.QueryResponse) er
 	return nil
 }
 
-// FilterWarnings returns a sentence for each kind of record that a user would expect, but that the query
-// cannot find. features has the features of each aggregator, by name.
+// FilterWarnings returns a warning for each kind of record that a user would expect but that the query cannot
+// find. features maps each aggregator's name to its features.
 func FilterWarnings(req *iapmeshv1.QueryRequest, features map[string][]string) (warnings []string) {
 	if req.Errors && req.Decision != "" {
 		warnings = append(warnings, "Some errors may be missing: the status of a slow or failed request is in "+
@@ -35,7 +35,7 @@ func FilterWarnings(req *iapmeshv1.QueryRequest, features map[string][]string) (
 			"record. The others are counted, and appear within a minute.")
 	}
 
-	if strings.Index(req.Text, "/") > 0 { // it may be AUTHORITY/ID
+	if strings.Index(req.Text, "/") > 0 { // the text may be a device's AUTHORITY/ID
 		for _, name := range slices.Sorted(maps.Keys(features)) {
 			if !slices.Contains(features[name], deviceSearchFeature) {
 				warnings = append(warnings, "Aggregator "+name+" runs an older release and cannot search by device.")

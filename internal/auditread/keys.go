@@ -14,8 +14,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// resolveKeys replaces a key's name with the IDs of all keys that ever had the name, because records have
-// only the ID. A rotation passes the name on, and the name of a revoked key can be used again.
+// resolveKeys replaces a key name with the IDs of all keys that ever had the name, because records contain
+// only IDs. A successor inherits its key's name, and the name of a revoked key can be reused.
 func (s *planning) resolveKeys(ctx context.Context) error {
 	req := s.Request
 	textMayBeName := names.Valid("key", req.Text) == nil
@@ -68,8 +68,8 @@ func looksLikeID(text string) bool {
 	return len(text) >= audit.ShortID && strings.Trim(text, "0123456789abcdef") == ""
 }
 
-// addLostKeys adds the keys of a name that only the audit log remembers. The keyring loses the keys that were
-// issued or rotated after the snapshot from which a mesh is restored.
+// addLostKeys appends the IDs of keys with the given name that appear only in the audit log. A restore drops
+// the keys that were issued or rotated after its snapshot from the keyring.
 func (s *planning) addLostKeys(ctx context.Context, name string, ids []string) (_ []string, complete bool) {
 	current := slices.DeleteFunc(slices.Clone(s.Aggregators),
 		func(a Aggregator) bool { return !isCurrent(a.Node) })

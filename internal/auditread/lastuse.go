@@ -2,7 +2,7 @@ package auditread
 
 import iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 
-// LastUse is what the audit log says about when a user last accessed a route.
+// LastUse classifies what the audit log shows about a user's last access to a route.
 type LastUse int
 
 // The values of LastUse.

@@ -25,8 +25,8 @@ type Aggregator struct {
 	Client iapmeshv1.AuditServiceClient
 }
 
-// Planner turns an administrator's search into a query, and finds out what the answer may lack. The CLI and
-// the console share it, so that they give the same answer with the same warnings.
+// Planner turns an administrator's search into a query, and determines what the results may be missing. The
+// CLI and the console share it, so that they return the same results and warnings.
 type Planner struct {
 	Aggregators  []Aggregator
 	ControlNodes []*iapmeshv1.Node // including those that have left or were revoked
@@ -39,11 +39,12 @@ type Planner struct {
 
 // Plan is a search that is ready to run.
 type Plan struct {
-	// Request asks for coverage, so its responses include messages without a record.
+	// Request has ReportCoverage set, so some of its responses contain no record.
 	Request *iapmeshv1.QueryRequest
-	// Unknown has a message for each filter value that no record has, with the nearest known value.
+	// Unknown has a message for each filter value that appears in no record, suggesting the closest known
+	// value.
 	Unknown []string
-	// Gaps has a message for each reason why the answer may be incomplete.
+	// Gaps has a message for each reason why the results may be incomplete.
 	Gaps []string
 }
 
@@ -74,8 +75,8 @@ func (s *planning) addGap(format string, args ...any) {
 	s.Gaps = append(s.Gaps, fmt.Sprintf(format, args...))
 }
 
-// lookUp returns the records of all aggregators in no order. complete is false if an aggregator failed. A
-// failed aggregator is not asked again, so that it delays a search only once.
+// lookUp queries the aggregators and returns their records, unordered. complete is false if an aggregator
+// failed. A failed aggregator is not queried again, so that it delays a search only once.
 func (s *planning) lookUp(
 	ctx context.Context, req *iapmeshv1.QueryRequest, aggregators []Aggregator,
 ) (records []audit.Record, complete bool) {
@@ -120,7 +121,8 @@ func (s *planning) checkKind() {
 	}
 }
 
-// checkRegion also searches the log, which outlives the nodes of a region.
+// checkRegion reports an unknown region filter. It also searches the log, which may have records from a
+// region that no longer has nodes.
 func (s *planning) checkRegion(ctx context.Context) {
 	region := s.Request.Region
 	if region == "" || slices.Contains(s.Regions, region) {

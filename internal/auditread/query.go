@@ -1,8 +1,8 @@
-// Package auditread reads the audit log from the aggregators of a mesh, for the CLI and the console. It
-// merges their records, adds up their counts and writes CSV. The packages below it read session recordings.
+// Package auditread reads the audit log from a mesh's aggregators, for the CLI and the console. It merges
+// their records, sums their counts and writes CSV. Its subpackages read session recordings.
 //
 // Aggregators have copies of each other's records, so a record can arrive more than once. The caller decides
-// what it means if an aggregator does not answer.
+// how to handle an aggregator that does not respond.
 package auditread
 
 import (
@@ -22,10 +22,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxKeys is for how many keys an aggregator counts at once.
+// MaxKeys is the maximum number of keys that an aggregator summarizes in one request.
 const MaxKeys = 1024
 
-// AskAll asks all aggregators at once. Answers and errors have the order of the aggregators.
+// AskAll calls ask for all aggregators concurrently. The results and errors are in the order of aggregators.
 func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 	answers, errs := make([]R, len(aggregators)), make([]error, len(aggregators))
 	var group sync.WaitGroup
@@ -36,11 +36,11 @@ func AskAll[A, R any](aggregators []A, ask func(A) (R, error)) ([]R, []error) {
 	return answers, errs
 }
 
-// Each takes one record. An error ends the query.
+// Each is a callback that receives one record. Returning an error stops the query.
 type Each = func(*iapmeshv1.QueryResponse) error
 
-// Query calls each for every record from one aggregator. Its errors are those of gRPC and of each, or
-// Conflict if the aggregator is too old for a filter.
+// Query calls each for every matching record from one aggregator. It returns any error from gRPC or from
+// each, or Conflict if the aggregator is too old to support a filter.
 func Query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, req *iapmeshv1.QueryRequest, each Each,
 	opts ...grpc.CallOption,
@@ -58,22 +58,23 @@ func Query(
 	})
 }
 
-// QueryCall is Query as a call on a connection.
+// QueryCall returns an rpc.Func that runs Query on a connection.
 func QueryCall(req *iapmeshv1.QueryRequest, each Each) rpc.Func {
 	return func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 		return Query(ctx, iapmeshv1.NewAuditServiceClient(conn), req, each, opts...)
 	}
 }
 
-// Merge sorts the records of several aggregators in place, by time and id, and keeps one of each.
+// Merge sorts the records from several aggregators in place by time and ID, and removes duplicates.
 func Merge[R any](records []R, at func(R) time.Time, id func(R) string) []R {
 	slices.SortFunc(records, func(a, b R) int { return cmp.Or(at(a).Compare(at(b)), cmp.Compare(id(a), id(b))) })
 	return slices.CompactFunc(records, func(a, b R) bool { return id(a) == id(b) })
 }
 
-// Identity is what two copies of a record have in common: usually its id. But a leader may end after it has
-// written the record of a commit, and before it has told the others. Then the next one writes it again, and
-// the copies are equal in all but their writer and the detail "of".
+// Identity returns the key by which to deduplicate a record, which is usually its ID. The exception is a
+// commit's record: if a leader stops after writing it but before notifying the other control nodes, the next
+// leader writes it again. Those two records differ only in their writer and their "of" detail, so the key is
+// a hash of the rest.
 func Identity(id string, record []byte) string {
 	if !bytes.Contains(record, []byte(`"detail":`)) {
 		return id
@@ -85,21 +86,21 @@ func Identity(id string, record []byte) string {
 	return IdentityOf(id, r)
 }
 
-// IdentityOf is Identity for a record that was decoded.
+// IdentityOf is like Identity for a decoded record.
 func IdentityOf(id string, r audit.Record) string {
 	if by, _ := audit.WhoWrites(r.Kind); by != audit.ControlNodes || r.Detail["revision"] == "" {
 		return id
 	}
 	r = r.With("of", "")
 	r.Node, r.Region = "", ""
-	r.Revision = audit.Revision{} // a leader of an older release writes only the detail
+	r.Revision = audit.Revision{} // older leaders write the revision only as a detail
 	return fmt.Sprintf("%x", sha256.Sum256(r.AppendJSON(nil)))
 }
 
-// maxOnce bounds how many records Once remembers: far more than aggregators are apart.
+// maxOnce limits how many records Once remembers. It far exceeds the lag between aggregators.
 const maxOnce = 100_000
 
-// Once leaves out a record that came before. The result is not safe for concurrent use.
+// Once wraps each so that it skips duplicate records. The result is not safe for concurrent use.
 func Once(each Each) Each {
 	seen, before := map[string]bool{}, map[string]bool{}
 	return func(r *iapmeshv1.QueryResponse) error {

@@ -24,13 +24,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// leftIn01 is the action node.left in the audit log of release 0.1.
+// leftIn01 is the name of the node.left action in audit logs from release 0.1.
 const leftIn01 = "node.depart"
 
-// memory is what records say is refused, by what it is.
+// denialSet holds the denials derived from audit records, keyed by kind and value.
 type memory map[string]keyring.Denial
 
-// deny takes a denial, unless it is one for a time and the thing is revoked: revoked stays revoked.
+// deny adds a denial. A reversible denial never replaces a permanent revocation.
 func (m memory) deny(d keyring.Denial) {
 	id := string(d.Kind) + " " + d.Value
 	if have, known := m[id]; d.Value == "" || known && have.State == "" && d.State != "" {
@@ -41,21 +41,23 @@ func (m memory) deny(d keyring.Denial) {
 
 func (m memory) lift(kind keyring.DenialKind, value string) { delete(m, string(kind)+" "+value) }
 
-// end takes back a denial that was for a time, in that state.
+// end removes a reversible denial if it has the given state.
 func (m memory) end(kind keyring.DenialKind, value, state string) {
 	if m[string(kind)+" "+value].State == state {
 		m.lift(kind, value)
 	}
 }
 
-// TakesBack reports whether an action makes the mesh refuse less.
+// TakesBack reports whether an action lifts a denial.
 func TakesBack(action string) bool {
 	return slices.Contains([]string{"revocation.lift", "key.resume", "node.release"}, action)
 }
 
-// see takes one record, in the order in which they were written. What ended sessions alone is not remembered:
-// a restoration refuses every session of before it, and each sign-out leaves such a record. The tokens of a
-// service can be older than the restoration, and so can a user's session at their identity provider.
+// apply updates the set from one record. Records must be applied in the order in which they were written.
+//
+// Revocations that only ended sessions are ignored, because a restore invalidates all earlier sessions
+// anyway, and every sign-out leaves such a record. Service revocations and forced reauthentications are kept,
+// because a service's tokens and a user's session at the identity provider can predate the restore.
 func (m memory) see(r audit.Record) {
 	d := r.Detail
 	denial := keyring.Denial{Value: d["value"], Reason: d["reason"], By: r.Actor.Subject, At: r.Time,
@@ -65,13 +67,14 @@ func (m memory) see(r audit.Record) {
 		out.Kind, out.Value = kind, value
 		return out
 	}
+
 	switch d["action"] {
 	case "revoke.user":
 		out := as(keyring.DenySubject, d["value"])
 		before := m[string(out.Kind)+" "+out.Value]
-		out.Block = d["block"] == "yes" || before.Block // it stays until it is lifted
+		out.Block = d["block"] == "yes" || before.Block // a block stays until it is lifted
 		var addresses []keyring.BlockedAddress
-		_ = json.Unmarshal([]byte(d["addresses"]), &addresses) // without them, the account is still blocked
+		_ = json.Unmarshal([]byte(d["addresses"]), &addresses) // on error, the account itself is still blocked
 		out.Addresses = before.Addresses.With(out.Value, addresses...)
 		if out.Block || d["reauthenticate"] == "yes" || strings.HasPrefix(out.Value, identity.ServiceProvider+"/") {
 			m.deny(out)
@@ -107,25 +110,26 @@ func (m memory) see(r audit.Record) {
 			m.lift(kind, d["value"])
 		case keyring.RevokeSession:
 		}
-		if d["unblocked"] == "yes" { // what the block has ended stays ended
+		if d["unblocked"] == "yes" { // what the block revoked stays revoked
 			m.deny(as(kind, d["value"]))
 		}
 	}
 }
 
-// key is what was done to a key, short of revoking it. One that gave its place up to a successor admits
-// nobody for long: the grace that may be left of it is not worth to be remembered.
+// key applies an action on a key other than revocation. A rotated key is treated as suspended, because any
+// remaining grace period is too short to be worth tracking.
 func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyKey, d["key"])
 	out.State = string(keyring.KeySuspended)
 	rotated := legacy.IsRotation(m[string(out.Kind)+" "+out.Value].Reason)
+
 	switch d["action"] {
 	case "key.suspend":
 		if rotated {
 			return
 		}
 	case "key.resume":
-		// The end of a suspension does not undo a rotation.
+		// Resuming a key does not undo its rotation.
 		if !rotated || d["state"] != string(keyring.KeyRetiring) && d["state"] != string(keyring.KeyRetired) {
 			m.end(keyring.DenyKey, out.Value, out.State)
 		}
@@ -133,7 +137,7 @@ func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[st
 	case "key.close-proposal":
 		out.State = ""
 	case "key.rotate":
-		if d["state"] == string(keyring.KeyPending) { // its successor awaits an approval first
+		if d["state"] == string(keyring.KeyPending) { // the successor still needs approval
 			return
 		}
 		out.Reason = keyname.RotatedTo + d["successor"]
@@ -143,7 +147,7 @@ func (m memory) key(as func(keyring.DenialKind, string) keyring.Denial, d map[st
 	m.deny(out)
 }
 
-// node is what an operator did to a node, short of revoking it.
+// node applies an action on a node other than revocation.
 func (m memory) node(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	out := as(keyring.DenyNode, d["node"])
 	switch d["action"] {
@@ -158,7 +162,7 @@ func (m memory) node(as func(keyring.DenialKind, string) keyring.Denial, d map[s
 	m.deny(out)
 }
 
-// heldByRestore is what an administrator excepted when they confirmed a restoration.
+// heldByRestore denies the keys and nodes that an administrator excluded when confirming a restore.
 func (m memory) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	for _, id := range strings.Fields(d["except"]) {
 		out := as(keyring.DenyKey, id)
@@ -170,7 +174,7 @@ func (m memory) heldByRestore(as func(keyring.DenialKind, string) keyring.Denial
 	}
 }
 
-// cascade is what a key's revocation did to the nodes under it.
+// cascade applies the effect of a key's revocation on the key's nodes.
 func (m memory) cascade(as func(keyring.DenialKind, string) keyring.Denial, d map[string]string) {
 	for _, node := range strings.Fields(d["nodes"]) {
 		out := as(keyring.DenyNode, node)
@@ -186,13 +190,15 @@ func (m memory) cascade(as func(keyring.DenialKind, string) keyring.Denial, d ma
 	}
 }
 
-// Writers says of the nodes that are known whether they are control nodes.
+// Writers maps the ID of each known node to whether it is a control node.
 type Writers map[string]bool
 
-// FromRecords is what records, whatever their order, say is still refused. Only control nodes write such
-// records: what any other is known to have written is its own invention, and who is not known may make the
-// mesh refuse more, but not less. Nor may one that was removed in the meantime: it may hand in its audit log
-// after that, and dates what it writes as it likes.
+// FromRecords returns the denials that are still in force according to the records, which may be in any
+// order.
+//
+// Only control nodes write such records, so records from other known nodes are ignored as forgeries. An
+// unknown node may add denials but not lift them. The same applies to a node that has since been removed,
+// because it can deliver its audit log after its removal and choose its own timestamps.
 func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 	records = inCommitOrder(records)
 	denied, m := memory{}, memory{}
@@ -201,6 +207,7 @@ func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 			denied.see(r)
 		}
 	}
+
 	for _, r := range records {
 		control, known := by[r.Node]
 		_, revokedAt := denied[string(keyring.DenyNode)+" "+r.Node]
@@ -209,27 +216,29 @@ func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 		}
 		m.see(r)
 	}
+
 	return slices.SortedFunc(maps.Values(m), func(a, b keyring.Denial) int {
 		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Value, b.Value))
 	})
 }
 
 const (
-	// searchBack is how long before the snapshot the search begins. Revisions decide which records count.
+	// searchBack is how long before the snapshot the search starts. Revisions then determine which records are
+	// used.
 	searchBack = 24 * time.Hour
-	// auditLogSkew is how long before the snapshot a record counts by its time. Older releases wrote no
-	// revisions.
+	// auditLogSkew is how long before the snapshot a record is included based on its time alone. Older releases
+	// did not record revisions.
 	auditLogSkew = 5 * time.Minute
 )
 
-// AuditLog is where to read, and what.
+// AuditLog specifies where to read audit records, and which records to use.
 type AuditLog struct {
-	Aggregators map[string]string // mesh addresses by node id
-	Within      time.Duration     // for so long they are asked; 0: as long as it takes
-	// Directory of an aggregator's store on this machine, whose node is stopped; empty: there is none.
+	Aggregators map[string]string // mesh addresses by node ID
+	Within      time.Duration     // total timeout for querying the aggregators; 0 for none
+	// Store, if set, is the store directory of a stopped aggregator on this machine.
 	Store    string
 	Since    time.Time         // when the snapshot was taken
-	Revision revision.Revision // of the snapshot; zero: only Since selects records
+	Revision revision.Revision // the snapshot's revision; if zero, only Since selects records
 	Writers  Writers
 }
 
@@ -238,7 +247,8 @@ func (t AuditLog) lacks(r audit.Record) bool {
 	return !t.Revision.IsZero() && t.Revision.Before(commitOf(r)) || !r.Time.Before(t.Since.Add(-auditLogSkew))
 }
 
-// searchFrom returns the time of the first record to read. The snapshot's own time may be wrong, too.
+// searchFrom returns the time from which to read records. It allows for a snapshot whose time is wrongly in
+// the future.
 func (t AuditLog) searchFrom() time.Time {
 	if now := time.Now(); t.Since.After(now) {
 		return now.Add(-searchBack)
@@ -246,16 +256,17 @@ func (t AuditLog) searchFrom() time.Time {
 	return t.Since.Add(-searchBack)
 }
 
-// Reported is what the audit logs remember as refused. An aggregator that does not answer is one that is not
-// asked, and a store that cannot be read to its end tells what it told: the error is in errs.
+// Reported returns the denials found in the audit logs. It skips aggregators that do not respond, and uses
+// whatever it can read from a corrupt store. Those failures are returned in errs.
 func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []keyring.Denial, errs error) {
 	var records []audit.Record
 	take := func(node string, r audit.Record) {
-		r.Node = node // who shipped it, as the aggregator knows by the connection
+		r.Node = node // trust the sender that the aggregator authenticated, not the record
 		if t.lacks(r) {
 			records = append(records, r)
 		}
 	}
+
 	from, kinds := t.searchFrom(), []audit.Kind{audit.KindRevocation, audit.KindAdmin,
 		audit.KindRotation}
 	asking := ctx
@@ -264,13 +275,15 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 		asking, cancel = context.WithTimeout(ctx, t.Within)
 		defer cancel()
 	}
+
 	decode := func(resp *iapmeshv1.QueryResponse) error {
-		if r, err := audit.Decode(resp.Record); err == nil { // one that is not understood remembers nothing
+		if r, err := audit.Decode(resp.Record); err == nil { // skip records that cannot be decoded
 			node, _, _ := strings.Cut(resp.Id, "/")
 			take(node, r)
 		}
 		return nil
 	}
+
 	for _, node := range slices.Sorted(maps.Keys(t.Aggregators)) {
 		for _, kind := range kinds {
 			query := auditread.QueryCall(
@@ -278,6 +291,7 @@ func Reported(ctx context.Context, client *profile.Client, t AuditLog) (out []ke
 			errs = errors.Join(errs, client.CallNode(asking, node, t.Aggregators[node], query))
 		}
 	}
+
 	if t.Store != "" {
 		for _, kind := range kinds {
 			for e, err := range collect.ReadStore(ctx, t.Store, collect.Filter{Kind: kind, From: from}) {

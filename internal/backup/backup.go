@@ -1,6 +1,6 @@
-// Package backup is the administrator's part of a snapshot: it saves one, signs the request to restore one,
-// and collects from the audit log what was revoked since. The mesh trusts only the administrator's
-// signature, and what is collected can only revoke more, never less:
+// Package backup implements the administrator's side of snapshots. It saves a snapshot, signs the request to
+// restore one, and collects from the audit log what has been revoked since. The mesh trusts only the
+// administrator's signature, and the collected denials can only add revocations, never remove them. See
 // docs/decisions/0018-a-restore-merges-and-waits.md.
 package backup
 
@@ -24,7 +24,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Save takes a snapshot of the whole state from the leader, and proves that all of it arrived.
+// Save fetches a snapshot of the entire state from the leader, and verifies that it is complete.
 func Save(ctx context.Context, client *profile.Client) (*snapshotfile.Snapshot, error) {
 	private, public, err := snapshotfile.NewOpeningKey()
 	if err != nil {
@@ -38,7 +38,7 @@ func Save(ctx context.Context, client *profile.Client) (*snapshotfile.Snapshot, 
 	return out, nil
 }
 
-// State is Save without a key to the secrets: they stay encrypted for their recipients.
+// State is like Save, but without a key to the secrets, which stay encrypted for their recipients.
 func State(ctx context.Context, client *profile.Client) (*snapshotfile.Snapshot, error) {
 	return read(ctx, client, nil)
 }
@@ -68,6 +68,7 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 		if err != nil {
 			return nil, err
 		}
+
 		if h := part.GetHeader(); h != nil {
 			s.Mesh, s.TrustDomain, s.Revision, s.TakenAt, s.By = h.MeshId, h.TrustDomain, state.RevisionOf(h.Revision),
 				state.Time(h.Time), h.By
@@ -76,6 +77,7 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 					Wrapped: w.GetWrapped()})
 			}
 		}
+
 		for _, e := range part.GetEntries().GetEntries() {
 			entry := snapshotfile.Entry{Key: e.GetKey(), Value: e.GetValue(),
 				Revision: state.RevisionOf(e.GetRevision())}
@@ -87,6 +89,7 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 			sum.Add(entry)
 			s.Entries = append(s.Entries, entry)
 		}
+
 		if t := part.GetTrailer(); t != nil {
 			if digest := sum.Digest(); t.Count != sum.Count() || string(t.Digest) != string(digest[:]) ||
 				s.Mesh == "" {
@@ -98,9 +101,9 @@ func receive(stream grpc.ServerStreamingClient[iapmeshv1.SaveResponse]) (*snapsh
 	}
 }
 
-// Statement is what is to be signed to restore a snapshot over the state that a status speaks of: from its
-// epoch to the next, or from those that a restoration of the same snapshot began with, if one is not yet
-// finished.
+// Statement returns the statement to sign in order to restore a snapshot over the state that now describes.
+// The restore moves from the current epoch to the next. If an earlier restore is unfinished, the statement
+// reuses that restore's epochs.
 func Statement(
 	s *snapshotfile.Snapshot, now *iapmeshv1.RestorationStatus, at time.Time,
 ) (*keyring.RestorationStatement, error) {
@@ -115,7 +118,7 @@ func Statement(
 	return out, nil
 }
 
-// newStatement is a statement to restore a snapshot from an epoch to the next.
+// newStatement returns a statement that restores a snapshot and advances from epoch to the next epoch.
 func newStatement(
 	s *snapshotfile.Snapshot, kind keyring.RestorationKind, epoch uint64, at time.Time,
 ) *keyring.RestorationStatement {
@@ -141,13 +144,13 @@ func Sign(p *profile.Profile, s *keyring.RestorationStatement) ([]byte, error) {
 	return ed25519.Sign(key, s.Message()), nil
 }
 
-// Pending says how far the last restoration has come.
+// Pending returns the status of the latest restore.
 func Pending(ctx context.Context, client *profile.Client) (*iapmeshv1.RestorationStatus, error) {
 	resp, err := profile.Unary(ctx, client, iapmeshv1.SnapshotServiceClient.GetRestoration, nil)
 	return resp.GetStatus(), err
 }
 
-// Restoring is a snapshot to be given back.
+// Restoring holds a snapshot to restore, with its signed statement and the denials to keep.
 type Restoring struct {
 	Snapshot  *snapshotfile.Snapshot
 	Statement *keyring.RestorationStatement
@@ -155,8 +158,8 @@ type Restoring struct {
 	Reported  []keyring.Denial
 }
 
-// Restore gives a snapshot back to the mesh. When the leader changes meanwhile, the next leader goes on. A
-// dry run, which the statement says, sends no key and no secret, not even a sealed one: it needs none.
+// Restore sends a snapshot to the mesh to be restored. If the leader changes in the meantime, the new leader
+// continues. If the statement requests a dry run, Restore sends no keys or secrets, not even encrypted ones.
 func Restore(
 	ctx context.Context, client *profile.Client, r Restoring,
 ) (out *iapmeshv1.RestoreResponse, err error) {
@@ -165,7 +168,8 @@ func Restore(
 		if err != nil {
 			return err
 		}
-		if err := r.send(stream); err != nil && !errors.Is(err, io.EOF) { // io.EOF: the answer says why
+		// After io.EOF, CloseAndRecv returns the real error.
+		if err := r.send(stream); err != nil && !errors.Is(err, io.EOF) {
 			return err
 		}
 		out, err = stream.CloseAndRecv()
@@ -180,6 +184,7 @@ func (r *Restoring) send(
 	s, dry := r.Snapshot, r.Statement.DryRun
 	header := &iapmeshv1.SnapshotHeader{MeshId: s.Mesh, TrustDomain: s.TrustDomain,
 		Revision: state.RevisionProto(s.Revision), Time: state.Stamp(s.TakenAt), By: s.By}
+
 	entries, openingKey := s.Entries, s.OpeningKey
 	if dry {
 		openingKey = nil
@@ -193,6 +198,7 @@ func (r *Restoring) send(
 				&iapmeshv1.RecipientGroupWrap{Name: a.Name, Version: a.Version, Wrapped: a.Wrapped})
 		}
 	}
+
 	begin := &iapmeshv1.RestoreBegin{
 		Statement: state.StatementProto(r.Statement), Signature: r.Signature, Header: header,
 		OpeningKey: openingKey,
@@ -202,12 +208,14 @@ func (r *Restoring) send(
 		&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Begin{Begin: begin}}); err != nil {
 		return err
 	}
+
 	err := state.SendEntries(entries, func(part *iapmeshv1.SnapshotEntries) error {
 		return stream.Send(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_Entries{Entries: part}})
 	})
 	if err != nil {
 		return err
 	}
+
 	sum := snapshotfile.NewSum(entries...)
 	digest := sum.Digest()
 	return stream.Send(&iapmeshv1.RestoreRequest{Part: &iapmeshv1.RestoreRequest_End{End: &iapmeshv1.RestoreEnd{

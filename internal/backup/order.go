@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// inCommitOrder sorts the records of the leaders' actions by revision, because the clocks of leaders differ.
-// A record without a revision keeps the place that its time gives it.
+// inCommitOrder sorts the records of leaders' actions by revision, because the leaders' clocks differ. A
+// record without a revision keeps its position in time order.
 func inCommitOrder(records []audit.Record) []audit.Record {
 	records = slices.Clone(records)
 	slices.SortStableFunc(records, func(a, b audit.Record) int { return a.Time.Compare(b.Time) })
@@ -29,9 +29,9 @@ func inCommitOrder(records []audit.Record) []audit.Record {
 	return records
 }
 
-// withoutOvertakenLifts drops each record that takes a denial back, if the same node has later recorded a
-// denial of the same object at an earlier revision. A node whose disk was rolled back uses revisions again,
-// so the order is in doubt, and the denial must stay. records are sorted by time.
+// withoutOvertakenLifts drops each record that lifts a denial if the same node later recorded a denial of the
+// same object at an earlier revision. A node whose disk was rolled back reuses revisions, so the order is
+// ambiguous and the denial must stay. records must be sorted by time.
 func withoutOvertakenLifts(records []audit.Record) (kept []audit.Record) {
 	nextDenial := map[[4]string]revision.Revision{}
 	for _, r := range slices.Backward(records) {
@@ -48,7 +48,7 @@ func withoutOvertakenLifts(records []audit.Record) (kept []audit.Record) {
 	return kept
 }
 
-// commitOf returns the revision of the commit that a record describes; zero if it names none.
+// commitOf returns the revision of the commit that a record describes, or zero if the record has none.
 func commitOf(r audit.Record) revision.Revision {
 	if !r.Revision.IsZero() {
 		return revision.Revision(r.Revision)

@@ -13,8 +13,9 @@ import (
 // Lookup finds the known accounts that have an ID or email address, and returns their identities.
 type Lookup func(user string) []identity.Identity
 
-// For returns the requested addresses and the account's own. Each address exempts the other accounts that
-// are known to use it, so that a user cannot lock out a colleague by claiming their address.
+// For returns the addresses to block: the requested addresses and the account's own. Each address exempts the
+// other accounts that are known to use it, so that a user cannot lock out a colleague by claiming their
+// address.
 func For(account string, requested []*iapmeshv1.BlockedAddress, lookup Lookup) []*iapmeshv1.BlockedAddress {
 	emails := map[string]bool{}
 	for _, a := range requested {

@@ -1,15 +1,15 @@
-// Package clock tells a node how far it can rely on its wall clock (docs/decisions/0072).
+// Package clock tracks how far a node can trust its wall clock (docs/decisions/0072).
 //
-// The wall clock can jump, and a node cannot tell an error from a sleep or from a long time without power.
-// Only its running time is certain, which the monotonic clock measures. So there are three answers to "what
-// time is it":
+// The wall clock can jump, and a node cannot distinguish a clock error from a suspend or a long power outage.
+// Only its running time, measured by the monotonic clock, is certain. So a Reading has three times:
 //
-//   - Now, the wall clock, decides what can be taken back: whether a session or a key counts.
-//   - Confirmed decides what cannot: deletions, rotations, and expiry that is written down. It follows a jump
-//     forward only after the node has run with it for Hold.
-//   - Latest dates what must not end early. It follows a jump back only after Hold.
+//   - Now, the wall clock, is for reversible decisions, such as whether a session or key is valid.
+//   - Confirmed is for irreversible decisions: deletions, rotations and persisted expiry. It follows a
+//     forward jump only after the node has run with the new time for Hold.
+//   - Latest is for timestamping things that must not expire early. It follows a backward jump only after
+//     Hold.
 //
-// Confirmed is never later than Now, and Latest never earlier. Without a jump, all three are equal.
+// Confirmed is never later than Now, and Latest is never earlier. Without a jump, all three are equal.
 //
 // Certificates are valid under both clocks, so administration keeps working. ACME uses the wall clock, since
 // early renewal is harmless.
@@ -25,49 +25,52 @@ import (
 )
 
 const (
-	// Hold is for how long a node must have run with a new time before the time is confirmed. Restarts and
-	// further jumps forward do not begin it anew.
+	// Hold is how long a node must run with a new time before that time is confirmed. Restarts and further
+	// forward jumps do not reset the wait.
 	Hold = 6 * time.Hour
-	// Tolerance is the largest change that is no jump: as much as the clocks of two nodes may differ.
+	// Tolerance is the largest change that does not count as a jump. It equals the allowed clock skew between
+	// nodes.
 	Tolerance = time.Minute
 
-	maxSteps = 64 // later ones are merged
+	maxSteps = 64 // further steps are merged into the last one
 )
 
-// Clock follows the wall clock of one node. It notices a jump when it is read.
+// Clock tracks one node's wall clock. It detects jumps whenever it is read.
 type Clock struct {
 	now     func() time.Time
-	changed chan struct{} // has room for one: a jump has come or gone
+	changed chan struct{} // capacity 1; signaled when a jump appears or is resolved
 
 	mu      sync.Mutex
 	read    time.Time // the last reading of now, with its monotonic part; guarded by mu
 	history           // guarded by mu
 }
 
-// history is what a Clock knows. Its times have no monotonic part, and move on with the running time.
+// history is the persistent state of a Clock. Its times have no monotonic reading, and advance with the
+// running time.
 type history struct {
-	Believed time.Time `json:"believed"`        // the time without the jumps that are not confirmed
-	Steps    []step    `json:"steps,omitempty"` // such jumps forward, the oldest and smallest first
-	// The running time until a jump back is confirmed; zero: there is none.
+	Believed time.Time `json:"believed"`        // the time without any unconfirmed jumps
+	Steps    []step    `json:"steps,omitempty"` // unconfirmed forward jumps, oldest and smallest first
+	// Behind is the running time left until a backward jump is confirmed, or zero if there is no such jump.
 	Behind time.Duration `json:"behind_ns,omitempty"`
-	// The latest time that the clock has shown after a jump forward that it then took back; zero: none.
+	// Retracted is the latest time shown during a forward jump that was later reversed, or zero if there was
+	// none.
 	Retracted time.Time `json:"retracted,omitzero"`
 }
 
 type step struct {
 	Shows time.Time     `json:"shows"`
-	Left  time.Duration `json:"left_ns"` // running time until it is confirmed
+	Left  time.Duration `json:"left_ns"` // running time left until the jump is confirmed
 }
 
-// New makes a Clock that believes what now says at first. The running time is the difference between two
-// readings of now, so a clock of a test whose times have no monotonic part never jumps.
+// New returns a Clock that trusts the first reading of now. Running time is the difference between two
+// readings of now, so a fake clock without monotonic readings never jumps.
 func New(now func() time.Time) *Clock {
 	c := &Clock{now: now, changed: make(chan struct{}, 1), read: now()}
 	c.Believed = c.read.UTC()
 	return c
 }
 
-// Or returns c, or a new Clock if c is nil. A nil now is time.Now.
+// Or returns c, or a new Clock if c is nil. If now is nil, the new Clock uses time.Now.
 func Or(c *Clock, now func() time.Time) *Clock {
 	if c != nil {
 		return c
@@ -76,18 +79,18 @@ func Or(c *Clock, now func() time.Time) *Clock {
 	return New(now)
 }
 
-// Reading is what a Clock says at one moment. Its times have no monotonic part.
+// Reading is the state of a Clock at one moment. Its times have no monotonic reading.
 type Reading struct {
 	Now       time.Time
 	Confirmed time.Time
 	Latest    time.Time
-	// Left is the running time until all jumps are confirmed; zero: there is none.
+	// Left is the running time until all jumps are confirmed, or zero if there are none.
 	Left time.Duration
 
 	retracted time.Time
 }
 
-// Read returns the time.
+// Read returns the current reading.
 func (c *Clock) Read() Reading {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -102,10 +105,10 @@ func (c *Clock) Read() Reading {
 	return r
 }
 
-// Confirmed returns the time by which things may be deleted and rotated.
+// Confirmed returns the time to use for irreversible actions, such as deletions and rotations.
 func (c *Clock) Confirmed() time.Time { return c.Read().Confirmed }
 
-// Dispute says that other nodes contradict this clock: the jumps forward wait for the whole Hold again.
+// Dispute records that other nodes disagree with this clock. All forward jumps must wait the full Hold again.
 func (c *Clock) Dispute() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -115,16 +118,16 @@ func (c *Clock) Dispute() {
 	}
 }
 
-// Jump is how far the clock has jumped without confirmation: forward, or back if it is negative.
+// Jump returns the size of the unconfirmed jump, which is negative for a backward jump.
 func (r Reading) Jump() time.Duration { return r.Now.Sub(r.Confirmed) - r.Latest.Sub(r.Now) }
 
-// Retracted reports whether the clock has taken a jump forward back, to a time that is still to come.
+// Retracted reports whether the clock has reversed a forward jump to a time that is still in the future.
 func (r Reading) Retracted() bool { return later(r.retracted, r.Latest) }
 
-// Misdated reports whether a moment that should be over lies in the future, because it was read from this
-// clock during a jump that the clock has taken back.
+// Misdated reports whether t, which should be in the past, is in the future because it was read from this
+// clock during a forward jump that was later reversed.
 func (r Reading) Misdated(t time.Time) bool {
-	// After a crash, the end of the jump is known only as of the last time that it was saved.
+	// Allow for saveEvery, because after a crash the extent of the jump is known only as of the last save.
 	return later(t, r.Latest) && !later(t, r.retracted.Add(saveEvery))
 }
 
@@ -139,27 +142,30 @@ func (c *Clock) advance() {
 	}
 }
 
-// pass takes a reading of the wall clock, after some running time.
+// pass updates the history with a new wall clock reading, taken after a running time of ran.
 func (h *history) pass(ran time.Duration, wall time.Time) {
 	h.Believed = h.Believed.Add(ran)
 	for i := range h.Steps {
 		h.Steps[i].Shows = h.Steps[i].Shows.Add(ran)
 		h.Steps[i].Left -= ran
 	}
+
 	left := Hold
 	if i := slices.IndexFunc(h.Steps, func(s step) bool { return later(s.Shows, wall) }); i >= 0 {
 		if highest := h.highest(); highest.After(h.Retracted) {
 			h.Retracted = highest
 		}
-		// What remains of the jump has lasted as long as the jump.
+		// The jump was at least partly reversed. Any remaining part keeps the time that it has already waited.
 		h.Steps, left = h.Steps[:i], h.Steps[i].Left
 	}
+
 	if later(wall, h.highest()) {
 		h.Steps = append(h.Steps[:min(len(h.Steps), maxSteps-1)], step{wall, left})
 	}
 	for len(h.Steps) > 0 && h.Steps[0].Left <= 0 {
 		h.Believed, h.Steps = h.Steps[0].Shows, h.Steps[1:]
 	}
+
 	switch {
 	case !later(h.Believed, wall):
 		h.Behind = 0
@@ -172,7 +178,7 @@ func (h *history) pass(ran time.Duration, wall time.Time) {
 	}
 }
 
-// highest is the time with all jumps forward.
+// highest returns the time including all forward jumps.
 func (h *history) highest() time.Time {
 	if n := len(h.Steps); n > 0 {
 		return h.Steps[n-1].Shows
@@ -182,8 +188,9 @@ func (h *history) highest() time.Time {
 
 func later(a, b time.Time) bool { return a.After(b.Add(Tolerance)) }
 
-// Elapsed is the time between two readings by the wall clock or by the monotonic clock, whichever says more.
-// Use it for an age that must not be too low: to.Sub(from) leaves out the time for which the machine slept.
+// Elapsed returns the time between two readings according to the wall clock or the monotonic clock, whichever
+// is longer. Use it for an age that must not be underestimated, because to.Sub(from) omits any time that the
+// machine was suspended.
 func Elapsed(from, to time.Time) time.Duration {
 	return max(to.Sub(from), to.Round(0).Sub(from.Round(0)))
 }

@@ -11,11 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/atomicfile"
 )
 
-// saveEvery is how much running time a crash can lose. That only delays a confirmation.
+// saveEvery is how often the clock is saved. A crash can lose this much running time, which only delays a
+// confirmation.
 const saveEvery = time.Minute
 
-// Load continues where Run has ended: the time in between is a jump. If there is no file or it cannot be
-// used, the clock continues from otherwise.
+// Load restores the state that Run saved, and treats the time since then as a jump. If the file is missing or
+// unusable, the clock continues from the time otherwise.
 func (c *Clock) Load(path string, otherwise time.Time) error {
 	var saved history
 	err := atomicfile.ReadJSON(path, &saved)
@@ -35,7 +36,8 @@ func (c *Clock) Load(path string, otherwise time.Time) error {
 	return nil
 }
 
-// Run saves the clock for Load: at once, after each jump, every minute, and when ctx ends.
+// Run saves the clock's state for Load. It saves immediately, after each jump, every minute, and when ctx is
+// canceled.
 func (c *Clock) Run(ctx context.Context, path string, failed func(error)) {
 	save := func() {
 		if err := atomicfile.WriteJSON(path, c.saved()); err != nil {

@@ -31,7 +31,8 @@ const TerraformSource = "terraform"
 var ErrUnsupported = fault.New(fault.Conflict,
 	"a control node runs a release without history and undo: upgrade the control nodes first")
 
-// List returns one page of changes. It has the signature of a client's method expression, for profile.Unary.
+// List returns one page of changes. Its signature matches a client method expression, for use with
+// profile.Unary.
 func List(
 	leader iapmeshv1.ConfigHistoryServiceClient, ctx context.Context,
 	req *iapmeshv1.ListConfigChangesRequest, opts ...grpc.CallOption,
@@ -105,9 +106,9 @@ func Diff(change *iapmeshv1.ConfigChange) []*iapmeshv1.ResourceChange {
 
 // Undo is the reverse of a change.
 type Undo struct {
-	// Request fails with a Conflict unless each of its resources is still as the change left it.
+	// Request fails with Conflict if any of its resources has been modified since the change.
 	Request *iapmeshv1.ApplyRequest
-	// Warnings are to be shown before confirmation, along with the warnings of the dry run.
+	// Warnings should be shown before confirmation, along with the warnings of the dry run.
 	Warnings []string
 	Findings finding.List // the source of Warnings
 }
@@ -123,7 +124,7 @@ func Reverse(change *iapmeshv1.ConfigChange, reason string) (*Undo, error) {
 		Reason: fmt.Sprintf("undo %s: %s", revisionOf(change), reason)}
 	undo := &Undo{Request: req}
 	for _, r := range change.Resources {
-		req.Base[refOf(r)] = r.HashAfter // empty: it must not exist
+		req.Base[refOf(r)] = r.HashAfter // an empty hash requires that the resource not exist
 		if len(r.HashBefore) == 0 {
 			req.Delete = append(req.Delete, refOf(r))
 		} else {

@@ -1,5 +1,5 @@
-// Package credential reads secrets from where a configuration file says that they lie: the file names them,
-// and holds none. Nothing here logs, and no error quotes what was read.
+// Package credential reads secrets from the sources that a configuration file names, so that the file itself
+// contains no secrets. The package never logs, and its errors never include what was read.
 package credential
 
 import (
@@ -16,17 +16,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// Credential says where a secret is read from: exactly one of these.
+// Credential specifies where to read a secret from. Exactly one field must be set.
 type Credential struct {
 	File       string `yaml:"file"`       // mode 0600 or stricter
-	Env        string `yaml:"env"`        // name of a variable
+	Env        string `yaml:"env"`        // name of an environment variable
 	FD         int    `yaml:"fd"`         // an open file descriptor, 3 or above
 	Credential string `yaml:"credential"` // a systemd credential's name
-	// Text is only for join.key, which package node reads by itself. Here it is refused.
+	// Text is allowed only for join.key, which package node reads itself. This package rejects it.
 	Text string `yaml:"text"`
 }
 
-// Validate reports what is wrong, as of the field.
+// Validate checks the credential. Errors refer to the configuration field named field.
 func (c Credential) Validate(field string) error {
 	if c.Text != "" {
 		return diag.FieldError(field+".text",
@@ -47,14 +47,15 @@ func (c Credential) Validate(field string) error {
 	return nil
 }
 
-// maxCredential bounds what a credential is read from.
+// maxCredential is the maximum size of a credential, in bytes.
 const maxCredential = 64 << 10
 
-// Read reads the secret, without surrounding white space. A file that others may read is refused.
+// Read returns the secret, without surrounding white space. It rejects a file that other users can read.
 func (c Credential) Read() (string, error) {
 	if err := c.Validate("credential"); err != nil {
 		return "", err
 	}
+
 	switch {
 	case c.Env != "":
 		value, ok := os.LookupEnv(c.Env)
@@ -70,6 +71,7 @@ func (c Credential) Read() (string, error) {
 		defer f.Close()
 		return readSecret(f, fmt.Sprintf("file descriptor %d", c.FD))
 	}
+
 	path := c.File
 	if c.Credential != "" {
 		dir := os.Getenv("CREDENTIALS_DIRECTORY")
@@ -80,15 +82,18 @@ func (c Credential) Read() (string, error) {
 		}
 		path = filepath.Join(dir, c.Credential)
 	}
+
 	f, err := os.Open(path)
 	if err != nil {
 		return "", fault.New(fault.Invalid, "credential: %w", err)
 	}
 	defer f.Close()
+
 	info, err := f.Stat()
 	if err != nil {
 		return "", fault.New(fault.Invalid, "credential: %w", err)
 	}
+
 	if OpenToOthers(path, info) {
 		return "", fault.New(fault.Invalid, "credential %s: other users can read it (mode %04o): run %s",
 			path, info.Mode().Perm(), system.Unshare(path))
@@ -96,11 +101,12 @@ func (c Credential) Read() (string, error) {
 	return readSecret(f, path)
 }
 
-// OpenToOthers reports whether the file at path, which info describes, is a regular file to which other users
-// have access.
+// OpenToOthers reports whether the file at path, which info describes, is a regular file that other users can
+// access.
 //
-// systemd 254 and later give a service its credentials by an ACL, whose mask looks like the permission of the
-// group to read (https://github.com/systemd/systemd/issues/29435). So in its directory, 0440 is private.
+// systemd 254 and later grant a service access to its credentials through an ACL, whose mask looks like group
+// read permission (https://github.com/systemd/systemd/issues/29435). So mode 0440 counts as private in
+// systemd's credentials directory.
 func OpenToOthers(path string, info fs.FileInfo) bool {
 	if !info.Mode().IsRegular() || !system.Shared(path, info) {
 		return false

@@ -1,5 +1,5 @@
-// Package derive makes random secrets, and ciphers from a secret. Callers' labels are part of stored formats
-// and of cookies: a changed label makes all that was encrypted unreadable.
+// Package derive generates random secrets and derives ciphers from a secret. Callers' labels are part of
+// stored formats and cookies, so changing a label makes all data encrypted with it unreadable.
 package derive
 
 import (
@@ -10,7 +10,7 @@ import (
 	"crypto/sha256"
 )
 
-// Random returns n bytes of crypto/rand, which never fails.
+// Random returns n bytes from crypto/rand, which never fails.
 func Random(n int) []byte {
 	b := make([]byte, n)
 	rand.Read(b)

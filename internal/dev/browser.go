@@ -15,21 +15,23 @@ import (
 )
 
 const (
-	maxRedirects = 20 // as Chrome and Firefox
+	maxRedirects = 20 // same limit as Chrome and Firefox
 	maxPage      = 8 << 20
 )
 
-// Browser visits pages as a person's browser does: it follows redirects, keeps cookies, fills in forms. It
-// runs no script and loads no images. It may be used by several goroutines; each sees the others' cookies.
+// Browser simulates a web browser: it follows redirects, keeps cookies and submits forms. It does not run
+// scripts or load images. It is safe for concurrent use, and all goroutines share its cookies.
 type Browser struct {
-	// Client is the HTTP client beneath, for requests that are no navigation. Its jar is the browser's.
+	// Client is the underlying HTTP client, for requests that are not navigations. It uses the browser's
+	// cookies.
 	Client *http.Client
 }
 
-// NewBrowser makes a browser without cookies; Jar and NoRedirects are the browser's own affair.
+// NewBrowser returns a browser with no cookies. It ignores c.Jar and c.NoRedirects.
 func NewBrowser(c Config) *Browser {
 	c.Jar, c.NoRedirects = true, false
 	client := Client(c)
+
 	client.CheckRedirect = func(r *http.Request, via []*http.Request) error {
 		if len(via) >= maxRedirects {
 			return fault.New(fault.Conflict, "redirect loop: redirected %d times, most recently to %s", len(via),
@@ -48,8 +50,8 @@ func NewBrowser(c Config) *Browser {
 	return &Browser{Client: client}
 }
 
-// Get navigates to target and follows redirects. The body of the answer is in memory and needs no closing;
-// the answer's Request.URL is where the browser arrived.
+// Get navigates to target and follows redirects. The response body is buffered and need not be closed. The
+// response's Request.URL is the final URL.
 func (b *Browser) Get(ctx context.Context, target string) (*http.Response, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, target, nil)
 	if err != nil {
@@ -59,8 +61,7 @@ func (b *Browser) Get(ctx context.Context, target string) (*http.Response, error
 	return b.do(r)
 }
 
-// Submit fills in a form of the page and sends it; fields are set by name, beside those that the form holds
-// already.
+// Submit submits a form from page. The values in fields are added to the form's own values, or override them.
 func (b *Browser) Submit(
 	ctx context.Context, page *http.Response, form Form, fields map[string]string,
 ) (*http.Response, error) {
@@ -69,6 +70,7 @@ func (b *Browser) Submit(
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "submit form to %q: %w", form.Action, err)
 	}
+
 	values := url.Values{}
 	for name, value := range form.Fields {
 		values.Set(name, value)
@@ -76,6 +78,7 @@ func (b *Browser) Submit(
 	for name, value := range fields {
 		values.Set(name, value)
 	}
+
 	var r *http.Request
 	if form.Method == http.MethodPost {
 		if r, err = http.NewRequestWithContext(ctx, http.MethodPost, target.String(),
@@ -90,6 +93,7 @@ func (b *Browser) Submit(
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "submit form to %q: %w", form.Action, err)
 	}
+
 	site := "cross-site"
 	if target.Scheme == base.Scheme && target.Host == base.Host {
 		site = "same-origin"
@@ -99,29 +103,33 @@ func (b *Browser) Submit(
 	return b.do(r)
 }
 
-// SignIn opens startURL, fills in the sign-in form that it is led to, and returns the page at which it
-// arrives: usually the one that was asked for, or a 403 that says who is denied. Where a session lets it pass
-// without a form, it returns at once. Refused credentials are Unauthenticated.
+// SignIn opens startURL, submits the sign-in form that it is redirected to, and returns the final page. That
+// is usually the requested page, or a 403 that names the denied user. If an existing session makes the form
+// unnecessary, SignIn returns the page directly. It returns Unauthenticated if the credentials are rejected.
 func (b *Browser) SignIn(ctx context.Context, startURL, username, password string) (*http.Response, error) {
 	page, err := b.Get(ctx, startURL)
 	if err != nil {
 		return nil, fmt.Errorf("sign in as %s: %w", username, err)
 	}
+
 	form, ok, err := passwordForm(page)
 	if err != nil || !ok {
 		return page, err
 	}
+
 	arrived, err := b.Submit(ctx, page, form, map[string]string{"username": username, "password": password})
 	if err != nil {
 		return nil, fmt.Errorf("sign in as %s: %w", username, err)
 	}
-	// The mesh asks a second time if the user was revoked within the same second.
+
+	// The mesh shows the form a second time if the user was revoked within the same second.
 	if again, ok, err := passwordForm(arrived); err == nil && ok && again.Alert == "" {
 		arrived, err = b.Submit(ctx, arrived, again, map[string]string{"username": username, "password": password})
 		if err != nil {
 			return nil, fmt.Errorf("sign in as %s: %w", username, err)
 		}
 	}
+
 	if again, ok, err := passwordForm(arrived); err != nil {
 		return nil, fmt.Errorf("sign in as %s: %w", username, err)
 	} else if ok {
@@ -145,7 +153,7 @@ func (b *Browser) Cookie(target, name string) (*http.Cookie, bool) {
 	return cookies[i], true
 }
 
-// do sends a navigation and reads the answer whole.
+// do sends a navigation request and buffers the whole response.
 func (b *Browser) do(r *http.Request) (*http.Response, error) {
 	r.Header.Set("Accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8")
 	r.Header.Set("Accept-Language", "en")
@@ -154,14 +162,16 @@ func (b *Browser) do(r *http.Request) (*http.Response, error) {
 	r.Header.Set("Sec-Fetch-Dest", "document")
 	r.Header.Set("Sec-Fetch-User", "?1")
 	r.Header.Set("Upgrade-Insecure-Requests", "1")
+
 	client := *b.Client
 	if jar, ok := client.Jar.(*Jar); ok && r.Method == http.MethodPost &&
 		r.Header.Get("Sec-Fetch-Site") == "cross-site" {
 		client.Jar = &foreignForm{Jar: jar}
 	}
+
 	response, err := client.Do(r)
 	if err != nil {
-		var failed *url.Error // names the URL with its query: codes and tickets
+		var failed *url.Error // its message includes the query, which may hold codes and tickets
 		if errors.As(err, &failed) {
 			if u, parseErr := url.Parse(failed.URL); parseErr == nil {
 				return nil, fmt.Errorf("visit %s: %w", withoutQuery(u), failed.Err)
@@ -170,6 +180,7 @@ func (b *Browser) do(r *http.Request) (*http.Response, error) {
 		return nil, fmt.Errorf("visit %s: %w", withoutQuery(r.URL), err)
 	}
 	defer response.Body.Close()
+
 	body, err := io.ReadAll(io.LimitReader(response.Body, maxPage+1))
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", withoutQuery(response.Request.URL), err)
@@ -178,6 +189,7 @@ func (b *Browser) do(r *http.Request) (*http.Response, error) {
 		return nil, fault.New(fault.Exhausted, "read %s: page exceeds %d bytes",
 			withoutQuery(response.Request.URL), maxPage)
 	}
+
 	response.Body = io.NopCloser(bytes.NewReader(body))
 	return response, nil
 }

@@ -1,9 +1,9 @@
-// Package dev is what a development mesh and the tests stand on beside the mesh itself: here, an HTTP client
-// that finds *.localhost and a browser that signs in; in its subpackages the certificate authority (ca), the
-// OpenID provider (idp), the applications (app) and their pages (page).
+// Package dev provides the infrastructure around a development mesh and tests: an HTTP client that resolves
+// *.localhost, and a browser that can sign in. Its subpackages provide a certificate authority (ca), an
+// OpenID provider (idp), sample applications (app) and their pages (page).
 //
-// All of it is real: certificates are verified, tokens are checked, cookies follow a browser's rules. None of
-// it is part of a production node.
+// Nothing is mocked: certificates and tokens are verified, and cookies follow browser rules. None of this is
+// part of a production node.
 package dev
 
 import (
@@ -21,29 +21,31 @@ import (
 // User is a user of the development provider, as dev.json lists it.
 type User = idp.User
 
-// Config says how a client connects. The zero value trusts the system's roots and keeps no cookies.
+// Config configures a client. The zero value trusts the system roots and keeps no cookies.
 type Config struct {
 	CA  *x509.CertPool // trusted roots; the system's if nil
-	Jar bool           // keep cookies, by a browser's rules
-	// Dial replaces the TCP dialer; it gets *.localhost resolved already. For networks that a test cuts.
+	Jar bool           // keep cookies, following browser rules
+	// Dial, if set, replaces the TCP dialer, for example to simulate network partitions. It receives addresses
+	// with *.localhost already resolved.
 	Dial func(ctx context.Context, network, addr string) (net.Conn, error)
-	// Hosts steers host names without port (beyond *.localhost) to an IP address, as DNS would.
+	// Hosts maps additional host names, without a port, to IP addresses, in place of DNS.
 	Hosts map[string]string
-	// Timeout bounds a whole exchange, body included; none if zero, as streams need.
+	// Timeout limits a whole request, including reading the body. Zero means no timeout, which streams need.
 	Timeout time.Duration
-	// NoHTTP2 keeps to HTTP/1.1, as WebSocket clients need.
+	// NoHTTP2 forces HTTP/1.1, which WebSocket clients need.
 	NoHTTP2 bool
-	// NoRedirects returns the first answer, whatever it is.
+	// NoRedirects returns redirect responses instead of following them.
 	NoRedirects bool
 }
 
-// Client makes an HTTP client for a development mesh. Go, unlike browsers (RFC 6761 §6.3), asks DNS for names
-// under localhost; this client connects to 127.0.0.1.
+// Client returns an HTTP client for a development mesh. It resolves names under localhost to 127.0.0.1, as
+// browsers do (RFC 6761 §6.3), whereas Go would query DNS.
 func Client(c Config) *http.Client {
 	dial := c.Dial
 	if dial == nil {
 		dial = (&net.Dialer{Timeout: 10 * time.Second}).DialContext
 	}
+
 	transport := &http.Transport{
 		DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
 			return dial(ctx, network, c.resolve(addr))
@@ -54,6 +56,7 @@ func Client(c Config) *http.Client {
 		MaxIdleConnsPerHost: 64,
 		IdleConnTimeout:     30 * time.Second,
 	}
+
 	client := &http.Client{Transport: transport, Timeout: c.Timeout}
 	if c.Jar {
 		client.Jar = NewJar()

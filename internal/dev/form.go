@@ -12,22 +12,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Form is a form of a page.
+// Form is an HTML form on a page.
 type Form struct {
-	Action   string            // as written: relative to the page
+	Action   string            // as written, so it may be relative to the page
 	Method   string            // GET or POST
-	Fields   map[string]string // of inputs by name; hidden ones with their values
-	Password bool              // there is a field to type a password in
-	Alert    string            // the page's text with role=alert: what went wrong
+	Fields   map[string]string // input values by name, including hidden inputs
+	Password bool              // whether the form has a password field
+	Alert    string            // the page's error message, from the element with role=alert
 }
 
-// Forms finds the forms of a page; the page can still be read afterwards.
+// Forms returns the forms on a page. The page's body can still be read afterward.
 func Forms(page *http.Response) ([]Form, error) {
 	body, err := io.ReadAll(io.LimitReader(page.Body, maxPage))
 	if err != nil {
 		return nil, fmt.Errorf("read forms: %w", err)
 	}
 	page.Body = io.NopCloser(bytes.NewReader(body))
+
 	if !strings.HasPrefix(page.Header.Get("Content-Type"), "text/html") {
 		return nil, nil
 	}
@@ -35,6 +36,7 @@ func Forms(page *http.Response) ([]Form, error) {
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "read forms: %w", err)
 	}
+
 	var forms []Form
 	var alert string
 	for node := range root.Descendants() {
@@ -48,6 +50,7 @@ func Forms(page *http.Response) ([]Form, error) {
 			forms = append(forms, readForm(node))
 		}
 	}
+
 	for i := range forms {
 		forms[i].Alert = alert
 	}
@@ -59,6 +62,7 @@ func readForm(node *html.Node) Form {
 	if strings.EqualFold(attribute(node, "method"), http.MethodPost) {
 		f.Method = http.MethodPost
 	}
+
 	for input := range node.Descendants() {
 		if input.Type != html.ElementNode || input.Data != "input" {
 			continue
@@ -66,7 +70,7 @@ func readForm(node *html.Node) Form {
 		name := attribute(input, "name")
 		switch strings.ToLower(attribute(input, "type")) {
 		case "submit", "button", "image", "reset", "file", "checkbox", "radio":
-			continue // sent only if used
+			continue // browsers send these only when clicked or selected
 		case "password":
 			f.Password = true
 		}
@@ -77,7 +81,7 @@ func readForm(node *html.Node) Form {
 	return f
 }
 
-// passwordForm is the page's sign-in form, if it has one.
+// passwordForm returns the page's sign-in form, if it has one.
 func passwordForm(page *http.Response) (Form, bool, error) {
 	forms, err := Forms(page)
 	if err != nil {

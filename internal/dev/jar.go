@@ -10,9 +10,9 @@ import (
 	"sync/atomic"
 )
 
-// Jar keeps cookies as browsers do: shared by the ports of a host, and with the rules of RFC 6265bis that
-// net/http/cookiejar leaves out: name prefixes, no Secure cookie from a plain page, and the limit of 4,096
-// bytes, past which a browser drops a cookie without a word.
+// Jar is a cookie jar that behaves like a browser's. Cookies are shared by all ports of a host. It adds the
+// rules of RFC 6265bis that net/http/cookiejar omits: name prefixes, no Secure cookies from insecure pages,
+// and the 4,096-byte limit, above which a browser silently drops a cookie.
 type Jar struct {
 	jar *cookiejar.Jar
 
@@ -22,13 +22,13 @@ type Jar struct {
 
 var _ http.CookieJar = (*Jar)(nil)
 
-// NewJar makes an empty jar.
+// NewJar returns an empty jar.
 func NewJar() *Jar {
 	jar, _ := cookiejar.New(nil) // never returns an error (net/http/cookiejar)
 	return &Jar{jar: jar, anywhere: map[string]bool{}}
 }
 
-// SetCookies keeps those cookies that a browser would keep.
+// SetCookies stores the cookies that a browser would accept.
 func (j *Jar) SetCookies(u *url.URL, cookies []*http.Cookie) {
 	kept := make([]*http.Cookie, 0, len(cookies))
 	for _, c := range cookies {
@@ -44,11 +44,11 @@ func (j *Jar) SetCookies(u *url.URL, cookies []*http.Cookie) {
 	j.jar.SetCookies(u, kept)
 }
 
-// Cookies are those that a browser would send to u; only names and values are set.
+// Cookies returns the cookies that a browser would send to u. Only their names and values are set.
 func (j *Jar) Cookies(u *url.URL) []*http.Cookie { return j.jar.Cookies(u) }
 
-// foreignForm is the jar for a form that another site sends: the first request carries only cookies with
-// SameSite=None. The redirects that follow are ordinary visits.
+// crossSiteJar is the jar for a cross-site form submission. The first request carries only cookies with
+// SameSite=None, and subsequent redirects carry all cookies.
 type foreignForm struct {
 	*Jar
 	sent atomic.Bool
@@ -66,7 +66,7 @@ func (f *foreignForm) Cookies(u *url.URL) []*http.Cookie {
 }
 
 func acceptable(u *url.URL, c *http.Cookie) bool {
-	name := strings.ToLower(c.Name) // prefixes match in any case (RFC 6265bis §5.7)
+	name := strings.ToLower(c.Name) // prefixes are case-insensitive (RFC 6265bis §5.7)
 	secure := c.Secure && u.Scheme == "https"
 	switch {
 	case len(c.Name)+len(c.Value) > 4096:

@@ -7,7 +7,7 @@ import "context"
 
 type key struct{}
 
-// Count returns a context for sending one batch. [Report] adds to n.
+// Count returns a context for sending one batch. Calls to [Report] with that context add to *n.
 func Count(ctx context.Context, n *int) context.Context { return context.WithValue(ctx, key{}, n) }
 
 // Report tells the caller of [Count], if there is one, how many records the receiver has dropped.

@@ -40,8 +40,8 @@ type failure struct {
 	onTrial bool          // a probe succeeded, so this aggregator gets the next records
 }
 
-// pick returns an aggregator that is on trial, or else the first that is not in backoff, or else the least
-// recently tried aggregator.
+// pick selects the aggregator to use. It prefers an aggregator that has just passed a probe, then the first
+// that is not in backoff, then the least recently tried.
 func (c *failover) pick(names []string) string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,7 +61,8 @@ func (c *failover) pick(names []string) string {
 	return best
 }
 
-// shouldSwitch reports whether a preferred aggregator's backoff has ended, or another aggregator is on trial.
+// shouldSwitch reports whether a preferred aggregator's backoff has ended, or another aggregator has passed a
+// probe.
 func (c *failover) shouldSwitch(names []string, current string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -24,15 +24,18 @@ func (s *Shipper) recheck(ctx context.Context) {
 		if s.connected.Load() == nil && !s.failover.anyFailing() {
 			continue
 		}
+
 		names, err := s.cfg.Aggregators(ctx)
 		if err != nil {
 			continue
 		}
+
 		var asking sync.WaitGroup
 		for _, name := range s.failover.overdue(names) {
 			asking.Go(func() { s.failover.recordProbe(name, s.probe(ctx, name)) })
 		}
 		asking.Wait()
+
 		// Streams switch only after an acknowledgement, which an idle log receives just once a minute.
 		if current := s.connected.Load(); current != nil && s.failover.shouldSwitch(names, *current) {
 			s.cfg.Spool.Hasten()
@@ -40,7 +43,7 @@ func (s *Shipper) recheck(ctx context.Context) {
 	}
 }
 
-// probe opens an empty stream, and closes it after the aggregator's welcome.
+// probe checks an aggregator by opening an empty stream and waiting for its welcome message.
 func (s *Shipper) probe(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, s.cfg.StallAfter)
 	defer cancel()

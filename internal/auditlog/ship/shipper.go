@@ -36,7 +36,7 @@ type Config struct {
 	// Connect opens an authenticated connection for one stream. release closes the connection.
 	Connect func(ctx context.Context,
 		aggregator string) (client iapmeshv1.AuditIngestServiceClient, release func(), err error)
-	MaxBackoff time.Duration // between attempts; 15 s if zero
+	MaxBackoff time.Duration // maximum delay between attempts; 15 s if zero
 	// Linger is how long to keep sending to a reachable aggregator during shutdown; 3 s if zero.
 	Linger     time.Duration
 	StallAfter time.Duration // the timeout for an aggregator's response; 5 s if zero
@@ -50,7 +50,7 @@ type Shipper struct {
 	failover  *failover
 	connected atomic.Pointer[string] // the current aggregator, or nil
 	reachable atomic.Bool            // whether the latest attempt to connect succeeded
-	reconnect chan struct{}          // skips the backoff
+	reconnect chan struct{}          // signaled to skip the backoff
 	mu        sync.Mutex
 	// changed is closed and replaced after each acknowledgement and when a stream ends. It is guarded by mu.
 	changed chan struct{}
@@ -67,8 +67,8 @@ func New(cfg Config) *Shipper {
 		reconnect: make(chan struct{}, 1)}
 }
 
-// Run sends records until its context ends, and reconnects whenever a stream breaks. It then flushes the
-// spool, unless it cannot connect, because this node may never start again.
+// Run sends records until its context is canceled, and reconnects whenever a stream breaks. Before returning,
+// it flushes the spool if it can connect, because this node may never start again.
 func (s *Shipper) Run(ended context.Context) error {
 	ctx, stop := context.WithCancel(context.WithoutCancel(ended))
 	defer stop()
@@ -103,8 +103,9 @@ func (s *Shipper) Run(ended context.Context) error {
 			if progress {
 				backoff.Reset()
 			} else if ended.Err() != nil {
-				s.setUnreachable() // do not delay the shutdown for an aggregator that takes nothing
+				s.setUnreachable() // do not delay shutdown for an aggregator that accepts no records
 			}
+
 			var refused *refusedRun
 			switch {
 			case errors.Is(err, errSwitch):
@@ -119,6 +120,7 @@ func (s *Shipper) Run(ended context.Context) error {
 					"retry_in", backoff.Pause().String())
 			}
 		}
+
 		pause := backoff.Next()
 		select {
 		case <-time.After(pause/2 + rand.N(pause)): //nolint:gosec // jitter
@@ -142,6 +144,7 @@ func (s *Shipper) drain(ctx context.Context, keepWaiting func() bool) error {
 		s.mu.Lock()
 		changed := s.changed
 		s.mu.Unlock()
+
 		left := s.cfg.Spool.Depth()
 		if left == 0 {
 			return nil
@@ -151,6 +154,7 @@ func (s *Shipper) drain(ctx context.Context, keepWaiting func() bool) error {
 				"none is connected",
 				left)
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -173,7 +177,7 @@ func (s *Shipper) notify() {
 	s.changed = make(chan struct{})
 }
 
-// refusedRun ends a stream whose aggregator has different records with the same sequence numbers.
+// refusedRun is the error for a stream whose aggregator has different records with the same sequence numbers.
 type refusedRun struct{ *iapmeshv1.ForkAlarm }
 
 func (r *refusedRun) Error() string {
@@ -196,7 +200,7 @@ func (s *Shipper) repeat(ctx context.Context, refused *refusedRun) error {
 	return s.cfg.Spool.Repeat(ctx, run, refused.Seq)
 }
 
-// stream ships over one stream until it breaks, and reports whether anything was acknowledged.
+// stream sends records over one stream until it breaks, and reports whether any were acknowledged.
 func (s *Shipper) stream(ctx context.Context, name string) (progress bool, err error) {
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
@@ -221,11 +225,13 @@ func (s *Shipper) stream(ctx context.Context, name string) (progress bool, err e
 		return false, err
 	}
 	defer release()
+
 	g, streaming := errgroup.WithContext(ctx)
 	stream, err := client.Ship(streaming)
 	if err != nil {
 		return false, fault.FromStatus(err)
 	}
+
 	next, err := s.hello(stream)
 	if err != nil {
 		return false, err
@@ -248,6 +254,7 @@ func (s *Shipper) stream(ctx context.Context, name string) (progress bool, err e
 				return fault.FromStatus(err)
 			}
 			timeout.disarm()
+
 			if resp.GetAck() != nil {
 				if err := s.acknowledge(resp.GetAck()); err != nil {
 					return err
@@ -310,6 +317,7 @@ func (s *Shipper) send(
 		if err != nil {
 			return err
 		}
+
 		req := &iapmeshv1.ShipRequest{}
 		if item.Checkpoint != nil {
 			req.Message = &iapmeshv1.ShipRequest_Checkpoint{
@@ -319,6 +327,7 @@ func (s *Shipper) send(
 			req.Message = &iapmeshv1.ShipRequest_Frames{Frames: &iapmeshv1.ShipFrames{
 				Run: item.Run.String(), FirstSeq: item.First, Count: uint32(item.Count), Frames: item.Frames}}
 		}
+
 		if item.Checkpoint != nil {
 			timeout.arm()
 		}

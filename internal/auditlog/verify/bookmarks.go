@@ -21,7 +21,7 @@ import (
 
 const (
 	bookmarksVersion = 1
-	maxBookmarksFile = 1 << 30 // bytes; a run takes about a thousand
+	maxBookmarksFile = 1 << 30 // in bytes; each run takes about 1 kB
 	// maxStarts limits the size of a FetchRequest. Beyond this limit, the shortest runs are fetched in full.
 	maxStarts = 30_000
 )
@@ -30,8 +30,8 @@ const (
 // anyone who can modify them can hide tampering.
 type Bookmarks struct {
 	Version int                  `json:"version"`
-	Mesh    string               `json:"audit_log_of"` // the id of the mesh
-	Nodes   map[string]NodeMarks `json:"nodes"`        // by id
+	Mesh    string               `json:"audit_log_of"` // mesh ID
+	Nodes   map[string]NodeMarks `json:"nodes"`        // by node ID
 }
 
 // NodeMarks are the bookmarks of one node.
@@ -53,10 +53,12 @@ func ReadBookmarks(path, mesh string) (*Bookmarks, error) {
 		return nil, err
 	}
 	defer f.Close()
+
 	b := &Bookmarks{}
 	if err := json.NewDecoder(io.LimitReader(f, maxBookmarksFile)).Decode(b); err != nil || b.Mesh == "" {
 		return nil, fault.New(fault.Invalid, "%s was not written by iapmesh verify audit, or is damaged", path)
 	}
+
 	if err := fileformat.Check(uint64(b.Version), bookmarksVersion); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
@@ -66,17 +68,18 @@ func ReadBookmarks(path, mesh string) (*Bookmarks, error) {
 	return b, nil
 }
 
-// Write replaces the file.
+// Write atomically saves the bookmarks to path.
 func (b *Bookmarks) Write(path string) error {
 	return atomicfile.WriteJSON(path, b)
 }
 
-// begin loads the bookmarks of one node, or of all nodes if only is empty, into v. It returns the positions
-// to fetch from, or none if whole is set.
+// begin loads into v the bookmarks of the node given by only, or of all nodes if only is empty. It returns
+// the positions from which to fetch, or none if whole is set.
 func (b *Bookmarks) begin(v *audit.Verifier, only string, whole bool) ([]*iapmeshv1.FetchStart, error) {
 	if b == nil {
 		return nil, nil
 	}
+
 	var starts []*iapmeshv1.FetchStart
 	for id, node := range b.Nodes {
 		if only != "" && id != only {
@@ -93,6 +96,7 @@ func (b *Bookmarks) begin(v *audit.Verifier, only string, whole bool) ([]*iapmes
 			}
 		}
 	}
+
 	slices.SortFunc(starts, func(a, b *iapmeshv1.FetchStart) int { return cmp.Compare(b.Seq, a.Seq) })
 	return starts[:min(len(starts), maxStarts)], nil
 }
@@ -109,6 +113,7 @@ func (b *Bookmarks) advance(p *Proof, reached []audit.Bookmark, complete bool, n
 	for _, mark := range reached {
 		next[mark.Node] = append(next[mark.Node], mark)
 	}
+
 	for _, r := range p.Runs {
 		continued[r.Node] = continued[r.Node] || r.Earlier > 0
 		for _, f := range r.Findings {
@@ -117,6 +122,7 @@ func (b *Bookmarks) advance(p *Proof, reached []audit.Bookmark, complete bool, n
 				failed[r.Node] = true
 			}
 		}
+
 		if complete && slices.ContainsFunc(r.Losses, audit.Loss.Open) {
 			failed[r.Node] = true
 		}

@@ -10,11 +10,11 @@ import (
 
 const (
 	copiedWithin = 5 * time.Minute // the age at which every aggregator is expected to have a record
-	maxCensus    = 1 << 20         // spans for each run and aggregator; audit.Verifier limits the number of runs
+	maxCensus    = 1 << 20         // maximum spans per run and aggregator; audit.Verifier limits the runs
 )
 
-// census tracks which records each aggregator sends. The proof combines all aggregators, so it would not
-// notice that a damaged file has left some records with only one copy.
+// census tracks which records each aggregator sends. The proof combines all aggregators, so by itself it
+// would not notice that a corrupt file has left some records with only one copy.
 type census struct {
 	aggregators int
 	settledBy   time.Time
@@ -39,7 +39,7 @@ func newCensus(aggregators int, now time.Time) *census {
 	return &census{aggregators, now.Add(-copiedWithin), map[censusKey]*runCensus{}}
 }
 
-// note counts a frame that an aggregator has sent.
+// note records that an aggregator has sent a frame.
 func (c *census) note(aggregator int, node string, f audit.Frame) {
 	run := c.runs[censusKey{node, f.Run}]
 	if run == nil {

@@ -20,15 +20,16 @@ import (
 // A truncated log looks intact. Each node therefore reports the end of its log to the leader, and a check
 // takes that position from the leader, never from an aggregator. See docs/decisions/0069.
 
-// EndReason says why the end of a log is not proved.
+// EndReason explains why the end of a log could not be verified.
 type EndReason string
 
 // The values of EndReason.
 const (
-	EndWaiting EndReason = "waiting" // the node has records that no aggregator has taken yet
+	EndWaiting EndReason = "waiting" // the node has records that no aggregator has received yet
 	EndSilent  EndReason = "silent"  // the node stopped reporting without a clean shutdown
 	EndGone    EndReason = "gone"    // the node was removed without reporting its final position
-	// The node's release does not report log ends. This alone does not fail a proof, so that upgrades pass.
+	// EndOlderRelease means that the node's release does not report where its log ends. By itself, this does
+	// not fail a proof, so that verification passes during upgrades.
 	EndOlderRelease EndReason = "older_release"
 )
 
@@ -64,10 +65,10 @@ func (e OpenEnd) String() string {
 	return text
 }
 
-// How long AwaitEnds waits.
+// Timeouts and polling interval of AwaitEnds.
 const (
-	EndsWithin        = 15 * time.Second // for a node that is live
-	firstReportWithin = 5 * time.Second  // for a node that has not reported to this leader yet
+	EndsWithin        = 15 * time.Second // timeout for a live node
+	firstReportWithin = 5 * time.Second  // timeout for a node that has not reported to this leader yet
 	PollInterval      = 250 * time.Millisecond
 )
 
@@ -104,8 +105,8 @@ func (c *Check) AwaitEnds(ctx context.Context, status func() (*iapmeshv1.Status,
 	}
 }
 
-// followEnd pins a node's goal to the first end that it reported after AsOf, because a busy node is always
-// ahead of its aggregator. It returns true once there is nothing to wait for.
+// followEnd fixes a node's goal at the first log end that it reported after AsOf, because a busy node is
+// always ahead of its aggregator. It returns true once there is nothing left to wait for.
 func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.AuditLogEnd) bool {
 	n := s.Node
 	if passed := s.Report.GetAuditLogEnd(); n.AuditLogEnd == nil && passed != nil { // the leader runs 0.3
@@ -133,7 +134,7 @@ func (c *Check) followEnd(s *iapmeshv1.NodeStatus, goals map[string]*iapmeshv1.A
 	return goal.Stored == goal.Size
 }
 
-// isStopping reports whether a node was live when it was deleted a moment ago, so that its final report may
+// isStopping reports whether a node was deleted moments ago while it was live, so that its final report may
 // still arrive.
 func isStopping(n *iapmeshv1.Node, now time.Time) bool {
 	end, deleted := n.AuditLogEnd, n.StateSince.AsTime()
@@ -172,8 +173,8 @@ func MakesDecisions(n *iapmeshv1.Node) bool {
 // ReportsEnd reports whether a node's release tells the leader where its log ends.
 func ReportsEnd(n *iapmeshv1.Node) bool { return slices.Contains(n.Features, feature.AuditLogEnd) }
 
-// requireEnds tells v which records must exist: all acknowledged records, and for a removed node, which sends
-// no more, all reported records.
+// requireEnds tells v which records must exist: all acknowledged records and, for a removed node, which will
+// send no more, all reported records.
 func (c *Check) requireEnds(v *audit.Verifier, only string) {
 	for _, n := range c.Nodes {
 		size := n.AuditLogEnd.GetStored()
@@ -195,6 +196,7 @@ func (c *Check) openEnd(n *iapmeshv1.Node, runs []audit.RunReport) EndReason {
 		// Every start writes one record, even if the node then learns that it was removed.
 		outgrown = outgrown || r.Run == end.GetRun() && r.Size > end.GetSize() || r.Run > end.GetRun() && r.Size > 1
 	}
+
 	known := end.GetClosed() && !outgrown || Trusted(n) && !end.GetClosed() && c.isFresh(end)
 	switch {
 	case !Gone(n) && end.GetStored() < end.GetSize() && !reached:
@@ -232,8 +234,8 @@ func VanishedByRule(n *iapmeshv1.Node, runs []audit.RunReport) bool {
 		n.AuditLogEnd.GetSize() > 0 && !slices.ContainsFunc(audit.Report{Runs: runs}.Losses(), audit.Loss.Open)
 }
 
-// listOpenEnds fills in OpenEnds. The end of a node that is gone will never be known, so it is a loss that an
-// owner can accept.
+// listOpenEnds fills in OpenEnds. A removed node will never report where its log ends, so its open end counts
+// as a loss that an owner can accept.
 func (c *Check) listOpenEnds(p *Proof) {
 	byNode, accepted := map[string][]audit.RunReport{}, map[string][]audit.Loss{}
 	for _, r := range p.Runs {
@@ -242,12 +244,14 @@ func (c *Check) listOpenEnds(p *Proof) {
 	for _, l := range AcceptedRanges(c.Accepted) {
 		accepted[l.Node] = append(accepted[l.Node], l)
 	}
+
 	for _, n := range c.Nodes {
 		runs := byNode[n.Id]
 		open := OpenEnd{Node: n.Id, Name: n.Name, Reason: c.openEnd(n, runs)}
 		if open.Reason == "" || !c.expectsEnd(n) || c.Only != "" && c.Only != n.Id {
 			continue
 		}
+
 		if Gone(n) {
 			parts := audit.Cover([]audit.Loss{tailOf(n, runs)}, accepted[n.Id])
 			p.Losses = append(p.Losses, parts...)
@@ -255,6 +259,7 @@ func (c *Check) listOpenEnds(p *Proof) {
 				continue
 			}
 		}
+
 		open.ByRule = open.Reason == EndGone && VanishedByRule(n, runs)
 		for _, r := range runs {
 			open.Since = cmp.Or(r.At, open.Since)

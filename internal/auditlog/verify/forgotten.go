@@ -29,10 +29,10 @@ const maxMembershipBytes = 128 << 20
 type roster struct {
 	nodes     map[string]*iapmeshv1.Node // the nodes in the state, and the forgotten nodes
 	inState   map[string]bool
-	forgotten []*iapmeshv1.Node // they count as having left
-	controls  int               // how many control nodes the state has
-	searched  bool              // the logs of the control nodes were read
-	gaps      bool              // these logs may lack joins
+	forgotten []*iapmeshv1.Node // nodes missing from the state, treated as having left
+	controls  int               // number of control nodes in the state
+	searched  bool              // whether the control nodes' logs have been read
+	gaps      bool              // whether the control nodes' logs may be missing joins
 	errs      []error           // for each aggregator, why its search is incomplete
 }
 
@@ -76,8 +76,8 @@ func (r *roster) writer(id string) *audit.Writer {
 		Proxy:   slices.Contains(n.Roles, iapmeshv1.Role_ROLE_PROXY)}
 }
 
-// aboutStranger returns a frame's record if the record says that a node missing from the state has joined,
-// left, or founded a restored mesh.
+// unknownNodeRecord returns a frame's record if it shows that a node missing from the state has joined, left,
+// or founded a restored mesh.
 func (r *roster) aboutStranger(f audit.Frame) (audit.Record, bool) {
 	has := func(word string) bool { return bytes.Contains(f.Body, []byte(word)) }
 	if f.Kind != audit.RecordFrame || !has(`"admitted"`) && !has(`"node.leave"`) && !has(confirmAction) {
@@ -91,8 +91,8 @@ func (r *roster) aboutStranger(f audit.Frame) (audit.Record, bool) {
 	return record, err == nil && (joined || left || founded) && !r.inState[record.Detail["node"]]
 }
 
-// findForgotten reads the logs of all control nodes, once, and adds the nodes that they have admitted to
-// Nodes. A forgotten control node can have admitted further nodes.
+// findForgotten reads the logs of all control nodes, once, and adds the nodes that they admitted to Nodes. It
+// includes the logs of forgotten control nodes, which may have admitted further nodes.
 func (c *Check) findForgotten(ctx context.Context) {
 	r := c.roster
 	if r.searched {
@@ -110,7 +110,7 @@ func (c *Check) findForgotten(ctx context.Context) {
 	}
 
 	var departures []audit.Record
-	for i := 0; i < len(c.Nodes); i++ { // Nodes grows
+	for i := 0; i < len(c.Nodes); i++ { // c.Nodes grows during the loop
 		if !slices.Contains(c.Nodes[i].Roles, iapmeshv1.Role_ROLE_CONTROL) {
 			continue
 		}
@@ -130,7 +130,7 @@ func (c *Check) findForgotten(ctx context.Context) {
 	}
 }
 
-// membershipRecords returns the proved records of a control node about nodes that the state lacks.
+// membershipRecords returns a control node's verified records about nodes that are missing from the state.
 func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) []audit.Record {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -175,7 +175,8 @@ func (c *Check) membershipRecords(ctx context.Context, control *iapmeshv1.Node) 
 	return proved
 }
 
-// provesRecord reports whether a verified checkpoint covers a record, and no finding casts doubt on it.
+// provesRecord reports whether a verified checkpoint covers a record and no finding, other than a clock
+// finding, affects it.
 func provesRecord(report audit.Report, id audit.ID) bool {
 	doubts := func(f audit.Finding) bool {
 		return f.From <= id.Seq && id.Seq < f.To && f.Kind != audit.FindingClock

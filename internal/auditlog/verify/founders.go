@@ -18,7 +18,7 @@ import (
 // confirmAction is the action of the record that confirms a restore.
 const confirmAction = "snapshot.confirm"
 
-// restoreDomain begins keyring.RestorationStatement.Message, which ends with the id of the first node.
+// restoreDomain is the prefix of keyring.RestorationStatement.Message, which ends with the first node's ID.
 const restoreDomain = "iapmesh/restoration/v1"
 
 // findFounders returns the first nodes of restored meshes. Search results from aggregators are only hints:
@@ -56,7 +56,7 @@ func (c *Check) claimedFounders(ctx context.Context) (found []*iapmeshv1.Node) {
 			continue
 		}
 		for resp, err := stream.Recv(); err == nil; resp, err = stream.Recv() {
-			record, _ := audit.Decode(resp.Record) // a damaged record describes no node
+			record, _ := audit.Decode(resp.Record) // a corrupt record yields no node
 			n := c.founder(record)
 			if n != nil && !slices.ContainsFunc(found, func(have *iapmeshv1.Node) bool { return have.Id == n.Id }) {
 				found = append(found, n)
@@ -74,7 +74,7 @@ func (c *Check) founder(record audit.Record) *iapmeshv1.Node {
 
 	n := joinedNode(record)
 	n.ProvisioningKey = record.Detail["provisioning_key"]
-	statement, _ := hex.DecodeString(record.Detail["statement"]) // damaged values fail verification
+	statement, _ := hex.DecodeString(record.Detail["statement"]) // corrupt values fail verification
 	signature, _ := hex.DecodeString(record.Detail["signature"])
 	signed := func(a *iapmeshv1.Admin) bool {
 		return a.Role == iapmeshv1.AdminRole_ADMIN_ROLE_OWNER && a.RevokedAt == nil &&

@@ -43,7 +43,7 @@ func AcceptedLosses(
 	}
 }
 
-// OpenLosses are the losses that nobody has accepted.
+// OpenLosses returns the losses that no owner has accepted.
 func (p *Proof) OpenLosses() []audit.Loss {
 	return slices.DeleteFunc(slices.Clone(p.Losses), func(l audit.Loss) bool { return !l.Open() })
 }
@@ -53,12 +53,14 @@ func (p *Proof) AcceptRequests(reason string) (all []*iapmeshv1.AcceptLossReques
 	if p.LossID == "" {
 		return nil
 	}
+
 	stamp := func(t time.Time) *timestamppb.Timestamp {
 		if t.IsZero() {
 			return nil
 		}
 		return timestamppb.New(t)
 	}
+
 	for losses := range slices.Chunk(p.OpenLosses(), audit.MaxAccepted) {
 		req := &iapmeshv1.AcceptLossRequest{Id: audit.LossID(losses), Reason: reason}
 		for _, l := range losses {
@@ -141,7 +143,9 @@ var errLostRecords = errors.New("the audit log has lost records")
 func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 	p.Err = errLostRecords
 	open := p.OpenLosses()
-	// Otherwise, an aggregator could get an owner to accept the loss of records that are not written yet.
+
+	// Do not offer unconfirmed losses for acceptance, or an aggregator could trick an owner into accepting the
+	// loss of records that are not written yet.
 	for _, l := range open {
 		if n := NodeByID(nodes, l.Node); l.Unconfirmed && n != nil && !Gone(n) {
 			p.Advice = "Node " + n.GetName() + " has not signed the sequence numbers of these records yet. Verify " +
@@ -156,11 +160,13 @@ func (p *Proof) judgeLoss(nodes []*iapmeshv1.Node) {
 			former = append(former, n.Name)
 		}
 	}
+
 	p.Advice = "No aggregator in the mesh has these records."
 	if len(former) > 0 {
 		p.Advice += " They may have been on a former aggregator: " + strings.Join(former, ", ") + "."
 	}
 	p.Advice += " If no disk was lost or damaged, find out who removed them."
+
 	if slices.ContainsFunc(audit.Report{Runs: p.Runs}.Findings(), func(f audit.Finding) bool {
 		return f.KeyLost && f.Lost && !f.Accepted
 	}) {

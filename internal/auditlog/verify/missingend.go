@@ -28,7 +28,8 @@ type MissingEnd struct {
 	Until time.Time `json:"until"`
 }
 
-// Undelivered reports whether a loss lies after everything that aggregators have acknowledged to its node.
+// Undelivered reports whether all the records in a loss come after the last record that aggregators
+// acknowledged to the node.
 func Undelivered(l audit.Loss, end *iapmeshv1.AuditLogEnd) bool {
 	switch {
 	case l.ToRun == audit.EndOfLog:
@@ -39,8 +40,8 @@ func Undelivered(l audit.Loss, end *iapmeshv1.AuditLogEnd) bool {
 	return l.Run == end.GetRun() && l.From >= end.GetStored()
 }
 
-// contradictsCrash reports whether a finding shows more than a crash would: an altered record, or a missing
-// record that a later record, a checkpoint or an earlier verification proves to have been stored.
+// contradictsCrash reports whether a crash cannot explain a finding. That is the case for an altered record,
+// or for a missing record that a later record, a checkpoint or an earlier verification proves was stored.
 func contradictsCrash(f audit.Finding, end *iapmeshv1.AuditLogEnd) bool {
 	if !f.Lost {
 		return f.Alarming()
@@ -49,7 +50,8 @@ func contradictsCrash(f audit.Finding, end *iapmeshv1.AuditLogEnd) bool {
 	return atEnd && f.Absent() && !f.OnlyReported
 }
 
-// missingEndOf describes a node's open losses, if they are only a missing end.
+// missingEndOf returns a MissingEnd for a node, and false if the node's open losses are not all at the end of
+// its log.
 func missingEndOf(n *iapmeshv1.Node, runs []audit.RunReport, losses []audit.Loss) (MissingEnd, bool) {
 	end := n.AuditLogEnd
 	out := MissingEnd{Node: n.Id, Name: n.Name, Since: n.EnrolledAt.AsTime(), Until: n.StateSince.AsTime()}
@@ -75,7 +77,7 @@ func missingEndOf(n *iapmeshv1.Node, runs []audit.RunReport, losses []audit.Loss
 	return out, true
 }
 
-// listMissingEnds fills in MissingEnds, and says so in the verdict if nothing else is lost.
+// listMissingEnds fills in MissingEnds. If nothing else is lost, it updates the verdict to explain that.
 func (c *Check) listMissingEnds(p *Proof) {
 	if len(p.unread(c.Nodes)) > 0 {
 		return // an unread aggregator may have the records

@@ -31,7 +31,8 @@ type Source struct {
 // Proof is the result of verifying the combined logs of all aggregators.
 type Proof struct {
 	OK bool `json:"ok"` // the verification passed
-	// Complete adds to OK that every log is verified to its end as of Check.AsOf, except for accepted losses.
+	// Complete is true if OK is true and every log is verified to its end as of Check.AsOf, except for accepted
+	// losses.
 	Complete bool `json:"complete"`
 	// OpenEnds lists the nodes that may have written more records than were verified.
 	OpenEnds    []OpenEnd         `json:"open_ends,omitempty"`
@@ -46,7 +47,8 @@ type Proof struct {
 	ReadAt time.Time `json:"read_at,omitzero"`
 	// Searches has a result for each aggregator that responded, if Check.Full is set and the log passed.
 	Searches []SearchCheck `json:"searches,omitempty"`
-	// WithoutRecords has the IDs of former nodes without stored records. Only those in OpenEnds fail a proof.
+	// WithoutRecords lists the IDs of former nodes without stored records. They fail a proof only if they are
+	// also in OpenEnds.
 	WithoutRecords []string `json:"without_records,omitempty"`
 	// Forgotten maps IDs to names for the admitted nodes that the state lacks after a restore or lost commits.
 	// These nodes are treated as having left.
@@ -96,14 +98,14 @@ type Check struct {
 	roster   *roster
 	progress Progress
 	reached  []audit.Bookmark
-	samples  []sample // for each of Aggregators
+	samples  []sample // one per aggregator
 	sent     *census  // nil if the aggregators are not being compared
 }
 
 // Progress describes the state of a running check.
 type Progress struct {
-	Node    string // the id of the node whose log is being read
-	Records uint64 // read so far, at all aggregators together
+	Node    string // ID of the node whose log is being read
+	Records uint64 // records read so far, across all aggregators
 
 	// Aggregator is the ID of the aggregator whose searches are being checked, in the last phase of a full
 	// check.
@@ -125,7 +127,7 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 		return &Proof{Err: fault.New(fault.NotFound, "the mesh has no aggregator")}
 	}
 
-	// Nodes also has the forgotten nodes while the check runs.
+	// While the check runs, c.Nodes also includes the forgotten nodes.
 	defer func(known []*iapmeshv1.Node) { c.Nodes = known }(nodes)
 	c.Nodes, c.roster = slices.Clone(nodes), newRoster(c)
 	if only != "" && c.roster.nodes[only] == nil {
@@ -189,6 +191,7 @@ func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, er
 	if len(c.Aggregators) > 1 && (c.Full || c.Bookmarks == nil) {
 		c.sent = newCensus(len(c.Aggregators), time.Now())
 	}
+
 	report, errs, err = c.fetchAndVerify(ctx, c.Only, c.Full)
 	if !c.AsOf.IsZero() && len(nodesLacking(report)) > 0 && c.omitsAggregator() {
 		_ = wait.Sleep(ctx, CopyWithin) // wait for copies from the aggregator that was left out
@@ -214,6 +217,7 @@ func (c *Check) read(ctx context.Context) (report audit.Report, errs []error, er
 			break
 		}
 	}
+
 	slices.SortFunc(report.Runs,
 		func(a, b audit.RunReport) int { return cmp.Or(cmp.Compare(a.Node, b.Node), cmp.Compare(a.Run, b.Run)) })
 	return report, errs, err
@@ -235,6 +239,7 @@ func (c *Check) fetchAndVerify(
 ) (report audit.Report, errs []error, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	v := c.newVerifier(ctx)
 	starts, err := c.Bookmarks.begin(v, only, whole)
 	if err != nil {
@@ -246,7 +251,8 @@ func (c *Check) fetchAndVerify(
 	answers := c.fetch(ctx, &iapmeshv1.FetchRequest{Node: only, Starts: starts})
 	report, errs = verifyTogether(answers, v, func(i int, node string, f audit.Frame) {
 		if only == "" && !c.roster.searched {
-			// The join counts too: an aggregator could leave out the whole log of a forgotten node.
+			// A join record also triggers the search, because an aggregator could omit a forgotten node's whole
+			// log.
 			if _, stranger := c.roster.aboutStranger(f); stranger || c.roster.nodes[node] == nil {
 				c.findForgotten(ctx)
 			}
@@ -256,7 +262,7 @@ func (c *Check) fetchAndVerify(
 			required = len(c.Nodes)
 		}
 
-		if c.sent != nil && c.roster.inState[node] { // aggregators copy only the logs of these nodes
+		if c.sent != nil && c.roster.inState[node] { // aggregators replicate only the logs of nodes in the state
 			c.sent.note(i, node, f)
 		}
 		if f.Kind != audit.RecordFrame {
@@ -271,6 +277,7 @@ func (c *Check) fetchAndVerify(
 			c.reportProgress(c.progress)
 		}
 	})
+
 	if c.Bookmarks != nil {
 		c.reached = append(c.reached, v.Bookmarks()...)
 	}
@@ -349,6 +356,7 @@ func (p *Proof) unread(nodes []*iapmeshv1.Node) []string {
 		if !slices.Contains(n.Roles, iapmeshv1.Role_ROLE_AGGREGATOR) || Gone(n) {
 			continue
 		}
+
 		at := slices.IndexFunc(p.Aggregators, func(a AskedAggregator) bool { return a.Node == n.Id })
 		switch {
 		case at >= 0 && p.Aggregators[at].Error != "":
@@ -372,6 +380,7 @@ func (p *Proof) judge(nodes []*iapmeshv1.Node) {
 	readable := slices.DeleteFunc(slices.Clone(p.Runs), func(r audit.RunReport) bool {
 		return slices.ContainsFunc(r.Findings, func(f audit.Finding) bool { return f.Kind == audit.FindingNewer })
 	})
+
 	for _, f := range (audit.Report{Runs: readable}).Findings() {
 		switch n := NodeByID(nodes, f.Node); {
 		case f.Kind == audit.FindingForged:

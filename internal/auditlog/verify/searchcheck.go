@@ -27,13 +27,13 @@ const (
 	maxWrongNames = 100
 )
 
-// SearchCheck says whether the searches of an aggregator show the records that it stores.
+// SearchCheck reports whether searches on an aggregator return the records that it stores.
 type SearchCheck struct {
-	Name string `json:"name"` // of the aggregator
+	Name string `json:"name"` // the aggregator's name
 	// Files counts the files that the aggregator claims to have reindexed. Wrong lists the first mismatches.
 	Files uint64   `json:"files"`
 	Wrong []string `json:"wrong,omitempty"`
-	// Searched counts the verified records that were searched for. Hidden has the IDs that were not found.
+	// Searched counts the verified records that were searched for. Hidden lists the IDs that were not found.
 	Searched int      `json:"searched"`
 	Hidden   []string `json:"hidden,omitempty"`
 }
@@ -70,12 +70,14 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 			}
 			continue
 		}
+
 		result := SearchCheck{Name: a.Node.Name}
 		// Search first, because the index check repairs an incorrect index.
 		sampleErr := c.searchSample(ctx, p, i, &result)
 		indexErr := c.checkIndex(ctx, a, &result)
 		err := errors.Join(sampleErr, indexErr)
 		p.Searches = append(p.Searches, result)
+
 		switch lacks := p.Aggregators[i].Lacks; {
 		case fault.Is(indexErr, fault.Conflict):
 			p.Err = fmt.Errorf("aggregator %s has found damaged files: %w", a.Node.Name, indexErr)
@@ -100,11 +102,12 @@ func (c *Check) checkSearches(ctx context.Context, p *Proof) {
 	}
 }
 
-// checkIndex asks an aggregator to check its index. This detects modified files, but not a modified program.
+// checkIndex asks an aggregator to check its index. This detects modified files, but not a modified binary.
 func (c *Check) checkIndex(ctx context.Context, a Source, result *SearchCheck) error {
 	if c.Index == nil {
 		return nil
 	}
+
 	stream, err := c.Index(a.Node).CheckIndex(ctx, &iapmeshv1.CheckIndexRequest{})
 	for err == nil {
 		var resp *iapmeshv1.CheckIndexResponse
@@ -116,6 +119,7 @@ func (c *Check) checkIndex(ctx context.Context, a Source, result *SearchCheck) e
 			c.reportProgress(Progress{Aggregator: a.Node.Id, Done: resp.Checked, Of: resp.Files})
 		}
 	}
+
 	if errors.Is(err, io.EOF) || status.Code(err) == codes.Unimplemented { // release 0.2 has no index
 		return nil
 	}
@@ -131,6 +135,7 @@ func (c *Check) searchSample(ctx context.Context, p *Proof, i int, result *Searc
 		if req == nil {
 			continue
 		}
+
 		found, err := searchFinds(ctx, a.Client, req, s.id)
 		if err == nil && !found {
 			var still bool // retention may have deleted it meanwhile
@@ -139,6 +144,7 @@ func (c *Check) searchSample(ctx context.Context, p *Proof, i int, result *Searc
 				result.Hidden = append(result.Hidden, s.id.String())
 			}
 		}
+
 		if err != nil {
 			return fault.FromStatus(err)
 		}
@@ -160,7 +166,9 @@ func searchFor(p *Proof, s sampled) *iapmeshv1.QueryRequest {
 	if r.RequestID != "" {
 		all = append(all, &iapmeshv1.QueryRequest{RequestId: r.RequestID})
 	}
-	// Searches correct the time of a node whose clock was wrong. Only a countersignature shows that it was not.
+
+	// Searches correct the timestamps of a node whose clock was wrong, so search by time only if a
+	// countersignature shows that the clock was right.
 	if run := p.Runs[at]; s.id.Seq < run.Countersigned && !slices.ContainsFunc(run.Findings,
 		func(f audit.Finding) bool { return f.Kind == audit.FindingClock || f.Kind == audit.FindingForged }) {
 		source := ""
@@ -175,6 +183,7 @@ func searchFor(p *Proof, s sampled) *iapmeshv1.QueryRequest {
 			all = append(all, req)
 		}
 	}
+
 	if len(all) == 0 {
 		return nil
 	}
@@ -211,13 +220,14 @@ func searchFinds(
 	return false, err
 }
 
-// isRetained reports whether an aggregator should still have a record. Only a retention marker excuses a
-// missing record.
+// isRetained reports whether an aggregator should still have a record. A record may be missing only if a
+// retention marker covers it.
 func isRetained(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, p *Proof, id audit.ID,
 ) (bool, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	req := &iapmeshv1.FetchRequest{Node: id.Node}
 	for _, r := range p.Runs {
 		if r.Node == id.Node && r.Run < id.Run && len(req.Starts) < maxStarts {
@@ -225,10 +235,12 @@ func isRetained(
 		}
 	}
 	req.Starts = append(req.Starts, &iapmeshv1.FetchStart{Node: id.Node, Run: id.Run, Seq: id.Seq})
+
 	stream, err := client.Fetch(ctx, req)
 	if err != nil {
 		return false, err
 	}
+
 	f := frameStream{Answer: Answer{Recv: stream.Recv}}
 	for f.advance(Both{}); !f.ended && f.run.String() <= id.Run; f.advance(Both{}) {
 		switch {

@@ -34,6 +34,7 @@ func verifyTogether(
 		streams[i] = &frameStream{Answer: a}
 		streams[i].advance(v)
 	}
+
 	for {
 		var first *frameStream
 		for _, f := range streams {
@@ -44,6 +45,7 @@ func verifyTogether(
 		if first == nil {
 			break
 		}
+
 		for i, f := range streams {
 			if f != first && (f.ended || first.head.Kind != audit.RecordFrame || f.compare(first) != 0) {
 				continue
@@ -58,9 +60,11 @@ func verifyTogether(
 			}
 			f.advance(v)
 		}
+
 		v.Add(first.node, first.head)
 		first.advance(v)
 	}
+
 	for _, f := range streams {
 		errs = append(errs, f.err)
 	}
@@ -84,7 +88,7 @@ type frameStream struct {
 	rest  []byte // the unread part of the latest message
 	head  audit.Frame
 	ended bool
-	err   error // why it ended early
+	err   error // why the stream ended early
 }
 
 // advance reads the next frame into head. After an invalid frame, it reports damage and skips the message.
@@ -95,6 +99,7 @@ func (f *frameStream) advance(r Reader) {
 				"verify one node at a time")
 			return
 		}
+
 		if len(f.rest) > 0 {
 			frame, n, err := audit.DecodeFrame(f.rest)
 			if err == nil && (n == 0 || frame.Run != f.run) {
@@ -107,6 +112,7 @@ func (f *frameStream) advance(r Reader) {
 			r.Damaged(f.node, f.run, err.Error())
 			f.rest = nil
 		}
+
 		part, err := f.Recv()
 		if err == nil {
 			f.node = part.GetNode()
@@ -122,11 +128,13 @@ func (f *frameStream) advance(r Reader) {
 			}
 			return
 		}
+
 		if v, verifies := r.(*audit.Verifier); verifies {
 			for _, s := range part.GetSkipped() {
 				v.Skipped(f.node, f.run, s.GetFrom(), s.GetTo())
 			}
 		}
+
 		if signed := part.GetCheckpoint(); signed != nil {
 			f.head = audit.Frame{Kind: audit.CheckpointFrame, Run: f.run, Seq: f.head.Seq, Body: signed}
 			// An invalid checkpoint keeps its position in the stream, and fails verification there.
@@ -139,7 +147,7 @@ func (f *frameStream) advance(r Reader) {
 	}
 }
 
-// compare orders by node, run and frame.
+// compare orders two streams by the node, run and position of their current frames.
 func (f *frameStream) compare(o *frameStream) int {
 	return cmp.Or(cmp.Compare(f.node, o.node), cmp.Compare(f.run, o.run), CompareFrames(f.head, o.head))
 }

@@ -1,9 +1,10 @@
-// Package recordings lists the requests that have a recording, for the console and the command line.
+// Package recordings lists the requests that have a session recording, for the console and the CLI.
 //
-// Invariants. It uses only what a viewer may read, and so has no content. A page ends at a time: each
-// recording is on it or before that time. It says which aggregators did not answer.
+// It uses only data that a viewer may read, so it never returns recorded content. Pages are split by time:
+// every recording is either on the page or older than the page's cutoff. Each page lists the aggregators that
+// did not respond.
 //
-// It leaves to internal/auditread/transcript how a recording is read.
+// Package internal/auditread/transcript reads the recordings themselves.
 package recordings
 
 import (
@@ -23,53 +24,57 @@ import (
 )
 
 const (
-	// maxSearched is how many recordings one page looks through for a server: only their decisions name it.
+	// maxSearched is how many recordings one page scans when filtering by server, which only their decision
+	// records name.
 	maxSearched = 2000
-	maxRelated  = 5000 // decisions, and outcomes, that are read for one page
-	// maxLookups is how many decisions a page looks for one by one, because they were not among those.
+	maxRelated  = 5000 // maximum decisions, and maximum outcomes, to read for one page
+	// maxLookups limits the individual lookups per page for decisions that the bulk query did not return.
 	maxLookups = 50
 	// A request is usually decided just before its first event, and ends within a day.
 	decidedWithin = time.Minute
 	endsWithin    = 24 * time.Hour
 )
 
-// Searcher searches the audit log; access.Mesh does.
+// Searcher searches the audit log. It is implemented by access.Mesh.
 type Searcher interface {
 	Search(context.Context, *iapmeshv1.QueryRequest) (*access.Found, error)
 }
 
-// Filter selects recordings. An empty field selects all.
+// Filter selects recordings. An empty field matches all recordings.
 type Filter struct {
 	User, Route string
-	Server      string                 // its host, its first label, or the upstream; perhaps with a port
-	From, To    *timestamppb.Timestamp // From ≤ Recording.Time < To
-	Limit       int                    // of a page; it is required
+	// Server matches the host name, its first label, or the upstream's host, optionally with a port.
+	Server   string
+	From, To *timestamppb.Timestamp // From ≤ Recording.Time < To
+	Limit    int                    // page size; required
 }
 
-// Recording is a request that has events. What only its decision says is empty if that was not found.
+// Recording is a request that has recorded events. Fields that come from its decision record are empty if
+// that record was not found.
 type Recording struct {
-	RequestID  string    `json:"request_id"`
-	Time       time.Time `json:"time"` // of its first event
-	User       string    `json:"user,omitempty"`
-	Route      string    `json:"route"`
-	Kind       string    `json:"kind"`             // how it begins: terminal, command, database, tool or other
-	Server     string    `json:"server,omitempty"` // the host that the user has asked for
-	Account    string    `json:"account,omitempty"`
-	DurationMS float64   `json:"duration_ms,omitempty"` // 0: its end was not found
-	Node       string    `json:"-"`                     // the id of the proxy that recorded it
+	RequestID string    `json:"request_id"`
+	Time      time.Time `json:"time"` // time of the first event
+	User      string    `json:"user,omitempty"`
+	Route     string    `json:"route"`
+	// Terminal, command, database, tool or other, by the first event.
+	Kind       string  `json:"kind"`
+	Server     string  `json:"server,omitempty"` // the host that the user requested
+	Account    string  `json:"account,omitempty"`
+	DurationMS float64 `json:"duration_ms,omitempty"` // 0 if the end was not found
+	Node       string  `json:"-"`                     // ID of the proxy that recorded it
 }
 
-// Page is the newest recordings that a Filter selects.
+// Page holds the newest recordings that match a Filter.
 type Page struct {
-	Recordings []Recording `json:"recordings"`       // the newest first
-	Older      time.Time   `json:"older,omitzero"`   // the To of the next page; zero: there is none
-	Missing    []string    `json:"missing,omitzero"` // a sentence for each aggregator that did not answer
+	Recordings []Recording `json:"recordings"`       // newest first
+	Older      time.Time   `json:"older,omitzero"`   // Filter.To for the next page; zero on the last page
+	Missing    []string    `json:"missing,omitzero"` // a message for each aggregator that did not respond
 }
 
-// List returns one page. It can have fewer recordings than the limit, or none, although there are older ones.
+// List returns one page of recordings. The page may be short or empty even if older recordings exist.
 func List(ctx context.Context, log Searcher, f Filter) (*Page, error) {
 	s := &search{log: log, page: Page{Recordings: []Recording{}}}
-	limit := 2 * f.Limit // recordings of the same time stay on one page
+	limit := 2 * f.Limit // fetch extra, so that recordings with the same time stay on one page
 	if f.Server != "" {
 		limit = max(limit, maxSearched)
 	}
@@ -78,19 +83,22 @@ func List(ctx context.Context, log Searcher, f Filter) (*Page, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	events := found.Records
 	if len(events) > 0 && uint64(len(events)) < found.Matches {
-		// The search may have ended between events of the same time: the next page has all of them.
+		// The limit may have split a group of events with the same time, so leave that group for the next page.
 		later := slices.IndexFunc(events, func(r access.Record) bool { return r.Time.After(events[0].Time) })
 		events = events[max(later, 0):]
 		s.page.Older = events[0].Time
 	}
-	events = slices.DeleteFunc(events, func(r access.Record) bool { // an older aggregator sends all events
+
+	events = slices.DeleteFunc(events, func(r access.Record) bool { // older aggregators ignore FirstEvents
 		return !r.IsEvent() || r.Detail[audit.DetailPiece] != "1"
 	})
 	if len(events) == 0 {
 		return &s.page, nil
 	}
+
 	if err := s.fill(ctx, events, f); err != nil {
 		return nil, err
 	}
@@ -127,7 +135,8 @@ type search struct {
 	lookups   int
 }
 
-// request has the node, so that a stolen one cannot describe the recordings of others.
+// request identifies a request. It includes the node, so that a compromised node cannot supply details for
+// other nodes' recordings.
 type request struct{ node, id string }
 
 func requestOf(r *access.Record) request { return request{r.Node, r.RequestID} }
@@ -143,7 +152,7 @@ func (s *search) find(ctx context.Context, req *iapmeshv1.QueryRequest) (*access
 	return found, nil
 }
 
-// learn keeps the decisions and the outcomes that a search finds.
+// loadRelated runs a search and stores the decisions and durations that it finds.
 func (s *search) learn(ctx context.Context, req *iapmeshv1.QueryRequest) error {
 	found, err := s.find(ctx, req)
 	if err != nil {
@@ -161,7 +170,7 @@ func (s *search) learn(ctx context.Context, req *iapmeshv1.QueryRequest) error {
 	return nil
 }
 
-// fill makes the page of first events, which are sorted by time.
+// fill builds the page from the recordings' first events, which must be sorted by time.
 func (s *search) fill(ctx context.Context, events []access.Record, f Filter) error {
 	s.decisions, s.durations = map[request]*access.Record{}, map[request]float64{}
 	var routes []string
@@ -170,17 +179,20 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 	}
 	slices.Sort(routes)
 	routes = slices.Compact(routes)
+
 	oldest, newest := events[0].Time, events[len(events)-1].Time
 	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindDecision), Decision: audit.Allow,
 		User: f.User, Routes: routes, Limit: maxRelated, From: timestamppb.New(oldest.Add(-decidedWithin)),
 		To: timestamppb.New(newest.Add(time.Second))}); err != nil {
 		return err
 	}
+
 	if err := s.learn(ctx, &iapmeshv1.QueryRequest{Kind: string(audit.KindOutcome), Routes: routes,
 		Limit: maxRelated, From: timestamppb.New(oldest),
 		To: timestamppb.New(newest.Add(endsWithin))}); err != nil {
 		return err
 	}
+
 	last := newest
 	for _, e := range slices.Backward(events) {
 		known := s.decisions[requestOf(&e)] != nil
@@ -189,12 +201,14 @@ func (s *search) fill(ctx context.Context, events []access.Record, f Filter) err
 			break
 		}
 		last = e.Time
+
 		if !known && s.lookups < maxLookups {
 			s.lookups++
 			if err := s.learn(ctx, &iapmeshv1.QueryRequest{RequestId: e.RequestID, Node: e.Node}); err != nil {
 				return err
 			}
 		}
+
 		if mayBeAt(s.decisions[requestOf(&e)], f.Server) {
 			s.page.Recordings = append(s.page.Recordings, s.recordingOf(&e))
 		}
@@ -215,7 +229,8 @@ func (s *search) recordingOf(first *access.Record) Recording {
 	return r
 }
 
-// mayBeAt is also true if the server is not known: a filter must not hide what it cannot judge.
+// mayBeAt reports whether a decision matches the server filter. It also returns true if the server is
+// unknown, so that the filter never hides a possible match.
 func mayBeAt(decision *access.Record, server string) bool {
 	if server == "" || decision == nil || decision.Host == "" {
 		return true

@@ -9,30 +9,33 @@ import (
 	"github.com/charmbracelet/x/ansi"
 )
 
-// frameEvery is the least time between two frames.
+// frameEvery is the minimum interval between frames.
 const frameEvery = 50 * time.Millisecond
 
-// Film is the screens of a terminal, as a player gets them in JSON. The zero value is empty.
+// Film is a sequence of terminal screens, which is sent to the player as JSON. The zero value is an empty
+// film.
 type Film struct {
-	// Rows has each row once: texts, each followed by its classes. These are f0 to f7 for the colour of the text
-	// or g0 to g7 for that of the ground, b for bold and u for underlined. No style hides text.
+	// Rows holds each distinct row once, as alternating text spans and their style classes. The classes are f0
+	// to f7 for the foreground color or g0 to g7 for the background color, b for bold and u for underlined. No
+	// style can hide text.
 	Rows [][]string `json:"rows"`
-	// A frame is: milliseconds since the first piece; columns and rows; the column and the row of the cursor,
-	// or -1 twice; and for each row that has changed, its number and its index in Rows.
+	// Frames holds one list of numbers per frame: the milliseconds since the first piece, the width and height,
+	// and the cursor's column and row (both -1 if hidden). Then, for each changed row, come its number and its
+	// index in Rows.
 	Frames [][]int64 `json:"frames"`
 
 	size  int
-	index map[string]int // of Rows
-	shown []int          // by the last frame
-	waits bool           // a change is in no frame yet
-	first time.Duration  // of these changes
+	index map[string]int // maps a row's content to its index in Rows
+	shown []int          // indexes of the rows in the last frame
+	waits bool           // there are changes that no frame has captured yet
+	first time.Duration  // time of the first uncaptured change
 	last  time.Duration
 }
 
-// Size is about how many bytes the film has in JSON, and in memory.
+// Size returns the approximate size of the film in bytes, both as JSON and in memory.
 func (f *Film) Size() int { return f.size }
 
-// Columns is the width of the widest frame.
+// Columns returns the width of the widest frame.
 func (f *Film) Columns() (most int) {
 	for _, frame := range f.Frames {
 		most = max(most, int(frame[1]))
@@ -50,7 +53,8 @@ func (f *Film) changed(at time.Duration) {
 	f.last = at
 }
 
-// before is called before the terminal gets a piece of this time.
+// before captures a frame if one is due. It is called before the terminal receives a piece with the given
+// time.
 func (f *Film) before(at time.Duration, t *terminal) {
 	if f != nil && at-f.first >= frameEvery {
 		f.shoot(t)
@@ -61,10 +65,12 @@ func (f *Film) shoot(t *terminal) {
 	if f == nil || !f.waits {
 		return
 	}
+
 	x, y := t.cursor()
 	if t.noCursor {
 		x, y = -1, -1
 	}
+
 	frame := []int64{f.last.Milliseconds(), int64(t.columns), int64(t.rows), int64(x), int64(y)}
 	f.shown = f.shown[:min(len(f.shown), t.rows)]
 	for y, r := range t.lines {
@@ -78,16 +84,18 @@ func (f *Film) shoot(t *terminal) {
 			f.shown[y], frame = r.look, append(frame, int64(y), int64(r.look))
 		}
 	}
+
 	f.Frames, f.waits = append(f.Frames, frame), false
 	f.size += 8 * len(frame)
 }
 
-// add returns the index of a row in Rows.
+// add adds screen row y to Rows, unless it is already there, and returns its index.
 func (f *Film) add(t *terminal, y int) int {
 	end := t.columns
 	for end > 0 && t.vt.CellAt(end-1, y).Content == " " && classOf(&t.vt.CellAt(end-1, y).Style) == "" {
 		end--
 	}
+
 	spans := []string{}
 	for x := 0; x < end; {
 		var text strings.Builder
@@ -97,10 +105,12 @@ func (f *Film) add(t *terminal, y int) int {
 		}
 		spans = append(spans, text.String(), class)
 	}
+
 	key := strings.Join(spans, "\n")
 	if i, known := f.index[key]; known {
 		return i
 	}
+
 	if f.index == nil {
 		f.index = map[string]int{}
 	}
@@ -109,7 +119,8 @@ func (f *Film) add(t *terminal, y int) int {
 	return len(f.Rows) - 1
 }
 
-// classOf gives a cell one colour, of its ground or else of its text. So both can never be the same.
+// classOf returns the style classes of a cell. It sets only the background color or else the foreground
+// color, so that text cannot be hidden by making both the same.
 func classOf(s *uv.Style) string {
 	text, ground := s.Fg, s.Bg
 	if s.Attrs&uv.AttrReverse != 0 {
@@ -118,12 +129,14 @@ func classOf(s *uv.Style) string {
 			ground = ansi.White
 		}
 	}
+
 	var class string
 	if ground != nil && ansi.Convert16(ground)%8 != ansi.Black {
 		class = " g" + strconv.Itoa(int(ansi.Convert16(ground)%8))
 	} else if text != nil {
 		class = " f" + strconv.Itoa(int(ansi.Convert16(text)%8))
 	}
+
 	if s.Attrs&uv.AttrBold != 0 {
 		class += " b"
 	}

@@ -6,32 +6,32 @@ import (
 	"time"
 )
 
-// A row of the screen becomes a line of the transcript as late as possible, so that a corrected command
-// reads as it ran: when it scrolls away, when the screen is cleared or drawn anew, and before a note. Text
-// that is lost while its line is still being written becomes an Erased line. A line that is Shown is not
-// written again before it has a new character or another text: report sees to that, whatever asks for it.
+// A screen row is written to the transcript as late as possible, so that an edited command appears in the
+// form that ran. That happens when the row scrolls away, when the screen is cleared or redrawn, and before a
+// note. Text that is lost while its line is still being written becomes an Erased line. The report method
+// ensures that a Shown line is not written again until it has a new character or different text.
 
-// redrawEvery is how often a program that draws in place gets its screen into the transcript. What it draws
-// and replaces in between is Erased.
+// redrawEvery is how often the screen of a program that draws in place is copied to the transcript. Text that
+// the program draws and replaces in between is reported as Erased.
 const redrawEvery = 2 * time.Second
 
-// unreported marks a cell whose character is in no line yet. It stands in the cell's hyperlink, which no user
-// can set, so that it moves with the cell.
+// unreported marks a cell whose character is not in the transcript yet. The mark is stored in the cell's
+// hyperlink field, which users cannot set, so that it moves with the cell.
 const unreported = "new"
 
-// row is what is known of a row of the screen.
+// row is the transcript state of one screen row.
 type row struct {
-	at      time.Duration // of its last change
-	pending bool          // it has changed since it was Shown
-	ended   bool          // a line feed has followed that change
-	wraps   bool          // its line continues in the next row
-	written string        // its text when it was last Shown
+	at      time.Duration // time of the last change
+	pending bool          // changed since it was last reported as Shown
+	ended   bool          // a line feed has followed the last change
+	wraps   bool          // the line continues in the next row
+	written string        // the text last reported as Shown
 
-	drawn bool // look is valid
-	look  int  // its index in Film.Rows
+	drawn bool // whether look is up to date
+	look  int  // the row's index in Film.Rows
 }
 
-// lineOf returns the rows of the line that has row y: from ≤ y < to.
+// lineOf returns the range of rows [from, to) of the wrapped line that contains row y.
 func (t *terminal) lineOf(y int) (from, to int) {
 	from, to = y, y+1
 	for from > 0 && t.lines[from-1].wraps {
@@ -53,11 +53,11 @@ func (t *terminal) endLine() {
 		t.resized = ""
 	}
 	for _, r := range t.lines[from:to] {
-		r.ended = y == to-1 // a line editor also moves down within its line
+		r.ended = y == to-1 // a line editor also sends line feeds within a wrapped line
 	}
 }
 
-// change is called before a row changes, and the cells from ≤ x < to are lost.
+// change must be called before row y changes and its cells [from, to) are overwritten.
 func (t *terminal) change(y, from, to int) {
 	t.save(y, from, to)
 	t.touch(y)
@@ -68,9 +68,9 @@ func (t *terminal) touch(y int) {
 	r.at, r.pending, r.ended, r.drawn = t.now, true, false, false
 }
 
-// save reports what the transcript would lack without the cells from ≤ x < to.
+// save reports any text in the cells [from, to) of row y that the transcript would otherwise miss.
 func (t *terminal) save(y, from, to int) {
-	if r := t.lines[y]; r.pending && r.ended { // nobody can correct a command that has run
+	if r := t.lines[y]; r.pending && r.ended { // the command has already run, so this is not an edit of it
 		t.showAll()
 	}
 	if t.losesText(y, from, to) {
@@ -87,7 +87,8 @@ func (t *terminal) save(y, from, to int) {
 	}
 }
 
-// losesText reports whether one of the cells has a character that is in no line yet.
+// losesText reports whether any cell in [from, to) of row y has a character that is not in the transcript
+// yet.
 func (t *terminal) losesText(y, from, to int) bool {
 	if from < to && from > 0 && t.vt.CellAt(from, y).Width == 0 { // the right half of a wide character
 		from--
@@ -100,10 +101,10 @@ func (t *terminal) losesText(y, from, to int) bool {
 	return false
 }
 
-// erase is called before the cells from ≤ x < to are erased.
+// erase must be called before the cells [from, to) of row y are erased.
 //
-// When a command needs fewer rows than before, readline erases from its new end, and then each row that is
-// left over. The line feeds by which it goes there do not end the command.
+// When an edited command needs fewer rows than before, readline erases from its new end, and then erases each
+// leftover row. The line feeds that it sends to reach those rows do not end the command.
 func (t *terminal) erase(y, from, to int) {
 	if y > 0 && t.lines[y-1] == t.shortened {
 		first, _ := t.lineOf(y - 1)
@@ -115,15 +116,15 @@ func (t *terminal) erase(y, from, to int) {
 	if r := t.lines[y]; t.screen == t.main && r.wraps && to >= t.columns {
 		t.shortened = r
 		_, end := t.lineOf(y)
-		for rest := y + 1; rest < end; rest++ { // while they are still a part of this line
+		for rest := y + 1; rest < end; rest++ { // save these rows while they still belong to this line
 			t.save(rest, 0, t.columns)
 		}
 	}
 	t.eraseRows(y, y+1, from, to)
 }
 
-// eraseRows is erase for row first, and for the whole rows after it and before end. It saves all before it
-// touches one: a touched row still has its old text.
+// eraseRows prepares for erasing the rows [first, end), starting at column from in the first row. It saves
+// all rows before it marks any as changed, because a marked row still has its old text.
 func (t *terminal) eraseRows(first, end, from, to int) {
 	var changed []int
 	for y, x := first, from; y < end; y, x = y+1, 0 {
@@ -150,8 +151,8 @@ func (t *terminal) hasText(y, from, to int) bool {
 	return false
 }
 
-// beforeResize shows all lines but one that is being typed and will still fit, whose row it returns. A longer
-// one is remembered, because the shell draws it anew.
+// beforeResize reports all lines as Shown, except a line that is being typed and will still fit, whose row it
+// returns. A typed line that does not fit is remembered in t.resized, because the shell will redraw it.
 func (t *terminal) beforeResize(columns int) (typed *row) {
 	defer t.showAll()
 	x, y := t.cursor()
@@ -168,18 +169,21 @@ func (t *terminal) beforeResize(columns int) (typed *row) {
 	return nil
 }
 
-// scroll is called before the rows between from and the lower margin move up by n, or down by -n.
+// scroll must be called before the rows between from and the bottom margin scroll up by n, or down if n is
+// negative.
 func (t *terminal) scroll(from, n int) {
 	rows := t.lines[from:t.bottom]
 	lost, end := from, from+n
 	if n < 0 {
 		lost, end = t.bottom+n, t.bottom
 	}
+
 	if t.isPending(lost, end) {
 		t.show(end)
 	}
 	t.cut(lost)
 	t.cut(end - 1)
+
 	if n < 0 {
 		t.cutAbove(from)
 		copy(rows[-n:], rows)
@@ -193,7 +197,8 @@ func (t *terminal) scroll(from, n int) {
 	}
 }
 
-// cut shows the line that has row y, and makes each of its rows a line, so that none is shown twice.
+// cut reports the line that contains row y, then splits it into one line per row, so that no row is reported
+// twice.
 func (t *terminal) cut(y int) {
 	from, to := t.lineOf(y)
 	if t.isPending(from, to) {
@@ -219,14 +224,14 @@ func (t *terminal) showAll() {
 	t.shownAt = t.now
 }
 
-// showEnded shows the lines above that of the cursor.
+// showEnded reports the changed lines above the cursor's line.
 func (t *terminal) showEnded() {
 	_, y := t.cursor()
 	from, _ := t.lineOf(y)
 	t.show(from)
 }
 
-// show reports the lines that have changed and begin above row end.
+// show reports the changed lines that start above row end.
 func (t *terminal) show(end int) {
 	for y := 0; y < end; {
 		from, to := t.lineOf(y)
@@ -237,7 +242,7 @@ func (t *terminal) show(end int) {
 	}
 }
 
-// textOf is the text of the rows from ≤ y < to, without blanks at its end.
+// textOf returns the text of the rows [from, to), without trailing spaces.
 func (s *screen) textOf(from, to int) string {
 	var text strings.Builder
 	for y := from; y < to; y++ {
@@ -248,7 +253,8 @@ func (s *screen) textOf(from, to int) string {
 	return strings.TrimRight(text.String(), " ")
 }
 
-// report writes the rows of one line to the transcript, unless they are blank or it has them already.
+// report writes the rows [from, to) to the transcript as one line, unless they are blank or were already
+// reported.
 func (t *terminal) report(from, to int, kind Kind) {
 	var at time.Duration
 	isNew := kind != Shown
@@ -265,16 +271,19 @@ func (t *terminal) report(from, to int, kind Kind) {
 			t.vt.CellAt(x, y).Link.Params = ""
 		}
 	}
+
 	line := t.textOf(from, to)
 	_, cursor := t.cursor()
 	if !isNew || line == "" || line == t.resized && from <= cursor && cursor < to {
 		return
 	}
-	if line == "~" && t.screen != t.main { // an editor fills the rows after the end of its file so
+
+	if line == "~" && t.screen != t.main { // editors such as vi fill the rows past the end of the file with ~
 		kind = Erased
 	}
 	if kind == Shown {
 		t.resized = ""
 	}
+
 	t.each(Line{At: at, Kind: kind, Text: line})
 }

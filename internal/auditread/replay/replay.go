@@ -1,11 +1,12 @@
-// Package replay renders a recording as its user saw it: a transcript with times, and the frames of a player.
+// Package replay renders a session recording as its user saw it, both as a timestamped transcript and as
+// frames for a player.
 //
-// Invariants. Each character that a terminal was sent to print is in a line of the transcript, also if it was
-// erased at once. Lines and frames have no character that steers a terminal or the direction of text. Users
-// choose all bytes and the size of their terminal, so maxColumns and maxRows bound the memory, and the
-// time for each byte. See docs/decisions/0093-the-server-renders-recordings.md.
+// Every character that was sent to a terminal for printing appears in the transcript, even if it was erased
+// immediately. Lines and frames never contain terminal or bidirectional control characters. Users control all
+// bytes and the terminal size, so maxColumns and maxRows limit the memory use and the time per byte. See
+// docs/decisions/0093-the-server-renders-recordings.md.
 //
-// It leaves to its caller how many pieces are rendered, and how many lines and frames are kept.
+// The caller limits how many pieces are rendered, and how many lines and frames are kept.
 package replay
 
 import (
@@ -24,47 +25,47 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// Kind says what a line is.
+// Kind is the type of a transcript line.
 type Kind string
 
-// The kinds of lines. Users choose the whole text of all but Note.
+// The kinds of lines. Users control the entire text of every kind except Note.
 const (
-	Shown   Kind = "shown"   // output, or the content that the note before it names
-	Command Kind = "command" // the text of the command or the statement that the note before it names
-	Erased  Kind = "erased"  // it was changed before its line had ended, or the terminal did not show it
-	Note    Kind = "note"    // an event, or what is missing
+	Shown   Kind = "shown"   // output, or the content announced by the preceding note
+	Command Kind = "command" // the command or statement announced by the preceding note
+	Erased  Kind = "erased"  // text that was changed before its line ended, or never displayed
+	Note    Kind = "note"    // an event, or a notice about missing data
 )
 
-// Line is a line of the transcript. One that the terminal has wrapped is one Line.
+// Line is a line of the transcript. A line that the terminal wrapped is still a single Line.
 type Line struct {
-	At   time.Duration // of its last change, since the first piece
+	At   time.Duration // time of the last change, relative to the first piece
 	Kind Kind
 	Text string
-	Mark string // of a Note that starts a command or a statement: a short name for it
+	Mark string // short label, set on a Note that starts a command or statement
 }
 
 const (
-	maxPlainLine = 16 << 10 // bytes; a longer line without a terminal is broken
-	haltEvery    = 64       // bytes
+	maxPlainLine = 16 << 10 // in bytes; longer lines of non-terminal output are split
+	haltEvery    = 64       // bytes between calls to Renderer.Halt
 	maxMark      = 80       // bytes
 )
 
-// Renderer renders the pieces of one recording, in their order. It is for one goroutine.
+// Renderer renders the pieces of one recording in order. It is not safe for concurrent use.
 type Renderer struct {
-	// Halt is asked between small parts of a piece, because a piece that scrolls or clears a large screen with
-	// each byte takes seconds. If it is true, a note takes the place of the piece's rest. It may be nil.
+	// Halt, if not nil, is polled while a piece is rendered, because a piece that scrolls or clears a large
+	// screen with every byte takes seconds. If Halt returns true, the rest of the piece is replaced by a note.
 	Halt func() bool
 
 	each func(Line)
-	film *Film // nil: no frames are made
+	film *Film // nil if no frames are wanted
 
 	begin   time.Time
 	at      time.Duration
 	size    size
-	tooBig  bool      // a note has said that the terminal is larger than size
-	term    *terminal // nil until a terminal has output
-	stream  string    // the note that has announced the content without a terminal; empty: it is output
-	partial []byte    // of its last line
+	tooBig  bool      // a note has already reported that the terminal exceeds the maximum size
+	term    *terminal // nil until the first terminal output
+	stream  string    // the note that announced the current content; empty for output
+	partial []byte    // the unfinished last line of non-terminal content
 }
 
 // New returns a Renderer that calls each with the lines of the transcript. film may be nil.
@@ -72,7 +73,8 @@ func New(each func(Line), film *Film) *Renderer {
 	return &Renderer{each: each, film: film, size: size{80, 24}}
 }
 
-// Skip takes only the time and the size from a piece that comes before the first one to render.
+// Skip records only the time and terminal size from a piece. Use it for the pieces before the first one to
+// render.
 func (r *Renderer) Skip(p *transcript.Piece) {
 	if r.begin.IsZero() {
 		r.begin = p.Record.Time
@@ -85,7 +87,7 @@ func (r *Renderer) Skip(p *transcript.Piece) {
 }
 
 func askedSize(r *audit.Record) (columns, rows int) {
-	columns, _ = strconv.Atoi(r.Detail["columns"]) // the gateways write numbers
+	columns, _ = strconv.Atoi(r.Detail["columns"]) // gateways always write valid numbers
 	rows, _ = strconv.Atoi(r.Detail["rows"])
 	return columns, rows
 }
@@ -94,16 +96,19 @@ func askedSize(r *audit.Record) (columns, rows int) {
 func (r *Renderer) Add(p *transcript.Piece) {
 	defer r.survive()
 	r.Skip(p)
+
 	if r.term != nil {
 		r.film.before(r.at, r.term)
 		r.term.now = r.at
 	}
+
 	if p.Missing > 0 {
 		r.note(transcript.MissingText(p.Missing), "")
 		if r.term != nil {
 			r.term.resync()
 		}
 	}
+
 	rec := &p.Record
 	switch name := rec.Detail[audit.DetailEvent]; {
 	case rec.Content != nil && rec.Detail[audit.DetailTerminal] == "true":
@@ -121,7 +126,7 @@ func (r *Renderer) Add(p *transcript.Piece) {
 	}
 }
 
-// output takes that of a terminal.
+// output renders terminal output.
 func (r *Renderer) output(data []byte) {
 	r.announce("")
 	r.endPlain()
@@ -139,8 +144,8 @@ func (r *Renderer) output(data []byte) {
 	}
 }
 
-// survive keeps a fault of the emulator from ending the process, which may be a control node. No input is
-// known that causes one.
+// recoverPanic keeps a panic in the emulator from crashing the process, which may be a control node. No input
+// is known to cause such a panic.
 func (r *Renderer) survive() {
 	if recover() != nil {
 		r.term = nil
@@ -149,7 +154,7 @@ func (r *Renderer) survive() {
 	}
 }
 
-// Finish reports the lines that are left, and makes the last frame.
+// Finish reports the remaining lines and captures the last frame.
 func (r *Renderer) Finish() {
 	defer r.survive()
 	r.settle()
@@ -158,10 +163,10 @@ func (r *Renderer) Finish() {
 	}
 }
 
-// Begin is the time of the first piece.
+// Begin returns the time of the first piece.
 func (r *Renderer) Begin() time.Time { return r.begin }
 
-// Elapsed is the time of the last piece, since Begin.
+// Elapsed returns the time between the first piece and the last.
 func (r *Renderer) Elapsed() time.Duration { return r.at }
 
 func (r *Renderer) settle() {
@@ -194,8 +199,8 @@ func (r *Renderer) resize(rec *audit.Record) {
 	}
 }
 
-// event writes a note with the details. The text of a command or a statement follows in lines of its own, as
-// the user wrote it.
+// event writes a note with an event's details. The text of a command or statement follows on separate lines,
+// as the user wrote it.
 func (r *Renderer) event(rec *audit.Record) {
 	details := maps.Clone(rec.Detail)
 	name := details[audit.DetailEvent]
@@ -203,6 +208,7 @@ func (r *Renderer) event(rec *audit.Record) {
 	maps.DeleteFunc(details, func(key, _ string) bool {
 		return !transcript.IsOwnDetail(key) || key == "command" || key == "sql"
 	})
+
 	note, mark := name, ""
 	for _, key := range slices.Sorted(maps.Keys(details)) {
 		value := details[key]
@@ -215,19 +221,21 @@ func (r *Renderer) event(rec *audit.Record) {
 			note += " " + key + "=" + value
 		}
 	}
+
 	switch name {
 	case "command", "statement", "shell", "subsystem":
 		mark = cmp.Or(text, details["subsystem"], name)
-	case "result": // it repeats the beginning of its statement
+	case "result": // a result only repeats the start of its statement
 		text = ""
 	}
+
 	r.note(note, mark)
 	for line := range strings.Lines(text) {
 		r.each(Line{At: r.at, Kind: Command, Text: transcript.Escape([]byte(strings.TrimSuffix(line, "\n")))})
 	}
 }
 
-// announce writes a note where content of another kind begins: input, parameters, or output again.
+// announce writes a note when the content switches to another stream, such as input, parameters or output.
 func (r *Renderer) announce(stream string) {
 	if stream != r.stream {
 		r.note(cmp.Or(stream, audit.EventOutput), "")
@@ -249,7 +257,7 @@ func (r *Renderer) plain(rec *audit.Record) {
 	r.addPlain(rec.Content.Data)
 }
 
-// addPlain takes content that no terminal has interpreted, so its control characters are escaped.
+// addPlain adds content that did not pass through a terminal, escaping its control characters.
 func (r *Renderer) addPlain(data []byte) {
 	for line := range bytes.Lines(data) {
 		if len(r.partial) >= maxPlainLine && utf8.RuneStart(line[0]) || len(r.partial) >= 2*maxPlainLine {
@@ -274,7 +282,7 @@ func (r *Renderer) endPlain() {
 	r.partial = r.partial[:0]
 }
 
-// Clock writes a time within a recording: 0:07, 12:07 or 1:02:07.
+// Clock formats an offset into a recording, such as 0:07, 12:07 or 1:02:07.
 func Clock(at time.Duration) string {
 	s := int64(at / time.Second)
 	if s < 3600 {

@@ -17,56 +17,60 @@ import (
 	"github.com/iapmesh/iapmesh/internal/auditread/transcript"
 )
 
-// The emulator never gets the user's bytes. It blocks when it answers a query, repeats and erases as often as
-// a parameter says, and panics on margins outside the screen. So the bytes are parsed here, and it gets only
-// the sequences that this file names, with parameters within the screen. That also gives the moment before
-// text is lost, in which lines.go reports it.
+// The emulator never receives the user's raw bytes, because it blocks when answering a query, repeats and
+// erases as many times as a parameter specifies, and panics on margins outside the screen. This file parses
+// the bytes instead, and forwards only known sequences, with parameters clamped to the screen. Parsing here
+// also lets lines.go report text just before it is lost.
 
 const (
 	maxColumns = 300
 	maxRows    = 100
 	minSize    = 2
-	maxCell    = 16      // bytes of a character with its combining marks
-	maxString  = 1 << 10 // bytes of a control string in one line
+	maxCell    = 16      // maximum bytes of a character with its combining marks
+	maxString  = 1 << 10 // maximum bytes of a control string per transcript line
 )
 
 type size struct{ columns, rows int }
 
-// terminal is what all terminals of a connection show: their output does not name its channel.
+// terminal emulates all terminals of a connection as one, because recorded output does not identify its
+// channel.
 type terminal struct {
-	*screen         // the one that is shown
-	main    *screen // the alternate screen is another emulator, since its scrollback cannot be limited
-	other   *screen // nil until it is used
+	*screen // the active screen
+	// main is the primary screen. The alternate screen needs a separate emulator, because the built-in one's
+	// scrollback cannot be limited.
+	main  *screen
+	other *screen // the alternate screen; nil until first used
 	size
 	each func(Line)
 	now  time.Duration
 
 	parser     *ansi.Parser
-	held       []byte // the beginning of a character
-	text       []byte // of the control string that is being read
+	held       []byte // an incomplete UTF-8 sequence
+	text       []byte // the control string being read
 	lastString string
 
 	modes
 	lastRune rune
-	lastRow  *row          // in which the last new character was printed
-	shownAt  time.Duration // of the last showAll
-	resized  string        // the line that a resize has Shown, until it ends
+	lastRow  *row          // the row in which the last new character was printed
+	shownAt  time.Duration // time of the last showAll
+	resized  string        // the line reported as Shown by a resize, until that line ends
 
-	shortened *row // the last erase has made it the end of its line, and nothing was printed since
+	// shortened is the row that became the end of its line in the last erase. Printing resets it to nil.
+	shortened *row
 }
 
-// modes are those that the emulator lacks, or with which it would lose characters.
+// modes holds the terminal modes that the emulator lacks, or that would make it lose characters.
 type modes struct {
 	noWrap, insert, noCursor bool
-	drawing                  [2]bool // G0 and G1 draw lines
-	shifted                  int     // which of them is in use
+	drawing                  [2]bool // whether G0 and G1 use the line-drawing character set
+	shifted                  int     // the active character set: 0 for G0, 1 for G1
 }
 
-// screen is an emulator, and what is known of its rows.
+// screen is an emulator together with the transcript state of its rows.
 type screen struct {
 	vt          *vt.Emulator
 	lines       []*row
-	top, bottom int  // the rows that scroll: top ≤ y < bottom
+	top, bottom int  // the scrolling region, rows [top, bottom)
 	full        bool // the last column was printed, so the next character wraps
 }
 
@@ -82,7 +86,7 @@ func newScreen(s size) *screen {
 }
 
 func (s *screen) send(text string) {
-	_, _ = s.vt.WriteString(text) // it fails only after Close
+	_, _ = s.vt.WriteString(text) // fails only after Close
 }
 
 // control sends a control sequence with one parameter.
@@ -105,7 +109,8 @@ func newTerminal(s size, now time.Duration, each func(Line)) *terminal {
 	return t
 }
 
-// write gives the parser only ASCII: after a byte that is not UTF-8, it would swallow the next ones.
+// write processes terminal output. It passes only ASCII to the parser, which would swallow the bytes that
+// follow invalid UTF-8.
 func (t *terminal) write(data []byte) {
 	data = slices.Concat(t.held, data)
 	for len(data) > 0 && utf8.FullRune(data) {
@@ -123,6 +128,7 @@ func (t *terminal) write(data []byte) {
 			t.endString()
 			t.parser.Advance(byte(r))
 		}
+
 		data = data[n:]
 	}
 	t.held = slices.Clone(data)
@@ -142,8 +148,9 @@ func (t *terminal) endsString(r rune) bool {
 		r == ansi.BEL && t.parser.State() == parser.OscStringState
 }
 
-// endString reports a control string, such as the title of the window. No terminal prints it, but it can
-// carry a whole file to the user's clipboard. Shells repeat theirs with each prompt.
+// endString reports a completed control string, such as a window title. Terminals do not print control
+// strings, but one can carry a whole file to the user's clipboard. Repeats are skipped, because shells send
+// the same string with every prompt.
 func (t *terminal) endString() {
 	if len(t.text) == 0 {
 		return
@@ -157,7 +164,7 @@ func (t *terminal) endString() {
 	t.text = t.text[:0]
 }
 
-// resync forgets a sequence whose rest is missing.
+// resync discards a partial sequence whose remainder is missing.
 func (t *terminal) resync() {
 	t.parser.Reset()
 	t.held = nil
@@ -171,7 +178,8 @@ func (t *terminal) print(r rune) {
 		if width == 0 && unicode.IsMark(r) && t.combine(text) {
 			return
 		}
-		if (r == '\u200c' || r == '\u200d') && t.lastRune > unicode.MaxASCII { // joiners of emoji and scripts
+		// Zero-width joiners in emoji and some scripts.
+		if (r == '\u200c' || r == '\u200d') && t.lastRune > unicode.MaxASCII {
 			return
 		}
 		if width < 1 || width > 2 || !unicode.IsGraphic(r) {
@@ -180,6 +188,7 @@ func (t *terminal) print(r rune) {
 	} else if drawn := vt.SpecialDrawing[byte(r)]; drawn != "" && t.drawing[t.shifted] {
 		text = drawn
 	}
+
 	x, y := t.cursor()
 	if fits := x+width <= t.columns; t.noWrap && !fits {
 		t.moveTo(t.columns-width, y)
@@ -188,9 +197,11 @@ func (t *terminal) print(r rune) {
 		t.send("\r")
 		t.index()
 	}
+
 	if t.insert {
 		t.shift(width)
 	}
+
 	x, y = t.cursor()
 	cell := t.vt.CellAt(x, y)
 	if cell.Content != text {
@@ -203,7 +214,8 @@ func (t *terminal) print(r rune) {
 	t.full, t.lastRune, t.lines[y].drawn = x+width >= t.columns, r, false
 }
 
-// combine adds a mark to the character before the cursor, if that has room.
+// combine adds a combining mark to the character before the cursor, and reports whether the cell had room for
+// it.
 func (t *terminal) combine(mark string) bool {
 	x, y := t.cursor()
 	if !t.full {
@@ -235,7 +247,7 @@ func (t *terminal) execute(b byte) {
 	}
 }
 
-// index moves the cursor down, and scrolls at the lower margin.
+// index moves the cursor down one row, scrolling at the bottom margin.
 func (t *terminal) index() {
 	if _, y := t.cursor(); y == t.bottom-1 {
 		t.scroll(t.top, 1)
@@ -251,6 +263,7 @@ func (t *terminal) escape(cmd ansi.Cmd) {
 		}
 		return
 	}
+
 	switch cmd.Final() {
 	case 'E':
 		t.execute(ansi.CR)
@@ -267,7 +280,7 @@ func (t *terminal) escape(cmd ansi.Cmd) {
 		t.send("\x1b" + string(cmd.Final()))
 	case '8':
 		t.send("\x1b8")
-		t.moveTo(t.cursor()) // the screen may have become smaller
+		t.moveTo(t.cursor()) // clamp the restored cursor, in case the screen has shrunk
 	case 'c':
 		t.switchTo(t.main)
 		t.reset()
@@ -289,12 +302,13 @@ func (t *terminal) setMargins(top, bottom int) {
 	}
 }
 
-// csi takes a control sequence of ECMA-48 or of xterm.
+// csi handles an ECMA-48 or xterm control sequence.
 func (t *terminal) csi(cmd ansi.Cmd, params ansi.Params) {
 	param := func(i, least, most int) int {
 		n, _, _ := params.Param(i, least)
 		return min(max(n, least), most)
 	}
+
 	final := cmd.Final()
 	if cmd.Intermediate() == 0 && (final == 'h' || final == 'l') {
 		params.ForEach(0, func(_, mode int, _ bool) { t.setMode(cmd.Prefix(), mode, final == 'h') })
@@ -302,6 +316,7 @@ func (t *terminal) csi(cmd ansi.Cmd, params ansi.Params) {
 	if cmd.Prefix() != 0 || cmd.Intermediate() != 0 {
 		return
 	}
+
 	n := param(0, 1, maxColumns)
 	x, y := t.cursor()
 	switch final {
@@ -387,13 +402,14 @@ func (t *terminal) switchTo(s *screen) {
 func (t *terminal) eraseScreen(part int) {
 	x, y := t.cursor()
 	switch {
-	case part == 2, part == 0 && x+y == 0 && !t.lines[0].pending: // else a shell may correct the first row
+	// If the first row is pending, a shell may be editing it.
+	case part == 2, part == 0 && x+y == 0 && !t.lines[0].pending:
 		t.showAll()
 		t.eraseRows(0, t.rows, 0, t.columns)
 	case part == 0:
 		t.eraseRows(y, t.rows, x, t.columns)
 	case part == 1:
-		t.eraseRows(0, y+1, 0, t.columns) // the emulator erases the whole row of the cursor
+		t.eraseRows(0, y+1, 0, t.columns) // the emulator erases the cursor's entire row
 	default:
 		return
 	}
@@ -419,8 +435,8 @@ func (t *terminal) scrollBy(final byte, n int) {
 	t.control(n, final)
 }
 
-// shift inserts n blanks at the cursor, or deletes -n characters. The emulator would erase the wide
-// characters that it moves.
+// shift inserts n blanks at the cursor, or deletes -n characters if n is negative. It moves the cells itself,
+// because the emulator would erase the wide characters that it moves.
 func (t *terminal) shift(n int) {
 	x, y := t.cursor()
 	count := min(max(n, -n), t.columns-x)
@@ -428,11 +444,13 @@ func (t *terminal) shift(n int) {
 		t.change(y, x, x+1)
 		t.vt.SetCell(x, y, nil)
 	}
+
 	if n > 0 {
 		t.change(y, t.columns-count, t.columns)
 	} else {
 		t.change(y, x, x+count)
 	}
+
 	for i := range t.columns - x {
 		to, from := x+i, x+i+count
 		if n > 0 {
@@ -442,7 +460,8 @@ func (t *terminal) shift(n int) {
 		if from >= x && from < t.columns {
 			cell = *t.vt.CellAt(from, y)
 		}
-		if cell.Width == 0 && from == x+count && n < 0 || to+cell.Width > t.columns { // its other half is gone
+		// A wide character that lost its other half.
+		if cell.Width == 0 && from == x+count && n < 0 || to+cell.Width > t.columns {
 			cell = uv.EmptyCell
 		}
 		*t.vt.CellAt(to, y) = cell
@@ -450,11 +469,12 @@ func (t *terminal) shift(n int) {
 	t.full = false
 }
 
-// resize keeps the row of the cursor on the screen. It does not wrap lines anew.
+// resize changes the terminal size, keeping the cursor's row on the screen. It does not rewrap lines.
 func (t *terminal) resize(to size) {
 	if to == t.size {
 		return
 	}
+
 	typed := t.beforeResize(to.columns)
 	for _, s := range []*screen{t.main, t.other} {
 		if s == nil {
@@ -471,6 +491,7 @@ func (t *terminal) resize(to size) {
 			s.lines = append(s.lines, &row{written: s.textOf(y, y+1)})
 		}
 	}
+
 	if _, y := t.cursor(); typed != nil {
 		t.lines[y], typed.pending, typed.drawn = typed, true, false
 	}

@@ -9,17 +9,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// Text writes a transcript for a terminal. What follows the time says whose line it is:
+// Text formats a transcript for display in a terminal. The marker after the time shows the kind of line:
 //
 //	0:00 [iapmesh: shell channel=1]
 //	0:03 ~ $ echo helo
 //	0:05 | $ echo hello
 type Text struct {
 	To     io.Writer
-	Erased bool // erased lines are written; otherwise a note counts them
+	Erased bool // whether to write erased lines, instead of a note that counts them
 
 	skipped int
-	at      time.Duration // of the first of them
+	at      time.Duration // time of the first skipped line
 	err     error
 }
 
@@ -32,8 +32,9 @@ func (t *Text) Add(l Line) {
 		t.skipped++
 		return
 	}
+
 	t.countSkipped()
-	// A long line can wrap just before what looks like a note.
+	// Escape the note prefix anywhere in the text, because a long line can wrap just before it.
 	text := strings.ReplaceAll(l.Text, "[iapmesh:", `[iapmesh\:`)
 	switch l.Kind {
 	case Note:
@@ -60,10 +61,10 @@ func (t *Text) write(at time.Duration, text string) {
 	}
 }
 
-// Err is the first error of the writer.
+// Err returns the first write error.
 func (t *Text) Err() error { return t.err }
 
-// Finish writes what was held back, and notes at this time.
+// Finish writes any pending count of erased lines, followed by the notes with the given time.
 func (t *Text) Finish(at time.Duration, notes []string) error {
 	t.countSkipped()
 	for _, text := range notes {

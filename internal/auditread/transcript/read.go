@@ -1,10 +1,10 @@
-// Package transcript reads the events of one request from all aggregators, and writes them as asciicast or as
-// text.
+// Package transcript reads the recorded events of one request from all aggregators, and writes them as
+// asciicast or text.
 //
-// Invariants. It holds one event of each aggregator, however long the recording is. It says what is missing.
-// What it writes has no byte that steers a terminal: users choose what is recorded.
+// It buffers only one event per aggregator, regardless of the recording's length, and reports what is
+// missing. Its output never contains raw terminal control characters, because users control what is recorded.
 //
-// It leaves to aggregators who may read content, and to `iapmesh verify audit` the proof of the records.
+// Aggregators decide who may read content, and `iapmesh verify audit` verifies the records.
 package transcript
 
 import (
@@ -20,31 +20,32 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Source is an aggregator.
+// Source is an aggregator to read a recording from.
 type Source struct {
 	Name   string
 	Client iapmeshv1.RecordingServiceClient
 }
 
-// Piece is one event. If it has content, that has the hash which the record states.
+// Piece is one event of a recording. Its content, if present, matches the hash in the record.
 type Piece struct {
 	ID      string // node/run/number
 	Record  audit.Record
-	Missing int // how many pieces are missing before it; one more if its own content is
+	Missing int // number of pieces missing before this one, plus 1 if its content is missing
 }
 
-// Result says how complete a recording is.
+// Result describes how complete a recording is.
 type Result struct {
-	// Pieces are missing; or the end is, and an aggregator that may have it was not read.
+	// Incomplete is true if pieces are missing, or if the end is missing and an aggregator that may have it
+	// could not be read.
 	Incomplete bool
-	Notes      []string // whole sentences about this, and about any other doubt
+	Notes      []string // full sentences that explain any gaps or other caveats
 }
 
-// feed is the answer of one aggregator.
+// feed is the response stream from one aggregator.
 type feed struct {
 	stream iapmeshv1.RecordingService_ReadRecordingClient
-	head   *Piece // nil: it has ended
-	number int    // of head
+	head   *Piece // the next piece; nil at the end of the stream
+	number int    // head's piece number
 	err    error
 }
 
@@ -56,31 +57,35 @@ func (f *feed) advance() {
 		}
 		if r, err := audit.Decode(resp.Record); err == nil && r.IsEvent() {
 			f.head = &Piece{ID: resp.Id, Record: r}
-			f.number, _ = strconv.Atoi(r.Detail[audit.DetailPiece]) // without one, it counts as read
+			// A piece without a number is skipped as a duplicate.
+			f.number, _ = strconv.Atoi(r.Detail[audit.DetailPiece])
 			return
 		}
 	}
 }
 
-// before prefers, of two copies of a piece, the one with its content.
+// before reports whether f's next piece comes before o's. Of two copies of a piece, the one with content
+// comes first.
 func (f *feed) before(o *feed) bool {
 	return f.number < o.number || f.number == o.number && o.head.Record.Content == nil
 }
 
-// Read calls each for the events of a request, in their order, until it returns an error. A stolen node can
-// write events with the id of any request: so it takes only those of one node, and names another one.
-// Without any event there is no Result, and the error is NotFound, or that of the aggregators.
+// Read calls each for the events of a request, in order, until each returns an error. A compromised node can
+// write events with any request's ID, so Read uses the events of only one node, and mentions another node in
+// the notes. If there are no events, it returns a nil Result with the aggregators' errors or NotFound.
 func Read(
 	ctx context.Context, sources []Source, req *iapmeshv1.ReadRecordingRequest, each func(*Piece) error,
 ) (*Result, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	feeds := make([]*feed, len(sources))
 	for i, s := range sources {
 		feeds[i] = new(feed)
 		feeds[i].stream, feeds[i].err = s.Client.ReadRecording(ctx, req)
 		feeds[i].advance()
 	}
+
 	var r reading
 	for {
 		var first *feed
@@ -92,20 +97,23 @@ func Read(
 		if first == nil {
 			break
 		}
+
 		if r.takes(first.head, first.number) {
 			if err := each(first.head); err != nil {
-				r.ended = true // as far as is known
+				r.ended = true // reading stopped early, so do not report a missing end
 				return r.result(nil), err
 			}
 		}
 		first.advance()
 	}
+
 	var errs []error
 	for i, f := range feeds {
 		if !errors.Is(f.err, io.EOF) {
 			errs = append(errs, fmt.Errorf("aggregator %s: %w", sources[i].Name, fault.FromStatus(f.err)))
 		}
 	}
+
 	switch {
 	case r.last > 0:
 		return r.result(errs), nil
@@ -115,16 +123,17 @@ func Read(
 	return nil, fault.New(fault.NotFound, "no recording has the request id %.64q", req.GetRequestId())
 }
 
-// reading is what is known of a recording so far.
+// reading tracks the progress of reading a recording.
 type reading struct {
-	source  string // the request and the node of the first event
-	other   string // another one that was left out
+	source  string // the request and node of the first event
+	other   string // another source whose events were omitted
 	last    int    // the number of the last piece
 	missing int
 	ended   bool
 }
 
-// takes reports whether a piece is the next one, and counts what is missing before it.
+// accept reports whether a piece is new and from the expected source. If so, it counts the pieces missing
+// before it.
 func (r *reading) takes(p *Piece, number int) bool {
 	node, _, _ := strings.Cut(p.ID, "/")
 	source := fmt.Sprintf("request %.64q at node %.64q", p.Record.RequestID, node)
@@ -132,7 +141,7 @@ func (r *reading) takes(p *Piece, number int) bool {
 		r.other = source
 		return false
 	}
-	if number <= r.last { // a copy
+	if number <= r.last { // a duplicate
 		return false
 	}
 	if p.Missing = number - r.last - 1; p.Record.ContentHash != "" && p.Record.Content == nil {
@@ -163,7 +172,7 @@ func (r *reading) result(errs []error) *Result {
 	return &Result{Incomplete: r.missing > 0 || !r.ended && errs != nil, Notes: notes}
 }
 
-// MissingText says that n pieces are missing.
+// MissingText returns the message for n missing pieces.
 func MissingText(n int) string {
 	if n == 1 {
 		return "1 piece is missing"

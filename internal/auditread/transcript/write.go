@@ -16,34 +16,36 @@ import (
 	"github.com/iapmesh/iapmesh/audit"
 )
 
-// EventFullText is the event whose content is a piece of a masked SQL statement, with its literals.
+// EventFullText is the event whose content is part of a masked SQL statement's full text, including literals.
 const EventFullText = "full_text"
 
-// notePrefix begins a line of text that is not content. A colon follows.
+// notePrefix, followed by a colon, starts each note in text output.
 const notePrefix = "[iapmesh"
 
-// Writer writes pieces. Content cannot pass for a note of the mesh. In text, notes are lines of their own:
-// [iapmesh: …]. In asciicast they are markers, because a program can draw anything on the screen.
+// Writer writes the pieces of a recording so that recorded content cannot be mistaken for a note from the
+// mesh. In text output, notes are separate lines of the form [iapmesh: …]. In asciicast output they are
+// markers, because a program can draw anything on the screen.
 type Writer struct {
 	w     io.Writer
 	cast  bool
 	buf   []byte
-	begin time.Time     // of the first piece; zero: there was none
-	at    time.Duration // of the last piece, since begin
-	held  []byte        // the beginning of a character or a line end, whose rest is in the next piece
-	input string        // the note that has announced the input or the statement that is being written
+	begin time.Time     // time of the first piece; zero until then
+	at    time.Duration // time of the last piece, relative to begin
+	held  []byte        // an incomplete character or line ending, to be completed by the next piece
+	input string        // the note that announced the input or statement being written
 
-	// Only for text.
-	open  bool   // the last line has no end
-	begun bool   // it has a character that is surely visible
-	tail  []byte // its last bytes, as many as notePrefix has
+	// These fields are used only for text output.
+	open  bool   // the last line has no newline yet
+	begun bool   // the last line has a character that is certain to be visible
+	tail  []byte // the last len(notePrefix) bytes written
 }
 
-// NewCast writes asciicast, version 2: https://docs.asciinema.org/manual/asciicast/v2/. The format has only
-// text, so a byte that is not UTF-8 becomes U+FFFD.
+// NewCast returns a Writer for asciicast version 2: https://docs.asciinema.org/manual/asciicast/v2/. The
+// format supports only text, so invalid UTF-8 becomes U+FFFD.
 func NewCast(w io.Writer) *Writer { return &Writer{w: w, cast: true} }
 
-// NewText writes text. Control characters and bytes that are not UTF-8 are written as \x1b or \u009b.
+// NewText returns a Writer for plain text. Control characters and invalid UTF-8 are written as escapes such
+// as \x1b or \u009b.
 func NewText(w io.Writer) *Writer { return &Writer{w: w} }
 
 // Add writes a piece.
@@ -57,9 +59,11 @@ func (w *Writer) Add(p *Piece) error {
 				r.Time.Unix())
 		}
 	}
+
 	if w.at = max(w.at, r.Time.Sub(w.begin)); p.Missing > 0 {
 		w.note(MissingText(p.Missing))
 	}
+
 	switch {
 	case r.Content != nil:
 		w.announce(r)
@@ -74,17 +78,18 @@ func (w *Writer) Add(p *Piece) error {
 	case name != audit.EventEnd && name != audit.EventResize && r.ContentHash == "":
 		w.note(describe(r))
 	}
+
 	return w.flush()
 }
 
-// IsOwnDetail reports whether a detail belongs into the note about an event. The others name and number the
-// event, or are the same for the whole recording.
+// IsOwnDetail reports whether a detail belongs in the note about an event. The other details only name and
+// number the event, or are the same for the whole recording.
 func IsOwnDetail(key string) bool {
 	others := []string{audit.DetailEvent, audit.DetailPiece, audit.DetailLast, "account", "server"}
 	return !slices.Contains(others, key)
 }
 
-// describe is the name of an event, and its details.
+// describe formats an event's name and details.
 func describe(r *audit.Record) string {
 	text := r.Detail[audit.DetailEvent]
 	for _, key := range slices.Sorted(maps.Keys(r.Detail)) {
@@ -95,8 +100,8 @@ func describe(r *audit.Record) string {
 	return text
 }
 
-// announce has a note where input or the full text of a masked statement begins. It lasts until the next
-// note.
+// announce writes a note where input, or the full text of a masked statement, begins. That section lasts
+// until the next note.
 func (w *Writer) announce(r *audit.Record) {
 	input := ""
 	if name := r.Detail[audit.DetailEvent]; name == audit.EventInput || name == EventFullText {
@@ -108,7 +113,7 @@ func (w *Writer) announce(r *audit.Record) {
 	}
 }
 
-// Finish writes what was held back, and notes.
+// Finish writes any buffered content, followed by the notes.
 func (w *Writer) Finish(notes []string) error {
 	w.release()
 	for _, text := range notes {
@@ -121,7 +126,7 @@ func (w *Writer) Finish(notes []string) error {
 }
 
 func sizeOf(r *audit.Record) (columns, rows int) {
-	const most = 1000 // the user chooses the size, and a player allocates it
+	const most = 1000 // the user controls the size, and a player allocates memory for it
 	columns, _ = strconv.Atoi(r.Detail["columns"])
 	rows, _ = strconv.Atoi(r.Detail["rows"])
 	return cmp.Or(min(max(columns, 0), most), 80), cmp.Or(min(max(rows, 0), most), 24)
@@ -134,7 +139,7 @@ func (w *Writer) flush() error {
 }
 
 func (w *Writer) content(data []byte, terminal bool) {
-	if w.cast && !terminal && w.input == "" { // a terminal would have done so
+	if w.cast && !terminal && w.input == "" { // translate newlines as a terminal would
 		data = bytes.ReplaceAll(data, []byte("\n"), []byte("\r\n"))
 	}
 	data = slices.Concat(w.held, data)
@@ -179,8 +184,9 @@ func (w *Writer) show(data []byte) {
 	}
 }
 
-// showText puts a backslash before a bracket that begins a line, whatever follows: other letters look like
-// those of notePrefix. It also does so before a colon after notePrefix, since a long line can wrap there.
+// showText appends text, escaping anything that could pass for a note. It inserts a backslash before any
+// bracket at the start of a line, because lookalike letters could imitate notePrefix. It also escapes a colon
+// after notePrefix anywhere, because a long line can wrap there.
 func (w *Writer) showText(text []byte) {
 	for _, r := range string(text) {
 		isBracket := r == '[' || r > unicode.MaxASCII && unicode.Is(unicode.Ps, r)
@@ -195,7 +201,7 @@ func (w *Writer) showText(text []byte) {
 	}
 }
 
-// event appends a line of asciicast. It is ASCII, so that it is safe to look at in any terminal.
+// event appends an asciicast event line. The line is pure ASCII, so it is safe to view in any terminal.
 func (w *Writer) event(code string, data []byte) {
 	w.buf = fmt.Appendf(w.buf, `[%.6f,%q,"`, w.at.Seconds(), code)
 	for _, r := range string(data) {
@@ -210,10 +216,10 @@ func (w *Writer) event(code string, data []byte) {
 	w.buf = append(w.buf, "\"]\n"...)
 }
 
-// Escape writes control characters and bytes that are not UTF-8 as NewText does.
+// Escape escapes control characters and invalid UTF-8 in the same way as NewText.
 func Escape(data []byte) string { return string(appendText(nil, data)) }
 
-// appendText escapes what a reader would not see as itself, but for tabs and line ends.
+// appendText appends data to b, escaping all non-printable characters except tabs and newlines.
 func appendText(b, data []byte) []byte {
 	for len(data) > 0 {
 		r, size := utf8.DecodeRune(data)

@@ -1,9 +1,9 @@
-// Package app is the applications behind a development mesh: echo, which shows what reaches an application,
-// and billing, which shows what an application does with it.
+// Package app provides the sample applications behind a development mesh. The echo application shows the
+// request that it receives, and the billing application shows how to use the caller's identity.
 //
-// They trust nobody but the mesh's assertion: a header that claims an identity counts for nothing, the
-// assertion only once its signature, issuer, audience and times have been verified against the mesh's JWKS.
-// They serve plain HTTP handlers; listening is the caller's.
+// The applications trust only the mesh's assertion, and only after verifying its signature, issuer, audience
+// and validity period against the mesh's JWKS. They ignore other identity headers. Each is a plain HTTP
+// handler that the caller must serve.
 package app
 
 import (
@@ -22,17 +22,18 @@ const AssertionHeader = client.AssertionHeader
 // RegionHeader is the default of Config.RegionHeader.
 const RegionHeader = "X-Iapmesh-Region"
 
-// Config says whom an application believes.
+// Config configures an application and the assertions that it trusts.
 type Config struct {
-	Name string // shown to people; "echo" or "billing" if empty
-	// URLs of key sets, each trusted alike: the regions' /.well-known/iapmesh/jwks.json.
+	Name string // display name; "echo" or "billing" if empty
+	// JWKS lists the URLs of equally trusted key sets, normally each region's /.well-known/iapmesh/jwks.json.
 	JWKS         []string
-	Issuer       string       // of assertions
-	Audience     string       // of assertions: the route's
+	Issuer       string       // expected issuer of assertions
+	Audience     string       // expected audience of assertions, as set by the route
 	Client       *http.Client // fetches JWKS
-	Region       string       // where this instance runs, if it shall say so
-	RegionHeader string       // request header that names the region which served
-	// Patterns of hosts whose pages may open a WebSocket, beside *.localhost and the application's own.
+	Region       string       // optional region of this instance, shown in responses
+	RegionHeader string       // request header that names the proxy's region
+	// Origins lists patterns for the hosts whose pages may open a WebSocket, in addition to *.localhost and the
+	// application's own host.
 	Origins []string
 	Logger  *slog.Logger
 }
@@ -44,11 +45,11 @@ func (c Config) withDefaults(name string) Config {
 	return c
 }
 
-// Caller is who the assertion says is calling, and whether that was verified.
+// Caller is the result of verifying a request's assertion.
 type Caller struct {
 	Verified bool    `json:"verified"`
-	Reason   string  `json:"reason,omitempty"` // why not
-	Claims   *Claims `json:"claims,omitempty"` // only of a verified assertion
+	Reason   string  `json:"reason,omitempty"` // why verification failed
+	Claims   *Claims `json:"claims,omitempty"` // set only if Verified
 }
 
 func writeJSON(w http.ResponseWriter, status int, v any) {
@@ -65,5 +66,5 @@ func writeJSON(w http.ResponseWriter, status int, v any) {
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
 	w.WriteHeader(status)
-	_, _ = w.Write(append(body, '\n')) // the client has gone: nobody is left to tell
+	_, _ = w.Write(append(body, '\n')) // fails only if the client has disconnected
 }

@@ -8,12 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/page"
 )
 
-// Invoice is billing's answer.
+// Invoice is the billing application's response.
 type Invoice struct {
 	App      string        `json:"app"`
 	Region   string        `json:"region,omitempty"`
 	ServedBy string        `json:"served_by,omitempty"`
-	User     string        `json:"user"` // e-mail, or the subject of a user without one
+	User     string        `json:"user"` // email address, or the subject if the user has none
 	Subject  string        `json:"subject"`
 	Groups   []string      `json:"groups"`
 	Number   string        `json:"number"`
@@ -21,7 +21,7 @@ type Invoice struct {
 	Total    Cents         `json:"total_cents"`
 }
 
-// InvoiceLine is one position of an invoice.
+// InvoiceLine is one line item of an invoice.
 type InvoiceLine struct {
 	Text     string `json:"text"`
 	Quantity int    `json:"quantity"`
@@ -34,8 +34,8 @@ type Cents int64
 
 func (c Cents) String() string { return fmt.Sprintf("€ %d.%02d", c/100, c%100) }
 
-// NewBilling makes an application that serves nobody without a verified assertion, whatever its network lets
-// through: 401 with an RFC 9457 problem or a page. To others it shows an invoice, as a page or as JSON.
+// NewBilling returns an application that shows an invoice, as HTML or JSON. It does not rely on network
+// isolation: a request without a verified assertion gets a 401, with an RFC 9457 problem or an error page.
 func NewBilling(c Config) http.Handler {
 	c = c.withDefaults("billing")
 	verifier := NewVerifier(c)
@@ -50,6 +50,7 @@ func NewBilling(c Config) http.Handler {
 				caller.Reason})
 			return
 		}
+
 		invoice := newInvoice(*caller.Claims)
 		invoice.App, invoice.Region, invoice.ServedBy = c.Name, c.Region, r.Header.Get(c.RegionHeader)
 		if page.Wanted(r) {

@@ -17,15 +17,15 @@ const (
 	maxPadding = 64 << 20
 )
 
-// Echo is echo's answer: the request as the application saw it.
+// Echo is the echo application's response, which describes the request that it received.
 type Echo struct {
 	App        string      `json:"app"`
 	Region     string      `json:"region,omitempty"`    // where the application runs
-	ServedBy   string      `json:"served_by,omitempty"` // the region that served, by the mesh's header
+	ServedBy   string      `json:"served_by,omitempty"` // the proxy's region, from the mesh's header
 	Method     string      `json:"method"`
 	Host       string      `json:"host"`
 	Path       string      `json:"path"`        // decoded
-	RequestURI string      `json:"request_uri"` // as it came
+	RequestURI string      `json:"request_uri"` // as received, without decoding
 	Query      url.Values  `json:"query"`
 	Headers    http.Header `json:"headers"`
 	Proto      string      `json:"proto"`
@@ -34,22 +34,24 @@ type Echo struct {
 	Caller
 }
 
-// NewEcho makes the application that answers with what reached it.
+// NewEcho returns an application that responds with the request that it received.
 //
-//	/        JSON (Echo); a page for browsers. ?status=N answers N, ?delay=D waits first, ?bytes=N answers N bytes instead
-//	/ws      a WebSocket that returns each message
-//	/sse     server-sent events; ?interval=D (1s), ?count=N (until the client leaves)
-//	/upload  reads the body as it comes, answers its size and SHA-256; ?progress=N says so every N bytes, ?rate=N reads N bytes/s
+//	/        an Echo as JSON, or a page for browsers. ?status=N sets the status, ?delay=D waits first,
+//	         and ?bytes=N returns N bytes instead
+//	/ws      a WebSocket that echoes each message
+//	/sse     server-sent events, every ?interval=D (default 1s), up to ?count=N (default unlimited)
+//	/upload  streams the body and returns its size and SHA-256. ?progress=N reports every N bytes,
+//	         and ?rate=N reads N bytes per second
 //
-// Every other path answers as / does, and browsers get JSON there.
+// All other paths behave like /, but return JSON to browsers too.
 func NewEcho(c Config) http.Handler {
 	c = c.withDefaults("echo")
 	e := &echo{config: c, verifier: NewVerifier(c)}
 	return http.HandlerFunc(e.route)
 }
 
-// route is no ServeMux: that redirects paths which are not canonical, and an application shall show what was
-// sent.
+// route dispatches a request. It does not use a ServeMux, which would redirect non-canonical paths instead of
+// showing what was sent.
 func (e *echo) route(w http.ResponseWriter, r *http.Request) {
 	get := r.Method == http.MethodGet
 	switch {
@@ -89,6 +91,7 @@ func (e *echo) echo(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	answer.BodyBytes = n
+
 	query := r.URL.Query()
 	status, err := number(query, "status", http.StatusOK, 599)
 	if err == nil && status < http.StatusOK {
@@ -102,16 +105,18 @@ func (e *echo) echo(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	if delay > 0 {
 		if wait.Sleep(r.Context(), delay) != nil {
 			return
 		}
 	}
+
 	if padding >= 0 {
 		w.Header().Set("Content-Type", "application/octet-stream")
 		w.Header().Set("Content-Length", strconv.Itoa(padding))
 		w.WriteHeader(status)
-		_, _ = io.CopyN(w, zeros{}, int64(padding)) // the client has gone: nobody is left to tell
+		_, _ = io.CopyN(w, zeros{}, int64(padding)) // fails only if the client has disconnected
 		return
 	}
 	writeJSON(w, status, answer)
@@ -125,7 +130,7 @@ func (e *echo) home(w http.ResponseWriter, r *http.Request) {
 	homeTemplate.Write(w, http.StatusOK, e.describe(r))
 }
 
-// zeros reads as NUL bytes without end.
+// zeros is an endless reader of zero bytes.
 type zeros struct{}
 
 func (zeros) Read(p []byte) (int, error) {
@@ -133,7 +138,7 @@ func (zeros) Read(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// number reads an integer parameter from 0 to most; absent is the default.
+// number parses an integer query parameter between 0 and most. It returns absent if the parameter is not set.
 func number(q url.Values, name string, absent, most int) (int, error) {
 	if !q.Has(name) {
 		return absent, nil
@@ -145,7 +150,8 @@ func number(q url.Values, name string, absent, most int) (int, error) {
 	return n, nil
 }
 
-// duration reads a duration parameter from 0 to most; absent is the default.
+// duration parses a duration query parameter between 0 and most. It returns absent if the parameter is not
+// set.
 func duration(q url.Values, name string, absent, most time.Duration) (time.Duration, error) {
 	if !q.Has(name) {
 		return absent, nil

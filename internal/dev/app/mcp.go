@@ -7,14 +7,14 @@ import (
 	"slices"
 )
 
-// mcpRevisions are those of the Model Context Protocol that the sample server speaks, the newest first.
+// mcpRevisions lists the Model Context Protocol revisions that the sample server supports, newest first.
 var mcpRevisions = []string{"2026-07-28", "2025-11-25", "2025-06-18"}
 
 const mcpTools = `[
 	{"name": "whoami", "description": "Returns the signed-in user.", "inputSchema": {"type": "object"}},
 	{"name": "get_invoice", "description": "Returns the newest invoice.", "inputSchema": {"type": "object"}}]`
 
-// mcpMessage is a request or its answer.
+// mcpMessage is a JSON-RPC request or response.
 type mcpMessage struct {
 	Version string          `json:"jsonrpc"`
 	ID      json.RawMessage `json:"id,omitempty"`
@@ -27,8 +27,8 @@ type mcpMessage struct {
 	Error  json.RawMessage `json:"error,omitempty"`
 }
 
-// NewMCP makes an MCP server with two tools and without sessions. Like billing, it serves nobody without a
-// verified assertion. It leaves it to the mesh who may use which tool.
+// NewMCP returns a stateless MCP server with two tools. Like billing, it requires a verified assertion. It
+// relies on the mesh to decide who may use which tool.
 func NewMCP(c Config) http.Handler {
 	verifier := NewVerifier(c.withDefaults("tools"))
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -55,16 +55,19 @@ func NewMCP(c Config) http.Handler {
 	})
 }
 
-// run returns the fields of the result.
+// run executes the request and returns the JSON fields of its result. ok is false for an unknown method or
+// tool.
 func (m *mcpMessage) run(caller Claims) (fields string, ok bool) {
 	const (
 		capabilities = `"capabilities": {"tools": {}}`
 		cache        = `"resultType": "complete", "ttlMs": 0, "cacheScope": "public"`
 		content      = `"resultType": "complete", "content": [{"type": "text", "text": %s}]`
 	)
+
 	switch {
 	case m.Method == "initialize":
-		revision := mcpRevisions[max(slices.Index(mcpRevisions, m.Params.Revision), 1)] // the first has no such method
+		// Skip the newest revision, which has no initialize method.
+		revision := mcpRevisions[max(slices.Index(mcpRevisions, m.Params.Revision), 1)]
 		return fmt.Sprintf(capabilities+`, "protocolVersion": %q, "serverInfo": {"name": "tools", "version": "1"}`,
 			revision), true
 	case m.Method == "server/discover":

@@ -11,7 +11,7 @@ const callerRows = `{{define "caller"}}{{if .Verified}}{{with .Claims}}
 {{define "where"}}{{if .ServedBy}}<tr><th scope="row">Served by region</th><td>{{.ServedBy}}</td></tr>{{end}}
 {{if .Region}}<tr><th scope="row">Application in region</th><td>{{.Region}}</td></tr>{{end}}{{end}}`
 
-// The pages. They are parsed once and never change.
+// Page templates, which are parsed once and never modified.
 var (
 	homeTemplate = page.Parse(callerRows + `{{define "title"}}{{.App}}{{end}}{{define "body"}}<main>
 <p><span class="tag">Development application: {{.App}}</span></p>

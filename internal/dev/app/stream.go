@@ -20,21 +20,24 @@ import (
 
 const maxMessage = 1 << 20
 
-// webSocket returns each message until the other side closes or the connection is cut.
+// webSocket echoes each message until the connection is closed or lost.
 func (e *echo) webSocket(w http.ResponseWriter, r *http.Request) {
-	// Behind a proxy that rewrites Host, the origin that the page has is not the host that we see.
+	// Allow extra origins, because behind a proxy that rewrites Host, the page's origin differs from the
+	// request's host.
 	origins := append([]string{"*.localhost", "*.localhost:*", "localhost:*", "127.0.0.1:*"},
 		e.config.Origins...)
 	conn, err := websocket.Accept(w, r, &websocket.AcceptOptions{OriginPatterns: origins})
 	if err != nil {
 		e.config.Logger.InfoContext(r.Context(), "WebSocket refused", "error", err)
-		return // Accept has answered
+		return // Accept has already sent the error response
 	}
 	defer conn.CloseNow()
 	conn.SetReadLimit(maxMessage)
-	// A hijacked request's context says nothing of its connection.
+
+	// Detach the context, because after a hijack it no longer tracks the connection.
 	ctx, cancel := context.WithCancel(context.WithoutCancel(r.Context()))
 	defer cancel()
+
 	for {
 		kind, message, err := conn.Read(ctx)
 		if err == nil {
@@ -51,11 +54,11 @@ func (e *echo) webSocket(w http.ResponseWriter, r *http.Request) {
 
 // Tick is the data of one server-sent event.
 type Tick struct {
-	N    int       `json:"n"` // from 1
+	N    int       `json:"n"` // sequence number, starting at 1
 	Time time.Time `json:"time"`
 }
 
-// events sends a tick at once and then one per interval (WHATWG HTML, server-sent events).
+// events sends a Tick immediately and then once per interval, as server-sent events (WHATWG HTML).
 func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 	query := r.URL.Query()
 	interval, err := duration(query, "interval", time.Second, maxDelay)
@@ -64,18 +67,21 @@ func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	h := w.Header()
 	h.Set("Content-Type", "text/event-stream")
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Accel-Buffering", "no")
+
 	out := http.NewResponseController(w)
 	n := 0
 	for range wait.NowAndTicks(r.Context(), max(interval, time.Millisecond)) {
 		n++
 		data, err := json.Marshal(Tick{N: n, Time: time.Now()})
 		if err != nil {
-			return // the clock is past the year 9999
+			return // happens only after the year 9999
 		}
+
 		if _, err := fmt.Fprintf(w, "id: %d\nevent: tick\ndata: %s\n\n", n, data); err != nil {
 			return
 		}
@@ -85,15 +91,15 @@ func (e *echo) events(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// Upload is a line of /upload's answer: progress, then the end with its digest.
+// Upload is one line of the /upload response: a progress report, or the final result with the digest.
 type Upload struct {
 	Bytes  int64  `json:"bytes"`
 	Done   bool   `json:"done"`
 	SHA256 string `json:"sha256,omitempty"`
 }
 
-// upload reads the body piece by piece, answering while it reads if progress is asked for (newline-delimited
-// JSON).
+// upload streams the request body. If progress reports are requested, it sends them as newline-delimited JSON
+// while it reads.
 func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 	query := r.URL.Query()
 	progress, err := number(query, "progress", 0, 1<<30)
@@ -102,6 +108,7 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+
 	out := http.NewResponseController(w)
 	if progress > 0 {
 		if err := out.EnableFullDuplex(); err != nil && !errors.Is(err, http.ErrNotSupported) {
@@ -109,12 +116,14 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+
 	piece := 32 << 10
 	limit := rate.NewLimiter(rate.Inf, piece)
 	if speed > 0 {
 		piece = max(1, min(piece, speed/10))
 		limit = rate.NewLimiter(rate.Limit(speed), piece)
 	}
+
 	w.Header().Set("Content-Type", "application/x-ndjson")
 	w.Header().Set("Cache-Control", "no-store")
 	lines, digest, buffer := json.NewEncoder(w), sha256.New(), make([]byte, piece)
@@ -131,8 +140,9 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 		}
 		if err != nil {
 			e.config.Logger.InfoContext(r.Context(), "upload cut", "bytes", total, "error", err)
-			panic(http.ErrAbortHandler) // an answer that has begun can only be cut
+			panic(http.ErrAbortHandler) // the response may have started, so it can only be aborted
 		}
+
 		if progress > 0 && total-told >= int64(progress) {
 			told = total
 			if lines.Encode(Upload{Bytes: total}) != nil || out.Flush() != nil {
@@ -140,7 +150,7 @@ func (e *echo) upload(w http.ResponseWriter, r *http.Request) {
 			}
 		}
 	}
-	// The client has gone.
+	// This fails only if the client has disconnected.
 	_ = lines.Encode(Upload{Bytes: total, Done: true, SHA256: hex.EncodeToString(digest.Sum(nil))})
 }
 

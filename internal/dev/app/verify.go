@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/client"
 )
 
-// Claims are those of an assertion.
+// Claims holds the claims of an assertion.
 type Claims struct {
 	jwt.Claims
 	Email     string   `json:"email,omitempty"`
@@ -18,13 +18,13 @@ type Claims struct {
 	SessionID string   `json:"sid,omitempty"`
 }
 
-// Verifier says who calls, or why that is not known.
+// Verifier identifies callers by verifying their assertions.
 type Verifier struct {
 	verifier *client.Verifier
-	err      error // why there is none: echo also runs without one, and then believes nobody
+	err      error // set if verifier could not be created; every caller is then unverified
 }
 
-// NewVerifier makes a verifier that believes what c says. It fetches nothing before it is first asked.
+// NewVerifier returns a verifier for the assertions that c trusts. It fetches no keys until it is first used.
 func NewVerifier(c Config) *Verifier {
 	c = c.withDefaults("verifier")
 	v, err := client.NewVerifier(client.VerifierConfig{Issuer: c.Issuer, Audience: c.Audience, JWKSURLs: c.JWKS,
@@ -32,7 +32,7 @@ func NewVerifier(c Config) *Verifier {
 	return &Verifier{v, err}
 }
 
-// Caller says who calls by the request's assertion.
+// Caller verifies the request's assertion and returns the result.
 func (v *Verifier) Caller(r *http.Request) Caller {
 	if v.err != nil {
 		return Caller{Reason: v.err.Error()}

@@ -1,10 +1,10 @@
-// Package ca is the development certificate authority: one ECDSA P-256 root per directory, and TLS
-// certificates under it for the host names of a development mesh.
+// Package ca implements the development certificate authority. It keeps one ECDSA P-256 root per directory,
+// and issues TLS certificates for the host names of a development mesh.
 //
-// The root may speak for localhost, its subdomains and the loopback addresses only (a critical name
-// constraint, RFC 5280 §4.2.1.10), so that trusting it in a browser trusts it with nothing else; Open may be
-// told of more names when it creates one. The private key is readable by its owner alone. The mesh's own CA,
-// of nodes and administrators, is package keyring's.
+// A critical name constraint (RFC 5280 §4.2.1.10) limits the root to localhost, its subdomains and loopback
+// addresses, so that trusting it in a browser affects no other sites. Open can permit more names when it
+// creates a root. The private key is readable only by its owner. The mesh's own CA, for nodes and
+// administrators, is in package keyring.
 package ca
 
 import (
@@ -35,8 +35,8 @@ const (
 	leafLife = 90 * 24 * time.Hour
 	backdate = time.Hour
 
-	rootFile = "dev-ca-key.pem" // certificate and key, 0600: one file, so that the two never part
-	certFile = "dev-ca.pem"     // the certificate alone, for trust stores
+	rootFile = "dev-ca-key.pem" // certificate and key in one 0600 file, so that they always match
+	certFile = "dev-ca.pem"     // only the certificate, for trust stores
 )
 
 // Authority is a development CA. Its methods may be called concurrently.
@@ -47,13 +47,14 @@ type Authority struct {
 	pool *x509.CertPool
 }
 
-// Open loads the CA of dir, or creates it. Names in permit (a domain, which includes its subdomains, or a
-// CIDR) are added to those that a new root may speak for; an existing root keeps what it has. Two processes
-// that open one directory at the same time get the same root.
+// Open loads the CA in dir, creating it if necessary. A new root is also valid for the names in permit, each
+// of which is a CIDR or a domain including its subdomains. An existing root keeps its constraints. Two
+// processes that open the same directory concurrently get the same root.
 func Open(dir string, permit ...string) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("open development CA: %w", err)
 	}
+
 	path := filepath.Join(dir, rootFile)
 	data, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -62,38 +63,42 @@ func Open(dir string, permit ...string) (*Authority, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open development CA: %w", err)
 	}
+
 	a, err := parse(dir, data)
 	if err != nil {
 		return nil, fmt.Errorf("open development CA %s: %w", path, err)
 	}
+
 	if err := atomicfile.Write(a.CertFile(), a.CertPEM(), 0o644); err != nil {
 		return nil, fmt.Errorf("open development CA: %w", err)
 	}
 	return a, nil
 }
 
-// CertPEM is the root certificate.
+// CertPEM returns the PEM-encoded root certificate.
 func (a *Authority) CertPEM() []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: a.cert.Raw})
 }
 
-// CertFile is the path of the root certificate in PEM.
+// CertFile returns the path of the PEM-encoded root certificate.
 func (a *Authority) CertFile() string { return filepath.Join(a.dir, certFile) }
 
-// Pool holds the root and nothing else.
+// Pool returns a certificate pool that contains only the root.
 func (a *Authority) Pool() *x509.CertPool { return a.pool.Clone() }
 
-// Leaf issues a server certificate for hosts: DNS names, `*.name`, or IP addresses. Name every host that a
-// browser will visit: Chrome matches no wildcard directly under a top-level name such as localhost. A name
-// that the root may not speak for is Invalid.
+// Leaf issues a server certificate for hosts, which may be DNS names, wildcards or IP addresses. List every
+// host that a browser will visit, because Chrome does not match wildcards directly under a top-level name
+// such as localhost. Leaf returns Invalid for a name outside the root's constraints.
 func (a *Authority) Leaf(hosts ...string) (tls.Certificate, error) {
 	if len(hosts) == 0 {
 		return tls.Certificate{}, fault.New(fault.Invalid, "issue development certificate: no host was given")
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("issue development certificate: %w", err)
 	}
+
 	now := time.Now()
 	template := &x509.Certificate{
 		SerialNumber: serial(),
@@ -103,6 +108,7 @@ func (a *Authority) Leaf(hosts ...string) (tls.Certificate, error) {
 		KeyUsage:     x509.KeyUsageDigitalSignature,
 		ExtKeyUsage:  []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
 	}
+
 	for _, host := range hosts {
 		if ip := net.ParseIP(host); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
@@ -110,6 +116,7 @@ func (a *Authority) Leaf(hosts ...string) (tls.Certificate, error) {
 			template.DNSNames = append(template.DNSNames, strings.ToLower(host))
 		}
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, key.Public(), fullWidthSigner{a.key})
 	if err != nil {
 		return tls.Certificate{}, fault.New(fault.Invalid, "issue development certificate for %q: %w", hosts, err)
@@ -118,31 +125,35 @@ func (a *Authority) Leaf(hosts ...string) (tls.Certificate, error) {
 	if err != nil {
 		return tls.Certificate{}, fault.New(fault.Invalid, "issue development certificate for %q: %w", hosts, err)
 	}
-	// Verify here what every client will verify, name constraints included, so that the mistake is named where
-	// it is made.
+
+	// Verify the certificate as a client would, including name constraints, so that a mistake is reported here
+	// rather than in a later handshake.
 	if _, err := leaf.Verify(x509.VerifyOptions{Roots: a.pool, CurrentTime: now}); err != nil {
 		return tls.Certificate{}, fault.New(fault.Invalid, "issue development certificate for %q: %w", hosts, err)
 	}
 	return tls.Certificate{Certificate: [][]byte{der, a.cert.Raw}, PrivateKey: key, Leaf: leaf}, nil
 }
 
-// WriteLeaf issues a certificate as Leaf does and writes it to name.pem and name-key.pem (0600) in a directory,
-// for programs that take files. It replaces what is there.
+// WriteLeaf issues a certificate like Leaf and writes it to name.pem and name-key.pem (mode 0600) in dir,
+// replacing any existing files.
 func (a *Authority) WriteLeaf(dir, name string, hosts ...string) (cert, key string, err error) {
 	leaf, err := a.Leaf(hosts...)
 	if err != nil {
 		return "", "", err
 	}
+
 	der, err := x509.MarshalPKCS8PrivateKey(leaf.PrivateKey)
 	if err != nil {
 		return "", "", fmt.Errorf("write development certificate %s: %w", name, err)
 	}
+
 	var chain bytes.Buffer
 	for _, c := range leaf.Certificate {
 		if err := pem.Encode(&chain, &pem.Block{Type: "CERTIFICATE", Bytes: c}); err != nil {
 			return "", "", fmt.Errorf("write development certificate %s: %w", name, err)
 		}
 	}
+
 	cert, key = filepath.Join(dir, name+".pem"), filepath.Join(dir, name+"-key.pem")
 	err = errors.Join(
 		atomicfile.Write(key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), 0o600),
@@ -154,7 +165,7 @@ func (a *Authority) WriteLeaf(dir, name string, hosts ...string) (cert, key stri
 	return cert, key, nil
 }
 
-// parse reads the root's file and refuses a root that cannot sign any more.
+// parse parses the root's file. It rejects a root that expires within a day.
 func parse(dir string, data []byte) (*Authority, error) {
 	pair, err := tls.X509KeyPair(data, data)
 	if err != nil {

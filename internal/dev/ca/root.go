@@ -20,7 +20,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// create makes a root and publishes it at path; if another process was first, its root is returned instead.
+// create generates a root and stores it at path. If another process created one first, it returns that root
+// instead.
 func create(path string, permit []string) ([]byte, error) {
 	data, err := newRoot(permit)
 	if err != nil {
@@ -39,10 +40,12 @@ func newRoot(permit []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	now, number := time.Now(), serial()
 	template := &x509.Certificate{
 		SerialNumber: number,
-		// The serial tells apart the roots of several data directories in one trust store.
+		// Include part of the serial number, to distinguish the roots of several data directories in one trust
+		// store.
 		Subject: pkix.Name{
 			CommonName:   "iapmesh development CA " + hex.EncodeToString(number.Bytes()[:4]),
 			Organization: []string{"iapmesh development"},
@@ -61,6 +64,7 @@ func newRoot(permit []string) ([]byte, error) {
 			{IP: net.IPv6loopback, Mask: net.CIDRMask(128, 128)},
 		},
 	}
+
 	for _, p := range permit {
 		if _, network, err := net.ParseCIDR(p); err == nil {
 			template.PermittedIPRanges = append(template.PermittedIPRanges, network)
@@ -70,6 +74,7 @@ func newRoot(permit []string) ([]byte, error) {
 			return nil, fault.New(fault.Invalid, "permit %q: must be a domain or a CIDR", p)
 		}
 	}
+
 	cert, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), fullWidthSigner{key})
 	if err != nil {
 		return nil, err
@@ -78,6 +83,7 @@ func newRoot(permit []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var out bytes.Buffer
 	err = errors.Join(
 		pem.Encode(&out, &pem.Block{Type: "CERTIFICATE", Bytes: cert}),

@@ -8,8 +8,9 @@ import (
 	"math/big"
 )
 
-// fullWidthSigner signs until neither integer of the signature begins with a zero byte. Wine 8, under which the
-// program for Windows is tested, refuses a certificate with such a signature, although it is valid.
+// fullWidthSigner retries signing until neither integer of the signature has a leading zero byte. Wine 8,
+// which runs the tests of the Windows binary, rejects certificates with such signatures although they are
+// valid.
 type fullWidthSigner struct{ *ecdsa.PrivateKey }
 
 func (k fullWidthSigner) Sign(random io.Reader, digest []byte, _ crypto.SignerOpts) ([]byte, error) {

@@ -11,13 +11,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// maxTokenGroups is how many groups a token names. Entra ID has the same limit, and the same answer to who is
-// in more.
+// maxTokenGroups is the maximum number of groups in a token. Both the limit and the handling of users with
+// more groups match Entra ID.
 const maxTokenGroups = 200
 
-// setClaims fills info with what the scopes ask for. Groups are always there, [] for none, unless they are
-// too many: then the token says as Entra ID's do that they are elsewhere, at the address of an API that no
-// longer exists.
+// setClaims fills in the claims that the scopes request. The groups claim is always present, even if empty,
+// unless the user has too many groups. In that case, like Entra ID, it adds an overage claim that points to
+// an API that no longer exists.
 func setClaims(info *oidc.UserInfo, u User, scopes []string) {
 	info.Subject = u.Subject
 	if len(u.Groups) <= maxTokenGroups {
@@ -29,6 +29,7 @@ func setClaims(info *oidc.UserInfo, u User, scopes []string) {
 				"/getMemberObjects"},
 		})
 	}
+
 	if slices.Contains(scopes, oidc.ScopeEmail) {
 		info.Email, info.EmailVerified = u.Username, true
 		if u.UnverifiedEmail != "" {
@@ -41,7 +42,7 @@ func setClaims(info *oidc.UserInfo, u User, scopes []string) {
 	}
 }
 
-// SetUserinfoFromRequest fills the id token.
+// SetUserinfoFromRequest sets the claims of an ID token.
 func (s *storage) SetUserinfoFromRequest(
 	_ context.Context, info *oidc.UserInfo, r op.IDTokenRequest, scopes []string,
 ) error {
@@ -63,7 +64,7 @@ func (s *storage) SetUserinfoFromScopes(context.Context, *oidc.UserInfo, string,
 	return nil
 }
 
-// SetUserinfoFromToken answers the userinfo endpoint.
+// SetUserinfoFromToken fills in the response of the userinfo endpoint.
 func (s *storage) SetUserinfoFromToken(_ context.Context, info *oidc.UserInfo, id, subject, _ string) error {
 	t, ok := s.token(id, subject)
 	if !ok {
@@ -77,8 +78,8 @@ func (s *storage) SetUserinfoFromToken(_ context.Context, info *oidc.UserInfo, i
 	return nil
 }
 
-// SetIntrospectionFromToken answers the introspection endpoint (RFC 7662); the library has authenticated the
-// client.
+// SetIntrospectionFromToken fills in the response of the introspection endpoint (RFC 7662). The library has
+// already authenticated the client.
 func (s *storage) SetIntrospectionFromToken(
 	_ context.Context, r *oidc.IntrospectionResponse, id, subject, clientID string,
 ) error {

@@ -15,7 +15,7 @@ import (
 
 const scopeGroups = "groups"
 
-// client is the one relying party: confidential, authorization code only.
+// client is the provider's only relying party, a confidential client that uses the authorization code flow.
 type client struct {
 	id, secret string
 	postLogout []string
@@ -26,7 +26,7 @@ type client struct {
 
 var _ op.Client = (*client)(nil)
 
-// allow adds a redirect URI; a second time is no error.
+// allow registers a redirect URI. It is idempotent.
 func (c *client) allow(uri string) error {
 	u, err := url.Parse(uri)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil || strings.Contains(uri, "#") {
@@ -40,14 +40,15 @@ func (c *client) allow(uri string) error {
 	return nil
 }
 
-// formActions are the origins to which the sign-in form's redirects may lead: those of the redirect URIs and
-// their sibling hosts, for the client hands the user over to the host that was asked for in the same chain.
+// formActions returns the origins to which submitting the sign-in form may redirect. They include the
+// redirect URIs' sibling hosts, because the client sends the user on to the originally requested host in the
+// same redirect chain.
 func (c *client) formActions() []string {
 	actions := []string{"'self'"}
 	for _, uri := range c.RedirectURIs() {
 		u, err := url.Parse(uri)
 		if err != nil {
-			continue // refused by allow
+			continue // unreachable: allow rejects invalid URIs
 		}
 		source := u.Scheme + "://" + u.Host
 		if _, parent, ok := strings.Cut(u.Hostname(), "."); ok && strings.ContainsFunc(parent, isLetter) {
@@ -97,8 +98,8 @@ func (c *client) IsScopeAllowed(scope string) bool {
 }
 func (c *client) ClockSkew() time.Duration { return 0 }
 
-// IDTokenUserinfoClaimsAssertion puts e-mail, name and groups into the id token, so that the client needs no
-// second call.
+// IDTokenUserinfoClaimsAssertion puts the email, name and groups into the ID token, so that the client does
+// not need to call userinfo.
 func (c *client) IDTokenUserinfoClaimsAssertion() bool { return true }
 
 func (c *client) RestrictAdditionalIdTokenScopes() func([]string) []string {

@@ -12,13 +12,14 @@ const (
 	maxMemberObjects  = 11_000
 )
 
-// memberObjects answers as Microsoft Graph does: it lists the groups of the user whose access token came, if
-// the token's scopes allow it (https://learn.microsoft.com/graph/api/directoryobject-getmemberobjects).
+// memberObjects emulates Microsoft Graph's getMemberObjects. It lists the groups of the access token's user,
+// if the token's scopes allow it (https://learn.microsoft.com/graph/api/directoryobject-getmemberobjects).
 func (p *Provider) memberObjects(w http.ResponseWriter, r *http.Request) {
 	refuse := func(status int, code string) {
 		writeJSON(w, status, map[string]any{"error": map[string]string{"code": code,
 			"message": "The development provider refused the request."}})
 	}
+
 	bearer, ok := strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 	opened, err := p.op.Crypto().Decrypt(bearer)
 	id, subject, _ := strings.Cut(opened, ":")
@@ -27,6 +28,7 @@ func (p *Provider) memberObjects(w http.ResponseWriter, r *http.Request) {
 	var question struct {
 		SecurityEnabledOnly *bool `json:"securityEnabledOnly"`
 	}
+
 	switch {
 	case !ok || err != nil || !known || userErr != nil:
 		refuse(http.StatusUnauthorized, "InvalidAuthenticationToken")
@@ -46,5 +48,5 @@ func (p *Provider) memberObjects(w http.ResponseWriter, r *http.Request) {
 func writeJSON(w http.ResponseWriter, status int, v any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(v) // the client has gone: nobody is left to tell
+	_ = json.NewEncoder(w).Encode(v) // fails only if the client has disconnected
 }

@@ -19,8 +19,8 @@ import (
 
 const (
 	loginPath = "/login"
-	// Cookies know no ports: the name keeps two development meshes on one machine from ending each other's
-	// session.
+	// cookiePrefix is followed by a hash of the issuer. Cookies are not scoped by port, so two development
+	// meshes on one machine would otherwise overwrite each other's session.
 	cookiePrefix = "__Host-dev-idp-"
 )
 
@@ -44,11 +44,12 @@ func (p *Provider) showLogin(w http.ResponseWriter, r *http.Request) {
 	p.form(w, http.StatusOK, loginPage{Username: a.request.LoginHint, Current: p.current(r, a)}, a)
 }
 
-// current is the username of who is signed in already, if the client lets the user choose the account.
+// current returns the username of the signed-in user if the client requested an account chooser, and ""
+// otherwise.
 func (p *Provider) current(r *http.Request, a authRequest) string {
 	s, ok := p.store.session(p.cookie(r))
 	choice := a.prompts(oidc.PromptSelectAccount) && !a.prompts(oidc.PromptLogin)
-	a.request.Prompt = nil // all else that the client asks for holds for a choice, too
+	a.request.Prompt = nil // check only the client's other requirements
 	if !ok || !choice || !a.accepts(s, p.now()) {
 		return ""
 	}
@@ -64,16 +65,19 @@ func (p *Provider) submitLogin(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "form cannot be read", http.StatusBadRequest)
 		return
 	}
+
 	a, err := p.store.attempt(r.PostForm.Get("request"))
 	if err != nil {
 		p.refuse(w, err)
 		return
 	}
+
 	if s, ok := p.store.session(p.cookie(r)); ok && r.PostForm.Has("continue") && p.current(r, a) != "" {
 		p.store.finish(a.id, s.authentication)
 		p.proceed(w, r, a)
 		return
 	}
+
 	username := strings.TrimSpace(r.PostForm.Get("username"))
 	user, ok := p.authenticate(username, r.PostForm.Get("password"))
 	if !ok {
@@ -82,14 +86,17 @@ func (p *Provider) submitLogin(w http.ResponseWriter, r *http.Request) {
 			Current: p.current(r, a)}, a)
 		return
 	}
+
 	by := authentication{subject: user.Subject, authTime: p.now(), class: a.wantedClass()}
 	p.store.finish(a.id, by)
-	// A new sign-in gets a new cookie: an old one that somebody planted is worth nothing.
+
+	// Issue a new cookie for each sign-in, to prevent session fixation.
 	p.store.dropSession(p.cookie(r))
 	if p.store.lifetime > 0 {
 		value := p.store.startSession(by)
 		p.setCookie(w, value, int(p.store.lifetime/time.Second))
 	}
+
 	p.log.InfoContext(r.Context(), "development sign-in", "user", user)
 	p.proceed(w, r, a)
 }
@@ -105,13 +112,13 @@ func (p *Provider) authenticate(username, password string) (User, bool) {
 	return User{}, false
 }
 
-// proceed hands over to the library, which sends the code to the client.
+// proceed redirects to the library's callback, which sends the authorization code to the client.
 func (p *Provider) proceed(w http.ResponseWriter, r *http.Request, a authRequest) {
 	ctx := op.ContextWithIssuer(r.Context(), p.issuer)
 	http.Redirect(w, r, op.AuthCallbackURL(p.op)(ctx, a.id), http.StatusSeeOther)
 }
 
-// endSession signs the browser out here, then does what OpenID Connect RP-Initiated Logout 1.0 says.
+// endSession ends the browser's session, then lets the library handle OpenID Connect RP-Initiated Logout 1.0.
 func (p *Provider) endSession(w http.ResponseWriter, r *http.Request) {
 	p.store.dropSession(p.cookie(r))
 	p.setCookie(w, "", -1)
@@ -147,7 +154,7 @@ func (s *storage) startSession(by authentication) string {
 	value, now := rand.Text(), by.authTime
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// Full: the next sign-in asks again.
+	// If the table is full, skip storing the session. The next sign-in then shows the form again.
 	if prune(s.sessions, func(v session) bool { return now.After(v.expires) }) {
 		s.sessions[value] = session{authentication: by, expires: now.Add(s.lifetime)}
 	}
@@ -160,7 +167,7 @@ func (s *storage) dropSession(value string) {
 	delete(s.sessions, value)
 }
 
-// endSessions ends a user's sessions and access tokens; everybody's if subject is empty.
+// endSessions deletes a user's sessions and access tokens, or those of all users if subject is empty.
 func (s *storage) endSessions(subject string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -170,8 +177,8 @@ func (s *storage) endSessions(subject string) {
 
 type loginPage struct {
 	Request, Username, Alert, Client string
-	Current                          string // username of who is signed in, and may be chosen
-	Class                            string // of authentication, that the client asks for
+	Current                          string // the signed-in user, offered in the account chooser
+	Class                            string // the authentication class (acr) that the client requests
 	Users                            []User
 }
 
@@ -205,7 +212,7 @@ const userTable = `{{define "users"}}<div class="scroll"><table><thead><tr><th s
 {{range .}}<tr><td>{{.Username}}</td><td>{{if .Groups}}{{join .Groups ", "}}{{else}}<span class="soft">none</span>{{end}}</td></tr>{{end}}
 </tbody></table></div>{{end}}`
 
-// The pages. They are parsed once and never change.
+// Page templates, which are parsed once and never modified.
 var (
 	loginTemplate = page.Parse(userTable + `{{define "title"}}{{if .Alert}}Error: {{end}}Sign in (development provider){{end}}
 {{define "body"}}<main class="narrow"><p><span class="tag">Development identity provider</span></p>

@@ -1,14 +1,18 @@
-// Package idp is the development OpenID provider: a real one (OpenID Connect Core 1.0 by zitadel/oidc), with
-// a handful of users, one confidential client, and everything in memory but its signing key and generated
-// passwords.
+// Package idp is the development OpenID provider. It implements OpenID Connect Core 1.0 with zitadel/oidc,
+// for a few users and one confidential client. All state is in memory, except for the signing key and
+// generated passwords.
 //
-// It does what a production provider does where that matters to iapmesh: authorization code with PKCE (S256
-// required), codes that work once and soon expire, exact redirect URIs, a session of its own (a second
-// sign-in within it shows no form, unless prompt=login or max_age ask for one; prompt=select_account lets the
-// user go on or choose another account), sign-out, and tokens that name no groups of who is in more than 200,
-// as Entra ID's, which Microsoft Graph's getMemberObjects lists. It is for development and tests: nobody but
-// 127.0.0.1 should reach it. Serving its Handler over TLS is the caller's. It only pretends to have a second
-// factor: see StepUp.
+// It behaves like a production provider wherever that matters to iapmesh:
+//
+//   - It uses the authorization code flow with PKCE (S256 required), short-lived single-use codes and exact
+//     redirect URIs.
+//   - It keeps its own session and supports sign-out. A second sign-in shows no form unless prompt=login or
+//     max_age requires one, and prompt=select_account lets the user continue or switch accounts.
+//   - Like Entra ID, it omits the groups from the tokens of users who are in more than 200, and lists them
+//     through Microsoft Graph's getMemberObjects instead.
+//
+// The provider is for development and tests, and should be reachable only from 127.0.0.1. The caller must
+// serve its Handler over TLS. MFA is only simulated; see StepUp.
 package idp
 
 import (
@@ -29,28 +33,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Config says what the provider serves. Issuer, ClientID, ClientSecret and at least one of RedirectURIs or a
-// later AllowRedirect are needed.
+// Config configures a Provider. Issuer, ClientID and ClientSecret are required. At least one redirect URI
+// must be given in RedirectURIs or added later with AllowRedirect.
 type Config struct {
-	Issuer       string   // https://127.0.0.1:port; the listener's address, which is therefore opened first
+	Issuer       string   // https://127.0.0.1:port, so open the listener first
 	Users        []User   // DefaultUsers() if empty; a missing password is generated
 	ClientID     string   //
 	ClientSecret string   //
-	RedirectURIs []string // exact; a query or another port is another URI
-	// PostLogoutRedirectURIs are where end_session may lead, beside the root of each redirect URI's origin.
+	RedirectURIs []string // matched exactly, including port and query
+	// PostLogoutRedirectURIs lists where end_session may redirect, in addition to the root of each redirect
+	// URI's origin.
 	PostLogoutRedirectURIs []string
-	// Dir keeps the signing key and generated passwords (0600) over restarts. Empty: they live as long as the
-	// provider.
+	// Dir is where the signing key and generated passwords are stored, with mode 0600. If empty, they are kept
+	// only in memory.
 	Dir string
-	// SessionLifetime is how long a sign-in is remembered; 15 minutes if zero, none if negative.
+	// SessionLifetime is how long a sign-in is remembered. The default is 15 minutes. A negative value disables
+	// sessions.
 	SessionLifetime time.Duration
-	// LeanTokens leaves all but the subject to the userinfo endpoint, as many providers do.
+	// LeanTokens omits all user claims but the subject from ID tokens, as many providers do. The userinfo
+	// endpoint still returns them.
 	LeanTokens bool
 	Logger     *slog.Logger
-	Now        func() time.Time // for codes and sessions; tokens carry the system's time
+	Now        func() time.Time // clock for codes and sessions; tokens use the system time
 }
 
-// Provider is a running provider's state. Its methods may be called concurrently.
+// Provider is a development OpenID provider. Its methods may be called concurrently.
 type Provider struct {
 	issuer  string
 	users   []User
@@ -61,11 +68,12 @@ type Provider struct {
 	now     func() time.Time
 }
 
-// New makes a provider; what is wrong with the configuration is Invalid.
+// New creates a provider. It returns Invalid if the configuration is wrong.
 func New(c Config) (*Provider, error) {
 	fallback.Logger(&c.Logger)
 	fallback.Clock(&c.Now)
 	c.SessionLifetime = cmp.Or(c.SessionLifetime, 15*time.Minute)
+
 	issuer, err := url.Parse(c.Issuer)
 	if err != nil || issuer.Scheme != "https" || issuer.Host == "" || issuer.Path != "" {
 		return nil, fault.New(fault.Invalid, "development provider: issuer %q: must have the form "+
@@ -74,6 +82,7 @@ func New(c Config) (*Provider, error) {
 	if c.ClientID == "" || c.ClientSecret == "" {
 		return nil, fault.New(fault.Invalid, "development provider: client id and secret are required")
 	}
+
 	kept, err := openKept(c.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("development provider: %w", err)
@@ -85,12 +94,14 @@ func New(c Config) (*Provider, error) {
 	if err := kept.save(c.Dir); err != nil {
 		return nil, fmt.Errorf("development provider: %w", err)
 	}
+
 	store := newStorage(c, users, kept.key)
 	for _, uri := range c.RedirectURIs {
 		if err := store.client.allow(uri); err != nil {
 			return nil, fmt.Errorf("development provider: %w", err)
 		}
 	}
+
 	p := &Provider{issuer: c.Issuer, users: users, store: store, log: c.Logger, now: c.Now}
 	config := &op.Config{
 		CryptoKeyId:              "dev",
@@ -104,28 +115,30 @@ func New(c Config) (*Provider, error) {
 			"c_hash",
 			"email", "email_verified", "name", "preferred_username", "groups"},
 	}
-	_, _ = rand.Read(config.CryptoKey[:]) // never returns an error; codes and access tokens end with the process
+	// This never fails. The key is not saved, so codes and access tokens do not survive a restart.
+	_, _ = rand.Read(config.CryptoKey[:])
 	if p.op, err = op.NewProvider(config, store, op.StaticIssuer(c.Issuer),
 		op.WithCORSOptions(nil)); err != nil {
 		return nil, fault.New(fault.Invalid, "development provider: %w", err)
 	}
+
 	p.handler = p.routes()
 	return p, nil
 }
 
-// Handler serves the provider under the root of its issuer.
+// Handler returns the provider's HTTP handler, which must be served at the root of the issuer URL.
 func (p *Provider) Handler() http.Handler { return p.handler }
 
-// Issuer is the provider's issuer URL.
+// Issuer returns the provider's issuer URL.
 func (p *Provider) Issuer() string { return p.issuer }
 
-// Users lists the users with their passwords, for whoever starts the development mesh to show.
+// Users returns the users, including their passwords, for display when the development mesh starts.
 func (p *Provider) Users() []User { return slices.Clone(p.users) }
 
 // AllowRedirect adds a redirect URI of the client, for listeners that open after the provider.
 func (p *Provider) AllowRedirect(uri string) error { return p.store.client.allow(uri) }
 
-// EndSessions forgets who is signed in at the provider: everybody's next sign-in shows the form.
+// EndSessions ends all sessions at the provider, so that every user's next sign-in shows the form.
 func (p *Provider) EndSessions() { p.store.endSessions("") }
 
 func (p *Provider) routes() http.Handler {
@@ -136,11 +149,13 @@ func (p *Provider) routes() http.Handler {
 	mux.HandleFunc("GET /signed_out", p.signedOut)
 	mux.HandleFunc("/end_session", p.endSession)
 	mux.HandleFunc("POST "+memberObjectsPath, p.memberObjects)
-	// The library would answer more than its storage stands behind.
+
+	// Override the library's endpoints, which advertise features that the storage does not support.
 	mux.HandleFunc("GET /.well-known/openid-configuration", p.discovery)
 	mux.Handle("/device_authorization", http.NotFoundHandler())
 	mux.Handle("/", p.op)
-	// A form posted from elsewhere could sign a visitor in as the attacker.
+
+	// Prevent login CSRF: a cross-site form could sign a visitor in as the attacker.
 	guard := http.NewCrossOriginProtection()
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		r.Body = http.MaxBytesReader(w, r.Body, 64<<10)
@@ -152,8 +167,8 @@ func (p *Provider) routes() http.Handler {
 	})
 }
 
-// discovery advertises what the provider does; the library's own document also names flows that no client
-// here may use.
+// discovery serves the discovery document. It removes the flows that the library advertises but that this
+// provider's client may not use.
 func (p *Provider) discovery(w http.ResponseWriter, r *http.Request) {
 	doc := op.CreateDiscoveryConfig(op.ContextWithIssuer(r.Context(), p.issuer), p.op, p.store)
 	doc.ResponseTypesSupported = []string{string(oidc.ResponseTypeCode)}
@@ -166,5 +181,5 @@ func (p *Provider) discovery(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = w.Write(body) // the client has gone: nobody is left to tell
+	_, _ = w.Write(body) // fails only if the client has disconnected
 }

@@ -12,14 +12,14 @@ import (
 
 const refreshLifetime = 24 * time.Hour
 
-// refreshToken works once: whoever uses it gets the next one. If it comes a second time, one of the two who
-// had it has stolen it, and all tokens of the sign-in end (RFC 9700 §4.14).
+// refreshToken is a single-use token that is rotated on each use. Reuse means that the token was stolen, so
+// it revokes all refresh tokens of the sign-in (RFC 9700 §4.14).
 type refreshToken struct {
 	grant   string // the same for all tokens of one sign-in
 	subject string
 	scopes  []string
 	used    bool
-	at      time.Time // of the sign-in
+	at      time.Time // time of the sign-in
 	expires time.Time
 }
 
@@ -47,23 +47,27 @@ func (s *storage) CreateAccessAndRefreshTokens(
 	if err != nil {
 		return "", "", time.Time{}, err
 	}
+
 	now := s.now()
 	t := refreshToken{grant: rand.Text(), subject: r.GetSubject(), scopes: r.GetScopes(), at: now,
 		expires: now.Add(refreshLifetime)}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if a, ok := r.(authRequest); ok {
 		t.at = a.authTime
 	}
+
 	if current != "" {
 		old := s.refresh[current]
-		if old.used { // by another request, between its check and this
+		if old.used { // a concurrent request used it after it was checked
 			return "", "", time.Time{}, s.reused(old)
 		}
 		old.used = true
 		s.refresh[current] = old
 		t.grant, t.at = old.grant, old.at
 	}
+
 	if !prune(s.refresh, func(t refreshToken) bool { return now.After(t.expires) }) {
 		return "", "", time.Time{}, oidc.ErrServerError().WithDescription("too many refresh tokens")
 	}
@@ -86,7 +90,7 @@ func (s *storage) TokenRequestByRefreshToken(_ context.Context, value string) (o
 	return &refreshRequest{t, s.client.id, t.scopes}, nil
 }
 
-// reused ends all tokens of a sign-in of which one was used twice. The caller holds mu.
+// reused revokes all refresh tokens of a sign-in after one of them was reused. The caller holds mu.
 func (s *storage) reused(t refreshToken) error {
 	s.reuses++
 	for value, other := range s.refresh {
@@ -107,7 +111,8 @@ func (s *storage) GetRefreshTokenInfo(_ context.Context, clientID, value string)
 	return t.subject, value, nil
 }
 
-// Disable ends what a user can do here: their refresh tokens, their sessions, and new sign-ins by password.
+// Disable disables a user's account, which invalidates their refresh tokens and sessions and blocks new
+// sign-ins.
 func (p *Provider) Disable(username string) {
 	for _, u := range p.users {
 		if u.Username == username {

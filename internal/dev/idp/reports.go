@@ -13,16 +13,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// sessionID is the claim sid of all tokens that come from one sign-in here.
+// sessionID returns the sid claim, which is the same for all tokens from one sign-in.
 func (s *storage) sessionID(subject string, at time.Time) string {
-	secret, _ := s.key.Bytes() // of a key that signs
+	secret, _ := s.key.Bytes() // cannot fail for a valid signing key
 	mac := hmac.New(sha256.New, secret)
 	mac.Write([]byte(subject + " " + at.UTC().Format(time.RFC3339Nano)))
 	return hex.EncodeToString(mac.Sum(nil)[:16])
 }
 
-// SignReport signs a token by which a provider reports something by itself: a logout token, or another
-// security event token (RFC 8417).
+// SignReport signs a token that a provider pushes to its clients, such as a logout token or another security
+// event token (RFC 8417).
 func (p *Provider) SignReport(claims map[string]any) (string, error) {
 	payload, err := json.Marshal(claims)
 	if err != nil {
@@ -40,7 +40,7 @@ func (p *Provider) SignReport(claims map[string]any) (string, error) {
 	return signed.CompactSerialize()
 }
 
-// SessionIDs are the ids of a user's sessions that gave refresh tokens, the newest first.
+// SessionIDs returns the IDs of a user's sessions that have refresh tokens, newest first.
 func (p *Provider) SessionIDs(username string) []string {
 	s := p.store
 	s.mu.Lock()

@@ -8,8 +8,8 @@ import (
 	"github.com/zitadel/oidc/v3/pkg/op"
 )
 
-// authRequest is one attempt to sign in, from /authorize to the exchange of its code. It is never changed:
-// who finished it is set on a copy.
+// authRequest is one sign-in attempt, from /authorize to the code exchange. It is immutable: the
+// authenticated user is set on a copy.
 type authRequest struct {
 	id      string
 	request oidc.AuthRequest
@@ -42,7 +42,7 @@ func (a authRequest) GetCodeChallenge() *oidc.CodeChallenge {
 
 func (a authRequest) prompts(prompt string) bool { return slices.Contains(a.request.Prompt, prompt) }
 
-// accepts reports whether an earlier sign-in is as recent, as strong and by whom the client expects.
+// accepts reports whether an existing session meets the client's requirements for age, strength and user.
 func (a authRequest) accepts(s session, now time.Time) bool {
 	if a.prompts(oidc.PromptLogin) || a.prompts(oidc.PromptSelectAccount) {
 		return false

@@ -2,32 +2,33 @@ package idp
 
 import "time"
 
-// MultiFactor is the class of authentication that the discovery document lists. Any other is delivered, too.
+// MultiFactor is the authentication class (acr) that the discovery document advertises. The provider also
+// grants any other requested class.
 const MultiFactor = "http://schemas.openid.net/pape/policies/2007/06/multi-factor"
 
-// StepUp is what the provider does when a client asks for a class of authentication by acr_values.
+// StepUp selects how the provider responds when a client requests an authentication class with acr_values.
 type StepUp int32
 
 // The values of StepUp.
 const (
-	// Deliver shows the form, and takes the password for a second factor, too: the ID token has the first class
-	// that was asked for, and mfa in amr. The provider's session remembers both.
+	// Deliver shows the form and accepts the password as a second factor too. The ID token has the first
+	// requested class, and mfa in amr. The provider's session remembers both.
 	Deliver StepUp = iota
-	Ignore         // as if the client had not asked
-	Refuse         // with the error unmet_authentication_requirements
+	Ignore         // behave as if no class was requested
+	Refuse         // fail with unmet_authentication_requirements
 )
 
-// SetStepUp changes what the provider does with the next requests. The default is Deliver.
+// SetStepUp sets how the provider handles future step-up requests. The default is Deliver.
 func (p *Provider) SetStepUp(s StepUp) { p.store.stepUp.Store(int32(s)) }
 
-// authentication is who has signed in, when, and how.
+// authentication records who signed in, when and how.
 type authentication struct {
 	subject  string
 	authTime time.Time
-	class    string // empty: only with a password
+	class    string // the acr value; empty for a password-only sign-in
 }
 
-// methods are those of RFC 8176.
+// methods returns the values of the amr claim (RFC 8176).
 func (a authentication) methods() []string {
 	if a.class == "" {
 		return []string{"pwd"}
@@ -35,7 +36,7 @@ func (a authentication) methods() []string {
 	return []string{"pwd", "mfa"}
 }
 
-// wantedClass is the class that the client prefers; empty if it asks for none.
+// wantedClass returns the client's preferred authentication class, or "" if it requested none.
 func (a authRequest) wantedClass() string {
 	if len(a.request.ACRValues) == 0 {
 		return ""

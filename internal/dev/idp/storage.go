@@ -22,30 +22,30 @@ import (
 )
 
 const (
-	attemptLifetime = 10 * time.Minute // to fill in the form
+	attemptLifetime = 10 * time.Minute // time allowed to submit the sign-in form
 	codeLifetime    = time.Minute
 	tokenLifetime   = 15 * time.Minute
-	maxKept         = 10_000 // of attempts, codes, tokens and sessions each
+	maxKept         = 10_000 // separate limit for attempts, codes, tokens and sessions
 )
 
-// storage is what the provider remembers: attempts, codes, access tokens and sessions, each until it expires.
+// storage holds the provider's sign-in attempts, codes, access tokens and sessions until they expire.
 type storage struct {
 	leanTokens bool // see Config
 	client     *client
 	users      []User
 	key        *ecdsa.PrivateKey
 	kid        string
-	lifetime   time.Duration // of a session
+	lifetime   time.Duration // session lifetime
 	now        func() time.Time
 	stepUp     atomic.Int32 // a StepUp
 
-	mu       sync.Mutex // guards all below
+	mu       sync.Mutex // guards the fields below
 	attempts map[string]authRequest
 	codes    map[string]code
 	tokens   map[string]token
 	sessions map[string]session
 	refresh  map[string]refreshToken
-	disabled []string // subjects
+	disabled []string // subjects of disabled users
 	reuses   int
 }
 
@@ -74,7 +74,7 @@ var (
 )
 
 func newStorage(c Config, users []User, key *ecdsa.PrivateKey) *storage {
-	public, _ := x509.MarshalPKIXPublicKey(&key.PublicKey) // P-256 can be encoded
+	public, _ := x509.MarshalPKIXPublicKey(&key.PublicKey) // cannot fail for a P-256 key
 	sum := sha256.Sum256(public)
 	return &storage{
 		leanTokens: c.LeanTokens,
@@ -102,7 +102,7 @@ func (s *storage) user(subject string) (User, error) {
 	return User{}, fault.New(fault.NotFound, "no such user")
 }
 
-// prune drops what has expired from m and reports whether one more fits.
+// prune removes expired entries from m and reports whether there is room for another.
 func prune[V any](m map[string]V, expired func(V) bool) bool {
 	if len(m) >= maxKept/2 { // small maps need no sweep: expiry is checked on use
 		maps.DeleteFunc(m, func(_ string, v V) bool { return expired(v) })
@@ -116,6 +116,7 @@ func (s *storage) CreateAuthRequest(
 	if r.CodeChallenge == "" || r.CodeChallengeMethod != oidc.CodeChallengeMethodS256 {
 		return nil, oidc.ErrInvalidRequest().WithDescription("PKCE with S256 is required")
 	}
+
 	now := s.now()
 	a := authRequest{id: rand.Text(), request: *r, hinted: hinted, expires: now.Add(attemptLifetime)}
 	switch policy := StepUp(s.stepUp.Load()); {
@@ -124,6 +125,7 @@ func (s *storage) CreateAuthRequest(
 	case policy == Refuse && a.wantedClass() != "":
 		return nil, &oidc.Error{ErrorType: "unmet_authentication_requirements"}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !prune(s.attempts, func(a authRequest) bool { return now.After(a.expires) }) {
@@ -172,7 +174,8 @@ func (s *storage) SaveAuthCode(_ context.Context, id, value string) error {
 	return nil
 }
 
-// AuthRequestByCode takes the code with it: whatever follows, it has been used.
+// AuthRequestByCode returns the request for an authorization code. It consumes the code even if the exchange
+// then fails.
 func (s *storage) AuthRequestByCode(_ context.Context, value string) (op.AuthRequest, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -228,7 +231,7 @@ func (s *storage) RevokeToken(_ context.Context, id, subject, clientID string) *
 }
 
 func (s *storage) TerminateSession(_ context.Context, subject, _ string) error {
-	if subject != "" { // without an id_token_hint the browser's own session, already ended, is all that is known
+	if subject != "" { // without an id_token_hint, only the browser's session is known, and it has ended
 		s.endSessions(subject)
 	}
 	return nil
@@ -249,7 +252,7 @@ func (s *storage) AuthorizeClientIDSecret(_ context.Context, id, secret string) 
 	return nil
 }
 
-// signingKey and publicKey are the library's two views of the one key.
+// signingKey and publicKey adapt the provider's key to the library's two interfaces.
 type signingKey struct{ s *storage }
 
 func (k signingKey) SignatureAlgorithm() jose.SignatureAlgorithm { return jose.ES256 }

@@ -23,25 +23,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// User can sign in at the development provider. Its JSON is that of dev.json.
+// User is an account at the development provider. Its JSON form is used in dev.json.
 type User struct {
-	Username string `json:"username"` // an e-mail address, and the e-mail claim
+	Username string `json:"username"` // an email address, also used as the email claim
 	Password string `json:"password"`
 	Name     string `json:"name"`
-	// The sub claim; derived from Username if empty, and opaque as a real provider's.
+	// Subject is the sub claim. If empty, an opaque value like a real provider's is derived from Username.
 	Subject string   `json:"subject"`
 	Groups  []string `json:"groups"` // never null
-	// If set, this is the email claim, and email_verified is false.
+	// UnverifiedEmail, if set, is used as the email claim, with email_verified set to false.
 	UnverifiedEmail string `json:"-"`
 }
 
-// LogValue leaves the password out.
+// LogValue implements slog.LogValuer. It omits the password.
 func (u User) LogValue() slog.Value {
 	return slog.GroupValue(slog.String("username", u.Username), slog.String("subject", u.Subject))
 }
 
-// DefaultUsers are ana, of engineering; bob, of finance; mallory, of no group. Their passwords are generated
-// by New.
+// DefaultUsers returns ana (in engineering), bob (in finance) and mallory (in no group). New generates their
+// passwords.
 func DefaultUsers() []User {
 	return []User{
 		{Username: "ana@example.com", Name: "Ana Costa", Groups: []string{"engineering"}},
@@ -50,51 +50,55 @@ func DefaultUsers() []User {
 	}
 }
 
-// checkPassword takes the same time for every wrong password.
+// checkPassword compares the password in constant time.
 func (u User) checkPassword(password string) bool {
 	want, got := sha256.Sum256([]byte(u.Password)), sha256.Sum256([]byte(password))
 	return subtle.ConstantTimeCompare(want[:], got[:]) == 1
 }
 
-// completeUsers fills in what the configuration left out and refuses what tokens could not carry.
+// completeUsers fills in defaults for the users, and rejects values that cannot be used in tokens.
 func completeUsers(users []User, k *kept) ([]User, error) {
 	if len(users) == 0 {
 		users = DefaultUsers()
 	}
+
 	users = slices.Clone(users)
 	for i := range users {
 		u := &users[i]
 		if u.Username == "" {
 			return nil, fault.New(fault.Invalid, "user %d: the username is missing", i)
 		}
+
 		if u.Subject == "" {
 			sum := sha256.Sum256([]byte("iapmesh development user " + u.Username))
 			u.Subject = "u" + hex.EncodeToString(sum[:8])
 		}
-		if strings.ContainsAny(u.Subject, ":/ ") { // the library joins the subject to a token's id by a colon
+		if strings.ContainsAny(u.Subject, ":/ ") { // the library separates a token's ID and subject with a colon
 			return nil, fault.New(fault.Invalid, "user %s: subject %q: must not contain a colon, slash or space",
 				u.Username,
 				u.Subject)
 		}
+
 		for _, other := range users[:i] {
 			if other.Username == u.Username || other.Subject == u.Subject {
 				return nil, fault.New(fault.Invalid, "duplicate user %s", u.Username)
 			}
 		}
+
 		if u.Name == "" {
 			u.Name, _, _ = strings.Cut(u.Username, "@")
 		}
 		if u.Password == "" {
 			u.Password = k.password(u.Username)
 		}
-		u.Groups = append([]string{}, u.Groups...) // [] in every token, never null
+		u.Groups = append([]string{}, u.Groups...) // encode as [] in tokens, never null
 	}
 	return users, nil
 }
 
 const keptFile = "dev-idp.json"
 
-// kept is what outlives the provider in Config.Dir.
+// savedState is the provider state that is persisted in Config.Dir.
 type kept struct {
 	SigningKey string            `json:"signing_key"` // PKCS #8, PEM
 	Passwords  map[string]string `json:"passwords"`
@@ -113,6 +117,7 @@ func openKept(dir string) (*kept, error) {
 			return nil, err
 		}
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, fmt.Errorf("generate signing key: %w", err)
@@ -121,6 +126,7 @@ func openKept(dir string) (*kept, error) {
 	if err != nil {
 		return nil, fmt.Errorf("encode signing key: %w", err)
 	}
+
 	k.key, k.changed = key, true
 	k.SigningKey = string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}))
 	return k, nil
@@ -130,10 +136,12 @@ func (k *kept) decode(data []byte) error {
 	if err := json.Unmarshal(data, k); err != nil {
 		return fault.New(fault.Invalid, "read %s: %w", keptFile, err)
 	}
+
 	block, _ := pem.Decode([]byte(k.SigningKey))
 	if block == nil {
 		return fault.New(fault.Invalid, "read %s: it has no signing key", keptFile)
 	}
+
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	if err != nil {
 		return fault.New(fault.Invalid, "read %s: signing key: %w", keptFile, err)
@@ -142,6 +150,7 @@ func (k *kept) decode(data []byte) error {
 	if !ok {
 		return fault.New(fault.Invalid, "read %s: the signing key is not ECDSA: delete the file", keptFile)
 	}
+
 	k.key = key
 	if k.Passwords == nil {
 		k.Passwords = map[string]string{}
@@ -149,7 +158,7 @@ func (k *kept) decode(data []byte) error {
 	return nil
 }
 
-// password is the one generated for the user, now or in an earlier run: 80 random bits.
+// password returns the user's generated password, creating one with 80 random bits on first use.
 func (k *kept) password(username string) string {
 	if p, ok := k.Passwords[username]; ok {
 		return p

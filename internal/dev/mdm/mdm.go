@@ -1,5 +1,5 @@
-// Package mdm stands in for the CA of an MDM, in tests and in the development mesh. It issues the
-// certificates of devices and signs revocation lists. It keeps no state, and does no I/O.
+// Package mdm simulates the CA of a mobile device management (MDM) system, for tests and the development
+// mesh. It issues device certificates and signs revocation lists. It keeps no state and does no I/O.
 package mdm
 
 import (
@@ -25,21 +25,24 @@ type CA struct {
 	keyPEM      []byte
 }
 
-// New makes a CA with this common name, for ten years.
+// New creates a CA with the given common name, valid for ten years.
 func New(name string) (*CA, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, fmt.Errorf("generate key for CA %s: %w", name, err)
 	}
+
 	now := time.Now()
 	template := &x509.Certificate{
 		Subject: pkix.Name{CommonName: name}, NotBefore: now.Add(-24 * time.Hour), NotAfter: now.AddDate(10, 0, 0),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
 	if err != nil {
 		return nil, fmt.Errorf("create certificate for CA %s: %w", name, err)
 	}
+
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return nil, fmt.Errorf("encode key for CA %s: %w", name, err)
@@ -47,25 +50,25 @@ func New(name string) (*CA, error) {
 	return Load(encode("CERTIFICATE", der), encode("PRIVATE KEY", keyDER))
 }
 
-// Load reads what PEM and KeyPEM return.
+// Load loads a CA from the output of PEM and KeyPEM.
 func Load(certPEM, keyPEM []byte) (*CA, error) {
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil {
 		return nil, fmt.Errorf("load device CA: %w", err)
 	}
-	key, _ := pair.PrivateKey.(crypto.Signer) // every key that crypto/tls reads is one
+	key, _ := pair.PrivateKey.(crypto.Signer) // every key that crypto/tls parses is a Signer
 	return &CA{certificate: pair.Leaf, key: key, keyPEM: keyPEM}, nil
 }
 
-// PEM is the certificate, for the field ca of a DeviceAuthority.
+// PEM returns the CA certificate, for the ca field of a DeviceAuthority.
 func (c *CA) PEM() string { return string(encode("CERTIFICATE", c.certificate.Raw)) }
 
-// KeyPEM is the private key.
+// KeyPEM returns the PEM-encoded private key.
 func (c *CA) KeyPEM() string { return string(c.keyPEM) }
 
-// Issue makes a key and a certificate for a device. Fields of the template that are zero get defaults: a
-// random serial number, validity from an hour ago for a year, clientAuth and digitalSignature. For a
-// certificate without an extended key usage, give an empty list that is not nil.
+// Issue creates a key and certificate for a device. Zero fields in the template default to a random serial
+// number, validity from an hour ago until a year from now, clientAuth and digitalSignature. To omit the
+// extended key usage, pass an empty, non-nil list.
 func (c *CA) Issue(template x509.Certificate) (tls.Certificate, error) {
 	now := time.Now()
 	template.NotBefore = cmp.Or(template.NotBefore, now.Add(-time.Hour))
@@ -74,10 +77,12 @@ func (c *CA) Issue(template x509.Certificate) (tls.Certificate, error) {
 	if template.ExtKeyUsage == nil {
 		template.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("generate device key: %w", err)
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, &template, c.certificate, key.Public(), c.key)
 	if err != nil {
 		return tls.Certificate{}, fmt.Errorf("issue device certificate: %w", err)
@@ -89,7 +94,7 @@ func (c *CA) Issue(template x509.Certificate) (tls.Certificate, error) {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}, nil
 }
 
-// CRL signs a revocation list with these serial numbers. It is DER.
+// CRL returns a signed, DER-encoded revocation list with the given serial numbers.
 func (c *CA) CRL(number int64, thisUpdate, nextUpdate time.Time, serials ...*big.Int) ([]byte, error) {
 	list := x509.RevocationList{Number: big.NewInt(number), ThisUpdate: thisUpdate, NextUpdate: nextUpdate}
 	for _, serial := range serials {
@@ -99,7 +104,7 @@ func (c *CA) CRL(number int64, thisUpdate, nextUpdate time.Time, serials ...*big
 	return c.SignCRL(list)
 }
 
-// SignCRL signs any revocation list, such as one with extensions. It is DER.
+// SignCRL signs an arbitrary revocation list, such as one with extensions, and returns it in DER.
 func (c *CA) SignCRL(list x509.RevocationList) ([]byte, error) {
 	der, err := x509.CreateRevocationList(rand.Reader, &list, c.certificate, c.key)
 	if err != nil {
@@ -108,19 +113,20 @@ func (c *CA) SignCRL(list x509.RevocationList) ([]byte, error) {
 	return der, nil
 }
 
-// DeltaCRLIndicator is the extension that makes a list a delta CRL (RFC 5280, section 5.2.4).
+// DeltaCRLIndicator returns the extension that marks a list as a delta CRL (RFC 5280, section 5.2.4).
 func DeltaCRLIndicator(base int64) pkix.Extension {
 	value, _ := asn1.Marshal(base) // cannot fail for an integer
 	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 27}, Critical: true, Value: value}
 }
 
-// IssuingDistributionPoint is the extension that limits the scope of a list (section 5.2.5).
+// IssuingDistributionPoint returns the extension that limits the scope of a CRL (RFC 5280, section 5.2.5).
 func IssuingDistributionPoint(urls ...string) pkix.Extension {
 	value, _ := asn1.Marshal(distributionPointOf(urls)) // cannot fail for this type
 	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 28}, Critical: true, Value: value}
 }
 
-// FreshestCRL is the extension by which a list or a certificate names a delta CRL (section 5.2.6).
+// FreshestCRL returns the extension that points from a CRL or certificate to a delta CRL (RFC 5280, section
+// 5.2.6).
 func FreshestCRL(urls ...string) pkix.Extension {
 	value, _ := asn1.Marshal([]distributionPoint{distributionPointOf(urls)}) // cannot fail for this type
 	return pkix.Extension{Id: asn1.ObjectIdentifier{2, 5, 29, 46}, Value: value}

@@ -11,21 +11,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// Description is dev.json: where a running development mesh is. Scripts rely on its names.
+// Description is the content of dev.json, which describes a running development mesh. Scripts rely on its
+// field names.
 type Description struct {
 	Regions          []Region  `json:"regions"`
 	Hosts            HostNames `json:"hosts"`
 	Provider         Provider  `json:"idp"`
-	CAFile           string    `json:"ca_file"` // of the development CA, PEM
+	CAFile           string    `json:"ca_file"` // path of the development CA certificate, in PEM
 	AdminProfile     string    `json:"admin_profile"`
 	BootstrapKeyFile string    `json:"bootstrap_key_file"`
 	MeshYAML         string    `json:"mesh_yaml"`
 }
 
-// Region is one region's node.
+// Region describes the node of one region.
 type Region struct {
 	Name    string `json:"name"`
-	Proxy   string `json:"proxy"` // host:port, as the next two
+	Proxy   string `json:"proxy"` // host:port, like API and Ops
 	API     string `json:"api"`
 	Ops     string `json:"ops"`
 	Console string `json:"console"` // URL
@@ -40,7 +41,7 @@ type HostNames struct {
 	SignIn  string `json:"sign_in"`
 }
 
-// Provider is the development provider.
+// Provider describes the development identity provider.
 type Provider struct {
 	Issuer string     `json:"issuer"`
 	Users  []dev.User `json:"users"`
@@ -80,8 +81,8 @@ func (m *Mesh) describe() (*Description, error) {
 	return d, m.writeJSON(descriptFile, d)
 }
 
-// becomeDefault makes this mesh what the command line talks to, unless that is a mesh that is none of ours.
-// It returns what to tell the user where it is not.
+// becomeDefault makes this mesh's profile the CLI's default, unless the current default belongs to a mesh
+// that is not a development mesh. If it does not set the default, it returns instructions for the user.
 func (m *Mesh) becomeDefault() string {
 	set := "export IAPMESH_PROFILE=" + m.path(profileFile)
 	path, err := profile.Path(profile.DefaultName)
@@ -101,17 +102,17 @@ func (m *Mesh) becomeDefault() string {
 	return ""
 }
 
-// forgetDefault removes the default profile of a mesh that is about to be removed.
+// forgetDefault removes the default profile if it belongs to this mesh, which is about to be deleted.
 func (m *Mesh) forgetDefault() error {
 	if m.profile == nil {
 		return nil
 	}
 	path, err := profile.Path(profile.DefaultName)
 	if err != nil {
-		return nil // then none was written
+		return nil // no default profile can have been written
 	}
 	if have, err := profile.Load(path); err != nil || have.Mesh != m.profile.Mesh {
-		return nil // another's
+		return nil // missing, or belongs to another mesh
 	}
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("default profile: %w", err)

@@ -4,7 +4,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	_ "embed" // the template
+	_ "embed" // for go:embed
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -26,14 +26,14 @@ var devicesTemplate string
 
 const (
 	devicesFile = "devices.yaml"
-	// laptopPEM has the certificate of a managed device, that of its CA, and its key. It lies beside the
-	// development CA, so that a browser needs to import it only once.
+	// laptopPEM is the file with a managed device's certificate, its CA certificate and its key. It is stored
+	// next to the development CA, so that a browser needs to import it only once.
 	laptopPEM      = "laptop.pem"
-	laptopFile     = "laptop.p12" // the same for browsers, in the data directory
-	laptopPassword = "laptop"     // some systems import no file without one
+	laptopFile     = "laptop.p12" // PKCS #12 copy for browsers, in the data directory
+	laptopPassword = "laptop"     // some systems cannot import a file without a password
 )
 
-// deviceURL is empty for a mesh that checks no devices.
+// deviceURL returns the URL of the device check listener, or "" if the mesh does not check devices.
 func (m *Mesh) deviceURL() string {
 	if !m.kept.Devices {
 		return ""
@@ -45,17 +45,19 @@ func (m *Mesh) strongURL() string {
 	return fmt.Sprintf("https://%s:%d/strong", EchoHost, m.ports.proxy(0))
 }
 
-// writeDevices writes the certificate of the laptop for browsers, and the sample that demands it.
+// writeDevices writes the laptop's certificate for browsers, and the sample configuration that requires it.
 func (m *Mesh) writeDevices() error {
 	if !m.kept.Devices {
 		return nil
 	}
+
 	file := filepath.Join(m.config.CADir, laptopPEM)
 	laptop, err := openLaptop(file)
 	if err != nil {
 		return fault.New(fault.Invalid, "laptop certificate %s: %w", file, err)
 	}
-	// macOS before 15 reads no newer encryption.
+
+	// Use legacy encryption, because macOS before 15 supports nothing newer.
 	forBrowsers, err := pkcs12.LegacyDES.Encode(laptop.PrivateKey, laptop.Leaf, nil, laptopPassword)
 	if err != nil {
 		return fmt.Errorf("write %s: %w", laptopFile, err)
@@ -63,9 +65,11 @@ func (m *Mesh) writeDevices() error {
 	if err := m.writeFile(laptopFile, forBrowsers); err != nil {
 		return err
 	}
+
 	if _, err := os.Stat(m.path(devicesFile)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	text, err := render(devicesFile, devicesTemplate, struct {
 		URL, Laptop, Password, Curl, CA, Host string
 		Echo                                  []instance
@@ -79,7 +83,7 @@ func (m *Mesh) writeDevices() error {
 	return m.writeFile(devicesFile, text)
 }
 
-// openLaptop reads the file of the laptop, which it creates if there is none.
+// openLaptop loads the laptop's certificate and key from file, creating the file if it is missing.
 func openLaptop(file string) (tls.Certificate, error) {
 	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 		if err := createLaptop(file); err != nil {
@@ -93,7 +97,8 @@ func openLaptop(file string) (tls.Certificate, error) {
 	return laptop, err
 }
 
-// createLaptop forgets the key of the CA: this laptop stays its only device.
+// createLaptop creates a device CA and a laptop certificate. It discards the CA's key, so the laptop remains
+// the CA's only device.
 func createLaptop(file string) error {
 	authority, err := mdm.New("iapmesh development MDM")
 	if err != nil {
@@ -116,7 +121,7 @@ func encode(kind string, der []byte) string {
 	return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
 }
 
-// tryDevices has the commands that add the sample, and give the laptop's certificate to browsers.
+// tryDevices returns the commands that apply the sample and import the laptop's certificate into browsers.
 func (m *Mesh) tryDevices() string {
 	apply, file := m.command("apply", "-f", m.path(devicesFile)), quote(m.path(laptopFile))
 	if runtime.GOOS == "darwin" {

@@ -16,9 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepBootstrapKey sees to it that the printed line which adds a node works: a mesh that goes on after days
-// has a bootstrap key that expired, or one that somebody rotated. Then it issues another, as `iapmesh key
-// issue` does.
+// keepBootstrapKey ensures that the printed command for adding a node works. In a mesh that is restarted
+// after several days, the bootstrap key may have expired or been rotated, so it issues a new key, as `iapmesh
+// key issue` does.
 func (m *Mesh) keepBootstrapKey(ctx context.Context) error {
 	text, err := os.ReadFile(m.path(keyFile))
 	if err != nil {
@@ -50,12 +50,14 @@ func (m *Mesh) issueBootstrapKey(ctx context.Context) error {
 	if err != nil {
 		return fault.New(fault.Invalid, "profile %s: roots: %w", m.path(profileFile), err)
 	}
+
 	var secret keyring.ProvisioningSecret
 	uses := uint32(keyring.BootstrapUses)
 	err = m.write(ctx, "issue another bootstrap key",
 		func(ctx context.Context, c grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 			var err error
-			// Anew in each try: one whose answer was lost may be there.
+			// Generate a new key on each attempt, because an attempt whose response was lost may have registered
+			// its key.
 			if secret, err = keyring.GenerateKey(keyring.Pin(root), nil); err != nil {
 				return err
 			}

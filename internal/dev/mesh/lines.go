@@ -9,7 +9,8 @@ import (
 
 const maxLine = 16 << 10
 
-// lines writes whole lines, each behind a prefix, so that those of several processes do not mix.
+// lines is a writer that prefixes each line and writes only complete lines, so that the output of several
+// processes does not interleave.
 type lines struct {
 	out    io.Writer
 	prefix string
@@ -18,11 +19,12 @@ type lines struct {
 	pending []byte
 }
 
-// Write keeps what follows the last line break until its own comes; a line that never ends is cut.
+// Write buffers an incomplete last line until its newline arrives or it reaches maxLine bytes.
 func (l *lines) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.pending = append(l.pending, p...)
+
 	var out bytes.Buffer
 	for {
 		line, rest, found := bytes.Cut(l.pending, []byte{'\n'})
@@ -32,6 +34,7 @@ func (l *lines) Write(p []byte) (int, error) {
 		fmt.Fprintf(&out, "%s%s\n", l.prefix, line)
 		l.pending = rest
 	}
+
 	l.pending = bytes.Clone(l.pending)
 	if out.Len() > 0 {
 		if _, err := l.out.Write(out.Bytes()); err != nil {
@@ -41,5 +44,5 @@ func (l *lines) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// label is the prefix of a process's lines.
+// label returns the prefix for a process's output lines.
 func label(name string) string { return fmt.Sprintf("%-8s │ ", name) }

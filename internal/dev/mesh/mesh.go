@@ -1,12 +1,12 @@
-// Package mesh runs a whole development mesh on one machine: three regions, each a node in a process of its
-// own, and in the calling process what stands around a mesh: the OpenID provider and the applications.
+// Package mesh runs a complete development mesh on one machine. Each of its three regions has one node in a
+// separate process, and the calling process runs the OpenID provider and the applications.
 //
-// The nodes are the real thing: the same binary, created, joined by a bootstrap key over the handshake,
-// configured through the administrators' API. They end when this process does, however it ends: each holds
-// one end of a pipe. A node that is killed leaves the others as they are. With a data directory of its own, a
-// mesh goes on where it was.
+// The nodes are real: they run the same binary, join with a bootstrap key through the normal handshake, and
+// are configured through the administration API. Each node holds one end of a pipe, so it exits however this
+// process ends. Killing one node does not affect the others. A mesh with a persistent data directory resumes
+// where it stopped.
 //
-// It leaves flags, colours of the terminal and signals to cmd/iapmesh.
+// Flags, terminal colors and signals are handled by cmd/iapmesh.
 package mesh
 
 import (
@@ -26,7 +26,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/profile"
 )
 
-// TrustDomain is that of every development mesh: by it, a profile is known to be one's.
+// TrustDomain is the trust domain of every development mesh. It identifies the profiles of development
+// meshes.
 const TrustDomain = "iapmesh.localhost"
 
 // The hosts that every region serves.
@@ -40,7 +41,7 @@ const (
 // Hosts lists the names that a browser visits.
 func Hosts() []string { return []string{EchoHost, BillingHost, SignInHost, ConsoleHost} }
 
-// regions are the mesh's, in the order of their ports.
+// regions lists the mesh's regions in the order of their ports.
 var regions = [...]string{"eu-west", "us-east", "ap-south"}
 
 const (
@@ -48,24 +49,24 @@ const (
 	endWithin   = 15 * time.Second
 )
 
-// Config says where a development mesh lives.
+// Config configures a development mesh.
 type Config struct {
-	DataDir  string // empty: a temporary directory, removed at the end
-	BasePort int    // 0: the data directory's own, or DefaultBasePort
-	Binary   string // iapmesh; what starts the nodes
-	CADir    string // of the development CA, which outlives the mesh; see CADir
-	LogLevel string // of the nodes; what their node.yaml says if empty
+	DataDir  string // if empty, a temporary directory that is removed on exit
+	BasePort int    // if 0, the data directory's saved port or DefaultBasePort
+	Binary   string // path of the iapmesh binary that runs the nodes
+	CADir    string // directory of the development CA, which outlives the mesh; see CADir
+	LogLevel string // the nodes' log level; if empty, their node.yaml applies
 	Out      io.Writer
-	Log      io.Writer // of the nodes, and of what goes wrong
-	// Paint shows text in a colour of the terminal, by its number (ECMA-48). Nil: without colours.
+	Log      io.Writer // receives the nodes' logs and any errors
+	// Paint wraps text in the terminal color with the given ECMA-48 code. If nil, output is not colored.
 	Paint func(code, text string) string
-	// WithoutFeatures are left out of a new mesh, so that nodes of an older release can join. A mesh that
-	// exists keeps the features that it has.
+	// WithoutFeatures lists the features to disable in a new mesh, so that nodes of an older release can join.
+	// An existing mesh keeps its features.
 	WithoutFeatures []string
 }
 
-// CADir is where the development CA lies unless somebody says otherwise: one per user, so that it needs to be
-// trusted once.
+// CADir returns the default directory of the development CA. There is one CA per user, so that it needs to be
+// trusted only once.
 func CADir() (string, error) {
 	dir, err := os.UserConfigDir()
 	if err != nil {
@@ -74,7 +75,7 @@ func CADir() (string, error) {
 	return filepath.Join(dir, "iapmesh", "dev-ca"), nil
 }
 
-// Mesh is a development mesh, not yet running.
+// Mesh is a development mesh. Call Run to start it.
 type Mesh struct {
 	config    Config
 	logger    *slog.Logger
@@ -84,7 +85,7 @@ type Mesh struct {
 	ports     ports
 	authority *ca.Authority
 	covered   []string // hosts that the certificate names
-	leafCert  string   // file
+	leafCert  string   // path of the certificate file
 	leafKey   string
 	processes []*process
 	services  *services
@@ -93,7 +94,7 @@ type Mesh struct {
 	plain     *http.Client // for the ops listeners
 }
 
-// New checks the configuration; it touches nothing.
+// New validates the configuration and returns a Mesh. It has no side effects.
 func New(c Config) (*Mesh, error) {
 	if c.Binary == "" || c.CADir == "" || c.Out == nil || c.Log == nil {
 		return nil, fault.New(fault.Internal, "development mesh: Binary, CADir, Out and Log are required")
@@ -103,60 +104,72 @@ func New(c Config) (*Mesh, error) {
 			return nil, err
 		}
 	}
+
 	for _, name := range c.WithoutFeatures {
 		if err := feature.All().CheckExplicit(name); err != nil {
 			return nil, err
 		}
 	}
+
 	if c.Paint == nil {
 		c.Paint = func(_, text string) string { return text }
 	}
+
 	logger := slog.New(slog.NewTextHandler(&lines{out: c.Log, prefix: c.Paint("90", label("dev"))},
 		&slog.HandlerOptions{Level: slog.LevelWarn}))
 	return &Mesh{config: c, logger: logger, plain: &http.Client{Timeout: tryWithin}}, nil
 }
 
-// Run starts the mesh, says how to use it once it is ready, and ends it when ctx does.
+// Run starts the mesh, prints usage instructions once it is ready, and stops it when ctx is canceled.
 func (m *Mesh) Run(ctx context.Context) (err error) {
 	started := time.Now()
 	if err := m.prepare(); err != nil {
 		return err
 	}
+
 	if m.temporary {
 		defer func() { err = errors.Join(err, m.forgetDefault(), os.RemoveAll(m.dir)) }()
 	}
+
 	if m.services, err = m.startServices(); err != nil {
 		return err
 	}
 	defer m.services.stop()
+
 	ready, cancel := context.WithTimeout(ctx, readyWithin)
 	defer cancel()
 	if err := m.found(ready); err != nil {
 		return ended(ctx, err)
 	}
+
 	defer m.stop()
 	if err := m.startNodes(ctx); err != nil {
 		return err
 	}
+
 	if m.api, err = m.profile.Dial(); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, m.api.Close()) }()
-	m.api.Patience = time.Nanosecond // poll tries again, and looks after the nodes meanwhile
+	m.api.Patience = time.Nanosecond // disable client retries: poll retries and also checks on the nodes
+
 	if err := m.bring(ready); err != nil {
 		return ended(ctx, fmt.Errorf("start the mesh: %w", err))
 	}
+
 	profileNote := m.becomeDefault()
 	described, err := m.describe()
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, os.Remove(m.path(descriptFile))) }() // nobody is there any more
+	// dev.json exists only while the mesh runs.
+	defer func() { err = errors.Join(err, os.Remove(m.path(descriptFile))) }()
+
 	m.summary(described, time.Since(started), profileNote)
 	return m.watch(ctx)
 }
 
-// ended is nil if the user ended the start.
+// unlessCanceled returns err, or nil if the user interrupted the startup.
 func ended(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return nil
@@ -164,8 +177,8 @@ func ended(ctx context.Context, err error) error {
 	return err
 }
 
-// watch says when a node ends by itself, until ctx ends. The rest of the mesh goes on: that is what it is
-// for.
+// watch reports nodes that exit unexpectedly, until ctx is canceled. The rest of the mesh keeps running, to
+// demonstrate failover.
 func (m *Mesh) watch(ctx context.Context) error {
 	gone := make(chan *process)
 	for _, p := range m.processes {
@@ -180,6 +193,7 @@ func (m *Mesh) watch(ctx context.Context) error {
 			}
 		}()
 	}
+
 	each := time.NewTicker(time.Second)
 	defer each.Stop()
 	for {
@@ -200,7 +214,7 @@ func (m *Mesh) watch(ctx context.Context) error {
 	}
 }
 
-// stop ends the nodes as Ctrl-C would, and kills those that do not end.
+// stop shuts down the nodes gracefully, and kills any that do not exit in time.
 func (m *Mesh) stop() {
 	deadline := time.NewTimer(endWithin)
 	defer deadline.Stop()

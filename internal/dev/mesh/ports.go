@@ -9,11 +9,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// DefaultBasePort is the first region's API port unless somebody says otherwise.
+// DefaultBasePort is the default API port of the first region.
 const DefaultBasePort = 17443
 
-// ports are all of a mesh, counted from one base: that of the first region's API. The next region's is the
-// next; the fourth of each kind and those after it are for nodes that are added by hand.
+// ports derives all ports of a mesh from a base port, which is the first region's API port. Regions use
+// consecutive ports of each kind. The fourth and later ports are for nodes that are added manually.
 type ports int
 
 const (
@@ -28,7 +28,7 @@ const (
 	mcpOffset     = 3021
 	lastOffset    = 3029
 
-	// perKind is how many nodes have a port of each kind, and a redirect URI at the provider.
+	// perKind is the number of nodes that have a port of each kind and a redirect URI at the provider.
 	perKind = 10
 )
 
@@ -60,12 +60,12 @@ func (p ports) validate() error {
 	return nil
 }
 
-// badPorts are those above 1023 that no browser opens (https://fetch.spec.whatwg.org/#port-blocking).
+// badPorts lists the ports above 1023 that browsers block (https://fetch.spec.whatwg.org/#port-blocking).
 var badPorts = []int{
 	1719, 1720, 1723, 2049, 3659, 4045, 4190, 5060, 5061, 6000, 6566, 6665, 6666, 6667, 6668, 6669, 6679, 6697, 10080,
 }
 
-// local is an address on this machine.
+// local returns the loopback address for a port.
 func local(port int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(port)) }
 
 // all lists the ports that the mesh itself listens on.
@@ -77,7 +77,7 @@ func (p ports) all() []int {
 	return all
 }
 
-// FreeBasePort finds a valid base, counting up from one, whose ports nobody listens on.
+// FreeBasePort searches upward from the given port for a valid base port whose ports are all free.
 func FreeBasePort(from int) (int, error) {
 	for base := ports(from); base <= 65535-lastOffset; base += 100 {
 		if base.validate() == nil && base.free() == nil {
@@ -87,7 +87,8 @@ func FreeBasePort(from int) (int, error) {
 	return 0, fault.New(fault.Exhausted, "no free block of ports from %d on", from)
 }
 
-// free says which port is taken, here rather than by a node that ends at once.
+// free returns an error that names the first port in use. That is clearer than a node that exits right after
+// starting.
 func (p ports) free() error {
 	for _, port := range p.all() {
 		l, err := net.Listen("tcp", local(port))

@@ -24,7 +24,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The files of a data directory, beside a directory per region.
+// The files in a data directory, which also has a subdirectory per region.
 const (
 	keptFile      = "dev-mesh.json"
 	keyFile       = "bootstrap.key"
@@ -36,12 +36,12 @@ const (
 	administrator = "dev"
 )
 
-// kept is what a mesh needs to know of its own past.
+// savedState is the state that a mesh persists between runs.
 type kept struct {
 	BasePort     int    `json:"base_port"`
-	ClientSecret string `json:"client_secret"` // of the mesh, at the provider
+	ClientSecret string `json:"client_secret"` // the mesh's client secret at the provider
 	Created      bool   `json:"founded"`
-	Devices      bool   `json:"devices,omitempty"` // its files were written with listen.device and device_url
+	Devices      bool   `json:"devices,omitempty"` // the config files include listen.device and device_url
 }
 
 // prepare opens the data directory and the CA, and checks that the ports are free.
@@ -66,7 +66,7 @@ func (m *Mesh) prepare() error {
 			"--data-dir and --base-port", err, m.dir)
 	}
 
-	// Only now is the directory bound to these ports, so that a start that found one in use can choose others.
+	// Save the ports only after checking them, so that the user can choose others if one is in use.
 	if isNew {
 		if err := m.writeKept(); err != nil {
 			return err
@@ -88,6 +88,7 @@ func (m *Mesh) openDir() error {
 		m.dir, m.temporary = dir, true
 		return nil
 	}
+
 	dir, err := filepath.Abs(m.config.DataDir)
 	if err == nil {
 		err = os.MkdirAll(dir, 0o700)
@@ -96,7 +97,8 @@ func (m *Mesh) openDir() error {
 		return fault.New(fault.Invalid, "data directory: %w", err)
 	}
 	m.dir = dir
-	// One that was killed left it behind.
+
+	// Remove a stale dev.json left by a mesh that was killed.
 	if err := os.Remove(m.path(descriptFile)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fault.New(fault.Invalid, "data directory: %w", err)
 	}
@@ -105,13 +107,13 @@ func (m *Mesh) openDir() error {
 
 func (m *Mesh) path(name string) string { return filepath.Join(m.dir, name) }
 
-// readKept reads what an earlier run left. The nodes' addresses are part of the mesh's state, so the ports
-// stay where they were. Without an earlier run, it chooses the values and does not write them.
+// readKept loads the state of an earlier run. The nodes' addresses are part of the mesh's state, so the ports
+// cannot change. If there was no earlier run, it chooses the values but does not write them.
 func (m *Mesh) readKept() (isNew bool, err error) {
 	err = atomicfile.ReadJSON(m.path(keptFile), &m.kept)
 	if errors.Is(err, fs.ErrNotExist) {
 		m.kept = kept{BasePort: cmp.Or(m.config.BasePort, DefaultBasePort), ClientSecret: rand.Text()}
-		m.kept.Devices = len(m.config.WithoutFeatures) == 0 // with device_url, no older node could join
+		m.kept.Devices = len(m.config.WithoutFeatures) == 0 // device_url would prevent older nodes from joining
 		return true, nil
 	}
 	if err != nil {
@@ -127,7 +129,7 @@ func (m *Mesh) readKept() (isNew bool, err error) {
 
 func (m *Mesh) writeKept() error { return m.writeJSON(keptFile, m.kept) }
 
-// writeJSON puts a file in place at once, readable by its owner alone.
+// writeJSON atomically writes a JSON file that only its owner can read.
 func (m *Mesh) writeJSON(name string, v any) error {
 	data, err := json.MarshalIndent(v, "", "  ")
 	if err != nil {
@@ -143,15 +145,18 @@ func (m *Mesh) writeFile(name string, data []byte) error {
 	return nil
 }
 
-// coverRoutes issues a new certificate when the configuration has hosts that the current one does not name:
-// browsers accept no wildcard directly below localhost. The nodes read it again by themselves.
+// coverRoutes issues a new certificate if the configuration has hosts that the current one does not cover. A
+// wildcard would not work, because browsers reject wildcards directly under localhost. The nodes reload the
+// certificate automatically.
 func (m *Mesh) coverRoutes(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	resp, err := profile.Unary(ctx, m.api, iapmeshv1.ConfigServiceClient.GetResources, nil)
 	if err != nil {
-		return nil // no region answers now: the next try may find one
+		return nil // no region is responding; the next call will retry
 	}
+
 	hosts := Hosts()
 	for _, r := range resp.Resources {
 		doc, err := resource.FromJSON(resource.Ref{Kind: r.Kind, Name: r.Name}, r.Spec, "")
@@ -165,7 +170,8 @@ func (m *Mesh) coverRoutes(ctx context.Context) error {
 			hosts = append(hosts, spec.SignInReturnHosts...)
 		}
 	}
-	// The development CA can speak for no other names.
+
+	// The development CA can issue certificates only for names under localhost.
 	hosts = slices.DeleteFunc(hosts, func(h string) bool { return !strings.HasSuffix(h, ".localhost") })
 	slices.Sort(hosts)
 	if hosts = slices.Compact(hosts); slices.Equal(hosts, m.covered) {
@@ -174,7 +180,7 @@ func (m *Mesh) coverRoutes(ctx context.Context) error {
 	return m.writeLeaf(hosts)
 }
 
-// writeLeaf issues the certificate that nodes and provider show; a new one at each start.
+// writeLeaf issues the TLS certificate for the nodes and the provider. A new one is issued at each start.
 func (m *Mesh) writeLeaf(hosts []string) error {
 	m.covered = slices.Sorted(slices.Values(hosts))
 	var err error
@@ -182,18 +188,21 @@ func (m *Mesh) writeLeaf(hosts []string) error {
 	return err
 }
 
-// found makes the mesh, once: the first region's node creates it, as `iapmesh init` does.
+// initMesh creates the mesh on the first region's node, as `iapmesh init` does. If the mesh already exists,
+// it only loads the profile.
 func (m *Mesh) found(ctx context.Context) error {
 	if m.kept.Created {
 		var err error
 		m.profile, err = profile.Load(m.path(profileFile))
 		return err
 	}
+
 	for i := range regions {
 		if err := m.writeNodeFile(i); err != nil {
 			return err
 		}
 	}
+
 	config, err := m.readNodeFile(0)
 	if err != nil {
 		return err
@@ -203,9 +212,11 @@ func (m *Mesh) found(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("create the mesh: %w", err)
 	}
+
 	if err := m.writeFile(keyFile, []byte(f.Bootstrap.String()+"\n")); err != nil {
 		return err
 	}
+
 	m.profile = &f.Profile
 	m.profile.ControlNodes = nil
 	for i := range regions {
@@ -214,6 +225,7 @@ func (m *Mesh) found(ctx context.Context) error {
 	if _, err := m.profile.Save(m.path(profileFile)); err != nil {
 		return err
 	}
+
 	m.kept.Created = true
 	return m.writeKept()
 }

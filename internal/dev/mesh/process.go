@@ -13,21 +13,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/system"
 )
 
-// process is one node. It ends when the pipe that its descriptor 3 reads from closes: when we close it, or
-// when we are gone.
+// process is a running node. It exits when the pipe on its file descriptor 3 is closed, either explicitly or
+// because this process exits.
 type process struct {
 	region string
 	file   string // node.yaml
 	cmd    *exec.Cmd
 	pipe   *os.File
-	done   chan struct{} // closed once the process has ended
-	err    error         // why; to be read after done
+	done   chan struct{} // closed when the process has exited
+	err    error         // the exit error; valid after done is closed
 }
 
 const parentFD = "3"
 
-// startNode starts a node by its file and flags on top of it. Its log goes to log, line by line. It outlives
-// ctx: stop ends all in order.
+// startNode starts a node with a configuration file and additional flags, and sends its output to log. The
+// node outlives ctx, so that stop can shut down all nodes gracefully.
 func startNode(
 	ctx context.Context, binary, region, file string, log io.Writer, flags ...string,
 ) (*process, error) {
@@ -35,12 +35,15 @@ func startNode(
 	if err != nil {
 		return nil, fmt.Errorf("start node of %s: %w", region, err)
 	}
+
 	cmd := exec.CommandContext(context.WithoutCancel(ctx), binary,
 		append([]string{"run", "--config", file, "--parent-fd", parentFD}, flags...)...)
 	cmd.ExtraFiles = []*os.File{theirs}
 	cmd.Stdout, cmd.Stderr = log, log
-	// A group of its own, so that Ctrl-C at the terminal reaches us alone, and we end the nodes in order.
+	// Use a separate process group, so that Ctrl-C reaches only this process, which then stops the nodes
+	// gracefully.
 	system.OwnProcessGroup(cmd)
+
 	p := &process{region: region, file: file, cmd: cmd, pipe: ours, done: make(chan struct{})}
 	err = cmd.Start()
 	if closeErr := theirs.Close(); err == nil {
@@ -49,6 +52,7 @@ func startNode(
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "start node of %s: %w", region, errors.Join(err, ours.Close()))
 	}
+
 	go func() {
 		p.err = cmd.Wait()
 		close(p.done)
@@ -56,10 +60,10 @@ func startNode(
 	return p, nil
 }
 
-func (p *process) end()  { _ = p.pipe.Close() }       // a second time is no matter
-func (p *process) kill() { _ = p.cmd.Process.Kill() } // it may have ended meanwhile
+func (p *process) end()  { _ = p.pipe.Close() }       // closing twice is harmless
+func (p *process) kill() { _ = p.cmd.Process.Kill() } // the process may have already exited
 
-// outcome says how an ended process ended.
+// outcome describes the exit status of a process that has exited.
 func (p *process) outcome() string {
 	if p.err == nil {
 		return "exit status 0"
@@ -84,7 +88,7 @@ func (m *Mesh) startNodes(ctx context.Context) error {
 	return nil
 }
 
-// died is the first node that has ended, as an error.
+// died returns an error for the first node that has exited, or nil if all are running.
 func (m *Mesh) died() error {
 	for _, p := range m.processes {
 		select {

@@ -26,20 +26,23 @@ const (
 	tryWithin = 5 * time.Second
 )
 
-// bring waits for the nodes, configures the mesh if it is new, and returns once every region serves.
+// bringUp waits for the nodes, configures the mesh if it is new, and returns once every region is serving.
 func (m *Mesh) bring(ctx context.Context) error {
-	if err := m.poll(ctx, "the first node listens", m.listens); err != nil { // gRPC would back off for longer
+	// Poll the port directly, because gRPC would back off for too long.
+	if err := m.poll(ctx, "the first node listens", m.listens); err != nil {
 		return err
 	}
 	if err := m.poll(ctx, "all nodes join", m.allNodesReport); err != nil {
 		return err
 	}
+
 	if err := m.configure(ctx); err != nil {
 		return err
 	}
 	if err := m.keepBootstrapKey(ctx); err != nil {
 		return err
 	}
+
 	all, ctx := errgroup.WithContext(ctx)
 	all.Go(func() error { return m.poll(ctx, "three control nodes are voters", m.allControlNodesVote) })
 	for i, region := range regions {
@@ -55,7 +58,8 @@ func (m *Mesh) bring(ctx context.Context) error {
 	return all.Wait()
 }
 
-// poll tries until it works, a node has died, or the time is up; then the last try says what was missing.
+// poll calls try until it succeeds, a node exits, or ctx expires. On timeout, it returns the last attempt's
+// error.
 func (m *Mesh) poll(ctx context.Context, what string, try func(context.Context) error) (err error) {
 	for range wait.NowAndTicks(ctx, pollEvery) {
 		if err := m.died(); err != nil {
@@ -84,7 +88,7 @@ func (m *Mesh) status(ctx context.Context) (*iapmeshv1.Status, error) {
 	return resp.GetStatus(), err
 }
 
-// allNodesReport: each region's node is enrolled and reports to the leader.
+// allNodesReport returns an error unless each region's node is active and reporting to the leader.
 func (m *Mesh) allNodesReport(ctx context.Context) error {
 	status, err := m.status(ctx)
 	if err != nil {
@@ -104,7 +108,7 @@ func (m *Mesh) allNodesReport(ctx context.Context) error {
 
 func (m *Mesh) allControlNodesVote(ctx context.Context) error {
 	status, err := m.status(ctx)
-	if err != nil || status.Engine.GetName() == "etcd" { // whose members are no nodes
+	if err != nil || status.Engine.GetName() == "etcd" { // with etcd, nodes are not voters
 		return err
 	}
 	for i, region := range regions {
@@ -115,7 +119,7 @@ func (m *Mesh) allControlNodesVote(ctx context.Context) error {
 	return nil
 }
 
-// nodeOf finds the node that this program started for a region; others may have been added.
+// nodeOf returns the status of the node that this process started for region i, ignoring nodes added later.
 func (m *Mesh) nodeOf(s *iapmeshv1.Status, i int) *iapmeshv1.NodeStatus {
 	for _, n := range s.GetNodes() {
 		if n.GetNode().GetAddresses().GetMesh() == local(m.ports.api(i)) {
@@ -134,6 +138,7 @@ func (m *Mesh) configure(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var there bool
 	err = m.poll(ctx, "the configuration can be read", func(ctx context.Context) error {
 		r, err := profile.Unary(ctx, m.api, iapmeshv1.ConfigServiceClient.GetResources, nil)
@@ -143,36 +148,41 @@ func (m *Mesh) configure(ctx context.Context) error {
 	if err != nil || there {
 		return err
 	}
+
 	docs, err := resource.Parse(m.path(meshFile), text)
 	if err != nil {
 		return err
 	}
+
 	apply := &iapmeshv1.ApplyRequest{}
 	for _, d := range docs {
 		ref := d.Ref()
 		apply.Resources = append(apply.Resources, &iapmeshv1.Resource{Kind: ref.Kind, Name: ref.Name, Spec: d.JSON,
 			Source: d.Source})
 	}
+
 	_, err = iapmeshv1.NewConfigServiceClient(m.leader("set the provider's client secret")).SetSecret(ctx,
 		&iapmeshv1.SetSecretRequest{Name: secretName, Value: []byte(m.kept.ClientSecret)})
 	if err != nil {
 		return err
 	}
+
 	applied, err := iapmeshv1.NewConfigServiceClient(m.leader("apply mesh.yaml")).Apply(ctx, apply)
 	if err != nil {
 		return err
 	}
+
 	return m.poll(ctx, "every region serves mesh.yaml",
 		func(ctx context.Context) error { return m.received(ctx, applied.GetRollout().GetRevision()) })
 }
 
-// leader returns a connection that makes each call with write. what names the call in errors.
+// leader returns a connection that retries each call using write. what describes the call in errors.
 func (m *Mesh) leader(what string) rpc.Conn {
 	return func(ctx context.Context, call rpc.Func) error { return m.write(ctx, what, call) }
 }
 
-// write repeats a call while no leader answers, or somebody else wrote at the same time; both calls are
-// idempotent. Any other answer is final.
+// write retries a call while there is no leader or a concurrent write conflicts with it, so the call must be
+// idempotent. Any other result is final.
 func (m *Mesh) write(ctx context.Context, what string, call profile.Func) error {
 	var final error
 	err := m.poll(ctx, what, func(ctx context.Context) error {
@@ -192,7 +202,7 @@ func (m *Mesh) write(ctx context.Context, what string, call profile.Func) error 
 	return nil
 }
 
-// received waits for the rollout of a change: every live node serves it.
+// awaitRollout waits until every live node serves the given revision.
 func (m *Mesh) received(ctx context.Context, at *iapmeshv1.Revision) error {
 	return m.api.Call(ctx, func(ctx context.Context, c grpc.ClientConnInterface, opts ...grpc.CallOption) error {
 		ctx, cancel := context.WithCancel(ctx)
@@ -202,6 +212,7 @@ func (m *Mesh) received(ctx context.Context, at *iapmeshv1.Revision) error {
 		if err != nil {
 			return err
 		}
+
 		for {
 			r, err := stream.Recv()
 			if err != nil {
@@ -214,7 +225,7 @@ func (m *Mesh) received(ctx context.Context, at *iapmeshv1.Revision) error {
 	})
 }
 
-// nodeReady asks a node's ops listener.
+// nodeReady checks /readyz on a node's ops listener.
 func (m *Mesh) nodeReady(ctx context.Context, i int) error {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+local(m.ports.ops(i))+"/readyz", nil)
 	if err != nil {
@@ -235,7 +246,8 @@ func (m *Mesh) nodeReady(ctx context.Context, i int) error {
 	return nil
 }
 
-// signInForm visits echo as a browser without a session would, and must end at the provider's form.
+// signInForm checks that a browser without a session is redirected from the echo application to the
+// provider's sign-in form.
 func (m *Mesh) signInForm(ctx context.Context, i int) error {
 	browser := dev.NewBrowser(dev.Config{CA: m.authority.Pool()})
 	defer browser.Client.CloseIdleConnections()

@@ -17,19 +17,20 @@ import (
 )
 
 const (
-	providerName = "dev" // in mesh.yaml
+	providerName = "dev" // the identity provider's name in mesh.yaml
 	clientID     = "iapmesh"
 	secretName   = "dev-client"
 	callbackPath = "/.iapmesh/callback"
 	jwksPath     = "/.well-known/iapmesh/jwks.json"
-	// Many clients of MCP run on Node.js, which does not find names below localhost on every system.
+	// mcpHost is plain localhost, because many MCP clients run on Node.js, which cannot resolve subdomains of
+	// localhost on every system.
 	mcpHost = "localhost"
 )
 
-// services are what runs in this process: the provider and the applications.
+// services holds the servers that run in this process: the identity provider and the applications.
 type services struct {
 	users   []dev.User
-	failed  chan error // a listener that broke
+	failed  chan error // receives the errors of failed listeners
 	servers []*http.Server
 	running sync.WaitGroup
 }
@@ -48,10 +49,12 @@ func (m *Mesh) startServices() (*services, error) {
 		return nil, err
 	}
 	s.users = provider.Users()
+
 	leaf, err := tls.LoadX509KeyPair(m.leafCert, m.leafKey)
 	if err != nil {
 		return nil, fmt.Errorf("provider's certificate: %w", err)
 	}
+
 	err = s.serve(m.ports.idp(), provider.Handler(),
 		&tls.Config{Certificates: []tls.Certificate{leaf}, MinVersion: tls.VersionTLS12}, m.logger)
 	for i, region := range regions {
@@ -65,6 +68,7 @@ func (m *Mesh) startServices() (*services, error) {
 	if err == nil {
 		err = s.serve(m.ports.mcp(), app.NewMCP(m.appConfig("tools", mcpHost, "")), nil, m.logger)
 	}
+
 	if err != nil {
 		s.stop()
 		return nil, err
@@ -72,10 +76,12 @@ func (m *Mesh) startServices() (*services, error) {
 	return s, nil
 }
 
-// newProvider knows a redirect URI for each region's port, and for those of nodes that are added.
+// newProvider creates the identity provider, with redirect URIs for each region's port and for the ports of
+// nodes added later.
 func (m *Mesh) newProvider() (*idp.Provider, error) {
 	c := idp.Config{Issuer: m.idpURL(), ClientID: clientID, ClientSecret: m.kept.ClientSecret, Dir: m.dir,
-		Logger: m.logger, RedirectURIs: []string{"https://" + SignInHost + callbackPath}} // which apply tries first
+		// The first redirect URI has no port, because apply tries that one first.
+		Logger: m.logger, RedirectURIs: []string{"https://" + SignInHost + callbackPath}}
 	for i := range perKind {
 		origin := fmt.Sprintf("https://%s:%d", SignInHost, m.ports.proxy(i))
 		c.RedirectURIs = append(c.RedirectURIs, origin+callbackPath, m.consoleURL(i)+callbackPath)
@@ -84,11 +90,13 @@ func (m *Mesh) newProvider() (*idp.Provider, error) {
 	return idp.New(c)
 }
 
-// appConfig trusts what any region's JWKS holds: the application goes on while a region is gone.
+// appConfig returns an application's configuration. It trusts every region's JWKS, so that the application
+// keeps working while a region is down.
 func (m *Mesh) appConfig(name, host, region string) app.Config {
 	c := app.Config{
 		Name: name, Issuer: m.issuer(), Audience: host, Region: region, Logger: m.logger,
-		Client: dev.Client(dev.Config{CA: m.authority.Pool()}), // the application bounds each fetch
+		// The application sets its own timeout for each fetch.
+		Client: dev.Client(dev.Config{CA: m.authority.Pool()}),
 	}
 	for i := range regions {
 		c.JWKS = append(c.JWKS, fmt.Sprintf("https://%s:%d%s", host, m.ports.proxy(i), jwksPath))
@@ -101,11 +109,13 @@ func (s *services) serve(port int, h http.Handler, secure *tls.Config, logger *s
 	if err != nil {
 		return fault.New(fault.Unavailable, "port %d: %w", port, err)
 	}
+
 	server := &http.Server{
 		Handler: h, TLSConfig: secure, ReadHeaderTimeout: 10 * time.Second,
 		ErrorLog: slog.NewLogLogger(logger.Handler(), slog.LevelDebug),
 	}
 	s.servers = append(s.servers, server)
+
 	s.running.Go(func() {
 		serve := server.Serve
 		if secure != nil {
@@ -120,7 +130,7 @@ func (s *services) serve(port int, h http.Handler, secure *tls.Config, logger *s
 
 func (s *services) stop() {
 	for _, server := range s.servers {
-		_ = server.Close() // WebSockets and event streams included; the process ends
+		_ = server.Close() // also closes WebSockets and event streams, as the process is exiting
 	}
 	s.running.Wait()
 }

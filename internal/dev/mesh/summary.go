@@ -10,13 +10,14 @@ import (
 	"time"
 )
 
-// summary says what runs and what to try. It stands on one screen.
+// summary prints an overview of the running mesh and things to try. The output fits on one screen.
 func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 	var b strings.Builder
 	style := func(code string) func(string) string {
 		return func(text string) string { return m.config.Paint(code, text) }
 	}
 	bold, dim, link := style("1"), style("2"), style("36")
+
 	fmt.Fprintf(&b, "\n%s in %.1f s: three regions, one sign-in.\n\n", bold("The mesh is ready"), took.Seconds())
 	for i, r := range d.Regions {
 		fmt.Fprintf(&b, "  %-8s  %s   %s   %s\n", r.Name,
@@ -27,22 +28,26 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 	fmt.Fprintf(&b, "  %-8s  %s   %s\n", "portal", link(m.issuer()+"/"), dim("the applications a "+
 		"user can access"))
 	fmt.Fprintf(&b, "  %-8s  %s   %s\n\n", "console", link(m.consoleURL(0)+"/"), dim("ana is an owner, bob a viewer"))
+
 	for _, u := range d.Provider.Users {
 		groups := cmp.Or(strings.Join(u.Groups, ", "), "no group")
 		fmt.Fprintf(&b, "  %-20s  password %s  %s\n", u.Username, bold(u.Password), dim(groups))
 	}
 	fmt.Fprintf(&b, "\n  %s\n", dim("dev.json: "+m.path(descriptFile)+"   mesh.yaml: "+d.MeshYAML))
+
 	fmt.Fprintf(&b, "\n%s\n", bold("Try"))
 	ana := d.Provider.Users[0]
 	if profileNote != "" {
 		fmt.Fprintf(&b, "  %s\n", profileNote)
 	}
+
 	type step struct{ what, line string }
 	var devices step
 	if m.kept.Devices {
 		devices = step{"require a managed device or MFA, at " + m.strongURL() + "/device and /strong/mfa",
 			m.tryDevices()}
 	}
+
 	for _, t := range []step{
 		{"trust the certificates (or accept them in the browser)", trust(d.CAFile)},
 		{"sign in as ana in eu-west, then open us-east: no second sign-in", ""},
@@ -69,12 +74,13 @@ func (m *Mesh) summary(d *Description, took time.Duration, profileNote string) {
 			fmt.Fprintf(&b, "  %s\n", t.line)
 		}
 	}
+
 	fmt.Fprintf(&b, "\n%s\n\n", dim("Press Ctrl-C to stop the mesh. Logs follow."))
-	_, _ = m.config.Out.Write([]byte(b.String())) // nobody is left to tell
+	_, _ = m.config.Out.Write([]byte(b.String())) // there is nowhere to report a write error
 }
 
-// trust has the commands by which browsers and curl accept the development CA, which can only speak for
-// localhost. On Linux, Chromium and Chrome have a store of their own.
+// trust returns the commands that make browsers and curl trust the development CA, which is valid only for
+// localhost. On Linux, Chromium and Chrome use their own certificate store.
 func trust(caFile string) string {
 	if runtime.GOOS == "darwin" {
 		return "security add-trusted-cert -r trustRoot " + quote(caFile)
@@ -84,14 +90,14 @@ func trust(caFile string) string {
 		"\n  export CURL_CA_BUNDLE=" + quote(caFile) + "   # for curl"
 }
 
-// curl signs the user's command line in, and opens an application.
+// curl returns the commands that sign in with the CLI and call an application with curl.
 func (m *Mesh) curl(caFile string) string {
 	host := fmt.Sprintf("%s:%d", EchoHost, m.ports.proxy(0))
 	return "export SSL_CERT_FILE=" + quote(caFile) + "\n  " + m.command("login", host) +
 		"\n  curl -H \"Authorization: Bearer $(" + m.command("token", host) + ")\" https://" + host + "/"
 }
 
-// fourth is the whole command that adds a node to the first region.
+// fourth returns the complete command that adds a fourth node, in the first region.
 func (m *Mesh) fourth() string {
 	i := len(regions)
 	return m.command("run", "--name", regions[0]+"-2", "--region", regions[0], "--roles", "proxy",
@@ -101,7 +107,7 @@ func (m *Mesh) fourth() string {
 		"--tls-cert", m.leafCert, "--tls-key", m.leafKey)
 }
 
-// command is a line for a shell, with this program by the shortest path that leads to it from here.
+// command returns a shell command that runs this binary with args, using a relative path if that is shorter.
 func (m *Mesh) command(args ...string) string {
 	binary := m.config.Binary
 	if wd, err := os.Getwd(); err == nil {
@@ -120,7 +126,7 @@ func (m *Mesh) command(args ...string) string {
 	return strings.Join(words, " ")
 }
 
-// quote makes one word of what a shell would take apart.
+// quote quotes a word for the shell, if necessary.
 func quote(word string) string {
 	safe := func(c rune) bool {
 		return c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' ||

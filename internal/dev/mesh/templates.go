@@ -2,7 +2,7 @@ package mesh
 
 import (
 	"bytes"
-	_ "embed" // the templates
+	_ "embed" // for go:embed
 	"errors"
 	"fmt"
 	"io/fs"
@@ -27,7 +27,7 @@ var requestTemplate string
 // render fills in a template.
 func render(name, text string, data any) ([]byte, error) {
 	t, err := template.New(name).Funcs(template.FuncMap{
-		"q": strconv.Quote, // a Go string without controls is a YAML one
+		"q": strconv.Quote, // without control characters, a quoted Go string is valid YAML
 		"indent": func(n int, s string) string {
 			return strings.ReplaceAll(strings.TrimSpace(s), "\n", "\n"+strings.Repeat(" ", n))
 		},
@@ -42,11 +42,12 @@ func render(name, text string, data any) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// writeNodeFile writes one region's node.yaml. One that is there stays: somebody may have edited it.
+// writeNodeFile writes a region's node.yaml. It keeps an existing file, which the user may have edited.
 func (m *Mesh) writeNodeFile(i int) error {
 	if _, err := os.Stat(m.nodeFile(i)); !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	data := struct {
 		Name, Region, DataDir, Mesh, Gossip, Proxy, Console, Ops, Join, Key, Cert, CertKey string
 		Device                                                                             string
@@ -60,6 +61,7 @@ func (m *Mesh) writeNodeFile(i int) error {
 	if m.kept.Devices {
 		data.Device = local(m.ports.device(i))
 	}
+
 	text, err := render("node.yaml", nodeTemplate, data)
 	if err != nil {
 		return err
@@ -70,12 +72,13 @@ func (m *Mesh) writeNodeFile(i int) error {
 	return m.writeFile(regions[i]+"/node.yaml", text)
 }
 
-// writeMeshFile writes mesh.yaml, if it is not there, and returns what it holds.
+// writeMeshFile writes mesh.yaml if it does not exist, and returns its contents.
 func (m *Mesh) writeMeshFile() ([]byte, error) {
 	have, err := os.ReadFile(m.path(meshFile))
 	if !errors.Is(err, fs.ErrNotExist) {
 		return have, err
 	}
+
 	data := struct {
 		Issuer, SignInHost, ConsoleHost, EchoHost, BillingHost, Provider, CA string
 		Regions                                                              []string
@@ -86,6 +89,7 @@ func (m *Mesh) writeMeshFile() ([]byte, error) {
 		ConsoleHost: ConsoleHost, Provider: m.idpURL(), DeviceURL: m.deviceURL(), Echo: m.echoes(),
 		CA: string(m.authority.CertPEM()), Regions: regions[:], Billing: "http://" + local(m.ports.billing()),
 	}
+
 	text, err := render("mesh.yaml", meshTemplate, data)
 	if err != nil {
 		return nil, err
@@ -103,8 +107,8 @@ func (m *Mesh) echoes() (all []instance) {
 	return all
 }
 
-// writeSamples writes the resources of MCP, of access on request and of devices, if they are not there. The
-// user applies them, as steps of the tour.
+// writeSamples writes the sample resources for MCP, just-in-time access and devices, unless the files exist.
+// The user applies them as steps of the tour.
 func (m *Mesh) writeSamples() error {
 	for _, s := range []struct{ file, template, Host, URL string }{
 		{mcpFile, mcpTemplate, mcpHost, "http://" + local(m.ports.mcp())},
