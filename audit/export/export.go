@@ -43,7 +43,8 @@ type Config struct {
 // TLS configures how a receiver and the aggregator authenticate each other.
 type TLS = receiver.TLS
 
-// Validate reports all problems in the configuration. Field paths in the errors are prefixed with field.
+// Validate reports all problems in the configuration. The argument is the path of c in the config file, and
+// prefixes the field paths in the errors.
 func (c *Config) Validate(field string) error {
 	errs := []error{fault.About(names.Valid(field+".name", c.Name), diag.Field.Ref(field+".name"))}
 	bad := func(name, format string, args ...any) {
@@ -87,7 +88,7 @@ func (c *Config) transport() receiver.Transport {
 	return receiver.Transport{Token: c.Token, TLS: c.TLS}
 }
 
-// Check reports whether this machine lacks anything that a valid configuration needs, such as a writable
+// Check returns an error if this machine lacks anything that a valid configuration needs, such as a writable
 // directory. It does not send any records.
 func (c *Config) Check(field string) error {
 	if err := c.transport().Check(field); err != nil {

@@ -57,8 +57,8 @@ func (s *Spool) AdmitsAnonymous() error {
 	return nil
 }
 
-// anonymousCost returns the number of bytes to charge to the anonymous share for r, whose body is size bytes
-// long.
+// anonymousCost returns the number of bytes to charge to the anonymous share for r. size is the length of the
+// record's body.
 func anonymousCost(r *audit.Record, size int) int64 {
 	switch {
 	case r.Actor.Subject != "":

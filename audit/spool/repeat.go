@@ -14,9 +14,9 @@ import (
 // repeatBatch is the number of records that Repeat copies before it saves its progress.
 const repeatBatch = 1000
 
-// Repeat appends the records of run again, starting at sequence number from, because an aggregator has stored
-// different records under their IDs. This happens when a virtual machine is resumed from a memory snapshot,
-// so that two processes write the same run.
+// Repeat appends the records of run again, starting at the given sequence number, because an aggregator has
+// stored different records under their IDs. This happens when a virtual machine is resumed from a memory
+// snapshot, so that two processes write the same run.
 //
 // If run is the current run, a new run is started first. Each copy has the detail "of" set to the original
 // ID, and the old run is then treated as acknowledged. Repeat blocks while the spool is full.
@@ -116,7 +116,7 @@ func (s *Spool) treeAt(run audit.Run, size uint64) (*audit.Tree, error) {
 	return nil, fault.New(fault.NotFound, "run %s: the audit spool does not have record %d", run, size)
 }
 
-// repeat appends the unacknowledged records of seg again, starting at sequence number from.
+// repeat appends the unacknowledged records of seg again, starting at the given sequence number.
 func (s *Spool) repeat(ctx context.Context, seg *segment, from uint64) error {
 	s.mu.Lock()
 	from, end, size := max(from, s.acks[seg.run].Next), seg.seqEnd, seg.end

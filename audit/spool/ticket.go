@@ -19,8 +19,8 @@ type batch struct {
 	done    chan struct{}
 	err     error
 	waiting atomic.Int64 // number of callers waiting for the sync
-	// The sync starts as soon as there are enough waiters (as many as the previous batch had), or at time due
-	// if there is at least one.
+	// The sync starts as soon as the batch has as many waiters as the previous batch had. With fewer waiters,
+	// but at least one, it starts at the due time.
 	enough int64
 	due    time.Time
 }

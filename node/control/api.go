@@ -247,7 +247,7 @@ func (a *Administrators) Unary(
 	}
 	resp, err := a.Controller.serveOnce(ctx, info.FullMethod, req, handler)
 	if outdated, ok := errors.AsType[*txn.OutdatedError](err); ok {
-		_ = grpc.SetTrailer(ctx, outdatedProxies(outdated)) // best effort; the error also lists them
+		_ = grpc.SetTrailer(ctx, outdatedProxies(outdated)) // best effort; the error also lists the nodes
 	}
 	return resp, err
 }

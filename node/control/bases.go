@@ -75,11 +75,13 @@ type baseWalk struct {
 	bases   map[string][]byte
 	exports map[string]string
 
-	// by and at are the author and time of the manifest that the walk has reached.
+	// by and at are the author and the timestamp of the manifest that the walk has reached.
 	by string
 	at time.Time
 
-	stale   map[string][]byte // undecided resources → their hash in that manifest, empty if absent
+	// stale maps the undecided resources to their hashes in that manifest. The hash is empty if the resource is
+	// absent.
+	stale   map[string][]byte
 	absent  map[string]bool   // resources with a stale base that no longer exist
 	foreign map[string]string // conflicting resources, with a description of the change
 
@@ -116,9 +118,9 @@ func newBaseWalk(current *iapmeshv1.Manifest, r request) *baseWalk {
 	return w
 }
 
-// back steps the walk back over the change made at revision at, and reports whether to continue.
+// back moves the walk back past the change made at the given revision, and reports whether to continue.
 func (w *baseWalk) back(past *iapmeshv1.PastManifest, at store.Revision) bool {
-	// An apply gives its new manifest the same timestamp as the replacement of the previous one.
+	// An apply uses the same timestamp for its new manifest and for the ReplacedAt of the previous manifest.
 	replacedAt, by := state.Time(past.ReplacedAt), w.by
 	switch {
 	case replacedAt.Before(w.at):

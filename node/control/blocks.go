@@ -41,7 +41,8 @@ func blockWarnings(
 			continue
 		}
 
-		open := map[string][]string{} // accounts not covered for p, by their provider's name
+		// Revoked accounts that can still sign in through p, by their original provider.
+		open := map[string][]string{}
 		for subject, r := range revoked {
 			other, id, _ := strings.Cut(subject, "/")
 			same := revoked[p.Name+"/"+id]

@@ -181,7 +181,7 @@ func checkIDs(field string, ids map[string]string) error {
 // isValidFor reports true.
 type checkedChange struct {
 	from      *iapmeshv1.Manifest
-	before    [32]byte // digest of the view's configuration, which may be older than from
+	before    [32]byte // before is the digest of the view's configuration, which may be older than the manifest.
 	regions   []string
 	docs      []resource.Document     // all resources after the change, sorted
 	config    *resource.Configuration // compiled from docs

@@ -180,7 +180,7 @@ func (c *Controller) run(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()
 		c.Lead(term, cancel)
-		defer c.Processes.PromptAll() // the responses to the prompted reports name the next leader
+		defer c.Processes.PromptAll() // prompt all nodes to report, so that the responses tell them the next leader
 		defer c.Lead(0, nil)
 		return c.loop(ctx)
 	})

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Forgotten describes commits that one control node still had, but that the mesh lost because other control
-// nodes lost them.
+// Forgotten describes commits that the mesh has lost because other control nodes lost their data, but that
+// one control node still had.
 type Forgotten struct {
 	After, Until revision.Revision // the last commit shared by both states, and the last lost commit
 	Denials      []keyring.Denial

@@ -85,7 +85,8 @@ func (c *Controller) HandIn(
 }
 
 func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial) error {
-	if c.Source.Followed().Keyring.Refuses(d) { // not the view, which also has uncommitted denials
+	// Check the stored state, because the view also contains denials that are only in memory.
+	if c.Source.Followed().Keyring.Refuses(d) {
 		return nil
 	}
 
@@ -97,7 +98,7 @@ func (c *Controller) denyAgain(ctx context.Context, by string, d *keyring.Denial
 	return err
 }
 
-// recordLost merges more into the record of lost commits that is awaiting an administrator's review.
+// recordLost merges additional lost commits into the record that is awaiting an administrator's review.
 func (c *Controller) keepLost(ctx context.Context, more *iapmeshv1.LostCommits) error {
 	if !state.RevisionOf(more.After).Before(state.RevisionOf(more.Until)) {
 		return nil

@@ -307,7 +307,8 @@ func (m *MeshServer) RenewSession(
 	}
 
 	resp, err := m.SignIns.Renew(ctx, req.SessionId, req.Host, req.Secret)
-	if resp.GetOpenOnly() && req.KnowsOpenOnly { // a 0.2 proxy would wrongly issue a token to the browser
+	// A 0.2 proxy does not know OpenOnly, and would wrongly issue a token to the browser.
+	if resp.GetOpenOnly() && req.KnowsOpenOnly {
 		return resp, nil
 	}
 	if err != nil {

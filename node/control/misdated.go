@@ -57,13 +57,13 @@ func (r *redating) event(at *time.Time, deadlines ...*time.Time) {
 	*at, r.changed = now, true
 }
 
-// end corrects a deadline that was computed by adding life to a possibly misdated timestamp.
+// end corrects a deadline that was computed by adding the given lifetime to a possibly misdated timestamp.
 func (r *redating) end(deadline *time.Time, life time.Duration) {
 	began := deadline.Add(-life)
 	r.event(&began, deadline)
 }
 
-// redate calls correct on a copy of each record in all, and appends the modified records to out.
+// redate applies the correction function to a copy of each record, and appends the modified records to out.
 func redate[T any](out []store.Entry, now clock.Reading, all map[string]*T, put func(*T) store.Entry,
 	correct func(*redating, *T),
 ) []store.Entry {

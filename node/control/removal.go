@@ -46,7 +46,7 @@ func onlyStricter(before, after []byte) bool {
 	return maps.EqualFunc(was, is, func(a, b json.RawMessage) bool { return bytes.Equal(a, b) })
 }
 
-// hasItems reports whether the JSON array list contains all items of wanted. Either array may be absent.
+// hasItems reports whether the first JSON array contains all items of the second. Either array may be absent.
 func hasItems(list, wanted json.RawMessage) bool {
 	var have, want []json.RawMessage
 	if len(list) > 0 && json.Unmarshal(list, &have) != nil {

@@ -62,8 +62,9 @@ type reportStream struct {
 	expander report.Expander
 	held     *rollout.Process // nil until the first report is accepted
 
-	mu     sync.Mutex
-	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse] // nil after end
+	mu sync.Mutex
+	// nil once the stream has ended.
+	stream grpc.BidiStreamingServer[iapmeshv1.ReportRequest, iapmeshv1.ReportResponse]
 }
 
 func (s *reportStream) end() {
@@ -158,7 +159,7 @@ func (s *reportStream) keep(ctx context.Context, whole *iapmeshv1.NodeReport) er
 	}
 	err = cmp.Or(provision.CheckNodeFeatures(v, whole.Features), c.checkEpoch(ctx, whole.Revision))
 	if err != nil {
-		whole.Revision, whole.Problem = nil, err.Error() // 0.2 acknowledges revisions that it cannot read
+		whole.Revision, whole.Problem = nil, err.Error() // a 0.2 node acknowledges revisions that it cannot read
 	}
 	c.Reports.Set(s.node, whole)
 	return err

@@ -118,10 +118,10 @@ func proxyGroups(s *keyring.Snapshot) map[string]*keyring.Node {
 	return out
 }
 
-// groupsLacking returns the recipient groups in which resource d needs the named secret but lacks it, given
-// that the groups in have hold a copy. A route needs the secret only on the proxies that connect to its
-// application, as determined by planUpstreams in node/proxy. The copy for all regions cannot be used in a
-// private region, or as the password of a role.
+// groupsLacking returns the recipient groups in which resource d needs the named secret but lacks it. The
+// have argument lists the groups that hold a copy. A route needs the secret only on the proxies that connect
+// to its application, as determined by planUpstreams in node/proxy. The copy for all regions cannot be used
+// in a private region, or as the password of a role.
 func lacking(s *keyring.Snapshot, d resource.Document, name string, have []string) (groups []string) {
 	route, ok := d.Spec.(*resource.Route)
 	shared, private := slices.Contains(have, keyring.GroupProxies), false

@@ -71,7 +71,7 @@ func nextVoterChange(seats []seat) *seat {
 	case promote == nil && mayJoin && voters < MaxVoters:
 		return nil // wait for the joining member, which makes the count odd without losing a replica
 	case unheardVoter && len(best) > 1:
-		return nil // wait, because the unheard voter may turn out to be the one that is down
+		return nil // wait, because a voter whose health is still unknown may turn out to be down
 	case 2*votersUp <= voters-1:
 		return promote
 	}

@@ -11,7 +11,7 @@ import (
 // others search it.
 type Builder struct {
 	mu     sync.RWMutex
-	fields [256]map[string]int32 // term → index in lists, sharded by the term's first byte
+	fields [256]map[string]int32 // maps each term to its index in lists; sharded by the term's first byte
 	lists  []list
 	layout Layout
 }

@@ -83,7 +83,7 @@ type Block struct {
 	Row     uint32 // row of the first record
 	Seq     uint64 // sequence number of the first record
 	Period  Period
-	Redated bool // whether any record's future timestamp was corrected to an earlier time
+	Redated bool // true if a record's timestamp was in the future and has been corrected
 }
 
 // Postings lists the rows of one part that contain a term.

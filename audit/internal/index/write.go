@@ -113,7 +113,8 @@ func (w *writer) close() error {
 // Merge combines files into a single File, including only the parts for which keep returns true.
 func Merge(out io.Writer, files []*Reader, keep func(file, part int) bool) error {
 	w := newWriter(out)
-	numbers := make([][]int, len(files)) // [file][part] → new part number, or -1 if dropped
+	// New part numbers by file and old part number; -1 if the part is dropped.
+	numbers := make([][]int, len(files))
 	cursors := make([]*cursor, len(files))
 	for i, f := range files {
 		for part, p := range f.Parts {

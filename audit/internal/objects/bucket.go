@@ -26,8 +26,9 @@ import (
 )
 
 const (
-	attempts    = 3                // maximum tries for a retryable request
-	patience    = 15 * time.Second // plus one second per slowestRate bytes
+	attempts = 3 // maximum tries for a retryable request
+	// attemptTimeout is the base timeout of one attempt. One second is added per slowestRate bytes.
+	patience    = 15 * time.Second
 	slowestRate = 128 << 10
 	maxPage     = 4 << 20 // bytes per listing page: 1,000 keys of at most 1 KiB
 	// maxListed limits the number of objects of one kind. A longer listing is treated as an outage, so nothing
@@ -252,9 +253,9 @@ func word(text string) string {
 	return text
 }
 
-// wrapErr annotates err with the bucket and the operation. It generally keeps only the message of the cause,
-// so that callers cannot mistake a missing credentials file for a missing object, or a truncated response for
-// the end of the object.
+// wrapErr annotates err with the bucket and the operation. Except for a missing object or a cancellation, it
+// keeps only the message of the cause. Callers therefore cannot mistake a missing credentials file for a
+// missing object, or a truncated response for the end of the object.
 func (b *Bucket) failed(doing string, err error) error {
 	var refused *refusal
 	switch {
@@ -321,7 +322,8 @@ func (b *Bucket) try(ctx context.Context, r request) error {
 	if response.StatusCode/100 != 2 {
 		refused := &refusal{status: response.StatusCode, ofWrite: r.method == http.MethodPut,
 			Region: response.Header.Get("X-Amz-Bucket-Region")}
-		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused) // best effort
+		// Best effort; the status code is reported anyway.
+		_ = xml.NewDecoder(io.LimitReader(response.Body, maxRefusal)).Decode(refused)
 		return refused
 	}
 

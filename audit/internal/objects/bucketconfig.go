@@ -37,7 +37,8 @@ var (
 	kmsKeyID   = lazy.MustCompile(`^[\w:/.=@+-]{1,512}$`)
 )
 
-// Validate reports all problems in the configuration. Field paths in the errors are prefixed with field.
+// Validate reports all problems in the configuration. The argument is the path of c in the config file, and
+// prefixes the field paths in the errors.
 func (c BucketConfig) Validate(field string) error {
 	var errs []error
 	bad := func(name, text string) { errs = append(errs, diag.FieldError(field+name, "%s", text)) }
@@ -77,7 +78,7 @@ func (c BucketConfig) Validate(field string) error {
 		receiver.ValidToken(field+".secret_access_key", c.SecretAccessKey))...)
 }
 
-// Check reports whether this machine lacks anything that a valid configuration needs, such as a readable
+// Check returns an error if this machine lacks anything that a valid configuration needs, such as a readable
 // credentials file. It does not send any request.
 func (c BucketConfig) Check(field string) error {
 	var errs []error

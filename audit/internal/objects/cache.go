@@ -140,7 +140,8 @@ func (r *cached) load(first, last int64) ([]byte, error) {
 		return nil, err
 	}
 	for rest := data; len(rest) > 0; first++ {
-		part := make([]byte, min(len(rest), cacheBlock)) // copy, because a subslice would pin all of data
+		// Copy, because a subslice would keep the whole buffer in memory.
+		part := make([]byte, min(len(rest), cacheBlock))
 		rest = rest[copy(part, rest):]
 		r.cache.add(block{blockKey{r.object, first}, part})
 	}

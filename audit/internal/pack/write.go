@@ -155,7 +155,7 @@ func (w *Writer) copyUntil(offset int64) error {
 	return nil
 }
 
-// endBlock flushes the current block if its size in bytes has reached least.
+// endBlock flushes the current block if it has reached the given size in bytes.
 func (w *Writer) endBlock(least int64) error {
 	l := &w.layout
 	last := len(l.Rows) - 1
@@ -191,7 +191,8 @@ func (w *Writer) Close(size int64) error {
 	return w.file.Close()
 }
 
-// Compare returns an error unless the pack reads back as exactly the given segment of size bytes.
+// Compare returns an error unless the pack's contents are identical to the given segment, whose length is
+// size.
 func (r *Reader) Compare(segment io.ReaderAt, size int64) error {
 	if r.Size() != size {
 		return fmt.Errorf("the pack has %d bytes of a segment of %d", r.Size(), size)
