@@ -90,11 +90,13 @@ func (s *Service) endIsDue(v *state.View, n *keyring.Node) bool {
 	switch {
 	case end.Run == kept.Run && end.Size == kept.Size && end.Stored == kept.Stored && end.Closed == kept.Closed:
 		return false
-	case kept.Closed && !end.Closed: // restarted, so the next leader must not treat the old end as final
+	// The node has restarted, so the next leader must not treat the old end position as final.
+	case kept.Closed && !end.Closed:
 		return true
 	case !end.Closed && s.Reports.Live(n.ID): // an idle node reports only every few seconds
 		return false
-	case end.Closed && v.Keyring.LeaveAfter(n) != 0: // record the shutdown, or it looks like a partition
+	// Record the shutdown, so that the next leader does not mistake it for a partition.
+	case end.Closed && v.Keyring.LeaveAfter(n) != 0:
 		return s.mayChange(n.ID + " audit log")
 	}
 	return s.Now().Sub(end.At) >= keepEndAfter && s.mayChange(n.ID+" audit log")
@@ -109,7 +111,7 @@ func (s *Service) CloseAuditLog(ctx context.Context, id string, end *iapmeshv1.A
 		return fault.New(fault.Invalid, "node %s: invalid audit log end position", id)
 	}
 
-	// Act may retry the transaction.
+	// Check the rate limit only once, because Act may retry the transaction.
 	allowed := sync.OnceValue(func() bool { return s.mayChange(id + " audit log") })
 	_, err = s.Act(ctx, "close the audit log of node "+id, func(t *txn.Tx) error {
 		n, err := t.Node(id)

@@ -15,7 +15,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// CheckNodeFeatures returns an error if features lacks any feature that the mesh is using.
+// CheckNodeFeatures returns an error if a node with the given features lacks a feature that the mesh is
+// using.
 func CheckNodeFeatures(v *state.View, features []string) error {
 	if lacks := feature.Missing(v.FeaturesInUse(), features); len(lacks) > 0 {
 		return state.LacksInUse(lacks)

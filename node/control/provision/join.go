@@ -259,7 +259,7 @@ func (s *Service) enrol(t *txn.Tx, j *joiner) (node *keyring.Node, resumed bool,
 	return &admitted, false, s.Secrets.AddToGroups(t, &admitted)
 }
 
-// resume checks that j is a retry of the join attempt that created the node known.
+// resume checks that j is a retry of the join attempt that created the given node.
 func resume(key *keyring.Key, known *keyring.Node, j *joiner) error {
 	if err := keyring.ResumeJoin(*key, *known, keyring.JoinIdentity{
 		JoinID: hex.EncodeToString(j.body.JoinId), Key: key.ID, NodeKey: j.nodeKey,
@@ -355,7 +355,7 @@ func FirstSessionKey(t *txn.Tx, n *keyring.Node) error {
 	return nil
 }
 
-// ControlNodes returns the control nodes and their addresses. The node whose ID is first is listed first.
+// ControlNodes returns the control nodes and their addresses, starting with the node that has the given ID.
 func ControlNodes(v *state.View, first string) []*iapmeshv1.ControlNode {
 	var out []*iapmeshv1.ControlNode
 	for _, n := range slices.SortedFunc(slices.Values(v.Keyring.ControlNodes()), keyring.CompareNodes) {

@@ -70,7 +70,8 @@ func wouldAdmit(s *keyring.Snapshot, key *keyring.Key, facts keyring.JoinFacts) 
 	if old != nil {
 		oldID = old.ID
 	}
-	if node.Name != "" || key.ReplaceAfter == 0 { // an unnamed node might replace another and take its slot
+	// Without a name, assume that the node may replace another node and take its slot.
+	if node.Name != "" || key.ReplaceAfter == 0 {
 		facts.ActiveNodes = s.CountActive(key.ID, oldID)
 	}
 

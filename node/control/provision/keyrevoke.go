@@ -88,7 +88,7 @@ func (all keyRevocations) sessionKeys() (keys []*keyring.SigningKey) {
 	return keys
 }
 
-// with returns all merged with the changes of a later commit. The receiver may be nil.
+// with returns the receiver merged with the changes of a later commit. The receiver may be nil.
 func (all keyRevocations) with(later keyRevocations) keyRevocations {
 	sum := slices.Clone(later)
 	for i, r := range all {

@@ -313,7 +313,8 @@ func needsApproval(t *txn.Tx, grants []keyring.Role) (bool, error) {
 }
 
 // checkKeyUnused returns Conflict if the mesh already uses a public key for any purpose, because a signature
-// made for one purpose could be accepted for another. what describes the key in the error message.
+// made for one purpose could be accepted for another. The what argument describes the key in the error
+// message.
 func unusedKey(t *txn.Tx, what string, public ed25519.PublicKey) error {
 	for _, known := range []struct{ path, as string }{
 		{state.KeyPath(keyring.KeyID(public)), "a provisioning key"},

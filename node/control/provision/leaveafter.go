@@ -96,12 +96,12 @@ func (s *Service) dismiss(ctx context.Context, due []*keyring.Node) error {
 	return err
 }
 
-// mayServeFor returns how long a node that is removed now might keep serving, during which its departure
-// counts as unconfirmed. That is until max_staleness has closed all its routes, but no longer than --wait
-// waits for any other silent node.
+// mayServeFor returns how long a node that is removed now might keep serving. Its departure counts as
+// unconfirmed during that time. The period lasts until max_staleness has closed all of the node's routes. It
+// is capped at keyring.LeftAfter, which is how long --wait waits for any other silent node.
 //
-// The result is 0 if the node reported a shutdown, unless its whole region is silent, in which case it may
-// have restarted behind a partition.
+// The result is 0 if the node reported a shutdown. This does not apply if its whole region is silent, because
+// the node may have restarted behind a partition.
 func (s *Service) mayServeFor(v *state.View, n *keyring.Node) time.Duration {
 	running := func(p *keyring.Node) bool { return p.HasRole(keyring.RoleProxy) && s.Reports.Live(p.ID) }
 	if n.AuditLogEnd.Closed && slices.ContainsFunc(v.Keyring.NodesIn(n.Region), running) {

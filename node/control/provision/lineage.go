@@ -261,9 +261,9 @@ func (s *Snapshot) blast(changed []keyring.Node, behind []*keyring.SigningKey) *
 	return out
 }
 
-// assertionKeysOf returns the assertion keys whose private key a revoked node could decrypt, except those
-// already in listed. These keys are revoked immediately, whereas a quarantined node's assertion keys are
-// rotated normally.
+// assertionKeysOf returns the assertion keys whose private key a revoked node could decrypt, omitting keys
+// that are already listed. These keys are revoked immediately, whereas a quarantined node's assertion keys
+// are rotated normally.
 func assertionKeysOf(
 	v *state.View, after map[string]*keyring.Node, listed []*iapmeshv1.SigningKey,
 ) []*iapmeshv1.SigningKey {
@@ -280,7 +280,7 @@ func assertionKeysOf(
 }
 
 // routesLost returns the routes that an active proxy currently serves in a region, and that no proxy in that
-// region would serve once the nodes in after are stopped.
+// region would serve once the given nodes are stopped.
 func routesLost(v *state.View, after map[string]*keyring.Node) []*iapmeshv1.RouteLoss {
 	regions := map[string][]*keyring.Node{}
 	var order []string

@@ -64,7 +64,8 @@ func revokeKnownKeys(t *txn.Tx, was *keyring.Node) (all bool, err error) {
 	}
 
 	known := knownAssertionKeys(t.View, was)
-	if !was.Trusted() { // a trusted node's SSH CAs are replaced with its recipient group's key
+	// A trusted node's SSH CAs are instead revoked when its recipient group's key is rotated.
+	if !was.Trusted() {
 		known = append(known, sshca.KnownTo(t.View.Keyring, was)...)
 	}
 
@@ -162,9 +163,9 @@ type revoking struct {
 	endApproved bool // also end the memberships that the revoked user approved
 }
 
-// latest returns the timestamp for records that must not expire early: the transaction's time or, if the
-// clock has been set back, the later time. Otherwise a revocation could expire as soon as the clock is
-// corrected.
+// latest returns the timestamp for records that must not expire early. This is the transaction's time, unless
+// the clock has been set back, in which case it is the latest possible current time. Otherwise a revocation
+// could expire as soon as the clock is corrected.
 func (s *Service) latest(t *txn.Tx) time.Time {
 	if now := s.Clock.Read(); now.Jump() < 0 {
 		return now.Latest.Truncate(time.Millisecond)

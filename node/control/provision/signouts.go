@@ -24,7 +24,8 @@ type ReadToken func(v *state.View, token string) (id, subject string, err error)
 // Limits on the sessions that one node may end. They are needed because every node stores each revocation for
 // keyring.SignedOutFor.
 const (
-	MaxSignOuts       = 60_000 // with the session's token; sized for a busy proxy's evening peak
+	// MaxSignOuts limits sign-outs with the session's token. It is sized for a busy proxy's evening peak.
+	MaxSignOuts       = 60_000
 	signOutsPerSecond = 100
 	signOutBurst      = 1000
 	// MaxUnprovedEnds limits sign-outs without the session's token. They occur because the sign-in host's
@@ -67,7 +68,7 @@ func (s *Service) EndSession(
 
 	if r := v.Keyring.Revocations[keyring.RevokeSession][req.SessionId]; r != nil &&
 		r.Reason == reasonUnproved && detail["reason"] == reasonUnproved {
-		return v.Revision, nil // a browser also lists already ended sessions when it signs out
+		return v.Revision, nil // already revoked; a browser's sign-out also lists its earlier sessions
 	}
 	return s.signOut(ctx, v, node, "EndSession", detail)
 }

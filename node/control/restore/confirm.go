@@ -163,10 +163,10 @@ func revokedCount(c *keyring.Contents) *iapmeshv1.RevokedCount {
 // confirmBatch is the maximum number of keys and nodes that a confirmation releases in one commit.
 const confirmBatch = 80
 
-// ConfirmRestoration reopens the mesh and releases the keys and nodes on the restore list, apart from those
-// in except (IDs or names). digest identifies the list that the administrator reviewed. If the list has
-// changed since, nothing happens. A node that has not reported its denials is released only if unreported is
-// set, because it may be the only node that knows about a revocation.
+// ConfirmRestoration reopens the mesh and releases the keys and nodes on the restore list, apart from the
+// exceptions, which are given by ID or name. digest identifies the list that the administrator reviewed. If
+// the list has changed since, nothing happens. A node that has not reported its denials is released only if
+// unreported is set, because it may be the only node that knows about a revocation.
 //
 // An exception can also quarantine a control node that the restore kept, unless that node is the leader or a
 // voter.
@@ -322,8 +322,8 @@ func (s *Service) acceptList(t *txn.Tx, by string, c confirmation) (*keyring.Res
 // checkSameExceptions rejects a repeated confirmation whose exceptions differ from the original ones. New
 // exceptions cannot take effect, because keys and nodes may already have been released.
 func sameExceptions(c *keyring.Contents, r *keyring.Restoration, except []string) error {
-	// Leave out entries that were stopped before the confirmation, because a name in except could match them
-	// too.
+	// Leave out entries that were stopped before the confirmation, because an exception given by name could
+	// match them too.
 	var list keyring.RestoreList
 	for _, h := range r.List.Keys {
 		k := c.Keys[h.ID]
@@ -389,7 +389,7 @@ func (s *Service) awaitApproval(
 		"%d nodes that would be released have not reported their denials yet: %s", len(silent), names)
 }
 
-// resolveExceptions resolves the IDs and names in except to the sorted IDs of entries in pending.
+// resolveExceptions resolves exceptions, given by ID or name, to the sorted IDs of the pending entries.
 func exceptions(c *keyring.Contents, pending keyring.RestoreList, except []string) ([]string, error) {
 	var out []string
 	for _, ref := range except {

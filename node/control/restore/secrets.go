@@ -74,7 +74,8 @@ func (s *Service) restoreSecretsOf(ctx context.Context, r *restoring, group stri
 			t.Put(state.PutSecret(&resealed))
 		}
 
-		more = more && t.Writes() > 0 // with no writes, the records exist but the view cannot read them
+		// If nothing was written, stop: the remaining records exist, but the view cannot read them.
+		more = more && t.Writes() > 0
 		return nil
 	})
 	return more, err
