@@ -13,8 +13,9 @@ import (
 // long enough to cover a weekend.
 const lateReturnFor = 3 * 24 * time.Hour
 
-// lateReturns warns about nodes that returned after so long that only their provisioning key kept them from
-// being removed. Each node authenticated with its private key, but so could a thief who has its disk.
+// lateReturns warns about nodes that returned after so long offline that they would have been removed if
+// their provisioning key had not allowed the absence. Each node authenticated with its private key, but so
+// could a thief who has its disk.
 func (t *Tracker) lateReturns(v *state.View) []*iapmeshv1.Warning {
 	var nodes []*keyring.Node
 	var last *keyring.Node

@@ -103,7 +103,8 @@ func (im *impact) ofProxy(w *iapmeshv1.Warning, match func(*resource.Route) bool
 	return im.cache[key]
 }
 
-// ofHosts returns the routes on the hosts. The sign-in host affects every route that users sign in to.
+// ofHosts returns the routes that are served on the given hosts. A failure of the sign-in host affects every
+// route that requires sign-in.
 func (im *impact) ofHosts(hosts []string) []string {
 	failing := map[string]bool{}
 	for _, host := range hosts {

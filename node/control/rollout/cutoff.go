@@ -21,7 +21,7 @@ const (
 type verdict int
 
 const (
-	noEvidence verdict = iota // the node reports, gossip has lost it, or no witness can tell
+	noEvidence verdict = iota // the node is reporting, is missing from gossip, or has no witness
 	undecided                 // gossip sees the node, but may not have detected a failure yet
 	nodeCutOff                // gossip has kept seeing the node, so it is running
 )
@@ -83,7 +83,7 @@ func (ws *witnesses) verdict(n *keyring.Node) verdict {
 
 func (ws *witnesses) since(at time.Time) time.Duration { return ws.Now().Sub(at) }
 
-// in returns the witnesses of a pool.
+// in returns the witnesses in a gossip pool.
 func (ws *witnesses) in(pool string) []witness {
 	if found, known := ws.byPool[pool]; known {
 		return found
@@ -122,8 +122,8 @@ func listsGaps(n *keyring.Node, report Report) bool {
 		report.GetProblem() == "" && len(report.GetWarnings()) < health.MaxReported
 }
 
-// covers reports whether the witness would list a node if it were missing. A full list may omit the nodes
-// whose certificates are older than the last one listed.
+// covers reports whether the witness would list n if n were missing from its gossip. A list that has reached
+// its size limit may omit nodes whose certificates are older than the last listed node's certificate.
 func (w witness) covers(n *keyring.Node) bool {
 	if !health.Gossips(w.node, n) {
 		return false

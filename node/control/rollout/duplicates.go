@@ -86,7 +86,8 @@ func (a advertised) conflicts(nodes []*keyring.Node) map[string][]*keyring.Node 
 	return pools
 }
 
-// isPublic reports whether an address is the same endpoint in every network. A name may resolve differently.
+// isPublic reports whether an address is a public IP address, and thus the same endpoint in every network.
+// Host names are not, because they may resolve differently in each network.
 func isPublic(address string) bool {
 	parsed, err := netip.ParseAddrPort(address)
 	ip := parsed.Addr().Unmap()

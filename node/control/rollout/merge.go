@@ -92,7 +92,7 @@ func nodeRefs(nodes []*keyring.Node) (refs []string) {
 	return refs
 }
 
-// someNodes names the first few nodes, and counts the others.
+// someNodes formats a list of nodes for a message. It names the first few nodes and counts the rest.
 func someNodes(nodes []*keyring.Node) string {
 	var names []string
 	for _, n := range nodes {

@@ -31,7 +31,7 @@ type unknownNode struct {
 }
 
 const (
-	maxUnknownNodes = 10_000 // further nodes are told to stop, but not listed
+	maxUnknownNodes = 10_000 // additional nodes are told to stop, but are not listed
 	// An unknown node stays listed for this long after its last request.
 	unknownStoppedFor = 2 * time.Minute
 	unknownServingFor = time.Hour

@@ -61,11 +61,11 @@ func (e *SecondProcessError) Unwrap() error {
 
 // hold registers a stream as the one that reports for a node. If the node already has a stream, hold waits
 // until that stream ends or times out, as after a power cut, and then replaces it. If the existing process
-// proves to be alive, hold returns a SecondProcessError. The proof takes two reports, because the first may
-// have been delayed in the network, while the second follows a response that was sent after this call.
+// proves to be alive, hold returns a SecondProcessError. The proof takes two reports: the first may have been
+// delayed in the network, but the second is sent only after the leader has responded to the first.
 //
-// A new leader knows of no process, and both processes reconnect at the same time. If newLeader is set, the
-// process that started first therefore replaces the other, as under the previous leader.
+// After an election, the new leader knows of neither process, and both reconnect at the same time. If
+// newLeader is set, the process that started first therefore wins, as it did under the previous leader.
 func (h *Processes) hold(
 	ctx context.Context, node, address string, started time.Time, newLeader bool,
 ) (*Process, error) {

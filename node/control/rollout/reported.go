@@ -41,7 +41,7 @@ func aboutProxy(v *state.View, by *keyring.Node, subject string) bool {
 	return by.HasRole(keyring.RoleControl) && n != nil && n.Trusted() && n.HasRole(keyring.RoleProxy)
 }
 
-// aboutOwnCertificate accepts two subjects: the node itself, for its certificate files, and any secret that
+// aboutOwnCertificate reports whether subject is the node itself (for its certificate files) or a secret that
 // the node may hold.
 func aboutOwnCertificate(v *state.View, by *keyring.Node, subject string) bool {
 	name, isSecret := strings.CutPrefix(subject, expiry.SecretPrefix)
@@ -85,7 +85,7 @@ var reportables = map[iapmeshv1.WarningKind]reportable{ // read-only
 	iapmeshv1.WarningKind_WARNING_KIND_JOIN_KEY:            {about: aboutJoinKey},
 }
 
-// liveReports yields each of the nodes that is trusted and live, with its last report.
+// liveReports yields each trusted and live node in nodes, together with its last report.
 func (t *Tracker) liveReports(nodes []*keyring.Node) iter.Seq2[*keyring.Node, Report] {
 	return func(yield func(*keyring.Node, Report) bool) {
 		for _, n := range nodes {

@@ -34,8 +34,8 @@ type Reports struct {
 // Heard counts the reports that callers of Changed may be waiting for.
 type Heard struct {
 	Acks uint64 // reports in which a node's revision changed
-	// News counts a node's first report, its first after a silence, and reports of a shutdown or of changed
-	// features or addresses.
+	// News counts each node's first report, its first report after a gap, and reports of a shutdown or of
+	// changed features or addresses.
 	News uint64
 }
 
@@ -236,7 +236,7 @@ func (r *Reports) Sessions(v *state.View) *LiveSessions {
 	return out
 }
 
-// Count adds up the sessions that these nodes have signed.
+// Count returns the number of live sessions that the given nodes have issued.
 func (l *LiveSessions) Count(minters ...string) *iapmeshv1.SessionCount {
 	out := &iapmeshv1.SessionCount{Silent: l.silent}
 	for _, node := range minters {

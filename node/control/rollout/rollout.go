@@ -73,7 +73,8 @@ type Tracker struct {
 	outsiders outsiders
 
 	forcing sync.Mutex
-	forced  map[string]time.Time // by rotation, until when it waits for no node; guarded by forcing
+	// forced maps each forced rotation to the time until which it waits for no node. Guarded by forcing.
+	forced map[string]time.Time
 }
 
 // New returns a Tracker, and sets w.OtherClocks to the clocks that the other control nodes report.
@@ -185,7 +186,7 @@ func jwksMaxAge(v *state.View) time.Duration {
 	return time.Duration(v.Config.Settings.JWKSMaxAge)
 }
 
-// Stuck lists the nodes that report but do not apply changes. Rotations no longer wait for them.
+// Stuck lists the nodes that are reporting but not applying changes. Rotations do not wait for them.
 func (t *Tracker) Stuck(v *state.View) (ids []string, since []time.Time) {
 	facts := t.Facts(v, "")
 	for _, a := range facts.Acks {

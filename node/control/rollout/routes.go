@@ -175,7 +175,8 @@ func (w *ways) warnings() (out []*iapmeshv1.Warning) {
 }
 
 // lostRoutes returns, by region, the routes that cannot be served because the region's proxies are down. It
-// ignores proxies that dial out: no user connects to them, and the routes' own warning names their region.
+// ignores dial-out proxies, because users do not connect to them, and the route warning already names their
+// region.
 func (w *ways) lostRoutes() map[string][]string {
 	lost := map[string][]string{}
 	for _, r := range w.view.Config.Routes {
@@ -198,7 +199,7 @@ func hasUpstreamIn(r *resource.Route, region string) bool {
 	return slices.ContainsFunc(r.Upstreams, func(u resource.Upstream) bool { return u.Region == region })
 }
 
-// entryObstacle explains why no proxy can accept a route's users, or returns "" if one can.
+// entryObstacle explains why no proxy can accept user requests for a route. It returns "" if some proxy can.
 func (w *ways) entryObstacle(r *resource.Route) string {
 	public := func(n *keyring.Node) bool { return !n.Private }
 	// A private proxy never forwards to another proxy, and connects only within its region.
@@ -247,8 +248,8 @@ func (w *ways) obstacle(r *resource.Route) string {
 	return strings.Join(slices.Compact(causes), "; ")
 }
 
-// whyUnavailable explains why none of the proxies both matches fits and is working. It returns "" if such a
-// proxy exists.
+// whyUnavailable explains why there is no working proxy for which fits returns true. It returns "" if there
+// is such a proxy.
 func (w *ways) lacking(proxies []*keyring.Node, fits func(*keyring.Node) bool) string {
 	switch i := slices.IndexFunc(proxies, fits); {
 	case len(proxies) == 0:

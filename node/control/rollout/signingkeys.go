@@ -19,8 +19,9 @@ const namesPerKey = 5
 // would take gigabytes.
 const maxNames = 6_000_000
 
-// OfSigningKeys returns keys with the Rollout of each. A summary names a few nodes that are behind, and the
-// key's own node if it is behind and silent. The result is always a summary if it would exceed maxNames.
+// OfSigningKeys returns the status of each key, including its rollout. A summary names only a few nodes that
+// are behind, plus the key's own node if it is behind and silent. The result is always a summary if it would
+// otherwise exceed maxNames.
 func (t *Tracker) OfSigningKeys(keys []*keyring.SigningKey, summary bool) []*iapmeshv1.SigningKeyStatus {
 	// Keys that are missing from the same nodes share a rollout. It is computed for the newest of those keys,
 	// so that a concurrent report cannot make a key appear in force too early.

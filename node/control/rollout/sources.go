@@ -15,17 +15,17 @@ import (
 // concurrently, and does not modify the result.
 type WarningSource func(context.Context, *state.View) []*iapmeshv1.Warning
 
-// WithView adapts a source that needs only the view.
+// WithView converts a function that needs only the view to a WarningSource.
 func WithView(source func(*state.View) []*iapmeshv1.Warning) WarningSource {
 	return func(_ context.Context, v *state.View) []*iapmeshv1.Warning { return source(v) }
 }
 
-// WithoutView adapts a source that needs no arguments.
+// WithoutView converts a function without arguments to a WarningSource.
 func WithoutView(source func() []*iapmeshv1.Warning) WarningSource {
 	return func(context.Context, *state.View) []*iapmeshv1.Warning { return source() }
 }
 
-// AddWarningSources registers the sources of other components. Call it before the node serves requests.
+// AddWarningSources registers warning sources from other components. Call it before the node serves requests.
 func (t *Tracker) AddWarningSources(sources ...WarningSource) {
 	t.sources = append(t.sources, sources...)
 }
@@ -52,8 +52,8 @@ func (t *Tracker) builtInSources() []WarningSource {
 	}
 }
 
-// Warnings returns the warnings of all sources, the most serious first. Each has a code. Status adds the
-// nodes and regions that are down.
+// Warnings returns the warnings from all sources, most serious first. Every warning has a code. Warnings
+// about nodes and regions that are down are added by Status.
 func (t *Tracker) Warnings(ctx context.Context, v *state.View) (out []*iapmeshv1.Warning) {
 	for _, source := range append(t.builtInSources(), t.sources...) {
 		for _, w := range source(ctx, v) {

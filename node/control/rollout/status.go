@@ -36,7 +36,7 @@ type Demoter interface {
 	DemoteVoter(ctx context.Context, id string) error
 }
 
-// Voter is a member of the engine's consensus.
+// Voter is a member of the storage engine's consensus group.
 type Voter struct {
 	ID, Address string
 	Voter       bool

@@ -20,7 +20,7 @@ type survey struct {
 	facts    keyring.PromoteFacts // excludes scaledIn; the lagging nodes come first, ordered by ID
 	lagging  []laggingNode        // excludes scaledIn; ordered by region and name
 	scaledIn []laggingNode        // the lagging proxies that were scaled in
-	doubtful []*keyring.Node      // nodes that may serve although they should not
+	doubtful []*keyring.Node      // nodes that should not be serving, but might be
 }
 
 type laggingNode struct {
@@ -60,8 +60,8 @@ func (t *Tracker) newSurvey(latest revision.Revision) *survey {
 	return s
 }
 
-// rollout returns the rollout of a revision, which names at most limit nodes in each list, and the IDs of all
-// nodes that are behind.
+// rollout returns the rollout of a revision, with at most limit nodes in each list. It also returns the IDs
+// of all nodes that are behind.
 func (s *survey) rollout(at revision.Revision, limit int) (*iapmeshv1.Rollout, keyring.Readiness) {
 	t, facts := s.tracker, s.facts
 	facts.Acks = slices.Clip(facts.Acks)

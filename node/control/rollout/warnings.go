@@ -56,7 +56,8 @@ func (t *Tracker) expiryWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 		health.OwnerWarnings(v.Keyring, t.Now()), t.expiry.Warnings(v, t.Now()))
 }
 
-// nodeWarnings reports nodes that apply no changes, run twice, or have a wrong clock.
+// nodeWarnings returns warnings for nodes that are not applying changes, are running twice, or have a wrong
+// clock.
 func (t *Tracker) nodeWarnings(v *state.View) (out []*iapmeshv1.Warning) {
 	stuck, since := t.Stuck(v)
 	for i, id := range stuck {

@@ -57,7 +57,8 @@ func (t *Tracker) describeUnconfirmed(
 	return listed, moreServing + moreStopped
 }
 
-// describeBehind describes the first nodes by region and name, and counts the others.
+// describeBehind sorts nodes by region and name, and describes at most the given number of them. It also
+// returns how many nodes it omitted.
 func (t *Tracker) describeBehind(
 	v *state.View, nodes []*keyring.Node, most int,
 ) (first []*iapmeshv1.NodeBehind, more uint32) {

@@ -108,8 +108,8 @@ func (s *Service) RotateAssertionKeys(ctx context.Context, v *state.View) error 
 }
 
 // slotWantsKey reports whether a region and route selector need a new assertion key. If they have no proxies,
-// a key is needed only if a successor was requested, because applications still trust the old key and the
-// last proxy knows it.
+// a key is needed only if a successor was requested. That case matters because applications still trust the
+// old key, which the last proxy to leave knows.
 func (s *Service) slotWantsKey(v *state.View, region, selector string) bool {
 	period := 24 * time.Hour
 	if v.Config.Settings != nil {

@@ -73,8 +73,8 @@ func changeRing(t *txn.Tx,
 }
 
 // gossipGroupKey returns the group key that encrypts the gossip ring. It returns errRingExposed while a
-// distrusted node has that key. The group rotation that removes such a node, or a departed node, starts a
-// gossip key rotation itself.
+// distrusted node has that key. The group rotation that removes the node also rotates the gossip key, as does
+// the group rotation after an orderly departure.
 func (s *Service) gossipGroupKey(t *txn.Tx) (seal.GroupKey, error) {
 	a, err := t.Group(keyring.GroupGossip)
 	if err != nil {

@@ -94,7 +94,7 @@ func (s *Service) addAffinityKey(t *txn.Tx, group string) error {
 	return s.makeSecret(t, key, keyring.SecretAffinity, 32)
 }
 
-// addMembers creates a recipient group, or adds the members that are missing.
+// addMembers adds any missing members to a recipient group, creating the group if necessary.
 func (s *Service) addMembers(t *txn.Tx, name string, members []*keyring.Node) error {
 	a, err := t.Group(name)
 	if fault.Is(err, fault.NotFound) {

@@ -84,7 +84,7 @@ func severityOf(n *keyring.Node, group string, distrustedAt time.Time, distrust 
 // exposure describes the former members that still know a recipient group's secrets.
 type exposure struct {
 	gone  []string  // former members that have the group key
-	worst severity  // highest severity among gone
+	worst severity  // highest severity among the former members
 	first time.Time // time of the earliest orderly departure
 	// revokedAt is the last time that a current or former member was revoked since the key was created. It is
 	// zero if none was.
@@ -131,7 +131,7 @@ func distrustedSinceRotation(s *keyring.Snapshot, group string) bool {
 // urgent reports whether the keys must be replaced immediately, without a grace period.
 func (e exposure) urgent() bool { return e.worst >= distrusted || !e.revokedAt.IsZero() }
 
-// none reports whether only members know the keys.
+// none reports whether the keys are known only to current members.
 func (e exposure) none() bool { return e.worst == stays && !e.urgent() }
 
 // replaceAt returns when the group's key is due for replacement because of orderly departures. It returns the

@@ -39,8 +39,8 @@ func waiting(v *state.View, a *keyring.RecipientGroup) []*keyring.Secret {
 func (s *Service) Reencrypt(ctx context.Context, v *state.View) error {
 	var errs []error
 	for name, a := range v.Keyring.Groups {
-		// A leader of release 0.2 may have erased an earlier key that secrets still use. That release has no
-		// regional secrets.
+		// A leader running release 0.2 may have erased an earlier key that secrets still use. Regional groups are
+		// not affected, because that release has no regional secrets.
 		region, _ := keyring.RegionOfGroup(name)
 		if len(a.EarlierKeys) == 0 && (region != "" || len(waiting(v, a)) == 0) {
 			continue
@@ -81,8 +81,9 @@ type batch struct {
 // fill re-encrypts as many of the secrets as fit in the commit. It then removes from b.group the earlier keys
 // that no remaining secret needs. The caller must write b.group.
 func (b *batch) fill(secrets []*keyring.Secret) error {
-	// Administrators' secrets come first, because a node of release 0.2 cannot read an earlier key. In a mesh
-	// that may have such a node, they all fit in one commit. The node keeps serving certificates from memory.
+	// Re-encrypt administrators' secrets first, because a node running release 0.2 cannot read an earlier key.
+	// In a mesh that may have such a node, these secrets all fit in one commit. Certificates can wait, because
+	// the node keeps serving them from memory.
 	rank := map[bool]int{true: 1}
 	slices.SortFunc(secrets, func(x, y *keyring.Secret) int {
 		return cmp.Or(rank[isACME(x)]-rank[isACME(y)], cmp.Compare(x.Version, y.Version),
@@ -91,7 +92,8 @@ func (b *batch) fill(secrets []*keyring.Secret) error {
 
 	needed, full := map[uint32]bool{}, false
 	for _, secret := range secrets {
-		if full = full || !b.t.HasRoom(2, len(secret.Ciphertext)); full { // 2 includes certificate metadata
+		// The count of 2 leaves room to delete a certificate's metadata.
+		if full = full || !b.t.HasRoom(2, len(secret.Ciphertext)); full {
 			needed[secret.Version] = true
 			continue
 		}

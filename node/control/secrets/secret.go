@@ -26,7 +26,7 @@ func (s *Service) makeSecret(t *txn.Tx, key seal.GroupKey, name string, size int
 	return Put(t, key, name, value)
 }
 
-// Put encrypts a value for a recipient group, and writes it.
+// Put encrypts a value with a recipient group's key and writes it as the named secret.
 func Put(t *txn.Tx, key seal.GroupKey, name string, value []byte) error {
 	s, err := seal.NewSecret(key, name, value, t.Now)
 	if err != nil {

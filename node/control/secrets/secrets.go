@@ -51,8 +51,8 @@ func New(t *rollout.Tracker, member seal.Member, random io.Reader) *Service {
 	return s
 }
 
-// FinishOperations is a leader task that completes the signing key and SSH CA rotations whose requests have
-// ended.
+// FinishOperations is a leader task that completes signing key and SSH CA rotations that were still
+// unfinished when their RPCs ended.
 func (s *Service) FinishOperations(ctx context.Context, _ *state.View) error {
 	return s.operations.Finish(ctx)
 }

@@ -111,7 +111,7 @@ func (s *Service) stepSSH(
 	detail := map[string]string{"group": group, "kid": next.KID, "to": string(next.State)}
 	maps.Copy(detail, extra)
 	t.Record(action.RotateSSHCA, by, detail)
-	for _, k := range revoked { // a restore reads this record, and keeps the key revoked
+	for _, k := range revoked { // Audit each revocation, so that a restore can keep the key revoked.
 		t.Record(action.RevokeSSHCA, by, map[string]string{"value": k.KID, "reason": cmp.Or(k.Reason, sshReplaced)})
 	}
 	return nil

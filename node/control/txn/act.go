@@ -76,12 +76,14 @@ func declare(a action.Action, r audit.Record) declared {
 // Series is an action that spans several commits. Each commit's audit records replace the previous commit's
 // records, so they must describe everything done so far. Only the last records reach the audit log.
 type Series struct {
-	w         *Writer
-	key       string         // store key of the pending records; empty until a commit with records is tried
+	w *Writer
+	// key is the store key of the pending audit records. It is empty until a commit with records is attempted.
+	key       string
 	committed []declared     // records of the last commit that had any
 	at        store.Revision // revision of the last commit that had records
-	inDoubt   bool           // the store may hold newer records than committed
-	wrote     bool           // a granting or revealing action was audited without a commit
+	inDoubt   bool           // true if the store may hold newer records than the committed field
+	// wrote is true if an action that grants access or reveals a secret was audited without a commit.
+	wrote bool
 }
 
 // Series starts a new Series. The caller must call End.
@@ -267,8 +269,8 @@ func sourceOf(ctx context.Context, r *audit.Record) string {
 	return cmp.Or(r.SourceIP, callsource.For(ctx, r.Actor.Subject))
 }
 
-// actorNamed returns the full actor from ctx if by names the caller, and otherwise an actor with only the
-// subject by.
+// actorNamed returns the audit actor for the name by. If by is the caller in ctx, the actor includes all of
+// the caller's details. Otherwise, only its subject is set.
 func actorNamed(ctx context.Context, by string) audit.Actor {
 	if Caller(ctx) == by {
 		return Actor(ctx)

@@ -68,7 +68,7 @@ func (t *Tx) keepCompatible(features feature.Table) error {
 	begun := t.Enables
 	for key, next := range t.puts {
 		uses := state.FeaturesOf(next, features)
-		// A decision that depends on this record has already guarded it.
+		// This read needs no guard, because any decision that depends on the record has already guarded it.
 		switch old, err := t.store.Get(t.Ctx, key); {
 		case fault.Is(err, fault.NotFound):
 		case err != nil:

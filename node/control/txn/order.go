@@ -61,14 +61,15 @@ func editPut[T any, P interface {
 	return err
 }
 
-// stamper finds the events of one commit, by comparing each record with the record that it replaces.
+// stamper sets the revision fields of a commit's records. It detects events by comparing each record with the
+// record that it replaces.
 type stamper struct{ at *iapmeshv1.Revision }
 
 func (s stamper) node(was, n *iapmeshv1.Node) {
 	switch {
 	case (&keyring.Node{State: state.NodeStateOf(n.State)}).Trusted():
 		n.StateRevision = nil
-	case was.Id == "" && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT: // a former node, which left earlier
+	case was.Id == "" && n.State == iapmeshv1.NodeState_NODE_STATE_LEFT: // the node left in an earlier commit
 	case was.State != n.State:
 		n.StateRevision = s.at
 	}

@@ -74,7 +74,7 @@ func (p *pendingKeys) release(keys ...string) {
 	}
 }
 
-// count adds more to the number of written records for a claimed key, and returns the total.
+// count increases a claimed key's number of written records by more, and returns the total.
 func (p *pendingKeys) count(key string, more int) int {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -162,7 +162,7 @@ func (w *Writer) write(ctx context.Context, r audit.Record) error {
 	return w.AuditLog.Record(ctx, &r)
 }
 
-// deliver writes the records of a claimed key that the audit log does not have yet.
+// deliver writes a claimed key's audit records to the audit log, skipping any that were already written.
 func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, records []audit.Record) error {
 	for _, r := range records[min(w.pending.count(key, 0), len(records)):] {
 		r = withRevision(r, at)
@@ -180,7 +180,7 @@ func (w *Writer) deliver(ctx context.Context, key string, at store.Revision, rec
 	return nil
 }
 
-// withRevision adds the revision of its commit to a record that has none.
+// withRevision returns r with the commit's revision added, unless r already has a revision.
 func withRevision(r audit.Record, at store.Revision) audit.Record {
 	if r.Kind == audit.KindGap || r.Detail["revision"] != "" {
 		return r

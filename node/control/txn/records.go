@@ -49,7 +49,7 @@ func (t *Tx) Authorities() (map[string]*keyring.Authority, error) {
 	return known, nil
 }
 
-// Mesh reads and guards the record of the mesh itself.
+// Mesh reads and guards the mesh's metadata record.
 func (t *Tx) Mesh() (keyring.Mesh, error) { return read(t, state.PathMesh, "mesh", state.MeshOf) }
 
 // GossipRing reads and guards the rotation state of the gossip key ring.
@@ -70,7 +70,7 @@ func (t *Tx) LostCommits() (*iapmeshv1.LostCommits, error) {
 	return lost, err
 }
 
-// FindNode reads and guards a node by id or name.
+// FindNode reads and guards a node by ID or name.
 func (t *Tx) FindNode(ref string) (*keyring.Node, error) {
 	found, err := t.View.Keyring.FindNode(ref)
 	if err != nil {
@@ -79,7 +79,7 @@ func (t *Tx) FindNode(ref string) (*keyring.Node, error) {
 	return t.Node(found.ID)
 }
 
-// FindKey reads and guards a key by id or name.
+// FindKey reads and guards a provisioning key by ID or name.
 func (t *Tx) FindKey(ref string) (*keyring.Key, error) {
 	found, err := t.View.Keyring.FindKey(ref)
 	if err != nil {

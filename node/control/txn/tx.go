@@ -87,7 +87,7 @@ func (t *Tx) Get(key string) (*store.Entry, error) {
 	return &e, nil
 }
 
-// Exists reports whether Get would find a record. It guards nothing.
+// Exists reports whether a record exists, like Get, but does not guard it.
 func (t *Tx) Exists(key string) (bool, error) {
 	if _, put := t.puts[key]; put || t.deletes[key] {
 		return put, nil
@@ -99,7 +99,7 @@ func (t *Tx) Exists(key string) (bool, error) {
 	return err == nil, err
 }
 
-// Keys lists the stored keys under a prefix. It guards nothing.
+// Keys lists the stored keys that have the given prefix. It does not guard them.
 func (t *Tx) Keys(prefix string) ([]string, error) {
 	entries, _, err := t.store.List(t.Ctx, prefix)
 	keys := make([]string, len(entries))

@@ -42,7 +42,7 @@ type Config struct {
 	Leader      func() (id, address string) // returns the leader known to the engine; may be nil
 	OtherClocks func() []*Clock             // returns the reported clocks of other control nodes; may be nil
 	Features    feature.Table               // defaults to the features of this binary
-	// EtcdHealth returns why this node cannot use etcd. It is nil with Raft.
+	// EtcdHealth returns an error if this node cannot use etcd. The field is nil with Raft.
 	EtcdHealth func() error
 	// Clock tracks how far Now can be trusted. If nil, a new clock is created. The leader uses Clock.Confirmed
 	// to decide when scheduled work is due.
