@@ -68,7 +68,7 @@ func (h *Hosts) Check(v *state.View, now time.Time, roots *x509.CertPool) (out [
 }
 
 // checkConsoleCertificates reports the certificates with which a proxy could impersonate the console. They
-// are not findings, because the mesh works, and its administrators may have accepted the risk.
+// are not findings, because the mesh still works and its administrators may have accepted the risk.
 func (h *Hosts) checkConsoleCertificates(v *state.View, self *keyring.Node) (out []*iapmeshv1.Check) {
 	if h.Proxy == nil || v.Config.Settings == nil || self.HasRole(keyring.RoleControl) {
 		return nil

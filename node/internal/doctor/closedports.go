@@ -18,7 +18,7 @@ import (
 
 const (
 	retryPortsEvery = 15 * time.Second
-	maxClosedPorts  = 16 // the report's limit for warnings of one kind
+	maxClosedPorts  = 16 // a node's report holds at most this many warnings of one kind
 )
 
 // closedPorts tracks the HTTPS listeners that a doctor run found unreachable. Nodes do not look for such

@@ -8,7 +8,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pause is the minimum time between the starts of two runs.
+// pause is the minimum interval between the start of one run and the start of the next.
 const pause = 2 * time.Second
 
 // limiter allows one run at a time and enforces the pause between runs, so that no caller can flood a server.

@@ -36,7 +36,7 @@ type certificates interface {
 	Names() []string // the names in the certificate files
 }
 
-// Hosts knows which hosts a node serves, and with which certificates.
+// Hosts describes the hosts that a node serves, and their certificates.
 type Hosts struct {
 	NodeID  string
 	Users   certificates // nil if the node does not listen for users
@@ -153,9 +153,9 @@ func (h *Hosts) shown(v *state.View) []*shown {
 	})
 }
 
-// withSingleNames returns the sorted hosts for which this node needs certificates, including the subdomains
-// of a wildcard host that have their own certificates. If only such subdomains have certificates, the
-// wildcard is returned in partly instead.
+// withSingleNames returns the sorted hosts for which this node needs certificates, including any subdomains
+// of a wildcard host that have their own certificates. A wildcard host is returned in partly instead of hosts
+// if only some of its subdomains have certificates.
 func (h *Hosts) withSingleNames(v *state.View) (hosts, partly []string) {
 	for _, host := range h.ofUsers(v, false) {
 		single := singleNames(v, h.Users, host)
@@ -211,7 +211,8 @@ func (s *shown) problem(now time.Time) (text string, expires bool) {
 	}
 
 	notice := certificateNotice
-	if s.file == "" { // ACME certificates may be short-lived, and renew with a third left
+	// ACME certificates may be short-lived, and are renewed with a third of their lifetime left.
+	if s.file == "" {
 		notice = min(notice, leaf.NotAfter.Sub(leaf.NotBefore)/6)
 	}
 	switch left := leaf.NotAfter.Sub(now); {
@@ -223,7 +224,7 @@ func (s *shown) problem(now time.Time) (text string, expires bool) {
 	return "", false
 }
 
-// Files lists the files of tls.certificates whose expiry Failing reports.
+// Files returns the files in tls.certificates whose expiry is reported by Failing.
 func (h *Hosts) Files(v *state.View) (files []string) {
 	for _, s := range h.shown(v) {
 		if s.covers && s.file != "" {

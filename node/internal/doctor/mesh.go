@@ -27,10 +27,12 @@ const (
 	nodeWait  = 3 * time.Second  // timeout for CheckNode, including connecting
 	maxAnswer = 16 << 20         // bytes
 
-	clockNotice = 10 * time.Second // clock offset that is a finding; nodes reject users at keyring.Skew
+	// clockNotice is the clock offset above which doctor reports a finding. Nodes reject users once the offset
+	// reaches keyring.Skew.
+	clockNotice = 10 * time.Second
 )
 
-// Mesh serves DoctorService on a control node. Its fields are required unless their comment says otherwise.
+// Mesh serves DoctorService on a control node. Its fields are required unless noted otherwise.
 type Mesh struct {
 	iapmeshv1.UnimplementedDoctorServiceServer
 
@@ -257,7 +259,7 @@ func (r *round) addFrom(n *keyring.Node, checks []*iapmeshv1.Check) {
 			c.Objects, c.Incomplete = diag.Node.Refs(id), false
 		}
 
-		// Thousands of proxies may each list thousands of hosts, so keep one copy.
+		// Intern the list, because thousands of proxies may each report the same thousands of hosts.
 		key := strings.Join(c.Objects, "\n")
 		if r.lists[key] == nil {
 			r.lists[key] = c.Objects

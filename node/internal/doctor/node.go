@@ -42,7 +42,7 @@ type providers interface {
 	Diagnose(ctx context.Context, v *state.View, p *resource.IdentityProvider, hosts []string) []*iapmeshv1.Check
 }
 
-// Node serves NodeCheckService. Its fields are required unless their comment says otherwise.
+// Node serves NodeCheckService. Its fields are required unless noted otherwise.
 type Node struct {
 	iapmeshv1.UnimplementedNodeCheckServiceServer
 
@@ -169,8 +169,8 @@ func (n *Node) rehearse(ctx context.Context, self *keyring.Node) (out []*iapmesh
 	return out
 }
 
-// selfCheckFindings repeats warnings of the node's report, so that doctor also shows them without a leader,
-// or with an older leader that drops them.
+// selfCheckFindings returns the node's self-check warnings as findings, so that doctor shows them even if
+// there is no leader, or an older leader drops them from the node's report.
 func (n *Node) selfCheckFindings(object string) (out []*iapmeshv1.Check) {
 	if n.SelfCheck == nil {
 		return nil

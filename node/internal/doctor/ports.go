@@ -81,7 +81,7 @@ func (n *Node) tryPorts(ctx context.Context, v *state.View, self *keyring.Node) 
 // attempt is the result of connecting to a port.
 type attempt struct {
 	to     netip.Addr // zero if the name did not resolve
-	inside bool       // the connection has not left this machine
+	inside bool       // the connection did not leave this machine
 	err    error
 }
 

@@ -18,7 +18,7 @@ import (
 
 const removeThem = "start them, or remove those that are gone: iapmesh get nodes, iapmesh delete node NAME..."
 
-// mayBeBusy starts the remedy for a timeout.
+// mayBeBusy is the prefix of the remedy for a timeout.
 const mayBeBusy = "high load can cause this, so see iapmesh status and try again (--timeout does not raise " +
 	"this limit). If it persists, "
 
@@ -128,7 +128,7 @@ func summarize(all []failure) (out []*iapmeshv1.Check) {
 // warns about it, whereas a node that does not respond may just be busy.
 func (f failure) refused() bool { return fanout.Explain(f.err).Refused }
 
-// timedOut reports whether the node was too slow, which does not show that it is down.
+// timedOut reports whether the query timed out, which does not prove that the node is down.
 func (f failure) timedOut() bool { return status.Code(f.err) == codes.DeadlineExceeded }
 
 // checks returns results for everything that could not be checked because the node did not respond.

@@ -41,7 +41,9 @@ func tryUpstreams(ctx context.Context, targets []*proxy.Target, caller string, o
 func tryURL(ctx context.Context, targets []*proxy.Target, running slots, caller string) []*iapmeshv1.Check {
 	results, errs := make([][]*iapmeshv1.Check, len(targets)), make([]error, len(targets))
 	atOnce := make(slots, maxTriesPerURL)
-	var unreachable sync.Map // upstream.Config to target index, so other routes reuse the failure
+	// Unreachable maps an upstream.Config to the index of the target that failed to connect, so that other
+	// routes need not wait for the same failure.
+	var unreachable sync.Map
 	var tries sync.WaitGroup
 	for i, t := range targets {
 		tries.Go(func() {

@@ -95,7 +95,8 @@ func (w *way) visit(run context.Context, v *visit, host, ip string) {
 	defer cancel()
 
 	ports := w.ports()
-	if v.local && len(ports) > 1 { // 443 is just the issuer's default, and may belong to another program
+	// For a local host, 443 is only the issuer's default port, and may belong to another program.
+	if v.local && len(ports) > 1 {
 		ports = slices.DeleteFunc(ports, func(port string) bool { return port == "443" })
 	}
 

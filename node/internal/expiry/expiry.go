@@ -1,11 +1,11 @@
 // Package expiry warns before a configured certificate or CA expires. The leader watches the certificates in
 // resources (Resources), and each node watches its own files and secrets (Local).
 //
-// A warning begins 30 days before a CA expires, and 14 days before any other certificate does. It has the
-// kind certificate_expires, and becomes certificate_file once connections fail. Decision 0116 explains the
+// A warning starts 30 days before a CA expires, and 14 days before any other certificate expires. Its kind is
+// certificate_expires, and changes to certificate_file once connections fail. Decision 0116 explains the
 // rules for bundles and for short-lived certificates.
 //
-// The certificates that hosts present to browsers are left to node/internal/doctor.
+// Package node/internal/doctor checks the certificates that hosts present to browsers.
 package expiry
 
 import (
@@ -35,7 +35,7 @@ const (
 	largeBundle = 8
 )
 
-// lapse is something that expires soon, or has expired.
+// lapse describes a certificate or metadata that expires soon, or has expired.
 type lapse struct {
 	what     string // for example, `the certificate "Laptops"`
 	at       time.Time
@@ -84,8 +84,8 @@ func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter
 
 func lifetime(c *x509.Certificate) time.Duration { return c.NotAfter.Sub(c.NotBefore) }
 
-// isDue reports whether a certificate needs a warning. Programs renew a certificate when a third or half of
-// its lifetime is left, so one that is renewed automatically is due only in the last sixth.
+// isDue reports whether a certificate needs a warning. Automatic renewal typically happens when a third or
+// half of the lifetime is left, so an automatically renewed certificate is due only in the last sixth.
 func isDue(c *x509.Certificate, now time.Time, notice time.Duration, automatic bool) bool {
 	if automatic {
 		notice = min(notice, lifetime(c)/6)

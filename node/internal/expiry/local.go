@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Use is what a node does with the certificates in a file.
+// Use specifies how a node uses the certificates in a file.
 type Use int
 
 // The uses of a file.
@@ -48,13 +48,13 @@ type secrets interface {
 type Local struct {
 	NodeID  string
 	Files   []File
-	Secrets secrets // only for SecretWarnings
+	Secrets secrets // used only by SecretWarnings
 
 	files   map[string]*tracked // by field
 	secrets map[string]*tracked // by name
 }
 
-// tracked is the last content of a file or a secret.
+// tracked holds the most recently read content of a file or secret.
 type tracked struct {
 	raw          []byte // the file, or the encrypted secret
 	certificates []*x509.Certificate
@@ -97,7 +97,7 @@ func (l *Local) FileWarnings(now time.Time, hostFiles []string) (out []*iapmeshv
 		case f.Use == Trusted || f.Use == TrustedAtStart:
 			found = checkBundle(t.certificates, now, t.renewed)
 		case f.Use == Server && now.After(t.certificates[0].NotAfter):
-			// NodeReport.certificate_problem names the file.
+			// NodeReport.certificate_problem already reports this file.
 		case f.Use == Server && slices.Contains(hostFiles, f.Path):
 			found = checkIssuers(t.certificates, now)
 		default:
@@ -135,8 +135,8 @@ func (l *Local) read(f File) *tracked {
 	return t
 }
 
-// SecretWarnings returns a warning for each certificate in a secret that this node presents, and that needs
-// attention. Only proxies present any.
+// SecretWarnings returns warnings about the certificates in secrets that this node presents to peers. Only
+// proxies present such certificates.
 func (l *Local) SecretWarnings(v *state.View, now time.Time) (out []*iapmeshv1.Warning) {
 	purposes, routes := l.secretsInUse(v)
 	inUse := map[string]*tracked{}

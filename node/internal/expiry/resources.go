@@ -25,10 +25,11 @@ import (
 // their metric series.
 const maxExpiryWarnings = 20
 
-// contents is what can expire in the value of a field. Fields with the same value share it.
+// contents holds the parts of a field's value that can expire. Fields with the same value share it.
 type contents struct {
 	certificates []*x509.Certificate
-	// SAML signing certificates: the mesh ignores their expiry, but the provider rotates its key then.
+	// samlSigners is set for SAML signing certificates. The mesh ignores their expiry, but the provider
+	// replaces its key when they expire.
 	samlSigners bool
 	validUntil  time.Time // the expiry of SAML metadata; zero if there is none
 }
@@ -194,8 +195,8 @@ func warningsOf(fields []field, now time.Time) (out []*iapmeshv1.Warning) {
 	return out
 }
 
-// commandFor returns the command that describes a provisioning key. A resource has none: its warning names
-// the field, and the resource's YAML would only add the PEM.
+// commandFor returns the command that describes a provisioning key. It returns "" for a resource, because the
+// warning already names the field, and the resource's YAML would only add the PEM.
 func commandFor(subject string) string {
 	if !strings.HasPrefix(subject, "key ") {
 		return ""
@@ -217,7 +218,7 @@ func OfChanges(
 	return Review(now, specs...)
 }
 
-// Review returns the findings about the certificates in some resources.
+// Review returns the findings about the certificates in the given resources.
 func Review(now time.Time, specs ...resource.Spec) finding.List {
 	var c collector
 	for _, spec := range specs {

@@ -37,7 +37,7 @@ func Each(nodes []*keyring.Node, ask func(*keyring.Node)) {
 	_ = calls.Wait() // ask handles its own errors
 }
 
-// Call runs rpc on a new connection to a node. If ctx has already ended, Call fails without dialing.
+// Call runs rpc on a new connection to a node. If ctx is already done, Call fails without dialing.
 func Call[Response any](
 	ctx context.Context, dial func(*keyring.Node) (*grpc.ClientConn, error), n *keyring.Node,
 	rpc func(*grpc.ClientConn) (*Response, error),
@@ -61,7 +61,8 @@ type Failure struct {
 	Refused     bool   // nothing listens at the node's address
 }
 
-// Explain classifies an error from Call. gRPC keeps only the text of a dial error.
+// Explain classifies an error from Call. It matches on the message, because gRPC keeps only the text of a
+// dial error.
 func Explain(err error) Failure {
 	s := status.Convert(err)
 	if s.Code() == codes.DeadlineExceeded {

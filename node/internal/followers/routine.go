@@ -18,7 +18,8 @@ import (
 func Routine(e store.Entry) bool {
 	switch {
 	case strings.HasPrefix(e.Key, state.PrefixWrap):
-		return true // a wrapped key is used only after a change to its group's record, which is not routine
+		// A wrapped key is used only after a change to its group's record, and that change is sent immediately.
+		return true
 	case e.Deleted:
 		return false
 	case strings.HasPrefix(e.Key, state.PrefixNode):

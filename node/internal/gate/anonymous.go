@@ -31,7 +31,7 @@ func (t *trail) checkShare() error {
 	return t.err
 }
 
-// eventGapReason returns the reason of the gap for an event that was not recorded.
+// eventGapReason returns the audit gap reason for an event that was not recorded.
 func (p *Permit) eventGapReason() string {
 	if p.request.Caller.Session == nil && p.gate.anonymousRoom() != nil {
 		return anonymousGap

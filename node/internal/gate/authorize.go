@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxAccount limits the recorded length of an account name. No route has an account that long.
+// maxAccount limits the recorded length of an account name. No route has an account name that long.
 const maxAccount = 100
 
 // Authorize reevaluates the request against the newest view once a gateway knows the requested account. The

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// cause returns the code for the audit record of a denial, or "" if the request is allowed.
+// cause returns the audit cause code for a denial, or "" if the request is allowed.
 func (v *verdict) cause() string {
 	switch {
 	case v.err == nil:
@@ -22,10 +22,10 @@ func (v *verdict) cause() string {
 	return causeOf(v.err)
 }
 
-// causeOf returns the code for an error that denies a request or ends its access.
+// causeOf returns the audit cause code for an error that denies a request or ends its access.
 func causeOf(err error) string {
 	switch {
-	case errors.As(err, new(*EndedError)): // first, because it wraps ErrDenied
+	case errors.As(err, new(*EndedError)): // must come first, because EndedError wraps ErrDenied
 		return diag.CauseEndedByAdmin
 	case errors.As(err, new(*IdleError)):
 		return diag.CauseIdleTimeout

@@ -12,8 +12,8 @@ import (
 const maxCheckResult = 600 // bytes
 
 // RecordCheck records that the node is about to log in to r.Upstream for a check rather than for a user. It
-// returns when the record is on disk, and no route allows a check without its record. caller is the
-// administrator running doctor, or "" for an automatic check. Call end to record the result.
+// returns when the record is on disk. A check always requires its record, regardless of the route's settings.
+// caller is the administrator running doctor, or "" for an automatic check. Call end to record the result.
 func (g *Gate) RecordCheck(ctx context.Context, r *Request, caller string) (end func(error), err error) {
 	var rec audit.Record
 	began := g.cfg.Now()

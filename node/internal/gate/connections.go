@@ -55,7 +55,7 @@ type connection struct {
 // connections is the set of open permits that are connections.
 type connections struct {
 	mu   sync.Mutex
-	open map[*Permit]struct{} // not keyed by ID, because a relaying node chooses the ID
+	open map[*Permit]struct{} // not keyed by ID, because a relaying node chooses its request's ID
 }
 
 // protocolOf returns the protocol of a connection, or "" if the request is not a connection.
@@ -110,8 +110,8 @@ func (c *connections) all() []*Permit {
 	return slices.Collect(maps.Keys(c.open))
 }
 
-// Reached records that this node has connected directly to the application, rather than to another node. When
-// a connection passes through several nodes, lists show this node.
+// Reached records that this node has connected directly to the application, rather than to another node. If a
+// connection passes through several nodes, it is listed under this node.
 func (p *Permit) Reached(upstream string) {
 	if p.connection != nil {
 		p.connection.server.Store(new(upstream))

@@ -37,7 +37,7 @@ const maxUnsynced = 1 << 20
 // protocol knows the destination, and must write events only if it is the application.
 func (p *Permit) RecordsContent() bool { return p.request.Forwarded && p.request.Route.Audit.Content }
 
-// Record writes events after the decision's record. It returns nil once they are on disk, if access has not
+// Record writes events after the decision's record. It returns nil if they are on disk and access has not
 // ended. Otherwise it returns ErrNotRecorded or the result of Err, and the request must end. A route that
 // serves without records counts a gap instead of failing. A node that does not forward the request writes no
 // events.

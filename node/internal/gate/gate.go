@@ -38,7 +38,7 @@ import (
 // Spool stores audit records. It is implemented by spool.Spool.
 type Spool interface {
 	Append(*audit.Record) (spool.Ticket, error)
-	Healthy() error // nil if there is room for a record
+	Healthy() error // returns nil if there is room for a record
 	Gap(route, reason string)
 }
 
@@ -165,7 +165,8 @@ func (g *Gate) Admit(ctx context.Context, r *Request) (*Permit, error) {
 		return nil, err
 	}
 
-	// If the spool may have no room for the record, append it now, before the application receives the request.
+	// The application must not receive a request that cannot be recorded, so append the record now if the spool
+	// is unhealthy.
 	if g.cfg.Spool.Healthy() != nil {
 		if err := p.append(); err != nil {
 			return nil, err

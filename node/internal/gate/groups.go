@@ -17,7 +17,7 @@ const staleGroupsReason = "the policies use a group that was not looked up for t
 // protocol should treat it like an expired session.
 var ErrStaleGroups = fmt.Errorf("%w: %s", session.ErrExpired, staleGroupsReason)
 
-// needsGroups reports whether reading the user's groups again could lift a denial.
+// needsGroups reports whether refreshing the user's groups could lift a denial.
 func (v *verdict) needsGroups(
 	host string, who *session.Session, view *state.View, route *resource.Route, now time.Time,
 ) bool {

@@ -52,12 +52,12 @@ func (t *IdleTimer) Begin() {
 // End reports that an operation is over.
 func (t *IdleTimer) End() {
 	if t != nil {
-		t.Touch() // first, so that check never sees the start of a long operation as the last activity
+		t.Touch() // before decrementing busy, so that check does not count a long operation as idle time
 		t.busy.Add(-1)
 	}
 }
 
-// SetTimeout changes the timeout; 0 turns it off. If it was off, the idle time starts now.
+// SetTimeout changes the timeout. Zero disables it. If it was disabled, the idle time starts now.
 func (t *IdleTimer) SetTimeout(timeout time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -109,7 +109,7 @@ func (p *Permit) WatchIdle() *IdleTimer {
 	return timer
 }
 
-// updateIdleTimeout applies the timeout of the newest view, if the permit is watched.
+// updateIdleTimeout applies the idle timeout from the newest view, if WatchIdle has been called.
 func (p *Permit) updateIdleTimeout() {
 	c := p.connection
 	if c == nil {

@@ -167,7 +167,9 @@ func (p *Permit) renew(ctx context.Context) (*session.Session, error) {
 	if s.Open.Only && p.decideAs(s, p.gate.cfg.View()) != nil {
 		return nil, err
 	}
-	p.renewed.Store(s) // even if a browser would need to revisit the provider, since a connection cannot
+	// Use the session even if a browser would have to revisit the provider for a token, because a connection
+	// cannot do that.
+	p.renewed.Store(s)
 	return s, nil
 }
 

@@ -18,8 +18,10 @@ const (
 	maxConnections        = (maxMemory - maxBuffered) / connectionBytes
 	maxServiceConnections = 32768 // all instances of a service are one caller
 	maxBuffered           = 256 << 20
-	slowFrom              = 128 << 20 // streams that can wait slow down here, leaving the rest to others
-	freeBytes             = 64 << 10  // always allowed per connection, so small transfers work at the limit
+	// slowFrom is the usage at which streams that can wait are throttled, leaving the remainder for streams
+	// that cannot.
+	slowFrom  = 128 << 20
+	freeBytes = 64 << 10 // always allowed per connection, so small transfers work at the limit
 )
 
 // Errors returned by a Quota. Their messages are shown to the caller.
@@ -116,7 +118,8 @@ func (q *Quota) Widen(connections int) error {
 	return nil
 }
 
-// Reserve counts bytes that the node keeps in memory, or returns ErrTooManyBytes and counts nothing.
+// Reserve counts bytes that the node keeps in memory. If they exceed the limit, it counts nothing and returns
+// ErrTooManyBytes.
 func (q *Quota) Reserve(bytes int) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()

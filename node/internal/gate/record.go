@@ -49,7 +49,7 @@ func (g *Gate) describe(rec *audit.Record, r *Request, decision string, now time
 	}
 
 	addDetail(rec, "tool", r.Op.Tool)
-	if decision == audit.Deny { // explain needs the tool to repeat the decision
+	if decision == audit.Deny { // explain needs the tool to reevaluate the decision
 		addDetail(rec, "tool", r.Unless.Tool)
 	}
 	if r.Op.NotMCP {

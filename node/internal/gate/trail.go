@@ -14,10 +14,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A short request has one record (docs/decisions/0042-a-short-request-has-one-record.md).
+// A short request produces a single audit record (docs/decisions/0042-a-short-request-has-one-record.md).
 const (
-	holdFor = 25 * time.Millisecond  // how long a decision's record is held back for the response
-	onTime  = 100 * time.Millisecond // how much longer than expected a response may take without a second record
+	holdFor = 25 * time.Millisecond // how long a decision's record is held back for the response
+	// onTime is how much longer than expected a response may take before it needs a separate outcome record.
+	onTime = 100 * time.Millisecond
 )
 
 // Outcome describes how a request ended. The zero value means that the outcome is unknown.
@@ -89,8 +90,8 @@ func (t *trail) expect(o Outcome) {
 }
 
 // append appends the decision's record to the spool, if it is still held. If the spool has no room, append
-// returns an error, unless the route serves without records. It counts a gap if the route serves without
-// records or the application has already received the request.
+// returns an error, unless the route serves without records. The missing record is counted as a gap if the
+// route serves without records, or if the application may have received the request.
 func (t *trail) append() error {
 	t.mu.Lock()
 	defer t.mu.Unlock()

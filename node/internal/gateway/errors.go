@@ -10,7 +10,7 @@ import (
 // ErrNoTLS indicates that the server does not support TLS, although Stream.TLS requires it.
 var ErrNoTLS = errors.New("it does not offer TLS; turn on ssl there, or set plaintext on the upstream")
 
-// TLSRemedy is the advice for errors for which IsTLSFault returns true.
+// TLSRemedy is the advice to show when IsTLSFault returns true.
 const TLSRemedy = "install a valid certificate on the database, or fix the upstream's ca, server_name and " +
 	"client_certificate"
 

@@ -29,7 +29,8 @@ type Func func(*Stream) error
 // Notice is an error that a gateway cannot report to the user within its protocol. "iapmesh connect" prints
 // its Text.
 type Notice struct {
-	Text string // ASCII, at most 120 bytes; it follows "the node closed the connection: "
+	// Text is printed after "the node closed the connection: ". It must be ASCII and at most 120 bytes.
+	Text string
 	Err  error
 }
 
@@ -75,7 +76,7 @@ type Stream struct {
 	// Server is a new TCP connection to Upstream. It is closed when access ends or the user disconnects. If the
 	// user disconnects during a MySQL handshake, the gateway first gets a few seconds to finish it.
 	Server   net.Conn
-	Route    *resource.Route // as it was when the tunnel opened
+	Route    *resource.Route // the route at the time the tunnel opened
 	Upstream resource.Upstream
 	TLS      *tls.Config // verifies Upstream, and must not be modified; nil for plaintext
 	// Dial opens another connection to the address of Server. It works even after access has ended.
@@ -105,8 +106,8 @@ type Stream struct {
 	// except for the account.
 	Logins *probe.Monitor
 	Login  probe.Login
-	// OnLogin, if not nil, is also notified of the result of each login, even for a personal account. The risk
-	// is set only after a failure.
+	// OnLogin, if not nil, is also notified of the result of each login, even for a personal account. risk is
+	// meaningful only after a failure.
 	OnLogin func(account string, worked bool, risk probe.Risk)
 
 	// OnInterrupt makes the proxy call f instead of closing Server when access ends or the user disconnects. It

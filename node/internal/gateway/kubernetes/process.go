@@ -17,7 +17,7 @@ const (
 	stdin  = 0
 	stdout = 1
 	stderr = 2
-	resize = 4 // from the client
+	resize = 4 // sent by the client
 
 	headerProtocol   = "Sec-Websocket-Protocol"
 	headerExtensions = "Sec-Websocket-Extensions"
@@ -69,7 +69,7 @@ type Process struct {
 // maxSize limits the length of a resize message, such as {"Width":80,"Height":24}.
 const maxSize = 128
 
-// Readable reports whether the cluster has accepted a WebSocket whose messages a Process can read.
+// Readable reports whether the cluster has accepted a WebSocket whose messages a Process can parse.
 func Readable(accepted http.Header) bool {
 	chosen := strings.Join(accepted[headerProtocol], ",")
 	return (chosen == protocolV4 || chosen == protocolV5) && accepted[headerExtensions] == nil

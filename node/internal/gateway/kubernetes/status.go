@@ -22,7 +22,7 @@ type Refusal struct {
 	RequestID   string
 }
 
-// Body encodes the refusal of a request for path in a form that kubectl prints, usually a Status object. It
+// Body encodes the refusal in a form that kubectl prints for a request to path, usually a Status object. It
 // may add response headers to h.
 func (r Refusal) Body(h http.Header, path string) (contentType string, body []byte) {
 	message := "iapmesh: " + r.Title + ". "

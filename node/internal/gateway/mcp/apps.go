@@ -37,8 +37,9 @@ func (c *Call) AppPage() string {
 // ToolLookup finds the tools that refer to an app page, by sending tools/list requests on behalf of the
 // caller who reads the page.
 type ToolLookup struct {
-	page   string
-	meta   []byte // the caller's _meta, since servers may name pages only to clients with the extension
+	page string
+	// meta is the caller's _meta. A server may reveal pages only to clients that declare the extension.
+	meta   []byte
 	cursor []byte // as JSON; nil for the first page of the list
 	id     string // the ID of the latest request
 }

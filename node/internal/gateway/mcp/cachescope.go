@@ -5,8 +5,8 @@ import (
 	"io"
 )
 
-// A server marks a result as "public" if it would give it to every caller. Behind the mesh, the route's rules
-// decide who gets it, so no cache may share it (MCP 2026-07-28, server/utilities/caching).
+// A server marks a result as "public" if it would return it to every caller. Behind the mesh, the route's
+// rules determine who may receive it, so caches must not share it (MCP 2026-07-28, server/utilities/caching).
 
 const (
 	cacheScopeKey = "cacheScope"
@@ -19,8 +19,8 @@ func (c *Call) mayBeCached() bool {
 	return c.ID != nil && c.Tool != "" && c.Method != callTool && c.Method != listen && !c.Accompanies
 }
 
-// privateBody is a response body in which the cacheScope of each result is "private". It changes nothing
-// else. Unlike filter, it does not buffer messages, so a resource can have any size.
+// privateBody wraps a response body, and rewrites the cacheScope of each result to "private". It changes
+// nothing else. Unlike filter, it does not buffer messages, so a resource can have any size.
 type privateBody struct {
 	io.ReadCloser
 	scanner scanner

@@ -19,7 +19,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/target"
 )
 
-// The limits of a message.
+// Size limits for a message.
 const (
 	maxName = 256 // bytes in a method or an ID
 	maxKeys = 64  // keys in params
@@ -35,7 +35,8 @@ const (
 // statelessRevision is the first revision without sessions and resumable streams. Revisions sort as strings.
 const statelessRevision = "2026-07-28"
 
-// inputKey is the key in params under which a client repeats a call with the input that the server asked for.
+// inputKey is the params key in which a client sends the input that the server requested, when it repeats a
+// call.
 const inputKey = "inputResponses"
 
 // Call is a request to an MCP server. A GET or DELETE request has no message.
@@ -52,15 +53,16 @@ type Call struct {
 	// Arguments holds the tool's arguments as they were sent, or the params of another method. It is nil if
 	// Tool is empty.
 	Arguments []byte
-	// Input is what the server has asked the client for, such as a form that the user filled in. It is the
-	// inputResponses of a tool call or, before revision 2026-07-28, the result or error of a response. Other
-	// methods have their inputResponses within Arguments.
+	// Input is the client's reply to a request from the server, such as a form that the user filled in. It is
+	// the inputResponses of a tool call or, before revision 2026-07-28, the result or error of a response. For
+	// other methods, inputResponses is part of Arguments.
 	Input   []byte
 	Session string // the client's Mcp-Session-Id
 
 	revision string // the client's Mcp-Protocol-Version; empty if it sent none
 
-	name  []byte // the value that the Mcp-Name header must match; nil if the method has none
+	// name is the value that the Mcp-Name header must match, or nil if the header does not apply to the method.
+	name  []byte
 	uri   []byte // the uri in params
 	lists bool   // the response may contain a list of tools or capabilities
 }
@@ -227,8 +229,8 @@ func pick(object []byte, values [][]byte, wanted ...string) (others int, _ *Erro
 	return others, nil
 }
 
-// alike reports whether two words differ at most in letter case, "_" and "-". Decoders in Go, Java and C#
-// can be set to ignore these.
+// alike reports whether two words are equal when ignoring case, "_" and "-". Decoders in Go, Java and C# can
+// be configured to ignore these differences.
 func alike(a, b string) bool {
 	for i, j := 0, 0; ; i, j = i+1, j+1 {
 		for i < len(a) && (a[i] == '_' || a[i] == '-') {

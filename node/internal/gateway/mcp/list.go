@@ -27,7 +27,7 @@ func (c *Call) Prepare(h http.Header) {
 	case c.lists || c.mayBeCached():
 		h["Accept-Encoding"] = []string{"identity"}
 	case c.ID != nil:
-		delete(h, "Accept-Encoding") // equivalent for servers, and saves an allocation per tool call
+		delete(h, "Accept-Encoding") // servers treat this like identity, and it saves an allocation
 	}
 }
 
@@ -83,7 +83,7 @@ func (c *Call) Filter(res *http.Response, allows func(tool string) bool, reserve
 // filter returns a message without the denied tools, and with a private cacheScope. A message that has
 // neither a list nor a cacheScope is returned unchanged.
 func filter(message []byte, allows func(string) bool) ([]byte, error) {
-	if bytes.IndexByte(message, '{') < 0 { // such as "Accepted", or an event that keeps a stream open
+	if bytes.IndexByte(message, '{') < 0 { // not JSON, such as "Accepted" or a keep-alive event
 		return message, nil
 	}
 

@@ -13,9 +13,11 @@ type Outcome struct {
 	io.ReadCloser
 	failure atomic.Pointer[string]
 
-	scanner    scanner
-	canResume  bool // the client's revision of MCP has resumable streams
-	failsAfter byte // the first byte of the next value that would indicate failure, or 0
+	scanner   scanner
+	canResume bool // the client's revision of MCP has resumable streams
+	// failsAfter is the byte that indicates a failed call if the next value starts with it, or 0 if there is
+	// none.
+	failsAfter byte
 }
 
 // Watch wraps a response's body in an Outcome. It returns nil for a call without a tool.

@@ -106,7 +106,7 @@ func Read(r *http.Request, limit int, reserve Reserve) (Call, *Error) {
 }
 
 // IsPlainHTTP reports whether a request is a GET or DELETE that has no meaning in MCP. In Streamable HTTP, a
-// GET asks for an event stream and a DELETE names the session to end.
+// GET must accept an event stream and a DELETE must name the session to end.
 func IsPlainHTTP(r *http.Request) bool {
 	switch r.Method {
 	case http.MethodGet:
@@ -124,7 +124,7 @@ func checkHead(r *http.Request) *Error {
 	for name, lines := range r.Header {
 		switch folded := identity.FoldHeader(&buf, name); string(folded) {
 		case "upgrade":
-			if strings.EqualFold(lines[0], "websocket") { // the proxy removes other offers
+			if strings.EqualFold(lines[0], "websocket") { // the proxy strips other upgrade offers
 				return bad(codeRequest, "MCP does not use WebSockets")
 			}
 		case "content-encoding":

@@ -11,7 +11,7 @@ const (
 	maxWord   = 64 // bytes per key; enough for every relevant key, even if fully escaped
 )
 
-// lineKind is what the current line of an event stream holds.
+// lineKind is the kind of the current line in an event stream.
 type lineKind uint8
 
 const (
@@ -46,8 +46,8 @@ type jsonPosition struct {
 	wordLen           int // the length of word, which holds the start of the last string
 }
 
-// nextToken consumes p up to and including the next byte of JSON that is neither white space nor inside a
-// string, and returns its index. An opening quote is such a byte. Without one, it returns len(p).
+// nextToken consumes p up to and including the next JSON byte that is neither white space nor inside a
+// string, and returns its index. An opening quote counts as such a byte. If there is none, it returns len(p).
 func (s *scanner) nextToken(p []byte) int {
 	j := &s.json
 	for i, b := range p {

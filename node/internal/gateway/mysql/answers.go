@@ -154,7 +154,8 @@ func (a *answers) result(c *call) (status uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if start[mysqlwire.HeaderSize] == askForFile { // never offered; the file would be mistaken for commands
+	// LOAD DATA LOCAL was not offered, and the file's content would be mistaken for commands.
+	if start[mysqlwire.HeaderSize] == askForFile {
 		return 0, fmt.Errorf("%w: the database asks for a file of the user", mysqlwire.ErrMalformed)
 	}
 

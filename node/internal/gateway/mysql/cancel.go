@@ -10,10 +10,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wire/mysqlwire"
 )
 
-// A client cancels a statement by opening a second connection and sending KILL QUERY with the id of the
-// first. That connection may reach another proxy and another server. So if the id belongs to a connection of
-// the same user, the gateway delivers the KILL. Any other id, such as one from SHOW PROCESSLIST, means a
-// connection on the server that the sender is connected to.
+// A client cancels a statement by opening a second connection and sending KILL QUERY with the ID of the
+// first. The second connection may reach another proxy and another server. So if the ID belongs to one of the
+// same user's connections, the gateway delivers the KILL itself. Any other ID, such as one from SHOW
+// PROCESSLIST, refers to a connection on the sender's own server.
 
 // cancellation is a user's KILL that is being processed.
 type cancellation struct {
@@ -104,7 +104,7 @@ func (r *requests) ask(ctx context.Context, command []byte) ([]string, error) {
 	}
 }
 
-// parseKill recognizes COM_PROCESS_KILL, and a query that is one KILL with a literal id:
+// parseKill recognizes COM_PROCESS_KILL, and queries that consist of a single KILL with a literal ID:
 //
 //	KILL [HARD | SOFT] [CONNECTION | QUERY] 12
 //

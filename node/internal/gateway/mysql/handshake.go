@@ -17,9 +17,9 @@ import (
 )
 
 // A server blocks an address after 100 aborted handshakes without a successful login in between
-// (max_connect_errors), however far apart they are. A refused login does not count. So the gateway ends each
-// handshake that it cannot use with a login that will be refused (server.decline). Where that is impossible,
-// for example without a common TLS version, a circuit breaker spaces out the attempts. See
+// (max_connect_errors), however far apart they are. A refused login does not count. So when the gateway
+// cannot use a handshake, it completes it with a login that will be refused (server.decline). Where that is
+// impossible, for example without a common TLS version, a circuit breaker backs off between attempts. See
 // docs/decisions/0114.
 //
 // Failures from proxies behind one NAT address add up.
@@ -88,8 +88,8 @@ func (c connector) digest(account string) [sha256.Size]byte {
 	return sha256.Sum256(text)
 }
 
-// breaker counts the aborted handshakes of this node by the server's address, as the server does. The zero
-// value is ready.
+// breaker is a circuit breaker that counts this node's aborted handshakes per server address, mirroring the
+// server's own count. The zero value is ready to use.
 type breaker struct {
 	mu      sync.Mutex
 	servers map[string]*aborts
@@ -196,7 +196,7 @@ func (v *verifier) client(conn net.Conn) *tls.Conn {
 	return tls.Client(conn, lenient)
 }
 
-// verify makes the checks that crypto/tls would make with v.config.
+// verify performs the checks that crypto/tls would perform with v.config.
 func (v *verifier) verify(state tls.ConnectionState) error {
 	certificates := state.PeerCertificates
 	if len(certificates) == 0 || !v.config.InsecureSkipVerify && v.config.ServerName == "" {

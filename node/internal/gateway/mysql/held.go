@@ -21,7 +21,7 @@ type progress struct {
 
 	mu        sync.Mutex
 	last      *call
-	hasSent   bool // last has been sent to the database
+	hasSent   bool // the last call has been sent to the database
 	holds     bool // a statement is being received or recorded
 	dropped   bool // a KILL has dropped the held statement
 	recordCtx context.Context

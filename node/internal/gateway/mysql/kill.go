@@ -76,7 +76,7 @@ func (g *Gateway) kill(ctx context.Context, s *session, command killCommand, lar
 		return errUnidentified
 	}
 
-	// Connections to other servers stay open, or a least-connections balancer would choose them again.
+	// Keep connections to other servers open, or a least-connections balancer would choose those servers again.
 	var open []*server
 	closeAll := func() {
 		for _, other := range open {
@@ -177,7 +177,7 @@ func killError(err error) *mysqlwire.Error {
 	kind := mysqlwire.Unknown
 	refused, _ := errors.AsType[*mysqlwire.Error](err)
 	if errors.Is(err, errGone) || refused != nil && refused.Number == mysqlwire.UnknownThread.Number {
-		kind = mysqlwire.UnknownThread // drivers expect it for a connection that has just ended
+		kind = mysqlwire.UnknownThread // drivers expect this error for a connection that has just ended
 	}
 	return kind.With("the KILL was not delivered: " + sqllog.Clip(err.Error(), sqllog.MaxDetail))
 }

@@ -99,7 +99,7 @@ type requests struct {
 	latest   *prepared
 	masking  sqlmask.Session
 
-	previousSQL string // the beginning of the last statement other than a KILL
+	previousSQL string // the start of the last statement other than a KILL
 }
 
 // run forwards commands until an error occurs. It returns nil when the user sends COM_QUIT.

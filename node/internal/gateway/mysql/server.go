@@ -226,8 +226,8 @@ func (s *server) declineWith(l mysqlwire.Login) {
 	if s.x.Send(l.Payload()) != nil {
 		return
 	}
-	// For an unknown account, MySQL may switch to any of its authentication methods. All of them accept an
-	// empty response.
+	// For an unknown account, MySQL may switch to any of its authentication methods. An empty password is a
+	// well-formed response to all of them.
 	if question, _ := s.x.Receive(); len(question) > 0 && question[0] == mysqlwire.EOF && s.x.Send(nil) == nil {
 		_, _ = s.x.Receive() // the server's refusal
 	}
@@ -239,7 +239,8 @@ func (s *server) quit() {
 	s.conn.Close()
 }
 
-// flushing returns a reader for the server's responses that flushes out to the user before it blocks.
+// flushing returns a reader for the server's responses. Before the reader blocks, it flushes buffered output
+// to the user.
 func (s *server) flushing(out *bufio.Writer) io.Reader { return flushing{s, out} }
 
 type flushing struct {

@@ -14,16 +14,16 @@ import (
 )
 
 const (
-	// MaxPeerMessage is the size limit of a request to Gateway.ServePeer, and of its reply.
+	// MaxPeerMessage is the size limit for a request to Gateway.ServePeer, and for its reply.
 	MaxPeerMessage = 16 << 10
 
-	// keepClosed is how long a closed connection stays known. Drivers often send KILL after a timeout has
+	// keepClosed is how long a closed connection is remembered. Drivers often send KILL after a timeout has
 	// closed the connection, and that KILL must not reach another server either.
 	keepClosed = time.Minute
 	findWithin = 2 * time.Second // timeout for another proxy to list its matching connections
 )
 
-// Gateway serves the mysql:// routes of one node. The zero value is ready.
+// Gateway serves the mysql:// routes of one node. The zero value is ready to use.
 type Gateway struct {
 	// AskOthers sends a request to ServePeer on another node or, if node is empty, on all nodes that serve the
 	// route. It returns the replies by node, and whether all nodes replied. It is nil if there are no other
@@ -43,7 +43,7 @@ type session struct {
 	route     string
 	requestID string
 	subject   string
-	program   string // the client's process id, if it has sent one
+	program   string // the client's process ID, if it sent one
 	account   credential
 	loggedIn  time.Time
 
@@ -112,8 +112,8 @@ func (g *Gateway) newestPassword(of *session) string {
 
 // The steps of a user's KILL. Each is performed by the node that has the target connection.
 const (
-	stepFind      = "find"      // list the user's connections with the id
-	stepInterrupt = "interrupt" // drop the statement that the node still holds
+	stepFind      = "find"      // list the user's connections that have the ID
+	stepInterrupt = "interrupt" // drop the statement if the node has not sent it yet
 	stepKill      = "kill"      // log in to the server and send KILL
 )
 
@@ -129,9 +129,9 @@ type killRequest struct {
 
 type killReply struct {
 	Matches []match          // for stepFind
-	Dropped bool             // for stepInterrupt: the node held a statement, and it will not run
+	Dropped bool             // for stepInterrupt: the statement was dropped and will not run
 	Large   bool             // for stepInterrupt: the server may still be reading the statement
-	Error   *mysqlwire.Error // for the user
+	Error   *mysqlwire.Error // the error to show to the user
 }
 
 // match is a candidate target of a KILL.
