@@ -40,7 +40,7 @@ const (
 	// MaxEarlier limits the length of the list, and thus the work spent on a ciphertext that no secret
 	// decrypts. Node departures by themselves add one secret per hour.
 	MaxEarlier = 256
-	// SecretSize is the size of the hand-off secret and of an affinity secret.
+	// SecretSize is the size in bytes of the hand-off secret and of each affinity secret.
 	SecretSize = 32
 )
 

@@ -20,7 +20,7 @@ const (
 // type int64 are Unix nanoseconds.
 type Address struct {
 	Upstream string       // the URL in the configuration
-	Resolved string       // the IP address and port, if the URL has a host name
+	Resolved string       // the IP address and port, if Upstream has a host name
 	Log      *slog.Logger // required
 
 	reachable    State // from requests and connection probes; Unhealthy means ejected
@@ -54,7 +54,7 @@ func (a *Address) Failing() bool { return a.reachable.NeedsCheck() }
 // cannot show that it has recovered.
 func (a *Address) Unresponsive() bool { return a.unresponsive.Load() }
 
-// Failure returns why the address is not Healthy.
+// Failure returns the reason why the address is not Healthy.
 func (a *Address) Failure() Failure {
 	f, checked := a.reachable.Failure(), a.checked.Failure()
 	if f.Err == nil || checked.Err != nil && checked.Since.Before(f.Since) {

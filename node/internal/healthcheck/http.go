@@ -100,7 +100,7 @@ func (r *Route) Visit(ctx context.Context, send Send, who Visitor) (status int, 
 	return status, err
 }
 
-// visit is the state of a browser during Route.Visit.
+// visit holds the simulated browser's state during Route.Visit.
 type visit struct {
 	route         *Route
 	send          Send
@@ -183,7 +183,7 @@ func (v *visit) fetch(req *http.Request) (int, http.Header, error) {
 	if unsupported && v.method == http.MethodHead {
 		v.method = http.MethodGet
 		status, header, err := v.fetch(req)
-		if err == nil { // otherwise the server has at least responded to HEAD
+		if err == nil { // on error, fall back to the server's response to HEAD
 			return status, header, nil
 		}
 	}
@@ -230,7 +230,7 @@ func redirectLoop(page *url.URL) *Finding {
 func internalRedirect(location string) *Finding {
 	origin := "an internal name"
 	u, err := url.Parse(location)
-	if err == nil { // the rest of the URL may hold a secret
+	if err == nil { // show only the host, since the rest of the URL may hold a secret
 		origin = phrase.Clip(u.Host, quotedLength)
 	}
 	return &Finding{Misconfigured: true,

@@ -53,9 +53,9 @@ type Route struct {
 	States         *States // preserved when the route changes
 }
 
-// States holds the subjects of a Route. The zero value is empty.
+// States holds the subjects of a Route. The zero value is ready to use.
 type States struct {
-	mu  sync.Mutex // serializes updates to all
+	mu  sync.Mutex // serializes updates to the map in all
 	all atomic.Pointer[map[subjectKey]*Subject]
 
 	withPort, withoutPort atomic.Bool // a user has sent a Host with or without a port

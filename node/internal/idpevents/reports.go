@@ -53,11 +53,11 @@ type views interface {
 // sessionEnder ends the sessions of users that a provider identifies. It is implemented by signins.SignIns.
 type sessionEnder interface {
 	EndSessions(ctx context.Context, provider string, who signins.Who, reason string) error
-	// Users returns the users who are signed in and have one of these names at the provider.
+	// Users returns the signed-in users who have one of the given names at the provider.
 	Users(ctx context.Context, provider string, names ...string) ([]string, error)
 }
 
-// Config configures Reports. Fields are required unless their comment says otherwise.
+// Config configures Reports. Fields are required unless noted otherwise.
 type Config struct {
 	Client     *idpclient.Client // provides the identity providers and their secrets
 	Views      views
@@ -66,7 +66,8 @@ type Config struct {
 	Registerer prometheus.Registerer // if nil, no metrics are registered
 	Now        func() time.Time
 	Leading    func() bool // reports whether this node is the leader
-	// EndLateSignIns is signins.SignIns.EndLateSignIns. If nil, only sign-ins that are already known are ended.
+	// EndLateSignIns is normally signins.SignIns.EndLateSignIns. If nil, only sign-ins that are already known
+	// are ended.
 	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 

@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// StrandedKeys finds the keys whose Service is deleted, and the keys and proxies whose route selector no
-// longer covers a route.
+// StrandedKeys finds the keys whose Service is deleted, and the keys and proxies whose route selector stops
+// matching a route.
 func (c Change) StrandedKeys() (out finding.List) {
 	byService, bySelector := c.holders()
 	for _, name := range slices.Sorted(maps.Keys(byService)) {
@@ -148,8 +148,8 @@ func (c Change) moves() []move {
 	})
 }
 
-// lostBy returns the moves that leave a selector's scope. Deleting one of several routes that match a prefix
-// or a tag is routine, and does not count.
+// lostBy returns the moves that take a route out of a selector's scope. Deleting one of several routes that
+// match a prefix or tag is routine, and is not included.
 func (c Change) lostBy(selector string, moves []move) (lost []move) {
 	covers := func(r *resource.Route) bool { return r != nil && r.Selected(selector) }
 	for _, m := range moves {

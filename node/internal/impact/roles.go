@@ -103,7 +103,7 @@ type roleReview struct {
 	findings      finding.List
 }
 
-// AdminRoles finds who gains or loses an administrative role or a zone. Lockouts come first.
+// AdminRoles finds who gains or loses an administrative role or a zone. Lockout findings are listed first.
 func (c Change) AdminRoles() finding.List {
 	// Skip the first Settings of a mesh that has no users yet, since they cannot surprise anyone.
 	if c.Before.Digest == c.After.Digest || c.Before.Settings == nil && len(c.Users) == 0 {

@@ -34,7 +34,8 @@ func (r *roleReview) causeFor(service string) resource.Ref {
 	return cmp.Or(r.After.Settings, r.Before.Settings).Ref()
 }
 
-// checkOwnerSignIn finds the changes after which people keep the owner role, but may be unable to use it.
+// checkOwnerSignIn reports changes that leave users with the owner role, but may prevent them from signing
+// in.
 func (r *roleReview) checkOwnerSignIn() {
 	owners := map[string][]string{} // owner entries, keyed by provider
 	for _, entry := range slices.Sorted(maps.Keys(r.after.people)) {

@@ -14,7 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// SignInLoops finds identity providers that the change puts behind their own sign-in.
+// SignInLoops finds identity providers that the change puts behind a route that requires signing in with that
+// same provider.
 func (c Change) SignInLoops() (out finding.List) {
 	for _, name := range slices.Sorted(maps.Keys(c.After.Providers)) {
 		r := loopingRoute(c.After, name)

@@ -61,7 +61,8 @@ func (g *Gateway) Cancel(route string, key []byte) bool {
 // serveCancel handles a connection whose first message is a CancelRequest.
 func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 	target := c.gateway.find(c.Route.Name, key)
-	if target != nil { // cancel before recording, since the statement may be waiting for the same fsync
+	// Cancel before recording the request, because the statement may be waiting for the same fsync.
+	if target != nil {
 		defer target.cancelHeld()()
 	}
 	if err := c.recorder.Urgent(eventCancelRequest, processOf(key)); err != nil {
@@ -77,7 +78,7 @@ func (c *connection) serveCancel(ctx context.Context, key []byte) error {
 		return nil
 	}
 
-	// No proxy has claimed the key, but this server may know it.
+	// No proxy owns the key, but this server may still recognize it.
 	ctx, stop := context.WithTimeout(ctx, endWithin)
 	defer stop()
 	return c.sendCancel(ctx, c.Server, key)

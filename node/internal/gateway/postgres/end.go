@@ -14,8 +14,9 @@ import (
 // statement has stopped (docs/decisions/0114-cancels-are-proved-and-handshakes-finished.md).
 
 const (
-	// confirmWithin is short because PgBouncer ignores cancel requests for a statement that waits for a pool
-	// slot. Only closing the connection drops that statement.
+	// confirmWithin is how long to wait for a canceled statement to stop. It is short because PgBouncer ignores
+	// cancel requests for a statement that is waiting for a pool slot. Only closing the connection drops that
+	// statement.
 	confirmWithin = time.Second
 	confirmRounds = 5
 )
@@ -26,7 +27,7 @@ var errUnconfirmed = errors.New("the server did not confirm that the statement h
 // pendingWork describes the requests that the server had not answered when the connection ended.
 type pendingWork struct {
 	exists    bool
-	canCommit bool // the server needs no further message to commit and answer them
+	canCommit bool // the server can commit and respond without further messages
 	pipelined bool // canceling the running statement would start the next one
 }
 

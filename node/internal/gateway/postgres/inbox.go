@@ -25,7 +25,7 @@ type inbox struct {
 	mu       sync.Mutex
 	changed  sync.Cond
 	data     bytes.Buffer
-	meter    meter // accounts for the capacity of data beyond smallInbox
+	meter    meter // charges the buffer's capacity beyond smallInbox to the quota
 	err      error // returned once data is drained
 	received int64
 	mark     int64           // value of received at the last cancel request

@@ -129,7 +129,7 @@ func (c *connection) relay() error {
 	return err
 }
 
-// serverWriter marks its errors for gateway.IsDisconnect.
+// serverWriter writes to the database, and marks write errors for gateway.IsDisconnect.
 type serverWriter struct{ conn net.Conn }
 
 func (w serverWriter) Write(p []byte) (int, error) {
@@ -166,7 +166,7 @@ func (c *connection) tell(err error) error {
 	}
 
 	_ = c.Client.SetWriteDeadline(time.Now().Add(endWithin))
-	_, _ = c.Client.Write(message) // the user may be gone
+	_, _ = c.Client.Write(message) // the user may have disconnected
 	return err
 }
 

@@ -59,7 +59,7 @@ func Probe(ctx context.Context, t *probe.Trial) error {
 		sqllog.Clip(strings.Join(tried, ", "), sqllog.MaxDetail), sqllog.Clip(rejected.Message, sqllog.MaxDetail))
 
 	rules, userRefused := "pg_hba.conf", t.Failed != ""
-	if rejected.Code != pgwire.NotAuthorized { // a pooler also rejects a name that the user has mistyped
+	if rejected.Code != pgwire.NotAuthorized { // a pooler also rejects database names that the user mistyped
 		rules, userRefused = "the pooler's configuration", false
 	}
 	if t.Worked != "" || userRefused {

@@ -170,8 +170,8 @@ func (q *queue) full() bool {
 	return len(q.waiting) >= maxWaiting
 }
 
-// hasRoom is a condition for await. It requires half of the queue to be free, so that many requests can share
-// an fsync.
+// hasRoom is a condition for await. It requires more than half of the queue to be free, so that many requests
+// can share an fsync.
 func (q *queue) hasRoom() bool { return len(q.waiting) < maxWaiting/2 }
 
 // parsing returns the index of the last pending Parse for name, or -1. The caller must hold mu.
@@ -329,7 +329,7 @@ func (q *queue) advance() error {
 		case head.kind == 'c' || head.kind == 'f' || head.kind == 'H' || head.kind == 'X':
 		case !q.skipping || head.kind == 'S':
 			return q.count()
-		case q.unsure: // we cannot know whether the database skips it
+		case q.unsure: // we cannot tell whether the database will skip the request
 			return &refusal{pgwire.ProtocolViolation, "a COPY has failed, and a request came before the next Sync"}
 		default:
 			q.abandon(s, "skipped")

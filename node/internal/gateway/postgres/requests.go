@@ -25,7 +25,7 @@ type requests struct {
 	content  bool // whether to record parameters
 	masking  sqlmask.Session
 
-	meter      meter // accounts for held, events and the message being read
+	meter      meter // charges held, events and the message being read to the quota
 	counted    int   // number of events included in eventBytes
 	eventBytes int
 	reading    int // bytes reserved for the message being read

@@ -73,7 +73,7 @@ func (q *queue) abandon(s *statement, why string) {
 	}
 }
 
-// finish records the result of a statement, once.
+// finish records the result of a statement, unless it is already recorded.
 func (q *queue) finish(s *statement) {
 	if s == nil || s.done {
 		return

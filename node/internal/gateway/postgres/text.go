@@ -20,7 +20,8 @@ func readValues(f *fields, keep bool) (count int, lines []byte) {
 		if f.short {
 			break
 		}
-		value := f.rest[:min(max(size, 0), len(f.rest), sqllog.MaxParameters)] // a long value is truncated
+		// A long value is only partly buffered.
+		value := f.rest[:min(max(size, 0), len(f.rest), sqllog.MaxParameters)]
 		f.bytes(max(size, 0))
 		if !keep || len(lines) > sqllog.MaxParameters {
 			continue

@@ -39,7 +39,7 @@ type Trial struct {
 	Dial   func(context.Context) (net.Conn, error)
 	TLS    *tls.Config
 	Secret func(name string) (string, error)
-	// SetSecret returns the command that stores a secret where this proxy looks for it.
+	// SetSecret returns the CLI command that stores a secret where this proxy can read it.
 	SetSecret func(name string) string
 
 	// Send sends a request for protocols that use HTTP. It adds the upstream's address and the route's headers,
@@ -53,7 +53,7 @@ type Response struct {
 	Header http.Header
 	Body   []byte
 	Risk   Risk // applies if Status is 401
-	// SetSecrets are the commands that replace the route's secret_headers.
+	// SetSecrets lists the CLI commands that replace the secrets in the route's secret_headers.
 	SetSecrets []string
 }
 
@@ -75,7 +75,7 @@ type Risk int
 
 // The possible values of Risk.
 const (
-	Harmless     Risk = iota // nothing was refused, or only a token that identifies no account
+	Harmless     Risk = iota // no credential was refused, or only a token that names no account
 	BansAddress              // a key was refused, so a tool such as fail2ban may ban the proxy
 	LocksAccount             // a password was refused
 	// AbortsLogin means that the mesh gave up before sending a credential, and that the server logs this as a

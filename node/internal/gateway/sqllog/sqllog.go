@@ -56,10 +56,10 @@ func FullText(statement, sql string) (events []recording.Event) {
 
 // Size limits, in bytes.
 const (
-	MaxPiece      = 7 << 10  // text in one event
-	MaxDetail     = 1 << 10  // repeated details and messages from the database
-	MaxParameters = 64 << 10 // one statement's parameters, formatted as text
-	MaxRepeated   = 200      // SQL repeated in a statement's result
+	MaxPiece      = 7 << 10  // max text per event
+	MaxDetail     = 1 << 10  // max size of repeated details and database messages
+	MaxParameters = 64 << 10 // max size of one statement's parameters as text
+	MaxRepeated   = 200      // max SQL repeated in a statement's result
 )
 
 // Text returns an event that holds text in the detail named key. Long text continues in More events. Records

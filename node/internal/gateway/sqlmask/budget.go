@@ -2,9 +2,9 @@ package sqlmask
 
 import "strings"
 
-// SQL text can have up to 36 readings and three levels of nested SQL, and each is lexed several times. The
-// work per text is therefore limited by a budget, where one step is about one token. Text that exhausts the
-// budget is masked almost entirely.
+// SQL text can have up to 36 readings (ways to lex it) and three levels of nested SQL, and each is lexed
+// several times. The work per text is therefore limited by a budget, where one step is about one token. Text
+// that exhausts the budget is masked almost entirely.
 
 const (
 	baseSteps    = 128 << 10

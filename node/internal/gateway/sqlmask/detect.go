@@ -59,7 +59,8 @@ func (r reading) holdsPassword(t *token, role role, depth int) bool {
 	case depth == maxNesting:
 		hasWord := containsFold(t.body, "password") || containsFold(t.body, "identified")
 		return hasWord && strings.ContainsAny(t.body, `'"$`)
-	case t.kind == comment: // trim, since nothing is appended to a comment and ##### is decoration
+	// Trim the comment, because nothing is appended to it at run time and ##### is only decoration.
+	case t.kind == comment:
 		return r.findsPassword(strings.Trim(t.body, "#- \t\r\n"), depth+1)
 	}
 	return r.findsPassword(t.decoded(), depth+1)

@@ -2,7 +2,7 @@ package sqlmask
 
 import "strings"
 
-// The rules are from https://dev.mysql.com/doc/refman/8.4/en/language-structure.html,
+// The lexical rules follow https://dev.mysql.com/doc/refman/8.4/en/language-structure.html,
 // https://mariadb.com/kb/en/comment-syntax/ and https://www.postgresql.org/docs/18/sql-syntax-lexical.html.
 
 type kind uint8

@@ -20,7 +20,7 @@ type reading struct {
 
 func (r reading) isDefault() bool { return r == reading{dialect: r.dialect, budget: r.budget} }
 
-// charset is a family of client character sets. It matters where the second byte of a character can be a
+// charset is a family of client character sets. It affects lexing if the second byte of a character can be a
 // backslash, a backtick or a bracket.
 type charset uint8
 

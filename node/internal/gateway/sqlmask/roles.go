@@ -210,7 +210,7 @@ func (s *scanner) runsLiteral() bool {
 // secret.
 func (s *scanner) isAccountDetail() bool {
 	switch rest := trimSpace(s.sql[s.at:]); {
-	case isOneOf(s.last, "with", "via"): // the name of a plugin
+	case isOneOf(s.last, "with", "via"): // an authentication plugin name
 		return hasPrefixFold(rest, "by") || hasPrefixFold(rest, "as") || hasPrefixFold(rest, "using")
 	case isOneOf(s.last, "as"):
 		return isOneOf(s.first, "grant") && !s.identified
@@ -239,7 +239,7 @@ func isPasswordWord(w string) bool {
 	return len(w) <= len("passsword") && hasPrefixFold(w, "pas") && strings.ContainsAny(w, "wW")
 }
 
-// sqlStart matches the start of statements that no passphrase is likely to resemble.
+// sqlStart matches the beginnings of statements that a passphrase is unlikely to resemble.
 var sqlStart = lazy.MustCompile(`(?is)^\s*(?:` +
 	`(?:create|alter|drop|truncate|rename)\s+(?:or|table|database|schema|user|role|view|index|function|` +
 	`procedure|trigger|event|server|system|extension)\s|insert\s+into\s|delete\s+from\s|update\s+\S+\s+set\s|` +

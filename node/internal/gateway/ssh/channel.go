@@ -233,7 +233,8 @@ func (ch *channel) request(r *ssh.Request) {
 			ch.run(r, named.Text)
 			return
 		}
-	case "pty-req": // only before the start, or the output would not be recorded as terminal output
+	// Allowed only before the program starts, or its output would not be recorded as terminal output.
+	case "pty-req":
 		pass = !ch.started && hasText && ssh.Unmarshal(named.Rest, &size) == nil
 	case "window-change":
 		pass = ch.terminal && ssh.Unmarshal(r.Payload, &size) == nil

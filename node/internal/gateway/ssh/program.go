@@ -63,7 +63,7 @@ func (ch *channel) run(r *ssh.Request, text string) {
 
 	ch.ran = true
 	output := ch.recorder.Output(ch.terminal)
-	if isSFTP && !ch.terminal { // binary SFTP output is not worth recording
+	if isSFTP && !ch.terminal { // SFTP output is binary and unreadable in a recording
 		output = io.Discard
 	}
 	ch.start(ch.input(isSFTP), output)

@@ -79,7 +79,7 @@ type authentication struct {
 func (a *authentication) config() *ssh.ServerConfig {
 	return &ssh.ServerConfig{
 		ServerVersion:       version,
-		MaxAuthTries:        1, // the library then disconnects, unless the method was "none"
+		MaxAuthTries:        1, // the library disconnects after one failure, except for method "none"
 		PreAuthConnCallback: func(c ssh.ServerPreAuthConn) { a.handshake = c },
 		NoClientAuth:        true,
 		NoClientAuthCallback: func(c ssh.ConnMetadata) (*ssh.Permissions, error) {
