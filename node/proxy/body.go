@@ -39,7 +39,7 @@ func (x *exchange) endBody() {
 		c := http.NewResponseController(x.w.ResponseWriter)
 		time.AfterFunc(x.route.bodyWait, func() { _ = c.SetReadDeadline(time.Now()) })
 	}
-	if x.w.release(); x.permit.Err() != nil || x.body.slow.Load() { // the rest cannot be read
+	if x.w.release(); x.permit.Err() != nil || x.body.slow.Load() { // the rest of the body cannot be read
 		x.dropBody()
 	}
 }
@@ -76,7 +76,7 @@ type counted struct {
 	n      *atomic.Int64
 	ended  func(error) // called with io.EOF on success
 	wait   time.Duration
-	silent func() // if set, called when a read blocks for longer than wait
+	silent func() // if set, called when a read blocks for longer than c.wait
 	timer  *time.Timer
 }
 

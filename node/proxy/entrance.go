@@ -73,7 +73,7 @@ func (p *Proxy) serveUntilMoved(
 			}
 		case <-ctx.Done():
 		case <-closed:
-			handlers.Lock() // otherwise their audit records would say that this node is stopping
+			handlers.Lock() // wait for the handlers, or their audit records would say that this node is stopping
 			defer handlers.Unlock()
 		}
 	}

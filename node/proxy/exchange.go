@@ -56,7 +56,7 @@ type exchange struct {
 	secrets    []header           // secret headers for the application
 	upstream   *upstream.Upstream // the upstream that was selected or that responded
 	pinned     *upstream.Group    // if set, a group with only that upstream, which prevents failover
-	unpinned   *answer            // the response if the pinned upstream is unreachable
+	unpinned   *answer            // the response if the pinned upstream is unreachable; set together with pinned
 	affinityID string             // ID of the upstream in the browser's affinity cookie
 	handedOver bool               // an upstream may have received the request
 	sent       bool               // the upstream responded, and counts the request as active until done

@@ -22,7 +22,9 @@ import (
 // server that is most likely to accept it.
 
 const (
-	keptLogins = 2 // successful logins to remember; with two, one is at a server other than the failing one
+	// keptLogins is the number of successful logins to remember. Keeping two ensures that one of them is at a
+	// different server from the one that fails.
+	keptLogins = 2
 
 	// Probes must not log in to personal accounts, so the warning is raised once this many users in a row have
 	// been refused.

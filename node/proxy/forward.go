@@ -246,13 +246,13 @@ func (x *exchange) answered(res *http.Response) error {
 		return err
 	}
 
-	if !x.upstream.IsNode() { // a node has already stripped its response
+	if !x.upstream.IsNode() { // another node has already stripped its response
 		x.outcome.Receipt = stripAnswer(res.Header)
 	}
 	if x.ctx.Err() != nil {
 		return context.Cause(x.ctx)
 	}
-	if x.upstream.IsNode() { // a node has already done everything below
+	if x.upstream.IsNode() { // the other node has already done everything below
 		x.renewal, x.w.expect = nil, res.ContentLength
 		return nil
 	}

@@ -64,8 +64,8 @@ var (
 			"restart iapmesh connect, because the application has changed."}
 )
 
-// These are the times for which the user's connection stays open after access has ended, so that a gateway
-// can report the reason.
+// Grace periods during which the user's connection stays open after access has ended, so that a gateway can
+// report the reason.
 const (
 	gatewayGrace = 5 * time.Second        // on the gateway's node, where the application is already disconnected
 	relayGrace   = 500 * time.Millisecond // on a relaying node

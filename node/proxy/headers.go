@@ -186,7 +186,8 @@ func (x *exchange) groupWithSecrets(h http.Header) *upstream.Group {
 			return false
 		}
 		for _, own := range x.secrets {
-			if h[own.name] == nil { // rewrite removed the client's value; headers that it set override secrets
+			// Rewrite removed the client's value, so an existing value is ours and takes precedence.
+			if h[own.name] == nil {
 				h[own.name] = []string{own.value}
 			}
 		}

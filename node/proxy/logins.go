@@ -234,8 +234,8 @@ func (p *Proxy) sendProbe(
 		SetSecrets: commands}, err
 }
 
-// riskOf returns the risk of a request with the headers h being rejected with 401. A failed Basic login can
-// lock the account.
+// riskOf returns the risk incurred if the server rejects a request with the headers h with a 401. A failed
+// Basic login can lock the account.
 func riskOf(h http.Header) probe.Risk {
 	if scheme, _, _ := strings.Cut(h.Get("Authorization"), " "); strings.EqualFold(scheme, "Basic") {
 		return probe.LocksAccount

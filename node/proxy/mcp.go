@@ -71,7 +71,7 @@ var (
 )
 
 // beginMCP starts an MCP call and removes the mesh's cookies from it. Any web page can make a browser send
-// those cookies, and the user has not authorized any page.
+// those cookies, so they do not show that the user authorized the call.
 func beginMCP(x *exchange) (protocol, error) {
 	session.StripCookies(x.in.Header)
 	return &mcpCall{}, nil

@@ -88,7 +88,7 @@ func (h upstreamHealth) Collect(ch chan<- prometheus.Metric) {
 	for r, rp := range n.routes {
 		healthy, answering := map[string]float64{}, map[string]float64{} // a route may list an upstream twice
 		for _, u := range rp.upstreams.Upstreams() {
-			if u.Gone() { // the number of gone upstreams is unbounded
+			if u.Gone() { // skip unresponsive nodes, whose number is unbounded
 				continue
 			}
 			healthy[u.Name] = 0

@@ -15,7 +15,8 @@ import (
 const (
 	requestCost    = 44 << 10 // its goroutine, its state and a plain connection to the upstream
 	headerLineCost = 64       // per header line, in addition to its text
-	bodyBufferCost = 64 << 10 // a long body whose upstream keeps up; upload charges for any excess
+	// Buffers for a long body; the upload type charges more if the upstream falls behind.
+	bodyBufferCost = 64 << 10
 )
 
 var overloaded = answer{status: http.StatusServiceUnavailable, code: "overloaded", retry: true,

@@ -137,7 +137,8 @@ func (p *Proxy) makePlan(view *state.View) *plan {
 			n.hosts[h] = true
 		}
 		if h := c.Settings.DeviceHost(); h != "" && !c.Settings.ForSignIn(h) {
-			n.hosts[h], n.device = true, h // known, so that requests are told that they reached the wrong port
+			// Treat the host as known, so that its requests get an error that says they reached the wrong port.
+			n.hosts[h], n.device = true, h
 		}
 		if age := time.Duration(c.Settings.HSTS); age > 0 {
 			n.hsts = "max-age=" + strconv.Itoa(int(age.Seconds()))

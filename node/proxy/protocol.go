@@ -44,10 +44,11 @@ func kindOf(r *resource.Route) protocolKind {
 
 // rules lists what a protocol permits. Each field grants a permission, so the zero value is the strictest.
 type rules struct {
-	cookies       bool // session cookies are accepted, and a browser without one is sent to sign in
-	ingress       bool // an ingress may check a request and forward it itself, so no node reads it
-	otherOrigins  bool // without cross_origin, other origins may send anything except WebSockets
-	otherSockets  bool // they may also open WebSockets, with a credential that browsers do not add
+	cookies      bool // session cookies are accepted, and a browser without one is sent to sign in
+	ingress      bool // an ingress may check a request and forward it itself, so no node reads it
+	otherOrigins bool // without cross_origin, other origins may send anything except WebSockets
+	// Other origins may also open WebSockets, with a credential that browsers do not add automatically.
+	otherSockets  bool
 	authorization bool // the client's Authorization header is forwarded, unless it holds a mesh token
 	impersonation bool // the client's Impersonate-* headers are forwarded, unless the route names one
 	assertion     bool // the server receives the assertion and the claim headers

@@ -83,7 +83,8 @@ func (p *Proxy) relayedRegions(view *state.View) map[string]bool {
 	return view.ProxyRegions()
 }
 
-// namedRegions maps each other region that a route refers to, to whether it is in relayedRegions.
+// namedRegions returns a map with an entry for each other region that a route refers to. The value is true if
+// the region is in relayedRegions.
 func (p *Proxy) namedRegions(view *state.View) map[string]bool {
 	named, relayed := map[string]bool{}, p.relayedRegions(view)
 	for _, r := range view.Config.Routes {
@@ -115,7 +116,7 @@ func (p *Proxy) planUpstreams(n *plan, rp *routePlan, members []upstream.Member)
 		switch {
 		case m.Region == "" || m.Region == p.cfg.Region:
 			here = append(here, m)
-		case p.cfg.DialsOut: // such a node health-checks only the upstreams that it uses
+		case p.cfg.DialsOut: // a dial_out node health-checks only the upstreams that it uses
 		case n.relayed[m.Region]:
 			relay.Weights[p.farRegionAt(m.Region, n.view)] += max(m.Weight, 1)
 		case n.view.Config.DelegatedZones[rp.route.Zone] != nil:

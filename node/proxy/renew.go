@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// These limit how long a request waits for a new token: waitOver if the old token has expired, and waitEnding
-// if it is about to.
+// Timeouts for a request that waits for a new token. waitOver applies if the old token has expired, and
+// waitEnding if it is about to expire.
 const (
 	waitOver   = 10 * time.Second // long enough to time out on the leader and then on the identity provider
 	waitEnding = time.Second

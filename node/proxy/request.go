@@ -33,12 +33,12 @@ func (x *exchange) askLink(d *gate.Denial) string {
 	return x.onSignInHost("access/" + d.Ask)
 }
 
-// askText returns a sentence with link for display in a terminal, where punctuation right after the link
-// would become part of it.
+// askText returns a sentence that invites the user to request access at link. The link is not at the end,
+// because a terminal would treat the final period as part of it.
 func askText(link string) string { return "Open " + link + " to request temporary access." }
 
-// offerToAsk adds a button for requesting temporary access to a denial page. After approval, the user is led
-// back to the current URL.
+// offerToAsk adds a "Request temporary access" button to a denial page. After approval, the user is sent back
+// to the current URL.
 func (x *exchange) offerToAsk(m *page.Message) {
 	link := x.askLink(x.denial)
 	if link == "" {

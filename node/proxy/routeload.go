@@ -33,7 +33,7 @@ func (p *Proxy) loadOf(route string) *routeLoad {
 	return &routeLoad{history: traffic.History{Since: p.cfg.Now()}}
 }
 
-// lastSeen is when something last happened.
+// lastSeen records the time of the most recent occurrence of an event.
 type lastSeen struct{ unixNano atomic.Int64 }
 
 func (l *lastSeen) note(now time.Time) { l.unixNano.Store(now.UnixNano()) }

@@ -44,7 +44,7 @@ func sourceOf(r *http.Request, trusted []netip.Prefix) source {
 		for j := len(parts) - 1; j >= 0; j-- {
 			addr, err := forwardedAddr(parts[j])
 			if err != nil {
-				return s // stop at an entry that a trusted proxy could not have parsed either
+				return s // an entry that a trusted proxy could not parse either identifies no client
 			}
 			s.client = addr.Unmap().WithZone("")
 			if !within(trusted, s.client) {

@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/shed"
 )
 
-// prepaidBytes is the size of the copy buffer, and also the number of unread bytes, that bodyBufferCost
-// already covers.
+// prepaidBytes is how much of the copy buffer, and how much unread data, an upload may use without an extra
+// charge. Both are covered by bodyBufferCost.
 const prepaidBytes = bodyBufferCost / 2
 
 var (

@@ -186,7 +186,8 @@ func (c *Configuration) checkRoutes() []error {
 	owner := make(map[string]string, len(c.Routes)) // host + path → route
 	alike := make(map[string]*Route, len(c.Routes)) // like owner, but with the path normalized by policy.Fold
 	claimed := map[string]*Route{}                  // lowercase name in claim_headers → its route
-	framed := map[string]*Route{}                   // host → a route whose frame_origins all its routes share
+	// Host → one of its routes, if they all have the same frame_origins.
+	framed := map[string]*Route{}
 	for _, r := range c.Routes {
 		for h := range r.Assertion.ClaimHeaders {
 			claimed[strings.ToLower(h)] = r
@@ -347,10 +348,10 @@ func (c *Configuration) LeadsElsewhere(r *Route, host, path string) bool {
 	return c.match(host, func(at place) bool { return under(as, at.folded) }) != r
 }
 
-// PageOf returns the other route that owns the page of which path may be an alternative format, or nil if
-// there is none. For example, r's application may serve /admin.json as a format of /admin. Users who cannot
-// open that page must not get it through r. The path cannot simply be blocked, because /admin.js may be a
-// script that the page's users need. The route r must be the result of Match for path.
+// PageOf checks whether path may be an alternative format of a page that belongs to another route. It returns
+// that route, or nil if there is none. For example, r's application may serve /admin.json as a format of
+// /admin. Users who cannot open that page must not get it through r. The path cannot simply be blocked,
+// because /admin.js may be a script that other users need. The route r must be the result of Match for path.
 func (c *Configuration) PageOf(r *Route, host, path string) *Route {
 	as := policy.Fold(path)
 	page := policy.WithoutFormat(as)

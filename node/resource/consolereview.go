@@ -126,8 +126,8 @@ func (c *Configuration) unprovenConsoleRequirements(ch Change) (warnings []strin
 	return warnings
 }
 
-// warnings reports entries that do not match the users whom they appear to match. The configuration c must
-// have Settings, and old holds the entries from before the change.
+// warnings reports entries that do not match the users they seem intended for. The configuration c must have
+// Settings, and old holds the entries from before the change.
 func (r RoleEntries) warnings(c *Configuration, ch Change, old []string) []string {
 	warnings := append(r.missedPersonWarnings(c.Policy, ch, old), r.customClaimWarnings(c.Providers)...)
 	for _, group := range r {

@@ -27,7 +27,9 @@ const (
 // Preset holds the defaults and quirks of an identity provider product. Explicit settings in the resource
 // take precedence.
 type Preset struct {
-	Issuer      string // default issuer; empty if each customer has their own, for which Like is an example
+	// Issuer is the default issuer. It is empty if each customer has their own issuer, in which case Like gives
+	// an example.
+	Issuer      string
 	Like        string
 	Scopes      []string // default scopes; without groups if the provider does not support it
 	GroupsClaim string

@@ -21,7 +21,7 @@ func (c *Configuration) reach(name string) policy.Reach {
 	}
 
 	kind := fmt.Sprint(r.prefix(), r.Kubernetes != nil, r.AllowPaths)
-	// Its tools, and the paths that other routes take from it, are unique to it.
+	// The result is specific to r: it has its own tools, or other routes take some of its paths.
 	if r.MCP != nil || c.sharesHost(r) {
 		kind = r.Name
 	}

@@ -152,7 +152,8 @@ func NewDocument(s Spec, source string) (Document, error) {
 	return Document{Spec: s, JSON: body, Hash: HashOf(s.Ref(), body), Source: source}, nil
 }
 
-// errorf returns an error that names the resource in its text and in its objects.
+// errorf returns an error that identifies the resource both in its message and in its structured list of
+// objects.
 func (r Ref) errorf(kind fault.Kind, format string, args ...any) error {
 	err := diag.At(r.String(), fault.New(kind, format, args...))
 	return fault.About(err, diag.Resource(r.Kind).Ref(r.Name))

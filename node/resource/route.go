@@ -102,7 +102,7 @@ func PathForms() []string {
 	return []string{"encoded_slash", "double_slash", "semicolon", "backslash", formEncodedPercent, formNonUTF8}
 }
 
-// The path forms that servers decode in more than two ways.
+// Path forms that servers may decode in more than two different ways.
 const (
 	formEncodedPercent = "encoded_percent"
 	formNonUTF8        = "non_utf8"
@@ -157,9 +157,9 @@ type Audit struct {
 	// after_answer.
 	Durable   string `json:"durable,omitempty" yaml:"durable"`
 	OnFailure string `json:"on_failure,omitempty" yaml:"on_failure"` // refuse (default) or serve
-	// Content also records command output and tool arguments, which only owners may read.
+	// Content enables recording of command output and tool arguments, which only owners may read.
 	Content bool `json:"content,omitempty" yaml:"content"`
-	// Input also records the start of the input of commands that have no terminal. It requires Content.
+	// Input enables recording the start of the input of commands that have no terminal. It requires Content.
 	Input bool `json:"input,omitempty" yaml:"input"`
 }
 

@@ -56,7 +56,8 @@ func (m *routeMemo[T]) get(route string, search func() T) T {
 	return own.(*memo[T]).get(context.Background(), search) // one route's search always finishes
 }
 
-// policiesPerSearch is how many Policies share one search, which has to classify all routes first.
+// policiesPerSearch is the number of Policies that are searched in one batch. Batching saves work because
+// every search must first classify all routes.
 const policiesPerSearch = 16
 
 // searchSlips runs policy.Set.Slips in batches. Like the other searches, it stops early if ctx is canceled.
@@ -280,8 +281,8 @@ func (c *Configuration) misspeltDenies() (found []policy.Slip, wrong map[nameIn]
 	return found, wrong
 }
 
-// perResource yields the first maxSlips slips of each resource, and the remaining ones. The slips of one
-// resource must be adjacent.
+// perResource groups slips (likely rule mistakes) by resource. For each resource, it yields the first
+// maxSlips slips and the remainder. The slips of one resource must be adjacent in the input.
 func perResource(slips []policy.Slip) iter.Seq2[[]policy.Slip, []policy.Slip] {
 	return func(yield func(shown, omitted []policy.Slip) bool) {
 		for len(slips) > 0 {
@@ -297,7 +298,8 @@ func perResource(slips []policy.Slip) iter.Seq2[[]policy.Slip, []policy.Slip] {
 	}
 }
 
-// slipTexts describes the first slips of each resource, and counts the others.
+// slipTexts returns a warning for each of the first maxSlips slips of a resource, and one more warning that
+// counts the rest.
 func slipTexts(slips []policy.Slip) (out []RuleWarning) {
 	for shown, omitted := range perResource(slips) {
 		for _, s := range shown {
@@ -329,7 +331,8 @@ func slipFindings(code string, slips []policy.Slip) (out finding.List) {
 	return out
 }
 
-// onlyUnproven reports the first unproven slips of each resource, among slips that are otherwise omitted.
+// onlyUnproven returns findings for the unproven entries among slips that would otherwise be omitted, at most
+// maxSlips per resource.
 func onlyUnproven(code string, slips []policy.Slip) (out finding.List) {
 	unproven := slices.DeleteFunc(slices.Clone(slips), func(s policy.Slip) bool { return !s.Unproven })
 	for shown, omitted := range perResource(unproven) {

@@ -11,9 +11,9 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Widenings describes where c allows more than before did, in ways that are easy to miss: a route becomes
-// public, a Policy with a forbid is deleted, or requests fall through to another route. The before argument
-// may be nil.
+// Widenings describes where c allows more than the previous configuration did, in ways that are easy to miss:
+// a route becomes public, a Policy with a forbid is deleted, or requests fall through to another route. The
+// before argument may be nil.
 func (c *Configuration) Widenings(before *Configuration) []string {
 	return finding.Texts(c.WideningFindings(before))
 }
@@ -138,8 +138,8 @@ func (r *Route) place(host string) string {
 	return host + r.prefix()
 }
 
-// MissingPolicies warns about each Policy of c that is not in the user's files but has a permit for a route
-// that is. The user may wrongly believe that they have deleted the Policy.
+// MissingPolicies warns about each Policy of c that is missing from the user's files but has a permit for a
+// route in those files. The user may wrongly believe that they have deleted the Policy.
 func (c *Configuration) MissingPolicies(inFiles func(Ref) bool) []string {
 	return finding.Texts(c.MissingPolicyFindings(inFiles))
 }
