@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2016,SC2034,SC2154
-# The hosts of the spec, and how a step runs for one of them, or for many at a time.
+# Loads the hosts from the spec, and runs steps on them sequentially or in parallel.
 
-at_once=8 # sshd, also that of a jump host, drops logins from the tenth at a time (MaxStartups)
+at_once=8 # sshd, including on a jump host, starts dropping logins at ten concurrent attempts (MaxStartups)
 
 read_spec() {
 	local part=0 variable=SPEC_0
@@ -22,7 +22,8 @@ read_spec() {
 	use mesh/
 }
 
-# print_hosts PREFIX turns each host of a spec into a function that sets its variables. jq is slow to start.
+# print_hosts PREFIX prints a shell function for each host in a spec that sets the host's variables. This avoids
+# repeated calls to jq, which is slow to start.
 print_hosts() {
 	jq -r --arg prefix "$1" '.sources as $sources | .nodes[] | "\($prefix):\(.name)() { " + (
 		.ssh + {name, owner, region, mesh_address, ops_address, node_yaml, private_routes, proxy_url: .https_proxy,
@@ -33,7 +34,7 @@ print_hosts() {
 		| to_entries | map("\(.key)=\(.value // "" | @sh)") | join(" ")) + "; }"'
 }
 
-# local_path resolves a path of the state on this computer.
+# local_path converts a path stored in the Terraform state to a path on this computer.
 local_path() {
 	case $1 in
 	'' | /*) echo "$1" ;;
@@ -42,8 +43,8 @@ local_path() {
 	esac
 }
 
-# use NAME makes it the host that the functions work on. mesh/ is none. here is a directory for its temporary files, and
-# facts has what inspect found.
+# use NAME selects the host that the other functions operate on. The name mesh/ selects no host. It sets $here to the
+# host's temporary directory, and $facts to the file with the output of inspect.
 use() {
 	if [ "$1" = mesh/ ]; then
 		name=mesh mesh_address='' region='' here=$work
@@ -58,10 +59,10 @@ has_role() { [[ ,$roles, == *,$1,* ]]; }
 forgotten() { [[ ,${IAPMESH_FORGET:-}, == *,$name,* ]]; }
 loss_accepted() { [[ ,${IAPMESH_ACCEPT_LOSS:-}, == *,$name,* ]]; }
 
-# Terraform kills only the main process when it is interrupted.
+# stop_if_orphaned exits if the main process is gone. An interrupted Terraform kills only the main process.
 stop_if_orphaned() { kill -0 $$ 2>/dev/null || exit 1; }
 
-# await WHAT COMMAND... repeats a command until it succeeds.
+# await WHAT COMMAND... retries a command until it succeeds or the timeout expires.
 await() {
 	local what=$1 deadline=$((SECONDS + timeout))
 	shift
@@ -72,14 +73,15 @@ await() {
 	done
 }
 
-# leave_out REASON ends the step of a host. The other hosts go on.
+# leave_out REASON aborts the current host's step and skips that host from then on. The other hosts continue.
 leave_out() {
 	echo "$*" >"$work/left-out/$name"
 	die "$*"
 }
 is_left_out() { [ -e "$work/left-out/$1" ]; }
 
-# try STEP NAME runs a step for a host that was not left out. If it fails, the host is left out, and the file failed exists.
+# try STEP NAME runs a step on a host, unless the host is being skipped. If the step fails, try marks the host as
+# skipped and creates $work/failed.
 try() {
 	! is_left_out "$2" || return 0
 	stop_if_orphaned
@@ -102,7 +104,7 @@ in_turn() {
 	for host; do try "$step" "$host"; done
 }
 
-# together STEP NAME... runs a step for several hosts at a time.
+# together STEP NAME... runs a step on several hosts in parallel.
 together() {
 	local step=$1 taken worker host workers=()
 	shift
@@ -118,7 +120,7 @@ together() {
 	for worker in "${workers[@]}"; do wait "$worker"; done
 }
 
-# The places at which a host was before. They are kept until its node is no longer there.
+# The functions below track a host's previous locations. Each location is kept until the node no longer runs there.
 
 places() { echo "${TF_DATA_DIR:-.terraform}/iapmesh-hosts${1:+/$1}"; }
 
@@ -128,7 +130,7 @@ remember() {
 	cp "$work/spec" "$(places "$owner")/$(cksum <"$work/spec" | cut -d ' ' -f 1)"
 }
 
-# at_former_places STEP runs a step with the variables that the host had.
+# at_former_places STEP runs a step for each of the host's previous locations, with the variables it had there.
 at_former_places() {
 	local file
 	for file in "$(places "$owner")"/*; do

@@ -1,5 +1,5 @@
-# The decisions of a rollout, as pure functions of the spec, the facts of each machine and iapmesh status -o json.
-# The entry point is plan, at the end of this file. The tests are in integration/hostsplan.
+# Plans a rollout using pure functions of the spec, each machine's facts and the output of iapmesh status -o json. The
+# entry point is plan, at the end of this file. The tests are in integration/hostsplan.
 
 def state: .node.state[11:] | ascii_downcase;
 def roles: .node.roles | map(.[5:] | ascii_downcase) | sort;
@@ -13,8 +13,8 @@ def controls: members | select(has_role("control"));
 def member_at($name; $address; $region):
 	members | select(.node | .name == $name and (.addresses.mesh // "") == $address and .region == $region);
 
-# needed_for_quorum says why a node must not stop now, or is null. An only voter may: waiting would not help. With etcd,
-# nobody votes, and one control node is enough.
+# needed_for_quorum returns the reason why a node must not stop now, or null. A sole voter may stop, because waiting
+# would not help. With etcd there are no voters, and one control node is enough.
 def needed_for_quorum($name):
 	(.engine.name == "etcd") as $etcd
 	| [controls | select(.voter or $etcd)] as $voters
@@ -24,18 +24,18 @@ def needed_for_quorum($name):
 	then "The mesh needs it for its quorum while these control nodes are down: \($down | join(", "))"
 	else null end;
 
-# can_transfer_lead says whether the node is the leader, and another control node is up to take over.
+# can_transfer_lead reports whether the node is the leader and another control node is up to take over.
 def can_transfer_lead($name):
 	any(members; .node.name == $name and .leader) and any(controls; .node.name != $name and up);
 
-# has_enough_voters says whether the leader has promoted the control nodes that are up: the largest odd number of
-# them, up to control.MaxVoters.
+# has_enough_voters reports whether the leader has promoted enough of the running control nodes to voters: the largest
+# odd number of them, up to control.MaxVoters.
 def has_enough_voters:
 	.engine.name == "etcd" or
 	([controls | select(.voter)] | length) >= ([([controls | select(up)] | length - 1 + length % 2), 7] | min);
 
-# join_hosts gives each host whose machine has answered the keys machine, member (the node on that machine) and named (all
-# nodes with its name). Control nodes come first. The input is the status, or null.
+# join_hosts returns the reachable hosts, control nodes first. It adds three keys to each: machine, member (the node on
+# that machine) and named (all nodes with the host's name). The input is the status, or null.
 def join_hosts($spec; $machines):
 	(reduce .nodes[]? as $n ({}; .[$n.node.name] += [$n])) as $named
 	| [$spec.nodes[] | select($machines[.name]) | .machine = $machines[.name] | .named = ($named[.name] // [])
@@ -45,15 +45,16 @@ def join_hosts($spec; $machines):
 def joined: (.machine.node.node_id // "") != "";
 def wants($role): any(.roles[]; . == $role);
 
-# A node keeps the region and the roles with which it has joined. Only aggregator can be added.
+# A node must rejoin to change its region or roles. Only the aggregator role can be added in place.
 def must_rejoin:
 	(if .member then .member | roles else .machine.node.roles | sort end) as $has
 	| .machine.node.region != .region or (.roles != $has and .roles != ($has + ["aggregator"] | sort));
 
-# An aggregator with a bucket cannot hand its directory to another node.
+# keeps_log reports whether a rejoining aggregator keeps its audit log. An aggregator that uses a bucket cannot pass its
+# directory to another node.
 def keeps_log: wants("aggregator") and .member and (.member | has_role("aggregator")) and (.machine.has_bucket | not);
 
-# misfit says why a machine runs something else than this node.
+# misfit returns an explanation if the machine runs something other than the expected node.
 def misfit($mesh):
 	if joined | not then
 		select(.machine | .owner == "" and (.runs or .has_data)) | "\(.ssh.address) already runs iapmesh, or /var/lib/iapmesh is not empty"
@@ -61,8 +62,8 @@ def misfit($mesh):
 	elif $mesh != "" and .machine.node.mesh_id != $mesh then "it is a node of mesh \(.machine.node.mesh_id), and the profile is for another one"
 	else empty end;
 
-# distrust is the state of a node that must get no file and no key. Whoever has the machine can make it look empty, so the
-# name counts, too: since the host was added, or got another host key.
+# distrust returns the state of a node that must not receive files or keys. An attacker who controls the machine can
+# make it look empty, so nodes with the same name also count, from the time the host was added or its host key changed.
 def distrust:
 	.trusted_since[:19] as $since
 	| first(
@@ -70,7 +71,7 @@ def distrust:
 		(select(joined) | if .member then .member | state else "unknown" end
 			| select(IN("enrolled", "active", "expired", "left") | not)));
 
-# step is what rollout does with a host.
+# step returns the action that the rollout takes for a host.
 def step:
 	if joined | not then "join"
 	elif .member and (.member | state) == "left" then "return"
@@ -81,15 +82,16 @@ def step:
 		and .member.live then "nothing"
 	else "refresh" end;
 
-# misplaced says why a member of the mesh that another state has made cannot be taken over.
+# misplaced returns the reason why a node created by another Terraform state cannot be adopted.
 def misplaced:
 	select(step == "rejoin" and .machine.owner != .owner) | .machine.node
 	| "it has joined in region \(.region) with the roles \(.roles | join(", ")). Apply these first";
 
-# replaces_member says whether the mesh still has a node with this host's name.
+# replaces_member reports whether the mesh still has a node with this host's name.
 def replaces_member: any(.named[]; is_member);
 
-# losses says why the steps would leave the mesh without a control node or without its audit log. The input is the status.
+# losses returns the reasons why the steps would leave the mesh without a control node or its audit log. The input is
+# the status.
 def losses($hosts; $accepted):
 	[members] as $members
 	| [$hosts[] | select(step == "rejoin" or step == "join") | . as $host | .named[] | select(is_member)
@@ -113,14 +115,14 @@ def once($action): {mode: "once", action: $action, hosts: []};
 
 def proceed(steps): {refusals: [], steps: [steps]};
 
-# refuse has no result if there are no refusals, so that plan moves on to its next check.
+# refuse produces no output if there are no refusals, so that plan continues with its next check.
 def refuse(refusals): {refusals: [refusals], steps: []} | select(.refusals != []);
 def refusal($name; reason): {name: $name, reason: reason};
 
-# refuse_unreachable is for a plan that cannot be made without the machines that did not answer.
+# refuse_unreachable rejects a plan that requires facts from unreachable machines.
 def refuse_unreachable($reason): refuse(refusal("mesh"; $reason) + {unreachable: true});
 
-# plan_creation is the plan while there is no profile.
+# plan_creation returns the plan for creating the mesh, which is used while no profile exists.
 def plan_creation($hosts):
 	.profile_path as $path
 	| [$hosts[] | select(wants("control"))] as $controls
@@ -133,14 +135,14 @@ def plan_creation($hosts):
 	elif any($hosts[]; joined) then
 		refuse(first($hosts[] | select(joined)) | refusal(.name;
 			"it is a node of mesh \(.machine.node.mesh_id), but there is no profile \($path). Put an owner's profile there"))
-	# The machines that do not answer could have a mesh already.
+	# The unreachable machines might already be running a mesh.
 	elif .wrong_host_key or 2 * ($controls | length) <= ($wanted | length) then
 		refuse_unreachable("No mesh was created.")
 	else
 		proceed(once("create_mesh"; $controls[0]), once("fetch_profile"; $controls[0]))
 	end;
 
-# refuse_wrong_profile applies to a module that creates its own mesh, and finds the profile of another mesh.
+# refuse_wrong_profile rejects the plan if the module creates its own mesh but the profile belongs to another mesh.
 def refuse_wrong_profile($hosts):
 	if (.spec.trust_domain // "") == "" then empty
 	elif .profile.trust_domain != .spec.trust_domain then
@@ -153,21 +155,22 @@ def refuse_wrong_profile($hosts):
 			+ "To join its mesh, set join_addresses"))
 	end;
 
-# plan_startup is the plan while the mesh does not answer. It needs its control nodes before it can say whom it trusts.
+# plan_startup returns the plan for a mesh that is not responding. The control nodes must run before the mesh can report
+# which nodes it trusts.
 def plan_startup($hosts):
 	proceed(
 		together("start_control"; $hosts[] | select(wants("control") and step == "start")),
 		together("resume"; $hosts[] | select(step == "rejoin" and (.machine.runs | not))
 			| select(any(.machine.node.roles[]; . == "control"))));
 
-# refuse_distrusted is the only refusal with a step: it claims the machine, so that -replace can clean it.
+# refuse_distrusted is the only refusal that includes a step. It claims the machine, so that -replace can clean it up.
 def refuse_distrusted($hosts):
 	first($hosts[] | {host: ., state: distrust}) as {$host, $state}
 	| refuse(refusal($host.name; "in the mesh, this node is \($state). Remove it from hosts, or let it join anew: "
 		+ "-replace of terraform_data.node[\"\($host.name)\"]"))
 	| .steps = [once("claim_machine"; $host | select(joined))];
 
-# plan_changes is the plan once the mesh has answered. It adds capacity before it stops any node.
+# plan_changes returns the plan for a running mesh. It adds capacity before it stops any node.
 def plan_changes($hosts):
 	($hosts | map(.next = step)) as $hosts
 	| def due($step): $hosts[] | select(.next == $step);
@@ -176,20 +179,21 @@ def plan_changes($hosts):
 		in_turn("grant_aggregator"; $hosts[] | select(IN(.next; "start", "restart", "refresh", "nothing"))
 			| select(wants("aggregator") and (.member | has_role("aggregator") | not))),
 
-		# Nodes that are down, or that the last run did not finish, come first and together: they may need each other.
+		# First start the nodes that are down or that the last run left unfinished, in parallel, because they may depend
+		# on each other.
 		together("start_node"; due("start")),
 		together("finish"; due("start")),
 		in_turn("come_back"; due("return")),
 
-		# Control nodes join one at a time. Hosts that replace a member also do, after the hosts that add a node.
+		# Control nodes join one at a time. So do hosts that replace a member, after the hosts that add a new node.
 		in_turn("join_mesh"; due("join") | select(wants("control") and (replaces_member | not))),
 		together("join_mesh"; due("join") | select((wants("control") or replaces_member) | not)),
 		in_turn("join_mesh"; due("join") | select(replaces_member)),
 		together("refresh"; due("refresh")),
 		once("renew"),
 
-		# These steps stop nodes, so each of them also checks needed_for_quorum against the live mesh. Nodes that are
-		# down restart first, because that cannot cost the quorum.
+		# These steps stop nodes, so each also checks needed_for_quorum against the live mesh. Nodes that are already
+		# down restart first, because that cannot break quorum.
 		in_turn("restart"; (due("restart") | select(.member | up | not)), (due("restart") | select(.member | up))),
 		in_turn("rejoin"; due("rejoin")),
 		once("await_votes"),

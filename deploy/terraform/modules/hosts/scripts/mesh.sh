@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Runs where Terraform runs: mesh.sh rollout|remember|remove|destroy. SPEC_0, SPEC_1, … describe the mesh and its nodes
-# (main.tf), and have no secret. Secrets travel only on standard input and output of ssh. Each command can be repeated
-# after a failure. macOS has bash 3.2.
+# mesh.sh rollout|remember|remove|destroy runs on the same computer as Terraform. The variables SPEC_0, SPEC_1, …
+# describe the mesh and its nodes (see main.tf) and contain no secrets. Secrets are passed only through the standard
+# input and output of ssh. Every command can be retried after a failure. The scripts must work with macOS's bash 3.2.
 #
-# bash ignores set -e in all that a condition calls. So a function with several steps is never called in one: see try.
-# shellcheck disable=SC2016,SC2034,SC2154 # jq has variables, too, and the scripts share theirs
+# bash ignores set -e in any function called from a condition, so never call a multi-step function there. See try.
+# shellcheck disable=SC2016,SC2034,SC2154 # jq filters use $variables, and the scripts share variables
 set -euo pipefail
 umask 077
 
-name=mesh # the host that the functions work on: see use
+name=mesh # the current host, selected by the function use
 say() { printf '%s: %s\n' "$name" "$*" >&2; }
 die() { say "$*"; exit 1; }
 
@@ -21,7 +21,7 @@ for part in hosts ssh status rollout remove; do
 	. "$scripts/$part.sh"
 done
 
-work=$(mktemp -d /tmp/iapmesh.XXXXXX) # not TMPDIR: the path of a socket must be short
+work=$(mktemp -d /tmp/iapmesh.XXXXXX) # not TMPDIR, because socket paths must be short
 lock=
 trap 'hang_up; rm -rf "$work" ${lock:+"$lock"}' EXIT
 mkdir "$work"/{machines,sockets,left-out,of}

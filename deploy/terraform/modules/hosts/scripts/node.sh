@@ -1,16 +1,20 @@
 # shellcheck shell=bash disable=SC2154
-# Runs on a machine, as root. mesh.sh sends it on standard input, after the variables that it uses and before one call.
+# Runs as root on each machine. mesh.sh sends this script on standard input, preceded by the variables that it uses and
+# followed by a single function call.
 set -euo pipefail
 umask 077
 export PATH=$PATH:/usr/sbin:/sbin DEBIAN_FRONTEND=noninteractive LC_ALL=C
 cd /
 etc=/etc/iapmesh
 data=/var/lib/iapmesh
-# owner: the id of the Terraform resource. package: the SHA-256 of the installed one. pending: a change has begun, and
-# the node was not ready since. unread: the node has not restarted since it got its files. profile: that of a new mesh,
-# until mesh.sh has it.
+# The state directory contains these files:
+# - owner: the ID of the Terraform resource that owns the machine.
+# - package: the SHA-256 hash of the installed package.
+# - pending: exists from the start of a change until the node is ready.
+# - unread: exists if the node has not restarted since it received its files.
+# - profile: the profile of a new mesh, until mesh.sh has fetched it.
 state=/var/lib/iapmesh-terraform
-# The data directory of an aggregator that joins anew, without the audit log, until the rest of its spool is uploaded.
+# Holds the old data directory of a rejoining aggregator, minus the audit log, until the rest of its spool is uploaded.
 former=/var/lib/iapmesh-former
 drop_in=/etc/systemd/system/iapmesh.service.d/terraform.conf
 
@@ -32,14 +36,14 @@ inspect() {
 		"$(cat $data/node.json 2>/dev/null || echo null)"
 }
 
-# claim prints whether the package must be sent.
+# claim records the machine's owner, and prints needs-package if the package must be uploaded.
 claim() {
 	mkdir -p $state
 	echo "$owner" >$state/owner
 	has_package || echo needs-package
 }
 
-# configured says whether the machine has the files, the HTTP proxy, and a node.yaml that differs at most in join.
+# configured reports whether the files, the HTTP proxy setting and node.yaml are up to date, ignoring the join field.
 configured() { same_but_join && has_files $etc/files && has_drop_in && [ ! -e $state/unread ]; }
 same_but_join() { [ "$(grep -sv '^join: ' $etc/node.yaml)" = "$(grep -v '^join: ' <<<"$node_yaml")" ]; }
 same_yaml() { [ "$(cat $etc/node.yaml)" = "${node_yaml%$'\n'}" ]; }
@@ -80,7 +84,7 @@ install_package() {
 
 put_file() { printf %s "$2" | base64 -d >"$etc/files.new/$1"; }
 
-# stage writes the new files beside the old ones, if the installed program accepts them and the new node.yaml.
+# stage writes the new files next to the current files, if the installed binary accepts them and the new node.yaml.
 stage() {
 	rm -rf $etc/files.new
 	mkdir $etc/files.new
@@ -90,7 +94,7 @@ stage() {
 	local said refused=false
 	said=$(printf %s "${node_yaml//$etc\/files\//$etc/files.new/}" "${1:+data_dir: $1}" |
 		as_node iapmesh check --config - 2>&1 >/dev/null) || refused=true
-	grep -v -e '^$' -e '^warning: join.key: not checked' <<<"$said" >&2 || true # the key is made later
+	grep -v -e '^$' -e '^warning: join.key: not checked' <<<"$said" >&2 || true # the key is created later
 	if $refused; then
 		rm -rf $etc/files.new
 		die "iapmesh refuses the new node.yaml, so the machine keeps the old one"
@@ -110,7 +114,7 @@ configure() {
 	write_drop_in
 }
 
-# renew_files is for a node that must not restart now. It reads certificates again by itself.
+# renew_files updates the files of a node that must not restart now. The node reloads certificates automatically.
 renew_files() {
 	same_but_join && ! has_files $etc/files || return 0
 	stage
@@ -119,9 +123,9 @@ renew_files() {
 	echo "it has the new files, and uses new certificates without a restart" >&2
 }
 
-# check_rejoin tries the new configuration as a node without data, before the old node leaves.
+# check_rejoin validates the new configuration against an empty data directory before the old node leaves the mesh.
 check_rejoin() {
-	has_package || return 0 # the installed program may not know all fields
+	has_package || return 0 # an older installed binary may not recognize all fields
 	local empty
 	empty=$(as_node mktemp -d)
 	stage "$empty"
@@ -134,7 +138,7 @@ write_node_yaml() {
 	mv $etc/node.yaml.new $etc/node.yaml
 }
 
-# update installs the package and the configuration. The package restarts a node that runs.
+# update installs the package and the configuration. Installing the package restarts a running node.
 update() {
 	local restart=false
 	[ ! -e $state/pending ] || restart=true
@@ -144,19 +148,19 @@ update() {
 		restart=true
 	fi
 	write_node_yaml
-	if $restart; then systemctl try-restart iapmesh || true; fi # await_ready says why it does not start
+	if $restart; then systemctl try-restart iapmesh || true; fi # await_ready reports a failure to start
 }
 
 start() {
 	touch $state/pending
 	systemctl enable --quiet iapmesh
-	systemctl start iapmesh || true # systemd tries again
+	systemctl start iapmesh || true # systemd retries on failure
 }
 
 stop() { systemctl stop iapmesh 2>/dev/null || ! systemctl is-active --quiet iapmesh; }
 
-# set_aside is for an aggregator that has left, and joins anew. Its audit log stays in place. node.json goes last: until
-# then, the next apply repeats this.
+# set_aside moves the data of an aggregator that has left the mesh to $former so that it can rejoin. The audit log stays
+# in place. node.json is moved last, so that the next apply repeats an interrupted move.
 set_aside() {
 	stop
 	if [ -e $former/node.json ]; then keep_records $former; fi
@@ -166,17 +170,18 @@ set_aside() {
 	mv $data/node.json $former
 }
 
-# settle_former uploads the last records of the former node to the new one.
+# settle_former uploads the former node's remaining audit records to the new node.
 settle_former() {
 	local said
-	# The directory names its key file by the old path, so this one command sees it there.
+	# The directory refers to its key file by the original path, so bind-mount it there for this command only.
 	said=$(unshare --mount sh -ec "mount --bind $former $data
 		exec runuser -u iapmesh -- iapmesh leave --config $data/node.yaml --timeout ${timeout}s" 2>&1) &&
 		[[ $said != *warning:* ]] || die "the last audit records of its former node are still in $former: $said"
 	rm -rf $former
 }
 
-# keep_records DIR empties a data directory. Its audit records may be the only copy, also those that wait in its spool.
+# keep_records DIR empties a data directory but preserves its audit records, including spooled records, because they may
+# be the only copy.
 keep_records() {
 	local dir kept=''
 	for dir in "$1/audit" "$1/spool"; do
@@ -197,7 +202,7 @@ clear_data() {
 	rm -f $etc/join.key $state/profile
 }
 
-# prepare discards a join that did not end.
+# prepare cleans up after an incomplete join.
 prepare() {
 	joined || systemctl stop iapmesh 2>/dev/null || true
 	! joined || die "a node has joined on this machine just now. If no other host is the same machine, apply again"
@@ -209,7 +214,7 @@ prepare() {
 	fi
 }
 
-# create makes a mesh. Nobody needs its bootstrap key: each node gets a key of its own.
+# create initializes a new mesh. It discards the bootstrap key, because each node gets its own provisioning key.
 create() {
 	local new
 	new=$(as_node mktemp -d)
@@ -222,13 +227,13 @@ create() {
 print_profile() { cat $state/profile; }
 delete_profile() { rm $state/profile; }
 
-# generate_key prints the public half.
+# generate_key creates a provisioning key on the machine and prints its public part.
 generate_key() {
 	iapmesh key generate --pin "$1" --key-out $etc/join.key -o json
 	chown iapmesh: $etc/join.key
 }
 
-# readyz prints the answer of the node. The machine may have no curl.
+# readyz prints the node's response to GET /readyz. It uses only bash, because curl may not be installed.
 readyz() {
 	local host=${ops_address%:*}
 	# shellcheck disable=SC2016
@@ -262,7 +267,7 @@ uninstall() {
 	if [ ! -e /usr/bin/iapmesh ]; then
 		:
 	elif dpkg --status iapmesh >/dev/null 2>&1; then
-		apt_get remove iapmesh # purge would delete /var/log/iapmesh, which may have an export of the audit log
+		apt_get remove iapmesh # purge would delete /var/log/iapmesh, which may contain an audit log export
 	else
 		rpm --erase iapmesh
 	fi

@@ -1,7 +1,8 @@
 # shellcheck shell=bash disable=SC2016,SC2034,SC2086,SC2154 # names have no spaces
-# Removes one node, or ends the mesh.
+# Removes a single node, or destroys the whole mesh.
 
-# Terraform removes nodes at the same time. A link is made atomically, and macOS has no flock.
+# take_lock serializes node removals, which Terraform runs in parallel. The lock is a link, because creating a link is
+# atomic and macOS has no flock.
 take_lock() {
 	local file holder
 	file=${TMPDIR:-/tmp}/iapmesh-terraform-$(id -u)-$PPID.lock
@@ -13,13 +14,13 @@ take_lock() {
 	lock=$file
 }
 
-# reach says whether the machine answers. It waits long only while the mesh hears from the node.
+# reach reports whether the machine is reachable over SSH. It waits the full timeout only while the node is live.
 reach() {
 	connect "$timeout" holds 'any(me; .live)' || { say "$(refusal)"; return 1; }
 	inspect
 }
 
-# vacate takes the node out of the mesh, and empties its machine.
+# vacate removes the node from the mesh and cleans up its machine.
 vacate() {
 	local reached=true forget="To go on without it, set IAPMESH_FORGET=$name"
 	reach || reached=false
@@ -42,12 +43,12 @@ vacate() {
 		must uninstall
 	else
 		delete_lost
-		# A former address can lead to the machine that is about to join.
+		# A previous address may point to the same machine that is about to join.
 		[ "$facts" = "$here/former" ] || ! ours || must uninstall
 	fi
 }
 
-# A change of the address may have failed, so the node can still be at an earlier one.
+# An address change may have failed, so the node may still be running at a previous address.
 vacate_unless_done() {
 	[ ! -e "$profile" ] || ! holds 'any(members; .node.name == $name)' || vacate
 }
@@ -67,7 +68,8 @@ remove() {
 	forget_places
 }
 
-# over_hosts FILTER is query with $hosts (see join_hosts in mesh.jq) and $mesh, the ID of the profile's mesh.
+# over_hosts FILTER runs query with two extra variables: $hosts (see join_hosts in mesh.jq) and $mesh, the mesh ID from
+# the profile.
 over_hosts() {
 	query 'join_hosts($spec[0]; $machines | add // {}) as $hosts | '"$1" \
 		--arg mesh "$([ ! -e "$profile" ] || jq -r .mesh "$profile")"
@@ -75,8 +77,8 @@ over_hosts() {
 
 hosts_where() { over_hosts '$hosts[] | select('"$1"').name'; }
 
-# revoke_others stops the nodes that joined in another way. Without control nodes, they would go on serving users whom
-# nobody can revoke.
+# revoke_others revokes the nodes that this module does not manage. Once the control nodes are gone, those nodes would
+# keep serving users whose access could no longer be revoked.
 revoke_others() {
 	local id
 	read_status || { say "warning: it does not answer. If nodes have joined it in another way, stop them"; return; }
@@ -95,13 +97,13 @@ uninstall() {
 }
 
 destroy() {
-	[ -n "$trust_domain" ] || return 0 # the mesh is not ours: each node leaves it
+	[ -n "$trust_domain" ] || return 0 # this module did not create the mesh, so each node just leaves it
 	local others controls
 	together look_before_destroy $names
 	report "Nothing was removed."
 	if [ -e "$profile" ] && [ -n "$(hosts_where '.machine.owner == .owner and .machine.node.mesh_id == $mesh')" ]; then
 		revoke_others
-		mv "$profile" "$profile.destroyed" # first: after a failure below, nothing waits for this mesh
+		mv "$profile" "$profile.destroyed" # do this first, so that nothing waits for this mesh if a later step fails
 	fi
 	others=$(hosts_where '.machine.owner == .owner and (wants("control") | not)')
 	controls=$(hosts_where '.machine.owner == .owner and wants("control")')

@@ -1,16 +1,17 @@
 # shellcheck shell=bash disable=SC2016,SC2034,SC2086,SC2154 # names have no spaces
-# Makes the machines what the spec says. It looks at all of them, refuses what would do harm, and only then changes any.
-# plan in mesh.jq decides what to do and in which order. This file collects its input and implements its steps.
+# Brings the machines in line with the spec. It inspects all machines and rejects unsafe changes before it modifies any
+# of them. The function plan in mesh.jq chooses and orders the steps. This file collects its input and implements the
+# steps.
 
-# survey asks the machine what it has.
+# survey collects the facts about the machine's current state.
 survey() {
 	[ ! -e "$facts" ] || rm "$facts"
 	connect $((answer_by > SECONDS + least ? answer_by - SECONDS : least)) || leave_out "$(refusal)"
 	inspect || leave_out "inspect failed on $address"
 }
 
-# query FILTER [JQ OPTION...] runs a filter of mesh.jq on the status, which is null if the mesh has not answered.
-# $spec has the spec, and $machines has the facts of each machine that has answered.
+# query FILTER [JQ OPTION...] runs a mesh.jq filter on the mesh status, which is null if the mesh has not responded. The
+# filter can use $spec, and $machines, which holds the facts of each reachable machine.
 query() {
 	local filter=$1
 	shift
@@ -20,7 +21,7 @@ query() {
 		'include "mesh"; '"$filter" "$work/status"
 }
 
-# make_plan plans the next phase from what is known now. If the plan has refusals, it ends the rollout.
+# make_plan plans the next phase from the current facts. It aborts the rollout if the plan contains refusals.
 make_plan() {
 	local identity=null wrong_key=false unreachable refusals
 	[ ! -e "$profile" ] || identity=$(jq -c '{mesh, trust_domain}' "$profile")
@@ -40,7 +41,7 @@ make_plan() {
 	exit 1
 }
 
-# run_steps runs the steps of the last plan. A step becomes a command such as: in_turn restart eu-1 us-1
+# run_steps runs the steps of the latest plan. Each step becomes a command such as "in_turn restart eu-1 us-1".
 run_steps() {
 	local planned_steps planned_step
 	planned_steps=$(jq -r '.steps[] | [.mode, .action, .hosts[]] | join(",")' "$work/plan")
@@ -49,10 +50,10 @@ run_steps() {
 	done
 }
 
-# once STEP NAME... runs a step in the main process, so a failure ends the rollout.
+# once STEP NAME... runs a step in the main process, so a failure aborts the rollout.
 once() { "$@"; }
 
-# report names the hosts that were left out, and fails if there are any.
+# report lists the hosts that were skipped, and fails if there are any.
 report() {
 	local host missing=''
 	for host in $names; do
@@ -67,7 +68,7 @@ report() {
 create_mesh() {
 	use $1
 	mkdir -p "$(dirname "$profile")"
-	: >"$profile.new" # fails before a mesh exists whose profile has no place
+	: >"$profile.new" # check that the profile can be written before creating the mesh
 	say "creating the mesh"
 	must prepare
 	update
@@ -82,14 +83,15 @@ fetch_profile() {
 	use mesh/
 }
 
-# start_mesh starts the control nodes that are stopped, and waits for the status.
+# start_mesh starts any stopped control nodes and waits until the mesh responds.
 start_mesh() {
 	make_plan
 	run_steps
 	await_mesh "$(cd "$work/left-out" && for host in *; do [ ! -e "$host" ] || printf '%s ' "$host: $(cat "$host")."; done)"
 }
 
-# The profile cannot learn the addresses of control nodes that have all moved.
+# add_control_addresses adds the spec's control nodes to the profile, which cannot discover their new addresses if all
+# of them have moved.
 add_control_addresses() {
 	jq --slurpfile spec "$work/spec" '.control_nodes += (
 		[$spec[0].nodes[] | select(.roles | index("control")).mesh_address] - .control_nodes)' "$profile" >"$profile.new"
@@ -119,14 +121,14 @@ keep_log() { touch "$here/keeps-log"; }
 
 grant_aggregator() { admin node add-role "$(machine .node.node_id)" aggregator --reason "Terraform: roles has it" >&2; }
 
-# finish waits for a node that has joined before.
+# finish waits until a node that has already joined is ready, and completes any remaining cleanup.
 finish() {
 	[ "$(machine .has_profile)" = false ] || must delete_profile
 	await_ready
 	[ "$(machine .has_former)" = false ] || must settle_former
 }
 
-# refresh is for a node that needs no restart. If it is not ready, that says nothing about the change.
+# refresh updates a node that needs no restart. If the node is not ready, that does not mean that the change failed.
 refresh() {
 	update
 	remote await_ready || leave_out "its node is not ready"
@@ -169,7 +171,7 @@ join_mesh() {
 	! has_role control || await_votes
 }
 
-# come_back is for a machine whose node has left the mesh.
+# come_back joins a machine to the mesh again after its node has left.
 come_back() {
 	must claim >/dev/null
 	if [ -e "$here/keeps-log" ]; then
@@ -190,7 +192,7 @@ rejoin() {
 	if [ -e "$here/keeps-log" ]; then
 		prepare_departure
 		must stop
-		# The mesh cannot know that the records come back.
+		# Pass --accept-loss, because the mesh cannot know that the node will rejoin with its audit records.
 		admin delete node "$(machine .node.node_id)" --accept-loss --reason "Terraform: it joins anew, with its audit log" >/dev/null ||
 			{ must start; die "it stays in the mesh"; }
 	else
@@ -201,7 +203,7 @@ rejoin() {
 
 forget_former_places() { [ ! -d "$(places)" ] || in_turn forget_places "$@"; }
 
-# converge makes a new plan whenever a phase has added to what is known: the machines' facts, a profile, the status.
+# converge plans again after each phase that yields new information: machine facts, a profile or the mesh status.
 converge() {
 	rm -f "$work"/left-out/* "$work/status" "$work"/of/*/{keeps-log,set-aside}
 	together survey $names
@@ -223,9 +225,9 @@ converge() {
 rollout() {
 	local host absent='' began=$SECONDS least answer_by=0
 	least=$(short_wait)
-	[ -e "$profile" ] || answer_by=$((began + timeout)) # nothing waits for a mesh that does not exist
+	[ -e "$profile" ] || answer_by=$((began + timeout)) # do not wait for a mesh that does not exist yet
 	converge
-	# A machine that still boots gets its time once the others are done.
+	# Wait for machines that are still booting only after the other machines are done.
 	for host in $names; do
 		[ -e "$work/machines/$host" ] || absent="$absent $host"
 	done

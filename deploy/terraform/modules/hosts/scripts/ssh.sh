@@ -1,7 +1,8 @@
 # shellcheck shell=bash disable=SC2016,SC2034,SC2154
-# Reaches the machine of the host in use. All commands for a machine share one login.
+# Connects to the current host over SSH. All commands for a machine share one connection.
 
-# run_ssh COMMAND OPTION... Options on the command line win over any SSH configuration, and the first of two wins.
+# run_ssh COMMAND OPTION... runs a command on the current host. Command-line options override the SSH configuration, and
+# if an option is repeated, the first value is used.
 run_ssh() {
 	local command=$1 known identity
 	shift
@@ -16,26 +17,26 @@ run_ssh() {
 	else
 		known=$(local_path "$known_hosts_file")
 	fi
-	# A colleague may have their key elsewhere, or in an agent.
+	# The identity file is optional, because another user of this state may keep their key elsewhere or in an agent.
 	identity=${identity_file:+$(local_path "$identity_file")}
 	[ ! -e "$identity" ] || options+=(-i "$identity" -o IdentitiesOnly=yes)
 	ssh "${options[@]}" -o "UserKnownHostsFile=\"$known\"" ${config_file:+-F "$(local_path "$config_file")"} \
 		${port:+-p "$port"} ${user:+-l "$user"} -- "$address" ${command:+"$command"}
 }
 
-# connect SECONDS [CONDITION...] logs in, unless it has. It waits for a machine that boots or limits logins, and after
-# short_wait only while the condition holds. The pauses grow, because a firewall also counts the logins that it refuses.
-# The file refused says why it has failed.
+# connect SECONDS [CONDITION...] opens the SSH connection unless it is already open. It retries while the machine is
+# booting or rate limiting logins, but after short_wait only while CONDITION is true. Retries back off, because a
+# firewall also counts rejected attempts. On failure, $here/refused contains the reason.
 connect() {
 	local deadline=$((SECONDS + $1)) short=$((SECONDS + $(short_wait))) pause=2
 	shift
 	until [ -S "$socket" ] ||
 		run_ssh '' -fN -o ControlMaster=yes -o ControlPersist=60 </dev/null >/dev/null 2>"$here/refused"; do
-		# With ControlPersist, ssh discards what its connection to a jump host says.
+		# With ControlPersist, ssh discards the jump host's error output, so retry without it to get the error.
 		if jump_failed && ! run_ssh true -o ControlPath=none </dev/null >/dev/null 2>"$here/explained"; then
 			mv "$here/explained" "$here/refused"
 		fi
-		if grep -q 'Host key verification failed' "$here/refused"; then # it does not go away
+		if grep -q 'Host key verification failed' "$here/refused"; then # retrying cannot fix this
 			touch "$work/wrong-key"
 			if jump_failed; then
 				echo "The host key of the jump host to $address is unknown or wrong. Correct your own known_hosts"
@@ -54,7 +55,7 @@ connect() {
 	done
 }
 
-# ssh knows no address of a connection that a jump host has made.
+# jump_failed detects an error on a connection through a jump host, for which ssh reports no peer address.
 jump_failed() { grep -q 'UNKNOWN port 65535\|kex_exchange_identification: Connection closed by remote' "$here/refused"; }
 refusal() { echo "SSH to $address does not work: $(tr -s '\r\n' '  ' <"$here/refused")"; }
 
@@ -65,14 +66,14 @@ hang_up() {
 	done
 }
 
-# as_root COMMAND runs a command without quotes in it.
+# as_root COMMAND runs a command as root on the current host. COMMAND must not contain quotes.
 as_root() {
 	connect "$timeout" || { say "$(refusal)"; return 1; }
 	run_ssh "sh -c '[ \$(id -u) = 0 ] || set -- sudo -n \"\$@\"; exec \"\$@\"' sh $1"
 }
 
-# remote FUNCTION [ARGUMENT] calls a function of node.sh. The login shell may print anything before and after it, so only
-# what stands between two marks counts.
+# remote FUNCTION [ARGUMENT] calls a node.sh function on the current host. The login shell may print extra text, so only
+# the output between two markers is returned.
 remote() {
 	local variable file source mark="iapmesh-output-$$" output
 	output=$({
@@ -102,7 +103,7 @@ machine() { jq -r "$1 | values" "$facts"; }
 ours() { [ "$(machine .owner)" = "$owner" ]; }
 joined() { [ -n "$(machine .node.node_id)" ]; }
 
-# short_wait is how long a machine can delay the others.
+# short_wait prints the number of seconds for which one machine may delay the others.
 short_wait() { echo $((timeout < 10 ? timeout : 10)); }
 
 update() {

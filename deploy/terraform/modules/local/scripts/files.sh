@@ -1,6 +1,6 @@
 # shellcheck shell=bash
-# Tells the module's files from the user's. A path belongs to the module if the module or a node uses that
-# name, and the path did not exist beforehand. Symbolic links always belong to the user.
+# Distinguishes the module's files from the user's. A path belongs to the module if the module or a node uses that name,
+# and the path did not exist beforehand. Symbolic links always belong to the user.
 #
 # All paths are relative to data_dir. Each record lists the paths that existed beforehand: "mesh" for the
 # shared files, and "node-NAME" for each node. Deployments from release 0.5 and earlier have no records.
@@ -76,13 +76,13 @@ put_back() {
 
 is_legacy_mesh() { [ ! -e "$records/mesh" ]; }
 
-# is_legacy_node recognizes a node that the module started before it kept records.
+# is_legacy_node reports whether the node was started by a module version that kept no records.
 is_legacy_node() {
   is_legacy_mesh || return 1
   if [ -n "$NODE_CERT_FILE" ]; then
     [[ -f $NODE_DIR.pid && -f $NODE_DIR.log && -f $NODE_DIR/node.json ]]
   else
-    # Unlike a copy of its certificate, a node has a log, unless the mesh could not be created.
+    # A real node has a log file, unless creating the mesh failed. A mere copy of its certificate has none.
     [[ -f $NODE_DIR.log || ! -e $NODE_PROFILE ]] &&
       [[ $(openssl x509 -noout -subject -in "$NODE_DIR.tls.crt" 2>/dev/null) == *'iapmesh local' ]]
   fi

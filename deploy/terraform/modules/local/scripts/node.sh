@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Prepares data_dir, starts one node of the local mesh, lets it leave, or removes what is left of the mesh.
-# The resource's input is in the environment, as NODE_….
+# Prepares data_dir, starts a node of the local mesh, removes a node, or cleans up the remains of the mesh. The
+# Terraform resource passes its input in NODE_* environment variables.
 set -euo pipefail
 
 say() { printf '%s: %s\n' "${NODE_NAME-mesh}" "$*" >&2; }
@@ -26,7 +26,7 @@ prepare() {
   record_existing mesh mesh_paths
 }
 
-# certificate makes a self-signed certificate for localhost if none was given.
+# certificate generates a self-signed certificate for localhost if none was provided.
 certificate() {
   if [ -n "$NODE_CERT_FILE" ]; then return; fi
   NODE_CERT_FILE="$NODE_DIR.tls.crt" NODE_KEY_PEM="$NODE_DIR.tls.key"
@@ -37,7 +37,7 @@ certificate() {
     -keyout "$NODE_KEY_PEM" -out "$NODE_CERT_FILE" 2>/dev/null)
 }
 
-# ready asks the ops listener, using only the shell.
+# ready checks the node's readiness on the ops listener, using only shell built-ins.
 ready() {
   local line
   exec 3<>"/dev/tcp/${NODE_OPS%:*}/${NODE_OPS#*:}" || return 1
@@ -75,7 +75,7 @@ launch() {
   local args=(--name "$NODE_NAME" --region "$NODE_REGION" --roles aggregator,control,proxy --data-dir "$NODE_DIR"
     --listen-mesh "$NODE_MESH" --listen-gossip "$NODE_GOSSIP" --listen-proxy "$NODE_PROXY" --listen-ops "$NODE_OPS"
     --tls-cert "$NODE_CERT_FILE" --tls-key "$NODE_KEY_PEM")
-  # Whichever node comes first creates the mesh, and the others join it.
+  # The first node to acquire the lock creates the mesh, and the others join it.
   exec 9<"$NODE_DATA_DIR"
   flock 9
   if [ ! -e "$NODE_PROFILE" ]; then
@@ -88,7 +88,7 @@ launch() {
   # There is no load balancer to wait for, but with 0s the node would close keep-alive connections
   # between two requests, and clients would lose the second request.
   args+=(--stop-delay 1s)
-  # The node must not inherit any of Terraform's file descriptors, or apply would wait until the node ends.
+  # The node must not inherit any of Terraform's file descriptors, or apply would block until the node exits.
   setsid "$NODE_BINARY" run "${args[@]}" </dev/null >>"$log_file" 2>&1 &
   echo $! >"$pid_file"
   for _ in $(seq 1 900); do
@@ -100,7 +100,7 @@ launch() {
   die "not ready after 90 s: see $log_file"
 }
 
-# stop lets the node finish its requests, which can take the stop delay plus 20 seconds.
+# stop shuts the node down gracefully, which can take the stop delay plus 20 seconds.
 stop() {
   if running; then
     local pid
@@ -117,7 +117,7 @@ stop() {
 
 leave() {
   if [ -e "$NODE_DATA_DIR/.mesh" ]; then
-    "$NODE_BINARY" --profile "$NODE_PROFILE" admin renew >&2 # the profile then names the nodes that stay, too
+    "$NODE_BINARY" --profile "$NODE_PROFILE" admin renew >&2 # adds the remaining nodes to the profile
     stop
     if ! "$NODE_BINARY" leave --data-dir "$NODE_DIR" --timeout 30s >&2; then
       launch
