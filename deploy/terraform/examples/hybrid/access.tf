@@ -1,4 +1,4 @@
-# One configuration for all nodes, wherever they run.
+# The access configuration, shared by the nodes on machines and in Kubernetes.
 
 resource "iapmesh_secret" "client" {
   name             = "sso-client"
@@ -36,8 +36,8 @@ resource "iapmesh_config" "access" {
   ]
 }
 
-# These blocks let a deployment that has single resources in its state migrate without downtime. A new
-# deployment does not need them.
+# These blocks let a deployment whose state contains individual resources migrate without downtime. A new deployment
+# does not need them.
 removed {
   from = iapmesh_settings.mesh
   lifecycle { destroy = false }

@@ -1,4 +1,4 @@
-# The machines create the mesh, and keep its state and its audit log.
+# The data center machines create the mesh and store its state and audit log.
 module "machines" {
   source       = "../../modules/hosts"
   trust_domain = "mesh.${var.domain}"
@@ -18,8 +18,8 @@ locals {
   cluster = { release = "us", region = "us-east", namespace = "iapmesh", secret = "iapmesh-join" }
 }
 
-# The key goes from the mesh to the Secret through a pipe, so Terraform never has it. After a failure, the next apply
-# rotates it again: the Secret and the mesh cannot stay with different keys.
+# The key is piped from the mesh into the Secret, so Terraform never sees it. After a failure, the next apply rotates
+# the key again, which brings the Secret and the mesh back in sync.
 resource "terraform_data" "join_key" {
   triggers_replace = var.key_version
 
@@ -36,7 +36,8 @@ resource "terraform_data" "join_key" {
   }
 }
 
-# Kubernetes keeps the disks of pods. In a later mesh, the pods would start as nodes of this one.
+# Kubernetes retains the pods' volumes. Delete them on destroy, or the pods of a later mesh would start as nodes of this
+# mesh.
 resource "terraform_data" "disks" {
   input = merge(local.cluster, { kubeconfig = var.kubeconfig })
 
@@ -47,7 +48,7 @@ resource "terraform_data" "disks" {
   }
 }
 
-# The pods are only proxies. Whoever takes the cluster gets no control of the mesh.
+# The pods are only proxies, so an attacker who compromises the cluster does not gain control of the mesh.
 module "cluster" {
   source       = "../../modules/kubernetes"
   name         = local.cluster.release

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Issues the provisioning key for the pods of REGION, or rotates it, and stores it in SECRET of NAMESPACE.
+# Issues or rotates the provisioning key for the pods of REGION, and stores it in the Secret SECRET in NAMESPACE.
 set -euo pipefail
 
 name=$REGION-pods
-kubectl get namespace "$NAMESPACE" >/dev/null # before the old key begins to end
+kubectl get namespace "$NAMESPACE" >/dev/null # fail early, before a rotation starts to expire the old key
 
 active=$(iapmesh get keys -o json | jq --arg name "$name" 'any(.keys[]; .name == $name and .state == "KEY_STATE_ACTIVE")')
 if [ "$active" = true ]; then

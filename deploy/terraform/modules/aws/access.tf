@@ -1,12 +1,14 @@
-# Who may do what. Proxies and control nodes have a role each. No policy allows another node's secrets.
+# IAM roles and policies. Proxies and control nodes have separate roles, and no policy grants access to another node's
+# secrets.
 
 locals {
-  # The replica of this region. A proxy can join while another region is down.
+  # Use this region's replica of the secret, so that a proxy can join while another region is down.
   proxies_secret = replace(var.secrets.proxies, "/^(arn:[^:]+:secretsmanager):[^:]+/", "$1:${var.region}")
   group          = "${var.name}-${var.region}" # the proxies' autoscaling group
   arn            = split(":", var.secrets.control)
 
-  # An encryption context says whose disk it is. So a copy of one proxy's disk is worth nothing on another machine.
+  # The KMS encryption context identifies the disk's owner, so a copy of a proxy's disk cannot be decrypted on another
+  # machine.
   statements = {
     control = concat(
       [
@@ -16,10 +18,10 @@ locals {
         },
         { Effect = "Allow", Action = ["secretsmanager:DescribeSecret", "secretsmanager:GetSecretValue"], Resource = var.secrets.control },
       ],
-      # One of them creates the mesh, and replaces the proxies' key every week.
+      # One control node creates the mesh and rotates the proxies' provisioning key every week.
       var.creates_mesh == null ? [] : [
         { Effect = "Allow", Action = "secretsmanager:PutSecretValue", Resource = values(var.secrets) },
-        { Effect = "Allow", Action = "secretsmanager:GetSecretValue", Resource = [var.secrets.proxies] }, # to check what it has written
+        { Effect = "Allow", Action = "secretsmanager:GetSecretValue", Resource = [var.secrets.proxies] }, # to verify the stored key
       ],
       local.dns_challenge_statements,
       local.audit_bucket_statements,

@@ -1,14 +1,16 @@
-# Merges control_config and proxy_config into the module's own node.yaml. The user's entry wins.
+# Merges control_config and proxy_config into the module's node.yaml. The user's entries take precedence.
 #
-# Until release 0.6, each field replaced the module's field. Whatever worked that way must render the same text, because
-# different user data replaces all proxies. See docs/decisions/0140-aws-merges-only-incomplete-listeners.md.
+# Until release 0.6, a user's field replaced the module's field entirely. Any configuration that worked that way must
+# render the same text, because a change in user data replaces all proxies. See
+# docs/decisions/0140-aws-merges-only-incomplete-listeners.md.
 
 locals {
   user_config = merge({ for name in keys(var.control_nodes) : name => var.control_config }, { "" = var.proxy_config })
   replaced    = { for name, own in local.own_config : name => merge({ dial_out = false }, own, local.user_config[name]) }
 
-  # A node cannot start without listen.mesh and a proxy's listen.proxy, and start.sh waits for listen.ops. A listen that
-  # has all of these is complete: it stays as it is, so that it can omit other listeners. dial_out forbids listeners.
+  # A node needs listen.mesh to start, a proxy also needs listen.proxy, and start.sh waits for listen.ops. A listen map
+  # with all of these is complete and is not merged, so that users can omit the other listeners. A node with dial_out
+  # must have no listeners.
   listen_is_complete = { for name, config in local.replaced : name => config.dial_out == true || length(setsubtract(
     concat(["mesh", "ops"], contains(flatten([config.roles]), "proxy") ? ["proxy"] : []), keys(merge({}, config.listen)),
   )) == 0 }
@@ -19,7 +21,7 @@ locals {
     config.listen,
   ) }
 
-  # A node needs an advertise entry only for a listener on all addresses, so the module adds no others.
+  # Only listeners on a wildcard address need an advertise entry, so the module adds entries only for those.
   wildcard_listeners = { for name, listen in local.merged_listen : name => [
     for key, address in listen : key if length(regexall("^\"(0\\.0\\.0\\.0|\\[::\\])?:", jsonencode(address))) > 0
   ] }
@@ -28,7 +30,8 @@ locals {
     if contains(local.wildcard_listeners[name], key) && !contains(keys(merge({}, config.advertise)), key)
   } }
 
-  # The module's entry for the key "proxies" stays, unless control_config has one. Proxies have no entries to merge.
+  # Keep the module's rotate entry for the key "proxies" unless control_config defines its own. Proxies have no rotate
+  # entries to merge.
   user_rotate = [for entry in flatten([merge({ rotate = null }, var.control_config).rotate]) : entry if entry != null]
   merged_rotate = { for name in keys(var.control_nodes) : name => concat(local.user_rotate, [
     for entry in local.own_config[name].rotate : entry if !contains([for given in local.user_rotate : try(given.key, "")], entry.key)

@@ -1,5 +1,5 @@
-# The admin console. Control nodes fetch its certificate and key from Secrets Manager, so Terraform sees only an ARN.
-# Without var.console, all of this is empty, and user data, policies and security groups do not change.
+# The admin console. Control nodes fetch its certificate and key from Secrets Manager, so Terraform sees only an ARN. If
+# var.console is not set, these values are empty and do not affect user data, policies or security groups.
 
 locals {
   console_secrets = values(coalesce(var.console, {})) # at most one
@@ -12,8 +12,8 @@ locals {
 
   console_statements = [for arn in local.console_secrets : { Effect = "Allow", Action = "secretsmanager:GetSecretValue", Resource = arn }]
 
-  # control_config can choose another port. It cannot decide whether these rules exist: it may be unknown during the
-  # plan, and for_each must not be.
+  # control_config can override the port, but must not determine whether these rules exist: it may be unknown at plan
+  # time, and for_each requires known keys.
   console_ingress = merge([for _ in local.console_secrets : {
     for i, cidr in var.administrator_cidrs : "administrators-console-${i}" => {
       to = "control", cidr = cidr, port = try(regex(":([0-9]+)$", var.control_config.listen.console)[0], "8443")
@@ -32,8 +32,8 @@ locals {
     },
   ]])
 
-  # start.sh must not change, so control nodes get a copy with these lines. They follow the command that ends with
-  # after_install: the AWS CLI is installed by then, and iapmesh init has not yet needed the certificate.
+  # start.sh must not change, so control nodes get a copy with console_setup inserted after the command that ends with
+  # after_install. At that point the AWS CLI is installed, and iapmesh init, which needs the certificate, has not run.
   after_install = "$address/g\" /etc/iapmesh/node.yaml\n"
   console_setup = join("", [for arn in local.console_secrets : <<-EOT
     ${local.console_script} ${arn} /etc/iapmesh || true # the timer tries again

@@ -1,4 +1,5 @@
-# A control node keeps its disk and its address when its machine is replaced. So it keeps its identity and its vote, and needs no key.
+# A control node keeps its disk and IP address when its instance is replaced. It therefore keeps its identity and its
+# vote, and needs no provisioning key to come back.
 
 data "aws_subnet" "control" {
   for_each = var.control_nodes
@@ -18,7 +19,7 @@ resource "aws_ebs_volume" "control" {
   tags              = { Name = "${var.name}-${var.region}-${each.key}" }
 
   lifecycle {
-    # If Terraform reads the subnet only during the apply, it does not know the zone, and would replace all disks.
+    # If the subnet is read only at apply time, the zone is unknown in the plan, and Terraform would replace all disks.
     ignore_changes = [availability_zone]
   }
 }
@@ -42,7 +43,7 @@ resource "aws_route53_record" "control" {
   records = [aws_network_interface.control[each.key].private_ip]
 }
 
-# One more name leads to all control nodes.
+# A shared DNS name that resolves to all control nodes.
 resource "aws_route53_record" "all_control" {
   for_each = var.control_nodes
 
@@ -81,9 +82,9 @@ resource "aws_instance" "control" {
   }
 
   lifecycle {
-    # Terraform must not replace all control nodes at once. The README says how to replace one.
+    # Terraform must not replace all control nodes at the same time. The README explains how to replace a single node.
     ignore_changes       = [ami, user_data]
-    replace_triggered_by = [aws_ebs_volume.control[each.key].id] # its user data names the disk
+    replace_triggered_by = [aws_ebs_volume.control[each.key].id] # the user data contains the volume ID
 
     precondition {
       condition     = length(local.unknown_keys.control_config) == 0
@@ -91,7 +92,7 @@ resource "aws_instance" "control" {
     }
   }
 
-  # DNS servers remember for minutes that a name does not exist.
+  # Create the DNS records first, because resolvers cache a negative response for minutes.
   depends_on = [
     aws_route53_record.control, aws_route53_record.all_control, aws_iam_role_policy.node,
     aws_vpc_security_group_ingress_rule.this, aws_vpc_security_group_egress_rule.this,

@@ -1,7 +1,7 @@
-# What the type object would do for the variables that do not have it.
+# Applies defaults and type conversions to the variables that are not declared with an object type.
 
 locals {
-  # try and lookup would make the result unknown while any other value of the variable is.
+  # Use merge, because try and lookup return an unknown result while any other attribute of the variable is unknown.
   given_proxies  = merge({ min = null, max = null }, var.proxies)
   given_balancer = merge({ internal = null, cidrs = null }, var.load_balancer)
 
@@ -17,7 +17,7 @@ locals {
   }
 }
 
-# Preconditions refuse these keys, because a variable's validation cannot use a module.
+# Finds unknown node.yaml keys. Preconditions reject them, because variable validation cannot refer to a module.
 module "node_keys" {
   source  = "../node-keys"
   configs = { control_config = var.control_config, proxy_config = var.proxy_config }

@@ -1,4 +1,4 @@
-# What each machine does when it starts for the first time.
+# The image and user data that configure each instance on first boot.
 
 data "aws_ec2_instance_type" "this" {
   region        = var.region
@@ -6,7 +6,7 @@ data "aws_ec2_instance_type" "this" {
 
   lifecycle {
     postcondition {
-      condition     = self.hypervisor != "xen" # there, start.sh would not find the disk
+      condition     = self.hypervisor != "xen" # start.sh cannot find the disk on Xen
       error_message = "instance_type must be of the Nitro System, such as t3.small or m7g.large."
     }
   }
@@ -38,14 +38,14 @@ locals {
 
   join_addresses = ["control.${var.domain}:7443"]
 
-  # The module's own node.yaml by control node; "" is for proxies. config.tf adds the user's fields.
-  # start.sh replaces INSTANCE and ADDRESS, which Terraform does not know.
+  # The module's default node.yaml, keyed by control node name, with "" for proxies. config.tf merges in the user's
+  # fields. start.sh substitutes INSTANCE and ADDRESS, which Terraform does not know.
   common = {
     region   = var.region
     data_dir = "/var/lib/iapmesh/node"
     join     = { addresses = local.join_addresses, key = { credential = "join-key" } }
   }
-  listen = { mesh = "0.0.0.0:7443", gossip = "0.0.0.0:7946", ops = "ADDRESS:9464" } # security groups protect ops
+  listen = { mesh = "0.0.0.0:7443", gossip = "0.0.0.0:7946", ops = "ADDRESS:9464" } # security groups restrict access to ops
 
   listen_device = { for port in local.device_ports : "device" => "0.0.0.0:${port}" }
   own_config = merge(
@@ -56,7 +56,7 @@ locals {
         listen    = local.listen
         advertise = { mesh = "${var.region}-${name}.${var.domain}:7443", gossip = "${var.region}-${name}.${var.domain}:7946" }
         seal      = ["${local.seal}control"]
-        # Only the node that the key's schedule names does it.
+        # Only the node named in the key's rotation schedule performs the rotation.
         rotate = var.creates_mesh == null ? [] : [{
           key          = "proxies"
           secret_store = { aws_secrets_manager = { secret_id = var.secrets.proxies, region = local.arn[3] } }
@@ -97,14 +97,14 @@ locals {
     { path = "/usr/local/sbin/iapmesh-leave", permissions = "0755", content = file("${path.module}/leave.sh") },
   ]
 
-  # Only the node that creates the mesh issues the proxies' key. Terraform ignores changes of its user data, so no machine is replaced.
-  # A package of 0.3 lacks the flag.
+  # Only the node that creates the mesh issues the proxies' key, so only its script gets --leave-after. Terraform
+  # ignores changes to that node's user data, so no instance is replaced. Release 0.3 does not support the flag.
   start_script = file("${path.module}/start.sh")
   creator_script = var.leave_after == null ? local.start_script : replace(local.start_script, "--ttl 30d",
     "--ttl 30d $(iapmesh key issue --help | grep -e --leave-after >/dev/null && echo --leave-after ${var.leave_after})"
   )
 
-  # Each script also mounts the disk, creates the mesh, and tells the autoscaling group.
+  # The start scripts also mount the disk, create the mesh and notify the Auto Scaling group.
   start_scripts = merge({ "" = local.start_script }, { for name in keys(var.control_nodes) : name => replace(
     name == var.creates_mesh ? local.creator_script : local.start_script, local.after_install, "${local.after_install}${local.console_setup}",
   ) })
@@ -113,8 +113,8 @@ locals {
   user_data = { for name, rendered in module.cloud_init : name => rendered.user_data }
 }
 
-# It has no secrets: everybody who may describe a machine can read it. Any change of the text, also of a comment in
-# start.sh, replaces all proxies of every user; TestTerraformKeepsProxiesOfRelease notices this.
+# User data contains no secrets, because anyone who can describe an instance can read it. Any change to it, even to a
+# comment in start.sh, replaces every user's proxies. TestTerraformKeepsProxiesOfRelease detects such changes.
 module "cloud_init" {
   source   = "../cloud-init"
   for_each = toset(concat([""], keys(var.control_nodes)))

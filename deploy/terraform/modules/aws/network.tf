@@ -1,9 +1,9 @@
-# The table of ports in docs/deploying.md, and how users get here.
+# Security groups for the ports listed in docs/deploying.md, and the load balancer and DNS records for user traffic.
 
 locals {
   device_ports = var.devices ? ["8444"] : []
 
-  # Who may connect, by security group or network. The keys only name the rules.
+  # Ingress rules, each with a source security group or CIDR block. The map keys only serve as rule names.
   ingress = merge(
     { for port in concat(["80", "443", "9464"], local.device_ports) : "users-${port}" => { to = "proxy", port = port, group = "balancer" } },
     { for i, cidr in local.load_balancer.cidrs : "https-${i}" => { to = "balancer", port = "443", cidr = cidr } },
@@ -11,7 +11,8 @@ locals {
     { for i, cidr in local.load_balancer.cidrs : "device-${i}" => { to = "balancer", port = "8444", cidr = cidr } if var.devices },
     { mesh = { to = "node", port = "7443", group = "node" } },
     { for region, cidr in var.peer_cidrs : "mesh-${region}" => { to = "node", port = "7443", cidr = cidr } },
-    # Not in the group "node": administrators may be in the network of another region, and AWS refuses the same rule twice.
+    # These rules are not in the "node" group, because administrators may share a CIDR block with another region, and
+    # AWS rejects duplicate rules.
     merge([for to in ["control", "proxy"] : merge([for port in length(var.ssh_keys) > 0 ? ["22", "7443"] : ["7443"] : {
       for i, cidr in var.administrator_cidrs : "administrators-${to}-${port}-${i}" => { to = to, port = port, cidr = cidr }
     }]...)]...),
@@ -23,7 +24,7 @@ locals {
   )
 }
 
-# node: all nodes. control, proxy: in addition.
+# All nodes belong to the "node" group, and also to "control" or "proxy" depending on their role.
 resource "aws_security_group" "this" {
   for_each = toset(["balancer", "node", "control", "proxy"])
 
@@ -55,7 +56,7 @@ resource "aws_vpc_security_group_egress_rule" "this" {
   cidr_ipv4         = "0.0.0.0/0"
 }
 
-# It passes TCP through, so that only the proxies see what users send.
+# The load balancer passes TCP through, so that only the proxies can decrypt user traffic.
 resource "aws_lb" "users" {
   region                           = var.region
   name                             = local.group
@@ -84,17 +85,17 @@ resource "aws_lb_target_group" "proxies" {
   for_each = toset(concat(["80", "443"], local.device_ports))
 
   region   = var.region
-  name     = "${local.group}-${each.key == "8444" ? "mdm" : each.key}" # the longest names leave three characters
+  name     = "${local.group}-${each.key == "8444" ? "mdm" : each.key}" # the longest prefix leaves room for three characters
   vpc_id   = var.vpc_id
   port     = each.key
   protocol = "TCP"
 
-  # The proxies learn the users' addresses from PROXY headers. This also works for IPv6, unlike preserve_client_ip.
+  # The proxies get client addresses from PROXY protocol headers. Unlike preserve_client_ip, this also works for IPv6.
   proxy_protocol_v2  = true
   preserve_client_ip = false
 
-  # It notices within 10 s that a proxy is stopping. The proxy serves for stop_delay (20 s) as before.
-  # These requests have a PROXY header, too.
+  # The health check detects a stopping proxy within 10s, and the proxy keeps serving for stop_delay (20s). Health check
+  # requests also carry a PROXY protocol header.
   health_check {
     protocol            = "HTTP"
     port                = 9464
@@ -105,17 +106,18 @@ resource "aws_lb_target_group" "proxies" {
     unhealthy_threshold = 2
   }
 
-  # Otherwise the load balancer would cut open requests as soon as a proxy is not ready.
+  # By default, the load balancer would terminate in-flight requests as soon as a proxy is not ready.
   target_health_state {
     enable_unhealthy_connection_termination = false
     unhealthy_draining_interval             = 300
   }
 
-  # A machine that the group removes gets no new connections, and is only then stopped.
+  # Drain an instance that the Auto Scaling group removes: it stops receiving new connections before it is shut down.
   deregistration_delay = 300
 }
 
-# Route 53 checks from the internet. Where it cannot connect, only the load balancer's own checks count.
+# Route 53 runs health checks from the internet. If it cannot reach the load balancer, only the load balancer's own
+# health checks are used.
 resource "aws_route53_health_check" "users" {
   count = local.load_balancer.internal ? 0 : contains(local.load_balancer.cidrs, "0.0.0.0/0") ? 1 : 0
 
@@ -126,7 +128,7 @@ resource "aws_route53_health_check" "users" {
   failure_threshold = 2
 }
 
-# Users and sites get the nearest region that works.
+# Route users and sites to the nearest healthy region.
 resource "aws_route53_record" "users" {
   for_each = merge(var.hosts, { for entrance in var.entrance[*] : entrance.name => entrance.zone_id })
 

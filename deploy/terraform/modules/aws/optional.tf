@@ -1,5 +1,5 @@
-# What control nodes get only on request: DNS challenges in Route 53, and the audit bucket.
-# With the defaults, all of this is empty, so that an upgrade of the module changes no policy.
+# Optional features of control nodes: ACME DNS challenges in Route 53, and access to the audit bucket. By default these
+# values are empty, so that upgrading the module changes no IAM policy.
 
 locals {
   dns_challenges = length(var.dns_challenge_zones) > 0
@@ -7,7 +7,7 @@ locals {
 
   dns_challenge_files = local.dns_challenges ? [{ path = local.route53_script, permissions = "0755", content = file("${path.module}/route53.sh") }] : []
 
-  # A dns_challenge in control_config wins.
+  # A dns_challenge in control_config takes precedence.
   dns_challenge_config = {
     for key in(local.dns_challenges ? ["control"] : []) : key => merge(
       { dns_challenge = { command = concat([local.route53_script, var.region], [for domain, zone in var.dns_challenge_zones : "${domain}=${zone}"]) } },
@@ -15,7 +15,8 @@ locals {
     )
   }
 
-  # The two calls of route53.sh. A control node must not be able to point the hosts of users somewhere else.
+  # Allow only the two API calls that route53.sh makes. A control node must not be able to redirect user-facing
+  # hostnames.
   dns_challenge_statements = concat(
     [
       for domain, zone in var.dns_challenge_zones : {
@@ -35,7 +36,7 @@ locals {
   audit_paths = var.audit_bucket_access ? try([trimsuffix(trimprefix(var.control_config.audit.bucket.url, "s3://"), "/")], []) : []
   audit_keys  = var.audit_bucket_access ? try(compact([var.control_config.audit.bucket.kms_key_id]), []) : []
 
-  # The four calls of audit/internal/objects/bucket.go.
+  # Allow the four S3 API calls that audit/internal/objects/bucket.go makes.
   audit_bucket_statements = concat(
     [
       for path in local.audit_paths :

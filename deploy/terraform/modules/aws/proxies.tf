@@ -1,4 +1,5 @@
-# Proxies come and go. Each new machine joins with the key in Secrets Manager. A machine that the group removes leaves the mesh.
+# Proxies are ephemeral. Each new instance joins with the provisioning key in Secrets Manager, and leaves the mesh when
+# the Auto Scaling group removes it.
 
 resource "aws_launch_template" "proxy" {
   region                 = var.region
@@ -47,9 +48,10 @@ resource "aws_autoscaling_group" "proxies" {
   vpc_zone_identifier = local.proxies.subnet_ids
   target_group_arns   = [for group in aws_lb_target_group.proxies : group.arn]
 
-  # Not ELB: when all proxies are not ready for the same reason, new machines would not help, and the old ones still serve.
+  # Do not use ELB health checks. If all proxies are unready for the same reason, replacing them would not help, and the
+  # existing instances can still serve traffic.
   health_check_type       = "EC2"
-  default_instance_warmup = 300 # the load balancer may take minutes to use a new machine
+  default_instance_warmup = 300 # the load balancer may take minutes to start using a new instance
 
   # `terraform apply` waits until the proxies have joined.
   wait_for_capacity_timeout = "30m"
@@ -59,7 +61,7 @@ resource "aws_autoscaling_group" "proxies" {
     version = aws_launch_template.proxy.latest_version
   }
 
-  # A machine gets users once its node is ready. If it is not ready within 15 minutes, the group replaces it.
+  # An instance receives traffic only once its node is ready. The group replaces it if that takes over 15 minutes.
   initial_lifecycle_hook {
     name                 = "ready"
     lifecycle_transition = "autoscaling:EC2_INSTANCE_LAUNCHING"
@@ -67,7 +69,7 @@ resource "aws_autoscaling_group" "proxies" {
     default_result       = "ABANDON"
   }
 
-  # When the launch template changes, new machines replace the old ones, step by step.
+  # A change to the launch template triggers a rolling replacement of the instances.
   instance_refresh {
     strategy = "Rolling"
     preferences {
@@ -77,7 +79,7 @@ resource "aws_autoscaling_group" "proxies" {
     }
   }
 
-  # Control nodes come first, and are destroyed last.
+  # Control nodes are created before the proxies and destroyed after them.
   depends_on = [
     aws_volume_attachment.control, aws_iam_role_policy.node, aws_lb_listener.users,
     aws_vpc_security_group_ingress_rule.this, aws_vpc_security_group_egress_rule.this,

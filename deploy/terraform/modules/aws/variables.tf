@@ -1,4 +1,4 @@
-# No variable has the type object: Terraform would drop a misspelt key without a word.
+# Variables avoid the object type, because Terraform would silently drop a misspelled key.
 
 variable "name" {
   description = "Name prefix for all AWS resources. Must be unique for each mesh."
@@ -6,7 +6,7 @@ variable "name" {
   default     = "iapmesh"
 
   validation {
-    condition     = can(regex("^[a-z][a-z0-9-]{0,12}$", var.name)) # a target group's name has at most 32
+    condition     = can(regex("^[a-z][a-z0-9-]{0,12}$", var.name)) # target group names are limited to 32 characters
     error_message = "name must be 1 to 13 of a-z, 0-9 and -, and begin with a letter."
   }
 }
@@ -89,7 +89,8 @@ variable "console" {
     condition     = var.console == null ? true : join(" ", keys(var.console)) == "certificate_secret"
     error_message = "console must have the key certificate_secret, and no other."
   }
-  # Terraform prints the values that a failed condition names. These conditions name only the map, in case it holds a key.
+  # Terraform prints the values that a failed condition refers to. These conditions refer only to the map as a whole, in
+  # case it contains a private key.
   validation {
     condition = alltrue([
       for arn in coalesce(var.console, {}) : can(regex("^arn:[a-z-]+:secretsmanager:[a-z0-9-]+:[0-9]{12}:secret:[\\w/+=.@-]+-[A-Za-z0-9]{6}$", arn))

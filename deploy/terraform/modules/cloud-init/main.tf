@@ -1,4 +1,5 @@
-# Renders text, and creates nothing. Any change of the text, also of a comment in start.sh, can replace the machines of users.
+# This module only renders user data and creates no resources. Any change to the output, even to a comment in start.sh,
+# can replace users' machines.
 
 locals {
   own_start = var.start_script == null
@@ -19,7 +20,7 @@ locals {
     [for key in local.public_keys : { key = { text = key }, token = { command = ["bash", "-eo", "pipefail", local.token_command] } }]...
   )
 
-  # With a token there is no key to fetch.
+  # A node that joins with a token has no key to fetch, so remove that step from the script.
   start_script = !local.by_token ? file("${path.module}/start.sh") : replace(
     file("${path.module}/start.sh"), "/(?s)# The key may not exist yet.*?\\tfi/", "systemctl start --no-block iapmesh # if it fails, systemd tries again",
   )

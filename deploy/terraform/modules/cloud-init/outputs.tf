@@ -1,5 +1,5 @@
-# Terraform prints each text that a failed condition names, in a validation of a variable too. So the conditions about
-# texts that may hold a secret name only these results.
+# Terraform prints every string that a failed condition refers to, including in variable validation. To avoid leaking
+# secrets, conditions on sensitive strings refer only to these booleans.
 locals {
   has_one_way     = length([for way in [var.key_command, var.token_command, var.start_script] : way if way != null]) == 1
   key_fits_way    = (var.key == null) == (var.token_command == null)
@@ -35,5 +35,5 @@ output "user_data" {
 
 output "node_yaml" {
   description = "The node.yaml in user_data."
-  value       = local.contains_secret ? null : local.node_yaml # a plan that fails still shows outputs
+  value       = local.contains_secret ? null : local.node_yaml # a failed plan still prints its outputs
 }

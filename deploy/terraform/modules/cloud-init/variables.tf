@@ -1,4 +1,4 @@
-# No variable has the type object: Terraform would drop a misspelt key without a word.
+# Variables avoid the object type, because Terraform would silently drop a misspelled key.
 
 variable "package" {
   description = "Download URL (url) and SHA-256 checksum (sha256) of the iapmesh deb or rpm package."
@@ -16,7 +16,7 @@ variable "region" {
 }
 
 variable "roles" {
-  description = "One or more of control, proxy and aggregator. The key must grant them."
+  description = "One or more of control, proxy and aggregator. The provisioning key must grant these roles."
   type        = list(string)
   default     = ["proxy"]
 

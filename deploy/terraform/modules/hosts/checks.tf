@@ -1,7 +1,8 @@
-# Refuses in the plan what would cost the mesh its quorum or its audit log. The scripts check it again, against the mesh.
+# Rejects a plan that would lose the mesh's quorum or audit log. The scripts repeat these checks against the live mesh.
 #
-# A configuration cannot read the state. So each fact that matters is an instance of the resource fact, with the time of the plan
-# that added or changed it. A fact with another time than this plan's was already so after the last apply that succeeded.
+# A configuration cannot read its own state, so each relevant fact is an instance of terraform_data.fact that stores the
+# timestamp of the plan that added or changed it. If that timestamp differs from the current plan's, the fact was
+# already true after the last successful apply.
 
 locals {
   with_role = { for role in ["control", "aggregator"] : role => [for name, host in local.hosts : name if contains(host.roles, role)] }
@@ -16,11 +17,11 @@ locals {
   )
   as_before = { for key, fact in terraform_data.fact : key => fact.input != plantimestamp() }
 
-  # With a new address and a new host key, a host is another machine.
+  # A host whose address and host key have both changed is considered a different machine.
   keep_role = { for role, names in local.with_role : role => [
     for name in names : name if local.as_before["${role} ${name}: address"] || local.as_before["${role} ${name}: host key"]
   ] }
-  # A module that joins does not know the other nodes of the mesh.
+  # Skip the checks when joining an existing mesh, because the module does not know the mesh's other nodes.
   unchecked = var.skip_plan_checks || var.trust_domain == null || !local.as_before["applied"]
 }
 

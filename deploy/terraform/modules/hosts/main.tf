@@ -1,9 +1,11 @@
-# Terraform cannot order the instances of one resource. So one resource, rollout, changes all machines. The resources
-# node, place and mesh only act when they are destroyed. They cannot fail when they are created: Terraform would then skip that action.
+# Terraform cannot order the instances of a resource, so a single resource, rollout, changes all machines. The node,
+# place and mesh resources act only when they are destroyed. Creating them must never fail, because Terraform would then
+# skip their destroy provisioners.
 
 locals {
   mesh = { trust_domain = var.trust_domain, profile = local.portable[var.profile], timeout = var.timeout_seconds }
-  # A machine stores this id. Nothing is ever removed from a machine that has another one.
+  # Each machine stores the ID of the resource that owns it. Nothing is ever removed from a machine with a different
+  # owner.
   owners = { for name, node in terraform_data.node : name => node.id }
   owned  = { for name, node in local.nodes : name => merge(node, { owner = local.owners[name] }) }
 
@@ -32,8 +34,9 @@ resource "terraform_data" "node" {
   }
 
   lifecycle {
-    # rollout changes address, region and roles: only it knows both what is and what is wanted. They stay in the list,
-    # because another list would replace the nodes of every existing state.
+    # The rollout resource handles changes of address, region and roles, because only it knows both the actual and the
+    # desired state. They remain in triggers_replace, because changing that list would replace the nodes of every
+    # existing deployment.
     ignore_changes = [triggers_replace[0], triggers_replace[1], triggers_replace[2]]
 
     precondition {
@@ -47,7 +50,7 @@ resource "terraform_data" "node" {
   }
 }
 
-# Tells rollout where a node was before. It changes no machine.
+# Records a node's previous address and region for the rollout. It does not change any machine.
 resource "terraform_data" "place" {
   for_each = toset(keys(var.hosts))
 
@@ -62,7 +65,8 @@ resource "terraform_data" "place" {
   }
 }
 
-# A revocation after this time is one of this machine. An earlier one is of a node that it has replaced.
+# Records when the host was added or its host key changed. A later revocation applies to this machine, and an earlier
+# revocation applies to a node that this machine replaced.
 resource "terraform_data" "trusted_since" {
   for_each = toset(keys(var.hosts))
 
@@ -74,7 +78,8 @@ resource "terraform_data" "trusted_since" {
   }
 }
 
-# Is destroyed before the nodes, and only with all of them. The last control node cannot leave, so this ends the mesh.
+# This resource is destroyed before the nodes, and only when all of them are destroyed. It tears down the whole mesh,
+# because the last control node cannot leave.
 resource "terraform_data" "mesh" {
   input = merge(local.mesh, { nodes = local.owned })
 
@@ -82,14 +87,14 @@ resource "terraform_data" "mesh" {
     when        = destroy
     interpreter = ["bash", "${path.module}/scripts/mesh.sh"]
     command     = "destroy"
-    # Linux allows 128 KiB for one variable.
+    # Split the spec, because Linux limits an environment variable to 128 KiB.
     environment = merge([for spec in [base64gzip(jsonencode(self.input))] : {
       for i, at in range(0, length(spec), 100000) : "SPEC_${i}" => substr(spec, at, 100000)
     }]...)
   }
 }
 
-# If it fails, the next apply runs it again.
+# Applies the desired state to all machines. If the rollout fails, the next apply runs it again.
 resource "terraform_data" "rollout" {
   triggers_replace = local.rollout
 

@@ -1,4 +1,4 @@
-# What each machine must have. Nothing here is secret.
+# The desired state of each machine. None of these values are secret.
 
 locals {
   hosts = { for name, host in var.hosts : name => merge(
@@ -7,7 +7,8 @@ locals {
   ) }
   addresses = { for name, host in local.hosts : name => host.address }
 
-  # The state is shared, so it names a file from the home directory or the working directory. The scripts resolve that.
+  # The state is shared between users, so it stores paths relative to the home or working directory. The scripts resolve
+  # them.
   ssh_files = { for key, file in var.ssh : key => file if endswith(key, "_file") }
   portable = { for file in distinct(concat([var.profile], compact(values(local.ssh_files)))) : file => (
     startswith(file, "${path.cwd}/") && path.cwd != pathexpand("~") ? trimprefix(file, "${path.cwd}/") :
@@ -18,13 +19,14 @@ locals {
     { for key, file in local.ssh_files : key => local.portable[file] if file != null && file != "" },
   )
 
-  # What is fixed at the join, besides region and roles. It is empty for an ordinary node.
+  # Settings other than region and roles that are fixed when a node joins. The map is empty for an ordinary node.
   placed = { for name, host in local.hosts : name => merge(
     { for on in [host.dial_out] : "dial_out" => on if on == true },
     { for routes in [host.private_routes] : "private_routes" => routes if routes != null },
   ) }
 
-  # A node in a private network must not get the certificates of the others, and only aggregators accept audit.export.
+  # A node in a private network must not receive the other nodes' certificates, and only aggregators accept
+  # audit.export.
   configs = { for name, host in local.hosts : name => merge(
     { for key, value in merge({}, var.config) : key => value if key != "tls" || length(local.placed[name]) == 0 },
     { for key, value in merge({}, var.config) : key => {
@@ -33,7 +35,7 @@ locals {
     host.config,
   ) }
   reserved_in_config = { for name, config in local.configs : name => setintersection(keys(config), local.reserved_keys) }
-  # listen and advertise are merged key by key, so that one key does not remove the others.
+  # Merge listen and advertise key by key, so that overriding one key does not remove the others.
   given = { for name, host in local.hosts : name => { for key in ["listen", "advertise"] : key => merge(
     { for field, value in merge({}, merge({ (key) = null }, var.config)[key]) : field => value if host.dial_out != true || field == "ops" },
     merge({ (key) = null }, host.config)[key],
@@ -54,10 +56,11 @@ locals {
   control_addresses = [for name, host in local.hosts : local.advertise[name].mesh if contains(host.roles, "control")]
 
   entrance = one([for name in var.entrance[*] : strcontains(name, ":") ? name : "${name}:443"])
-  # For node.yaml. It is empty for a node that does not use the entrance.
+  # The entrance field of node.yaml. The map is empty for a node that does not dial the tunnel endpoint.
   enters = { for name, host in local.hosts : name => { for address in local.entrance[*] : "entrance" => address if host.dial_out == true } }
 
-  # join is one line, so that node.sh can ignore it: a new control node is no reason to restart all others.
+  # Render join on a single line so that node.sh can ignore it: adding a control node should not restart all other
+  # nodes.
   node_yaml = { for name, host in local.hosts : name => join("", [
     "# Terraform writes this file.\n",
     yamlencode(merge(local.configs[name], {
@@ -75,7 +78,7 @@ locals {
   package_sums = { for file in distinct(compact([for package in local.packages : package.file])) : file => filesha256(file) }
   file_sums    = { for name, file in var.files : name => filesha256(file) }
 
-  # Where this computer has the content with each SHA-256. The state does not have it.
+  # Maps each SHA-256 hash to the local files with that content. These paths are not stored in the state.
   sources = merge(
     { for file, sum in local.package_sums : sum => pathexpand(file)... },
     { for name, sum in local.file_sums : sum => pathexpand(var.files[name])... },
@@ -92,7 +95,7 @@ locals {
     }
   } }
 
-  # What is needed to reach a node, also when it is no longer in the configuration.
+  # The details needed to connect to each node, even after it is removed from the configuration.
   nodes = { for name, host in local.hosts : name => merge(local.placed[name], { for url in host.https_proxy[*] : "https_proxy" => url }, {
     name         = name
     region       = host.region

@@ -4,7 +4,8 @@ output "profile" {
   depends_on  = [terraform_data.rollout]
 }
 
-# Does not depend on the resources. Templates for machines often have create_before_destroy, which they would inherit.
+# This output does not depend on the module's resources, because they would inherit create_before_destroy from any
+# machine template that uses it.
 output "join_addresses" {
   description = "HOST:PORT of the control nodes, for joining nodes that this module does not manage."
   value       = concat(var.join_addresses, local.control_addresses)
@@ -16,7 +17,7 @@ output "proxy_addresses" {
   depends_on  = [terraform_data.rollout]
 }
 
-# Does not depend on the resources, so that Settings can have it before the first site joins.
+# This output does not depend on the module's resources, so that it can be set in Settings before the first site joins.
 output "entrance" {
   description = "Tunnel endpoint to set as entrance in Settings. Null if var.entrance is not set."
   value       = local.entrance

@@ -62,7 +62,7 @@ variable "join" {
 }
 
 variable "nodes_domain" {
-  description = "Nodes and administrators outside the cluster reach each pod at POD.nodes_domain."
+  description = "DNS suffix for the pods. Nodes and administrators outside the cluster reach each pod at POD.nodes_domain."
   type        = string
   default     = null
 }
@@ -88,7 +88,7 @@ variable "chart" {
 }
 
 variable "wait" {
-  description = "Wait until all pods are ready, and the load balancer has an address."
+  description = "Whether to wait until all pods are ready and the load balancer has an address."
   type        = bool
   default     = true
   nullable    = false

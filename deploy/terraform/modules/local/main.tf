@@ -1,5 +1,5 @@
-# A whole mesh on this machine, with real processes and only Terraform's builtin provider. `iapmesh init` writes the bootstrap key to a
-# file of mode 0600, and the nodes read it there. Terraform never reads it, so no plan and no state contains it.
+# Runs a complete mesh as local processes, using only Terraform's built-in provider. `iapmesh init` writes the bootstrap
+# key to a file with mode 0600, which the nodes read. Terraform never reads the key, so it appears in no plan or state.
 
 locals {
   nodes = {
@@ -25,7 +25,7 @@ locals {
   }
 }
 
-# Is created first and destroyed last: whatever has failed, none of the mesh's files are left behind.
+# This resource is created first and destroyed last, so that the mesh's files are cleaned up even after a failure.
 resource "terraform_data" "data_dir" {
   input            = local.common
   triggers_replace = var.data_dir
@@ -34,7 +34,7 @@ resource "terraform_data" "data_dir" {
     command     = "\"$NODE_SCRIPT\" prepare"
     environment = { for k, v in self.input : "NODE_${upper(k)}" => v }
   }
-  # A destroy provisioner can only read self, so input has everything that it needs.
+  # A destroy provisioner can refer only to self, so input contains all the values that it needs.
   provisioner "local-exec" {
     when        = destroy
     command     = "\"$NODE_SCRIPT\" remove"
@@ -46,7 +46,7 @@ resource "terraform_data" "node" {
   for_each = local.nodes
 
   input            = merge(local.common, each.value)
-  triggers_replace = each.value # without local.common: a new binary must not replace all nodes at once
+  triggers_replace = each.value # excludes local.common, so that a new binary does not replace all nodes at once
 
   provisioner "local-exec" {
     command = "\"$NODE_SCRIPT\" start"
@@ -63,7 +63,8 @@ resource "terraform_data" "node" {
   depends_on = [terraform_data.data_dir]
 }
 
-# Is created last and destroyed first. While its file exists, a node that is destroyed leaves the mesh. Without it, the whole mesh ends.
+# This resource is created last and destroyed first. While its marker file exists, destroying a node removes that node
+# from the mesh. Once the file is gone, the whole mesh is being torn down.
 resource "terraform_data" "mesh" {
   input            = "${var.data_dir}/.mesh"
   triggers_replace = var.data_dir

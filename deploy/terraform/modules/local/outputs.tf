@@ -15,7 +15,7 @@ output "profile" {
 }
 
 output "bootstrap_key_file" {
-  description = "Path of the bootstrap key's file, mode 0600."
+  description = "Path to the bootstrap key file, which has mode 0600."
   value       = local.common.key_file
   depends_on  = [terraform_data.node]
 }

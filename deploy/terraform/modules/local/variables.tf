@@ -1,4 +1,4 @@
-# No variable has the type object: Terraform would drop a misspelt key without a word.
+# Variables avoid the object type, because Terraform would silently drop a misspelled key.
 
 variable "binary" {
   description = "Path of the iapmesh binary."

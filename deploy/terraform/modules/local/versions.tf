@@ -1,3 +1,3 @@
 terraform {
-  required_version = ">= 1.11" # has write-only values and ephemeral resources, so no secret gets into a state file
+  required_version = ">= 1.11" # for write-only values and ephemeral resources, which keep secrets out of the state
 }

@@ -1,15 +1,17 @@
-# The control nodes have the state and the audit log. A plan that takes the machines of half of them at once is refused.
+# Control nodes store the mesh state and the audit log. These checks reject a plan that removes or replaces at least
+# half of them at the same time.
 #
-# A configuration cannot read the state. So each fact that matters is an instance of the resource fact, with the time of the plan
-# that added or changed it. A fact with another time than this plan's was already so after the last apply that succeeded.
+# A configuration cannot read its own state, so each relevant fact is an instance of terraform_data.fact that stores the
+# timestamp of the plan that added or changed it. If that timestamp differs from the current plan's, the fact was
+# already true after the last successful apply.
 
 locals {
-  # null is the same as no key.
+  # Treat control_nodes = null like an omitted attribute.
   control_nodes = { for name, region in var.regions : name => merge({}, merge({ control_nodes = null }, region).control_nodes) }
 
-  # A node is reached by a name that ends with the domain.
+  # The domain is included because it is part of the DNS name at which a node is reached.
   places = merge([for region, nodes in local.control_nodes : { for name, subnet in nodes : "${region} ${name}" => [subnet, var.domain] }]...)
-  # The facts of removed nodes cannot be read, so these tell how many there were.
+  # The facts of removed nodes cannot be read, so these thresholds record the previous number of control nodes.
   more_than = { for count in range(32) : "more than ${count}" => length(local.places) > count }
 
   facts     = merge({ applied = true }, local.places, local.more_than)

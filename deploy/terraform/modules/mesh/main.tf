@@ -1,4 +1,5 @@
-# A mesh in several regions. One node creates it. All others join with keys that the nodes themselves write to Secrets Manager.
+# A multi-region mesh. One node creates the mesh, and the others join with provisioning keys that the nodes themselves
+# store in Secrets Manager.
 
 locals {
   secrets = {

@@ -1,10 +1,10 @@
 output "secrets" {
-  description = "ARNs in Secrets Manager: administrator, control, proxies."
+  description = "ARNs of the administrator, control and proxies secrets in AWS Secrets Manager."
   value       = { for name, secret in aws_secretsmanager_secret.this : name => secret.arn }
 }
 
 output "regions" {
-  description = "The load balancer, the IAM roles and the security groups of each region. The security group of the proxies must be able to connect to your applications."
+  description = "Each region's load balancer, IAM roles and security groups. Allow the proxies' security group to connect to your applications."
   value       = module.region
 }
 

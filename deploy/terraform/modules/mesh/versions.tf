@@ -4,7 +4,7 @@ terraform {
   required_providers {
     aws = {
       source  = "hashicorp/aws"
-      version = ">= 6.25, < 7.0" # since 6.0, one provider can work in several regions
+      version = ">= 6.25, < 7.0" # multi-region support in a single provider requires 6.0
     }
   }
 }

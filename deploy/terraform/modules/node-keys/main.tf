@@ -1,4 +1,5 @@
-# A part of the other modules. It finds misspelt keys of node.yaml in the plan: a node refuses them, too, but only on its machine.
+# Internal module that detects misspelled node.yaml keys at plan time. A node also rejects unknown keys, but only once
+# it runs on its machine.
 
 variable "configs" {
   description = "Fragments of node.yaml to validate, keyed by any name."
@@ -9,7 +10,7 @@ locals {
   node_keys    = split("\n", trimspace(replace(file("${path.module}/node-keys.txt"), "\r", "")))
   node_objects = distinct([for key in local.node_keys : replace(key, "/\\.[^.]+$/", "")])
 
-  # Terraform has no recursion, so there is one step for each level of node.yaml.
+  # Terraform has no recursion, so each nesting level of node.yaml is expanded in a separate step.
   level_0 = [for name, config in var.configs : { of = name, path = "", value = config }]
   level_1 = flatten([for at in local.level_0 : [for item in flatten([at.value]) : [
     for key in try(keys(item), []) : { of = at.of, path = "${at.path}.${key}", value = item[key] }

@@ -1,4 +1,4 @@
-# A region with two control nodes, of which one creates the mesh. Nothing is created in AWS.
+# Tests a region with two control nodes, one of which creates the mesh. Nothing is created in AWS.
 
 mock_provider "aws" {
   mock_data "aws_subnet" {
@@ -27,7 +27,7 @@ variables {
   hosts         = { "auth.example.com" = "Z2" }
   peer_cidrs    = { "us-east-1" = "10.2.0.0/16" }
   package       = { url = "https://example.com/iapmesh.deb", sha256 = "00" }
-  # Administrators work in the other region.
+  # Administrators connect from the other region's network.
   administrator_cidrs = ["10.2.0.0/16"]
   control_config      = { audit = { keep = "2160h" } }
   secrets = {

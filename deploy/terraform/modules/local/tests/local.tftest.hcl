@@ -1,4 +1,4 @@
-# Starts three real nodes, asks the mesh for its status, and removes everything. Set TF_VAR_binary and TF_VAR_data_dir.
+# Starts three real nodes, checks the mesh status and destroys everything. Requires TF_VAR_binary and TF_VAR_data_dir.
 
 run "deploy" {
   assert {

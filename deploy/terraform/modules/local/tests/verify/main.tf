@@ -1,4 +1,4 @@
-# Asks the mesh itself: every node is live, and they agree on one revision.
+# Queries the running mesh to verify that all nodes are live and at the same revision.
 terraform {
   required_version = ">= 1.11"
 }
