@@ -1,6 +1,6 @@
 {{/*
-The groups of nodes, as JSON: those of the values, then the aggregator if the release has one. Each group has Release
-and Values as if it were a release of its own, and MeshSecret if its pods must wait until the mesh is created.
+Returns the node groups as JSON: the main nodes, then the aggregator if the release has one. Each group has Release
+and Values as if it were a separate release, and MeshSecret if its pods must wait for the mesh to be created.
 */}}
 {{- define "iapmesh.groups" -}}
 {{- $secret := ternary (printf "%s-created" .Release.Name) "" (not (empty .Values.create.trustDomain)) }}
@@ -12,7 +12,7 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
 {{- $enabled := $own.enabled }}
 {{- if not (kindIs "bool" $enabled) }}
   {{- $enabled = and (not (empty $secret)) (not (has "aggregator" .Values.roles)) }}
-  {{- /* It stays when an upgrade leaves create.trustDomain out. */}}
+  {{- /* Keep an existing aggregator when an upgrade omits create.trustDomain. */}}
   {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- $enabled = or $enabled (eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $live) .Release.Name) }}
 {{- end }}
@@ -57,8 +57,8 @@ and Values as if it were a release of its own, and MeshSecret if its pods must w
 {{- end }}
 
 {{/*
-The audience of the token with which pods join, as their Secret or the Job's key has it. Empty: they get no token.
-Argument: root, name of the Secret, name of the Job's key.
+Returns the audience of the pods' join token, taken from their Secret or the Job's key. If it is empty, the pods get
+no token. Arguments: the root context, the Secret's name and the name of the Job's key.
 */}}
 {{- define "iapmesh.audience" -}}
 {{- $root := index . 0 }}
@@ -86,14 +86,14 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{/* The labels that the values add to each pod. */}}
+{{/* The user-defined labels for each pod. */}}
 {{- define "iapmesh.podLabels" -}}
 {{- with merge dict (.Values.podLabels | default dict) (.Values.commonLabels | default dict) }}
 {{- toYaml . }}
 {{- end }}
 {{- end }}
 
-{{/* Those of some values that are set, as YAML. Argument: a dict, and the names. */}}
+{{/* Renders the named fields of a dict as YAML, omitting unset fields. Arguments: the dict, then the field names. */}}
 {{- define "iapmesh.fields" -}}
 {{- $values := first . }}
 {{- $set := dict }}
@@ -107,12 +107,15 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{/* Argument: the values of a Service. */}}
+{{/* Renders the load balancer fields of a Service. Argument: the Service's values. */}}
 {{- define "iapmesh.loadBalancer" -}}
 {{ include "iapmesh.fields" (list . "loadBalancerClass" "loadBalancerIP" "loadBalancerSourceRanges") }}
 {{- end }}
 
-{{/* Our fields, replaced by those of the values, as YAML. A null removes a field. Argument: both dicts. */}}
+{{/*
+Renders the chart's default fields with the user's overrides as YAML. A null removes a field. Arguments: the
+defaults and the overrides.
+*/}}
 {{- define "iapmesh.override" -}}
 {{- $fields := first . }}
 {{- range $name, $value := last . }}
@@ -124,7 +127,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- toYaml $fields }}
 {{- end }}
 
-{{/* The flags that differ between pods. They override node.yaml, which all pods share. Argument: root, name of the pod. */}}
+{{/* Renders the per-pod flags, which override the shared node.yaml. Arguments: the root context and the pod name. */}}
 {{- define "iapmesh.flags" -}}
 {{- $root := index . 0 }}
 {{- $host := printf "%s.%s" (index . 1) (include "iapmesh.domain" $root) -}}
@@ -139,7 +142,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 {{- end }}
 
-{{/* The name that leads to all pods. */}}
+{{/* The DNS name that resolves to all pods. */}}
 {{- define "iapmesh.service" -}}
 {{ .Release.Name }}-nodes.{{ .Release.Namespace }}.svc
 {{- end }}
@@ -149,7 +152,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{ .Values.nodesDomain | default (include "iapmesh.service" .) }}
 {{- end }}
 
-{{/* What the pods of the StatefulSet and the pod that creates the mesh have in common. */}}
+{{/* The pod spec fields shared by the StatefulSet and the Job that creates the mesh. */}}
 {{- define "iapmesh.pod" -}}
 enableServiceLinks: false
 {{- with .Values.imagePullSecrets }}
@@ -163,9 +166,12 @@ securityContext: {{- include "iapmesh.podSecurity" . | nindent 2 }}
 {{- end }}
 
 {{- define "iapmesh.podSecurity" -}}
-{{- /* The policy Always would open the files of data_dir to the group, and the node refuses to start with such a seal.key. */}}
+{{- /*
+fsGroupChangePolicy Always would give the group access to the files in data_dir, and the node refuses to start if
+the group can access seal.key.
+*/}}
 {{- $ours := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
-{{- /* --reuse-values of a release of 0.3 lacks the defaults of values.yaml. */}}
+{{- /* Repeat the defaults from values.yaml, which are missing when upgrading from 0.3 with --reuse-values. */}}
 {{- $given := dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532 }}
 {{- if hasKey .Values "podSecurityContext" }}
   {{- $given = deepCopy (.Values.podSecurityContext | default dict) }}
@@ -177,7 +183,7 @@ securityContext: {{- include "iapmesh.podSecurity" . | nindent 2 }}
 {{- include "iapmesh.override" (list $ours $given) }}
 {{- end }}
 
-{{/* What the containers of the nodes and of the Job have in common. */}}
+{{/* The container fields shared by the nodes and the Job. */}}
 {{- define "iapmesh.container" -}}
 image: {{ .Values.image }}
 {{- include "iapmesh.fields" (list .Values "envFrom" "imagePullPolicy" "resources") | nindent 0 }}
@@ -223,7 +229,10 @@ storageClassName: {{ . }}
 resources: {requests: {storage: {{ .Values.storage.size }}}}
 {{- end }}
 
-{{/* The claim as the values say it. Kubernetes rewrites sizes, so they cannot be compared with its copy. */}}
+{{/*
+The volume size and class as written in the values. Kubernetes normalizes sizes, so they cannot be compared with the
+live claim.
+*/}}
 {{- define "iapmesh.storage" -}}
 {{ printf "%s %s" .Values.storage.size .Values.storage.className | trim }}
 {{- end }}

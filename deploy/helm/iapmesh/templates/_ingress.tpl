@@ -13,7 +13,10 @@
 {{ .Release.Name }}-ingress
 {{- end }}
 
-{{/* The labels that select the controller's pod. Its name differs from the nodes', so that their selectors do not match it. */}}
+{{/*
+The selector labels of the controller's pod. The name label differs from the nodes', so that their selectors do not
+match this pod.
+*/}}
 {{- define "iapmesh.ingress.labels" -}}
 app.kubernetes.io/name: iapmesh-ingress
 app.kubernetes.io/instance: {{ .Release.Name }}

@@ -1,6 +1,6 @@
 {{/*
-What an upgrade puts at risk, one line for each: it compares the values with the release's objects in the cluster.
-Argument: root, the groups, and whether the Job has yet to create the mesh.
+Lists the risks of an upgrade, one per line, by comparing the values with the release's live objects. Arguments: the
+root context, the groups, and whether the Job has yet to create the mesh.
 */}}
 {{- define "iapmesh.risks" -}}
 {{- $root := index . 0 }}
@@ -13,7 +13,7 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
   {{- $map := lookup "v1" "ConfigMap" $root.Release.Namespace $name }}
   {{- $live := lookup "apps/v1" "StatefulSet" $root.Release.Namespace $name }}
   {{- $ours := eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $map) $root.Release.Name }}
-  {{- /* Before there is a mesh, all values can be corrected. */}}
+  {{- /* Until the mesh exists, any value can be changed safely. */}}
   {{- if and $ours (or (not $creating) (dig "status" "readyReplicas" 0 $live)) }}
     {{- $before := dig "data" "node.yaml" "" $map | fromYaml }}
     {{- with get $groups $name }}
@@ -35,7 +35,10 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
 {{- end }}
 {{- end }}
 
-{{/* Changes of node.yaml with which a node does not start on its disk. Argument: name, node.yaml before and after. */}}
+{{/*
+Lists the node.yaml changes that would prevent a node from starting with its existing volume. Arguments: the name,
+the old node.yaml and the new node.yaml.
+*/}}
 {{- define "iapmesh.configRisks" -}}
 {{- $name := index . 0 }}
 {{- $before := index . 1 }}
@@ -71,7 +74,7 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
 {{- end }}
 {{- end }}
 
-{{/* Not empty if two lists have an item in common. */}}
+{{/* Returns a non-empty string if two lists have an item in common. */}}
 {{- define "iapmesh.overlap" -}}
 {{- $other := last . | default list }}
 {{- range first . }}
@@ -79,7 +82,10 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
 {{- end }}
 {{- end }}
 
-{{/* Another user cannot read the disk. For another fsGroup, Kubernetes opens seal.key to it. Argument: group, its StatefulSet. */}}
+{{/*
+Reports changes of volume ownership. A different user cannot read the volume, and a different fsGroup makes
+Kubernetes grant that group access to seal.key. Arguments: the group and its StatefulSet.
+*/}}
 {{- define "iapmesh.ownerRisks" -}}
 {{- $ids := list }}
 {{- range list (last .).spec.template (include "iapmesh.template" (first .) | fromYaml) }}
@@ -93,8 +99,8 @@ Argument: root, the groups, and whether the Job has yet to create the mesh.
 {{- end }}
 
 {{/*
-The chart does not see other regions, so it counts as if the mesh had only this release's control nodes.
-Argument: group, its StatefulSet.
+Lists the risks to quorum. The chart cannot see other regions, so it assumes that the mesh has only this release's
+control nodes. Arguments: the group and its StatefulSet.
 */}}
 {{- define "iapmesh.quorumRisks" -}}
 {{- $group := first . }}
@@ -103,7 +109,10 @@ Argument: group, its StatefulSet.
 {{- $running := int $live.spec.replicas }}
 {{- $staying := int (min $running $group.Values.replicas) }}
 
-{{- /* A pod that was stopped earlier is a member until its node is deleted. The chart only sees that its claim is left. */}}
+{{- /*
+A pod that was scaled down remains a member until its node is deleted. The chart can only detect its leftover
+PersistentVolumeClaim.
+*/}}
 {{- $left := list }}
 {{- range untilStep $running (int (add $running 7)) 1 }}
   {{- $claim := lookup "v1" "PersistentVolumeClaim" $group.Release.Namespace (printf "data-%s-%d" $name .) }}
@@ -112,7 +121,7 @@ Argument: group, its StatefulSet.
   {{- end }}
 {{- end }}
 {{- $members := add $running (len $left) }}
-{{- /* An odd number of them votes, at most 7. */}}
+{{- /* An odd number of the members are voters, at most 7. */}}
 {{- $spare := min 3 (div (sub $members 1) 2) }}
 {{- $leftText := "" }}
 {{- with $left }}
@@ -132,7 +141,10 @@ Argument: group, its StatefulSet.
   {{- if and (not $up) (lt . $staying) }}
     {{- $down = append $down (printf "%s-%d" $name .) }}
   {{- end }}
-  {{- /* Kubernetes restarts the last pod first, also while others are down. One or two nodes cannot restart without a pause. */}}
+  {{- /*
+  Kubernetes restarts the last pod first, even while other pods are down. With one or two nodes, a restart always
+  causes an interruption.
+  */}}
   {{- if and $up (eq (add1 .) $staying) $spare }}
     {{- if ne (dig "metadata" "annotations" "iapmesh.dev/template" "" $live) (include "iapmesh.checksum" $group) }}
       {{- $restarting = 1 }}
@@ -147,7 +159,7 @@ Argument: group, its StatefulSet.
   {{- else }}
 - replicas: without {{ $stopped }} of its {{ $members }} control nodes, the mesh can lose its quorum. Lower replicas in smaller steps, and delete the nodes in between.{{ $leftText }}
   {{- end }}
-{{- /* If the quorum is lost already, the upgrade may be the repair. */}}
+{{- /* If quorum is already lost, allow the upgrade, because it may be the fix. */}}
 {{- else if and (le (sub $members $ready) $spare) (gt (add $stopped (len $down) $restarting) $spare) }}
 - pods: {{ add $stopped (len $down) $restarting }} of {{ $members }} control nodes would be down at once, so the mesh can lose its quorum.
   {{- with $down }} First repair {{ join ", " . }}.{{ end }}

@@ -1,4 +1,4 @@
-{{- /* The account with which the proxies impersonate users in this cluster. */}}
+{{- /* The service account that the proxies use to impersonate users in this cluster. */}}
 {{- if (.Values.kubernetesAccess).name }}
 {{- $account := include "iapmesh.gatewayAccount" . }}
 {{- $role := printf "iapmesh:%s:%s" .Release.Namespace $account }}
@@ -21,7 +21,7 @@ metadata:
 rules:
   - {verbs: [impersonate], apiGroups: [""], resources: [users]}
   - {verbs: [impersonate], apiGroups: [authentication.k8s.io], resources: [userextras/email, userextras/request-id]}
-  {{- /* Without resourceNames, the rule would be for all groups. */}}
+  {{- /* Without resourceNames, the rule would allow impersonating any group. */}}
   {{- with .Values.kubernetesAccess.groups }}
   - verbs: [impersonate]
     apiGroups: [""]

@@ -1,4 +1,6 @@
-{{- /* Refuses what would fail later, before anything has changed. A lookup finds nothing in `helm template`. */}}
+{{- /*
+Rejects values that would fail later, before anything is changed. Lookups return nothing under `helm template`.
+*/}}
 {{- $namespace := .Release.Namespace }}
 {{- /* Helm does not render a dependency whose condition is false. Rendering nothing here would delete a running mesh. */}}
 {{- if eq (toString .Values.enabled) "false" }}

@@ -1,13 +1,16 @@
 {{- $name := printf "%s-create" .Release.Name }}
 {{- $meshSecret := printf "%s-created" .Release.Name }}
-{{- /* Without lookups, as in Argo CD, the Job runs at each sync. It then finds the mesh, and changes nothing. */}}
+{{- /*
+Where lookups are unavailable, as in Argo CD, the Job runs on every sync. It finds the existing mesh and changes
+nothing.
+*/}}
 {{- if and .Values.create.trustDomain (dig "job" true .Values.create) (not (lookup "v1" "Secret" .Release.Namespace $meshSecret)) }}
 {{- $profileSecret := printf "%s-admin" .Release.Name }}
 {{- $aggregatorSecret := include "iapmesh.aggregatorSecret" . }}
 {{- $token := .Values.create.token | default "auto" }}
 {{- $account := $name }}
 {{- if and .Values.config.seal (ne .Values.serviceAccountName "default") }}
-  {{- /* The Job encrypts the first disk, so the key provider must know it as it knows the nodes. */}}
+  {{- /* The Job encrypts the first volume, so it must authenticate to the key provider as the nodes do. */}}
   {{- $account = .Values.serviceAccountName }}
 {{- else }}
 apiVersion: v1
@@ -94,7 +97,7 @@ spec:
             {{- end }}
           env:
             {{- if ne $token "never" }}
-            {{- /* With the account of kubernetesAccess, so that an upgrade can set it. */}}
+            {{- /* Include the kubernetesAccess service account, so that a later upgrade can enable that feature. */}}
             {{- $accounts := concat (list .Values.serviceAccountName (include "iapmesh.gatewayAccount" .)) (.Values.create.serviceAccounts | default list) }}
             # No flags, which an image of 0.3 would refuse.
             - {name: IAPMESH_JOIN_ACCOUNTS, value: {{ $accounts | uniq | join " " | quote }}}

@@ -31,7 +31,7 @@ spec:
 {{- end }}
 {{- end }}
 
-{{/* Argument: the values of podMonitor, and the job label. */}}
+{{/* Renders the metrics endpoints. Arguments: the podMonitor values and the job label. */}}
 {{- define "iapmesh.metricsEndpoints" -}}
 {{- $own := first . -}}
 - port: ops

@@ -101,7 +101,7 @@ spec:
 {{- end }}
 {{- end }}
 
-{{/* Before 0.22, external-dns reads the prefix with "alpha". */}}
+{{/* Sets both annotations, because external-dns before 0.22 reads the "alpha" prefix. */}}
 {{- define "iapmesh.externalDNS" -}}
 external-dns.kubernetes.io/hostname: {{ . }}
 external-dns.kubernetes.io/ttl: "30"

@@ -143,7 +143,10 @@ spec:
     {{- end }}
 {{- end }}
 
-{{/* If this changes, the pods restart. Kubernetes adds defaults to its copy of the template, so they cannot be compared. */}}
+{{/*
+A checksum of the pod template, which changes when the pods would restart. The templates cannot be compared
+directly, because Kubernetes adds defaults to its copy.
+*/}}
 {{- define "iapmesh.checksum" -}}
 {{ include "iapmesh.template" . | fromYaml | toJson | sha256sum }}
 {{- end }}
