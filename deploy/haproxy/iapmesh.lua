@@ -1,27 +1,27 @@
--- Forward authentication for HAProxy 2.6 or later: asks a node of iapmesh whether a request may pass, and
--- gives the application the headers that the node answers. docs/ingress.md has the configuration for it.
+-- Forward authentication for HAProxy 2.6 or later. The script asks an iapmesh node to authorize each request, and passes
+-- the headers from the node's response to the application. See docs/ingress.md for the configuration.
 --
--- HAProxy continues with a request if this script fails, or if the client leaves while it runs. So the
--- configuration must refuse each request that has no variable txn.iapmesh.
+-- HAProxy continues processing a request if this script fails, or if the client disconnects while it runs. The
+-- configuration must therefore deny every request for which the variable txn.iapmesh is not set.
 
--- Headers of a user that describe the connection or the body. They are not part of the question.
+-- Request headers that describe the connection or the body. They are omitted from the authorization request.
 local connection = {
     ["connection"] = true, ["content-length"] = true, ["expect"] = true, ["host"] = true,
     ["http2-settings"] = true, ["keep-alive"] = true, ["proxy-connection"] = true, ["te"] = true,
     ["trailer"] = true, ["transfer-encoding"] = true, ["upgrade"] = true,
 }
 
--- Headers of the answer that are not for the application.
+-- Headers of the authorization response that are not forwarded to the application.
 local answers = {
     ["cache-control"] = true, ["connection"] = true, ["content-length"] = true, ["content-type"] = true,
     ["date"] = true, ["keep-alive"] = true, ["set-cookie"] = true, ["transfer-encoding"] = true,
 }
 
--- Browsers send about 20 headers. core.httpclient writes past the end of an array if a question or its answer
--- has more than tune.http.maxhdr (101: do not lower it), and the answer can have 30 more than the question.
+-- Browsers send about 20 headers. core.httpclient overflows an array if a request or response has more headers than
+-- tune.http.maxhdr (101; do not lower it), and the authorization response can have 30 more headers than the request.
 local max_headers = 64
 
--- list returns the values of a header, which HAProxy counts from 0, as a list that begins with 1.
+-- list converts a header's values from HAProxy's zero-based table to a one-based Lua list.
 local function list(values)
     local all = {}
     for i = 0, #values do
@@ -51,8 +51,8 @@ core.register_action("iapmesh", {"http-req"}, function(txn, host)
     headers["x-forwarded-for"] = {txn.f:src()}
     if sent["upgrade"] then
         if #sent["upgrade"] == 0 and sent["upgrade"][0]:lower() == "websocket" then
-            headers["sec-websocket-key"] = {"-"} -- it is missing in HTTP/2
-        else -- over another protocol, the application would get requests that nobody has decided on
+            headers["sec-websocket-key"] = {"-"} -- HTTP/2 requests lack this header
+        else -- upgrading to another protocol would let requests reach the application without authorization
             txn.http:req_del_header("upgrade")
         end
     end

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# image.sh FILE VERSION ARCH...: writes an OCI image with the programs in dist/ to an archive. release.sh calls it.
-# The image has only iapmesh, the Ingress controller and Mozilla's certificate authorities, and runs as an unprivileged user.
+# image.sh FILE VERSION ARCH... writes an OCI image archive from the binaries in dist/. release.sh calls it. The image
+# contains only iapmesh, the Ingress controller and Mozilla's CA certificates, and runs as an unprivileged user.
 set -euo pipefail
 file=$1 version=$2
 shift 2
@@ -23,13 +23,13 @@ for arch in "$@"; do
 	rm -rf "$work/root" "$work/data"
 	install -D "dist/iapmesh-linux-$arch" "$work/root/usr/bin/iapmesh"
 	install "dist/iapmesh-ingress-linux-$arch" "$work/root/usr/bin/iapmesh-ingress"
-	# Not /etc/ssl/certs/ca-certificates.crt: it also has the authorities that only this machine trusts.
+	# Avoid /etc/ssl/certs/ca-certificates.crt, which also contains CAs that only the build machine trusts.
 	cat /usr/share/ca-certificates/mozilla/*.crt | install -D -m 644 /dev/stdin "$work/root/etc/ssl/certs/ca-certificates.crt"
 	echo 'iapmesh:x:65532:65532::/var/lib/iapmesh:/sbin/nologin' >"$work/root/etc/passwd"
 	mkdir -m 1777 "$work/root/tmp"
 	mkdir -p "$work/data/var/lib" && mkdir -m 700 "$work/data/var/lib/iapmesh"
 	"${pack[@]}" --owner=0 --group=0 -C "$work/root" -cf "$work/layer" etc tmp usr
-	"${pack[@]}" --owner=65532 --group=65532 -C "$work/data" -rf "$work/layer" var/lib/iapmesh # a new volume has the same owner
+	"${pack[@]}" --owner=65532 --group=65532 -C "$work/data" -rf "$work/layer" var/lib/iapmesh # a new volume inherits this owner
 	diff=$(sha256sum <"$work/layer")
 	gzip -n "$work/layer"
 	layer=$(blob "$work/layer.gz" layer.v1.tar+gzip)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# release.sh TOOLS OS/ARCH...: writes a release to dist/. `make release` calls it. The same commit gives the same bytes.
-# release.sh TOOLS deb: writes only the deb package for this machine.
+# release.sh TOOLS OS/ARCH... builds a reproducible release in dist/. `make release` calls it.
+# release.sh TOOLS deb builds only the deb package for this machine.
 set -euo pipefail
 tools=$(realpath "$1")
 shift
@@ -12,7 +12,7 @@ stamp=$(tools/stamp.sh)
 if [ -n "$stamp" ]; then
 	SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
 else
-	SOURCE_DATE_EPOCH=$(date -r RELEASES +%s) # the files of a source archive have the time of its commit
+	SOURCE_DATE_EPOCH=$(date -r RELEASES +%s) # in a source archive, file timestamps equal the commit time
 fi
 export SOURCE_DATE_EPOCH
 
@@ -20,8 +20,8 @@ build() { # OS ARCH FILE
 	GOOS=$1 GOARCH=$2 go build -ldflags "-s -w $stamp" -o "$3" ./cmd/iapmesh
 }
 
-# Terraform finds the provider in directories with these names. It installs a version with a suffix only for those who
-# ask for exactly this version, so the suffix is left out.
+# provider builds the Terraform provider in the directory layout that Terraform expects. The version suffix is omitted,
+# because Terraform installs a suffixed version only if that exact version is requested.
 provider() { # OS ARCH
 	local version=${tag%%[-+]*}
 	local dir=$PWD/dist/terraform/registry.terraform.io/iapmesh/iapmesh/${version#v}/$1_$2
@@ -39,9 +39,9 @@ ingress_controller() { # ARCH
 
 rm -rf dist .build/package
 mkdir -p dist/completions .build/package
-build '' '' .build/package/host # of this machine, to write what is the same for all
+build '' '' .build/package/host # a native binary, used to generate the platform-independent files
 read -r _ tag _ < <(.build/package/host version)
-# Packages sort 1.2.4~0.TIME.COMMIT after 1.2.3 and before 1.2.4.
+# Package managers sort 1.2.4~0.TIME.COMMIT after 1.2.3 and before 1.2.4.
 VERSION=$(sed 's/^v//; s/-/~/; s/-/./g' <<<"$tag")
 export VERSION
 .build/package/host manual >dist/iapmesh.1
@@ -63,7 +63,7 @@ for target in "$@"; do
 	[ "$os" != windows ] || binary+=.exe
 	build "$os" "$arch" "$binary"
 	"$tools/cyclonedx-gomod" bin -json -noserial -notimestamp -version "$tag" -output "$binary.cdx.json" "$binary"
-	[ "$os" != windows ] || continue # it has only the commands of users
+	[ "$os" != windows ] || continue # the Windows binary has only the end-user commands
 	provider "$os" "$arch"
 	[ "$os" = linux ] || continue
 	ingress_controller "$arch"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# sign.sh DIST: signs the release that release.sh wrote, and adds its repositories. `make release SIGNING_KEY=FILE` calls it.
-# It changes no file of the release. "Publishing" in CONTRIBUTING.md describes what it adds, and its variables:
+# sign.sh DIST signs the release built by release.sh and adds its package repositories, without modifying any release
+# file. `make release SIGNING_KEY=FILE` calls it. "Publishing" in CONTRIBUTING.md describes its output and the variables
 # SIGNING_KEY, SIGNING_PASSPHRASE_FILE and PUBLISHED.
 set -euo pipefail
 shopt -s nullglob
@@ -20,7 +20,7 @@ dist=$(realpath "$1")
 chart=$(realpath "$(dirname "$0")/../helm/iapmesh")
 sboms=("$dist"/iapmesh-*.cdx.json)
 [ ${#sboms[@]} -gt 0 ] || fail "$dist has no release"
-# With its suffix, so that nobody gets a build between two releases without asking for it.
+# Keep the version suffix, so that users get a development build only if they request it.
 version=$(jq -r '.metadata.component.version | ltrimstr("v") | sub("\\+"; "-")' "${sboms[0]}")
 
 work=$(mktemp -d)
@@ -37,7 +37,7 @@ import_key() {
 		>"$GNUPGHOME/gpg.conf"
 	gpg --import <"$SIGNING_KEY" || fail 'SIGNING_KEY has no OpenPGP key'
 	gpg --with-colons --list-secret-keys >"$work/keys"
-	# The Terraform Registry takes no elliptic curves. 1 is RSA.
+	# The Terraform Registry does not accept elliptic-curve keys. Algorithm 1 is RSA.
 	[ "$(awk -F: '$1 == "sec" {print $4}' "$work/keys")" = 1 ] || fail 'SIGNING_KEY must have exactly one secret key, of type RSA'
 	fingerprint=$(awk -F: '$1 == "fpr" {print $10; exit}' "$work/keys")
 	owner=$(awk -F: '$1 == "uid" {print $10; exit}' "$work/keys")
@@ -46,7 +46,8 @@ import_key() {
 	gpg --armor --export >"$out/iapmesh.asc"
 }
 
-# Whoever can write to the web server must not get a package signed. So only what this key has signed is taken over.
+# keep_published carries over only the published files that this key has signed, so that an attacker with write access
+# to the web server cannot get a package signed.
 keep_published() {
 	cp "$PUBLISHED"/SHA256SUMS{,.sig} "$work/" && gpgv --quiet --keyring "$work/public.gpg" "$work"/SHA256SUMS{.sig,} ||
 		fail "$PUBLISHED is not a repository that this key has signed"
@@ -86,14 +87,15 @@ rpm_repository() {
 }
 
 helm_repository() {
-	gpg --export-secret-keys >"$GNUPGHOME/helm.gpg" # Helm cannot read the files of GnuPG 2
+	gpg --export-secret-keys >"$GNUPGHOME/helm.gpg" # Helm cannot read GnuPG 2 keyrings
 	echo >>"$GNUPGHOME/passphrase"
 	helm package "$chart" --version "$version" --app-version "$version" --destination "$repository/helm" \
 		--sign --keyring "$GNUPGHOME/helm.gpg" --key "$(printf %b "$owner")" --passphrase-file "$GNUPGHOME/passphrase" >/dev/null
 	helm repo index "$repository/helm"
 }
 
-# https://developer.hashicorp.com/terraform/registry/providers/publishing. The registry of OpenTofu reads the same files.
+# provider_release writes the files for the Terraform and OpenTofu registries. See
+# https://developer.hashicorp.com/terraform/registry/providers/publishing.
 provider_release() {
 	cd "$out/registry"
 	local name=terraform-provider-iapmesh_$version program=$work/terraform-provider-iapmesh_v$version dir
@@ -106,7 +108,8 @@ provider_release() {
 	gpg --detach-sign "${name}_SHA256SUMS"
 }
 
-# Both a network mirror and a filesystem mirror. `terraform providers mirror` cannot write it: it copies only from a registry.
+# provider_mirror writes a directory that serves as both a network mirror and a filesystem mirror. `terraform providers
+# mirror` cannot create it, because that command copies only from a registry.
 provider_mirror() {
 	cd "$repository/terraform"
 	rm -rf registry.opentofu.org

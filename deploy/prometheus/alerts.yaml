@@ -1,6 +1,6 @@
-# Alerts for a mesh. Each one needs a person: a critical one at once, because users are refused or will be soon, or
-# because a node may be stolen; a warning within a day. Prometheus must scrape each mesh with a job of its own, whose
-# name begins with "iapmesh".
+# Alerting rules for a mesh. Every alert requires human action. Handle a critical alert immediately: users are or soon
+# will be denied service, or a node may be stolen. Handle a warning within a day. Prometheus must scrape each mesh with
+# a separate job whose name starts with "iapmesh".
 #
 # To test a change: promtool test rules *_test.yaml
 groups:
@@ -8,8 +8,8 @@ groups:
     rules:
       # The alerts depend on these two recording rules, so keep them first and in the same group.
       #
-      # The number of nodes that respond, or 0 while all of a mesh's targets are down. A job with another name counts
-      # as a mesh once it has had a node.
+      # The number of responding nodes, or 0 while all of a mesh's targets are down. A job whose name does not start
+      # with "iapmesh" also counts as a mesh once it has scraped a node.
       - record: job:iapmesh:nodes
         expr: |
           count by (job) (iapmesh_view_age_seconds or iapmesh_raft_is_leader)
@@ -19,8 +19,9 @@ groups:
       # The same number, but only for meshes that show no sign of a leader. A mesh whose targets have vanished from
       # service discovery is remembered for seven days.
       #
-      # Prometheus may scrape only a part of the mesh, so a Raft follower that hears from the leader is enough. Without
-      # Raft metrics (with etcd, or with only proxies), a fresh view on any node is enough.
+      # Prometheus may scrape only part of the mesh, so one Raft follower in contact with the leader is sufficient
+      # evidence of a leader. Without Raft metrics (with etcd, or with only proxies), a fresh view on any node is
+      # sufficient.
       - record: job:iapmesh:leaderless_nodes
         expr: |
           (job:iapmesh:nodes or 0 * last_over_time(job:iapmesh:nodes[7d]))
@@ -30,8 +31,8 @@ groups:
             or (0 <= iapmesh_view_age_seconds <= 60 unless on (job) iapmesh_raft_is_leader)
           )
 
-      # These two are the warnings of "iapmesh status". The other rules also work without a leader, and see what the
-      # leader does not.
+      # The next two alerts mirror the warnings of "iapmesh status". The other rules also work without a leader, and
+      # detect problems that the leader cannot see.
       - alert: IapmeshUrgentWarning
         expr: max by (job, kind, subject) (iapmesh_warnings{severity="critical"}) > 0
         for: 2m
@@ -50,10 +51,10 @@ groups:
           description: Run iapmesh doctor for next steps.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshwarning
 
-      # 503 is the node's fault, except after a revocation (ended). It counts if it is 1 % of the requests, in the last
-      # hour and still now: that uses up a budget of 0.1 % a month in three days. A node with less than one request a
-      # second counts as if it had one: a single refusal is no alert. IapmeshNoLeader covers the requests that
-      # max_staleness refuses without a leader.
+      # A 503 indicates a problem with the node, except after a revocation (reason "ended"). The alert fires if 503s
+      # exceed 1% of requests both over the last hour and currently, which would exhaust a monthly error budget of 0.1%
+      # in three days. The request rate is clamped to at least one per second, so that a single 503 does not fire the
+      # alert. IapmeshNoLeader covers requests rejected because of max_staleness while there is no leader.
       - alert: IapmeshRequestsRefused
         expr: |
           sum by (job, instance) (
@@ -72,7 +73,8 @@ groups:
           description: Authorized users get a 503 error page because the node cannot serve them.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshrequestsrefused
 
-      # Anybody can cause the result refused, so it does not count. A wrong client secret is an IapmeshUrgentWarning.
+      # The result "refused" is ignored, because any client can cause it. A wrong client secret fires
+      # IapmeshUrgentWarning.
       - alert: IapmeshSignInsFail
         expr: |
           sum by (job, provider) (increase(iapmesh_sign_ins_total{result=~"failed|provider_unavailable"}[15m]))
@@ -85,7 +87,8 @@ groups:
           description: Users cannot sign in. Signed-in users keep their access until their sessions end.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshsigninsfail
 
-      # A proxy of another region that can be reached says nothing about the application behind it.
+      # Ignore node:// upstreams, because a reachable proxy in another region does not mean that the application is
+      # healthy.
       - alert: IapmeshApplicationDown
         expr: max by (job, route) (iapmesh_upstream_healthy{upstream!~"node://.*"}) == 0
         for: 2m
@@ -129,7 +132,7 @@ groups:
           description: Users are not affected if other nodes in the region can serve them.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshnodedown
 
-      # Without a leader, all nodes are cut off: IapmeshNoLeader says so once.
+      # Without a leader, every node is cut off, so that case is reported once by IapmeshNoLeader instead.
       - alert: IapmeshNodeCutOff
         expr: |
           (iapmesh_view_age_seconds > 60 or iapmesh_view_age_seconds < 0)
@@ -170,7 +173,8 @@ groups:
           description: At 60 seconds of clock skew, the node rejects user requests.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshclockwrong
 
-      # Nodes renew their certificates 8 hours before the end. Without a leader no node can, and IapmeshNoLeader fires.
+      # Nodes renew their certificates 8 hours before expiry. Without a leader no node can renew, and IapmeshNoLeader
+      # fires.
       - alert: IapmeshNodeCertificateExpires
         expr: |
           iapmesh_certificate_expiry_timestamp_seconds - time() < 6 * 3600
@@ -199,8 +203,8 @@ groups:
           description: When the key expires, no node can join with it, and a service that uses it loses access.
           runbook_url: https://github.com/iapmesh/iapmesh/blob/main/docs/runbooks/alerts.md#iapmeshkeyrotationlate
 
-      # A nightly job may miss one night. A mesh that has never saved a snapshot has no series, and so no alert. Only the
-      # leader exports the series, and the range bridges a failover.
+      # The threshold lets a nightly backup miss one run. A mesh that has never saved a snapshot has no series and does
+      # not alert. Only the leader exports the series, so the 1h range covers the gap during a failover.
       - alert: IapmeshBackupsStopped
         expr: time() - max by (job) (last_over_time(iapmesh_last_snapshot_timestamp_seconds[1h])) > 50 * 3600
         labels: {severity: warning}
