@@ -1,34 +1,35 @@
-# A short list: linters that find bugs or hold a rule of CONTRIBUTING.md that a reader would miss. docs/decisions/0001 says why.
-# internal/repocheck holds the rules that need no tool: layers, trust boundaries, package comments, init, time.Sleep.
+# Only linters that find bugs, or enforce a CONTRIBUTING.md rule that a reviewer could miss. See docs/decisions/0001.
+# internal/repocheck enforces the rules that need no linter: layers, trust boundaries, package comments, init and
+# time.Sleep.
 version: "2"
 
 run:
-  timeout: 30m # in CI it gets only the processor time that tests leave
+  timeout: 30m # in CI, the linter runs at low priority alongside the tests
   modules-download-mode: readonly
 
 linters:
   default: none
   enable:
-    - bodyclose # a response body that stays open
+    - bodyclose # unclosed response bodies
     - durationcheck # a duration multiplied by a duration
-    - errcheck # an error that nobody reads
+    - errcheck # unchecked errors
     - errorlint # == and type assertions on errors, %v where %w is meant
     - forbidigo # see settings
     - gosec # see settings
     - govet
     - ineffassign
     - lll # see settings
-    - noctx # requests and dials that cannot be cancelled
-    - nolintlint # a silenced linter is named and says why
-    - revive # exported names have a sentence and do not stutter
+    - noctx # requests and dials that cannot be canceled
+    - nolintlint # a nolint directive must name the linter and give a reason
+    - revive # exported names must have a doc comment and must not stutter
     - sloglint # constant messages, snake_case keys, an injected logger
     - staticcheck
     - unused
 
   settings:
     errcheck:
-      # Closing what was only read, or a connection that is given up, can tell nothing that is of use.
-      # Files that were written are not in this list: their Close is checked.
+      # An error from closing a read-only resource or an abandoned connection is not actionable. Written files are not
+      # in this list, so their Close errors must be checked.
       exclude-functions:
         - (io.Closer).Close
         - (io.ReadCloser).Close
@@ -39,7 +40,7 @@ linters:
         - (*net/http/httptest.Server).Close
         - (*crypto/tls.Conn).Close
         - (*google.golang.org/grpc.ClientConn).Close
-        - (net/http.ResponseWriter).Write # the client has gone: there is nobody to tell
+        - (net/http.ResponseWriter).Write # the client has disconnected, so the error cannot be reported
         - fmt.Fprint # to a terminal or a response
         - fmt.Fprintf
         - fmt.Fprintln
@@ -57,11 +58,11 @@ linters:
     gosec:
       includes:
         - G102 # listens on all interfaces
-        - G108 # pprof served by accident
-        - G110 # decompression without a bound
+        - G108 # pprof exposed by accident
+        - G110 # unbounded decompression
         - G112 # a server without ReadHeaderTimeout
-        - G114 # the same by http.ListenAndServe
-        - G301 # directories, files: modes wider than needed
+        - G114 # http.ListenAndServe, which sets no timeouts
+        - G301 # overly broad directory and file permissions
         - G302
         - G306
         - G401 # weak hashes and ciphers
@@ -91,12 +92,12 @@ linters:
       no-global: all
       static-msg: true
       key-naming-case: snake
-      forbidden-keys: [node, region] # each line of a node has them already; another node is a "peer"
+      forbidden-keys: [node, region] # every log line of a node already has these keys; use "peer" for another node
     staticcheck:
       checks:
         - all
-        - -ST1000 # internal/repocheck asks for package comments
-        - -ST1020 # revive asks for comments on exported names
+        - -ST1000 # internal/repocheck requires package comments
+        - -ST1020 # revive requires comments on exported names
         - -ST1021
         - -ST1022
         - -QF* # suggestions, not defects
@@ -104,31 +105,31 @@ linters:
   exclusions:
     generated: strict
     rules:
-      # A raw string is one piece: help texts, templates, schemas, and what tests read and expect.
+      # Raw strings cannot be wrapped. They hold help texts, templates, schemas and test data.
       - linters: [lll]
         source: '`'
       - linters: [lll]
         path: _test\.go$|^cmd/iapmesh/|^internal/(dev|testkit)/|^e2e/|^node/(page|login)/|^policy/schema\.go$
-      # A test that forgets to close or to read an error fails by itself or loses nothing; weak randomness and wide file modes
-      # in a t.TempDir harm nobody.
+      # In tests, a missing Close or an unchecked error either fails the test anyway or is harmless. So are weak
+      # randomness and broad file permissions in a t.TempDir.
       - path: _test\.go$|/nodetest/|/storetest/|/buckettest/|^e2e/
         linters: [errcheck, gosec, noctx, bodyclose, forbidigo]
-      # A comment on an exported name must exist; how its sentence begins is the writer's.
+      # Exported names must have a comment, but the comment need not start with the name.
       - linters: [revive]
         text: should be of the form
       # Deprecated names must keep working, so tests call them.
       - path: _test\.go$
         linters: [staticcheck]
         text: 'SA1019: .*\.(Blocked|Revoked|Update) is deprecated'
-      # Methods named by the interfaces of zitadel/oidc.
+      # These method names are dictated by the zitadel/oidc interfaces.
       - path: ^internal/dev/idp/
         linters: [staticcheck]
         text: ST1003
-      # A deferred Close or Remove cleans up once the result is known; whoever writes a file closes it where it can still say so.
-      # A fmt.Formatter has nobody to tell.
+      # A deferred Close or Remove only cleans up after the result is known. Code that writes a file closes it
+      # explicitly, where it can still return the error. A fmt.Formatter has no way to report errors.
       - linters: [errcheck]
         source: defer os\.Remove(All)?\(|defer .*\.Close(Now)?\(\)|fmt\.State
-      # To listen on an address of this machine does not block.
+      # Listening on a local address does not block, so it needs no context.
       - linters: [noctx]
         text: net\.Listen(Packet)? must not be called
 

@@ -1,15 +1,15 @@
-# Everything a developer runs. `make help` lists it.
-# Only go and make are needed for `build`, `dev`, `test` and `test-all`. Tools are pinned in the go.mod files under
-# tools/, and built once into .build/tools/bin.
+# Development tasks. Run `make help` for a list.
+# `build`, `dev`, `test` and `test-all` need only go and make. Tools are pinned in the go.mod files under tools/, and
+# built once into .build/tools/bin.
 
 .DEFAULT_GOAL := help
 
-# All targets and scripts compile with the flags in tools/goflags, so that one uses what another has compiled. The
-# compiler writes no debug information, which the linker would drop: for a debugger, use plain `go build`. Only iapmesh
-# and the Ingress controller are told their commit, by tools/stamp.sh: else every program would be linked at every commit.
+# All targets and scripts compile with the flags in tools/goflags, so that they share the build cache. The flags omit
+# debug information, which the linker would strip anyway; use plain `go build` for debugging. tools/stamp.sh embeds the
+# commit only in iapmesh and the Ingress controller, so that other binaries are not relinked after every commit.
 export GOFLAGS := $(shell cat tools/goflags) $(GOFLAGS)
 export GOWORK := off
-# Only the race detector needs C.
+# Only the race detector needs cgo.
 export CGO_ENABLED := 0
 
 BUILD := .build
@@ -20,7 +20,8 @@ export PATH := $(PATH):$(CURDIR)/$(BUILD)/terraform/bin:$(CURDIR)/$(BUILD)/grpc/
 # make splits an absolute path at its spaces, so in "~/iapmesh copy", a plain rm -rf would delete ~/iapmesh.
 REMOVE_ABSOLUTE = $(if $(word 2,$(CURDIR)),$(error this target needs a checkout whose path has no spaces),rm -rf)
 
-# Flags for the packages of these patterns, if to optimise them takes longer than to run them.
+# Compiler flags that disable optimization for the given package patterns. Use them for code that takes longer to
+# optimize than to run.
 UNOPTIMISED = $(foreach pattern,$(1),-gcflags='$(pattern)=-N -l -dwarf=false')
 
 ##@ Work
@@ -31,12 +32,12 @@ help: ## list the targets
 		/^##@ / {printf "\n%s\n", substr($$0, 5)} \
 		/^[a-z0-9-]+:.*## / {printf "  make %-13s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-# Without symbol tables the binary is a third smaller. Stack traces, profiles and `go version -m` work all the same.
+# Stripping the symbol tables makes the binary a third smaller. Stack traces, profiles and `go version -m` still work.
 LINK_FLAGS = -ldflags "-s -w $$(tools/stamp.sh)"
 GO_BUILD = go build $(LINK_FLAGS)
 
 .PHONY: build
-build: ## build bin/iapmesh, static; TAGS=nocloud leaves out the SDKs of AWS, Azure and Google
+build: ## build a static bin/iapmesh; TAGS=nocloud omits the AWS, Azure and Google SDKs
 	@[ -e bin/iapmesh ] || echo 'Compiling iapmesh. The first build takes several minutes; later builds use the cache.'
 	$(GO_BUILD) -tags '$(TAGS)' -o bin/ ./cmd/iapmesh
 
@@ -48,18 +49,18 @@ ingress: ## build bin/iapmesh-ingress, the Kubernetes Ingress controller
 	go build -C $(INGRESS) $(LINK_FLAGS) -o ../../bin/ .
 
 .PHONY: dev
-dev: build ## run a whole mesh on this machine until Ctrl-C; ARGS='…' passes flags on
+dev: build ## run a complete local mesh until Ctrl-C; ARGS='…' passes extra flags
 	@exec bin/iapmesh dev $(ARGS)
 
 .PHONY: generate
-generate: $(TOOLS)/.tools ## write the Go code of proto/ beside its .proto files
+generate: $(TOOLS)/.tools ## generate Go code from the .proto files in proto/
 	$(TOOLS)/buf generate
 
-# The Terraform provider is a module of its own.
+# The Terraform provider is a separate Go module.
 PROVIDER := cmd/terraform-provider-iapmesh
 
 .PHONY: provider-docs
-provider-docs: $(TOOLS)/.terraform ## write the pages of the Terraform provider; needs terraform
+provider-docs: $(TOOLS)/.terraform ## generate the Terraform provider's documentation; needs terraform
 	$(PROVIDER)/docs.sh $(TOOLS) $(PROVIDER)/docs
 
 MKDOCS := $(CURDIR)/$(BUILD)/mkdocs
@@ -76,23 +77,23 @@ docs docs-serve: export PYTHONDONTWRITEBYTECODE := 1
 docs: build $(MKDOCS)/.installed $(TOOLS)/.tools ## build the manual as a site in .build/site; fails on a broken link or anchor; needs micromamba
 	$(MKDOCS)/bin/mkdocs build
 
-docs-serve: build $(MKDOCS)/.installed $(TOOLS)/.tools ## show the manual at http://127.0.0.1:8000/ until Ctrl-C
+docs-serve: build $(MKDOCS)/.installed $(TOOLS)/.tools ## serve the manual at http://127.0.0.1:8000/ until Ctrl-C
 	$(MKDOCS)/bin/mkdocs serve --no-strict
 
-docs-pictures: build ## take the pictures of the portal and the console in docs/img again; needs chromium-headless-shell
+docs-pictures: build ## regenerate the portal and console screenshots in docs/img; needs chromium-headless-shell
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_PICTURES=$(CURDIR)/docs/img CI=true go test -count=1 -run '^TestPictures$$' ./e2e
 
-e2e-docs: build docs ## try the site in a browser: its search, and no request to another host
+e2e-docs: build docs ## test the site in a browser: search must work, and no request may go to another host
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_SITE=$(CURDIR)/$(BUILD)/site CI=true go test -vet=off -count=1 -v -run '^TestManualSite$$' $(ARGS) ./e2e
 
 PROCESSORS := $(shell getconf _NPROCESSORS_ONLN)
-# Tests of whole meshes mostly wait, so several run at a time on each processor. At most four processors count,
-# because node/nodetest has ports for only 100 meshes.
+# Mesh tests mostly wait, so several run in parallel on each CPU. The CPU count is capped at four, because node/nodetest
+# has ports for only 100 meshes.
 PARALLEL = $$(($(1) * ($(PROCESSORS) < 4 ? $(PROCESSORS) : 4)))
-# Packages at a time. With one more than there are processors, none is idle while the tests of a package wait.
+# The number of packages to test in parallel. One more than the CPU count keeps all CPUs busy while a package waits.
 AT_ONCE = $$(($(PROCESSORS) + 1))
 
-# Tests and the compiler are short: with more garbage in memory, they take a tenth less processor time.
+# Tests and compiler runs are short-lived, so collecting garbage less often saves about 10% of their CPU time.
 quick test test-all test-long test-ingress race check-windows check-release $(TOOLS)/.tools $(TOOLS)/.lint: export GOGC := 400
 quick test test-all test-long race robustness: export TMPDIR := $(shell tools/tmpdir.sh)
 
@@ -104,18 +105,20 @@ quick: $(TOOLS)/.lint ## unit tests and linters for the packages that differ fro
 
 GO_TEST = tools/gotest.sh $(TOOLS)/gotestsum
 
-# The directories with a file whose name matches $(1) and whose content matches $(2), except e2e and other modules.
+# Lists the directories that contain a file whose name matches $(1) and whose content matches $(2), excluding e2e and
+# other modules.
 DIRS_WITH = $(sort $(shell grep -rlE --include='$(1)' --exclude-dir='.?*' --exclude-dir=testdata '$(2)' . \
 	| sed 's,/[^/]*$$,,' | grep -v -e '^\./e2e' -e '^\./tools' -e '^\./$(PROVIDER)' -e '^\./$(INGRESS)'))
 PACKAGES = $(call DIRS_WITH,*_test.go,^package )
-# Every test in these packages is long, so `make test` does not even link them. Elsewhere, see internal/testkit/tier.
+# These packages contain only long tests, so `make test` does not even link them. Other packages mark their long tests
+# with internal/testkit/tier.
 LONG_PACKAGES := ./integration ./integration/auditscenario ./integration/idpsuite ./integration/robustness
 # go test takes packages in order. Starting with the slowest keeps all processors busy to the end.
 SLOWEST := ./cmd/iapmesh $(LONG_PACKAGES) ./node/control ./audit/collect ./node/acme
 SLOWEST_FIRST = $(filter $(1),$(SLOWEST)) $(filter-out $(SLOWEST),$(1))
 
 .PHONY: test
-test: $(TOOLS)/.test ## unit tests, and the core tests of whole meshes; needs only go and make
+test: $(TOOLS)/.test ## run unit tests and the core mesh tests; needs only go and make
 	@$(GO_TEST) -short -timeout 20m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
 		-- $(filter-out $(LONG_PACKAGES),$(PACKAGES)) ./$(PROVIDER)/...
 
@@ -132,7 +135,7 @@ test-all: $(TOOLS)/.test ## make test and the long tests: all mesh scenarios, CL
 	@$(GO_TEST) -timeout 45m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
 		-- $(call SLOWEST_FIRST,$(PACKAGES)) ./$(PROVIDER)/...
 
-# Without the race detector, which would compile Kubernetes' libraries a second time.
+# These tests run without the race detector, which would compile the Kubernetes libraries a second time.
 .PHONY: test-ingress
 test-ingress: ## unit tests of the Ingress controller
 	go test -C $(INGRESS) -vet=off ./... $(ARGS)
@@ -143,18 +146,18 @@ UNRACED_TESTS = $(shell awk -F '[^A-Za-z0-9_]' '/^func / {name = $$2} /$(UNRACED
 	$(addsuffix /*_test.go,$(UNRACED_PACKAGES)) | paste -sd '|' -)
 
 .PHONY: test-long
-test-long: $(TOOLS)/.test ## only the long tests that make race leaves out
+test-long: $(TOOLS)/.test ## run only the long tests that make race skips
 	@$(GO_TEST) -run '^($(UNRACED_TESTS))$$' -timeout 45m -p $(AT_ONCE) -parallel $(call PARALLEL,4) $(ARGS) \
 		-- $(call SLOWEST_FIRST,$(UNRACED_PACKAGES))
 
-# The packages whose code or tests have a goroutine, a channel, a lock, a server or a mesh. The repository checks
-# only read the source.
+# The race detector covers packages whose code or tests use a goroutine, channel, lock, server or mesh. The repository
+# checks are excluded, because they only read source files.
 CONCURRENT := "sync["/]|errgroup|[^[:alnum:]]chan[ <]|^[[:space:]]*go [[:alpha:]]|/httptest"|/nodetest"
 RACED = $(filter-out ./internal/repocheck,$(filter $(PACKAGES),$(call DIRS_WITH,*.go,$(CONCURRENT))))
-# The arithmetic of RSA and of TLS handshakes shares nothing between goroutines, and is several times slower if the
-# detector watches it.
+# Do not instrument the RSA and TLS handshake arithmetic. It shares no state between goroutines, and runs several times
+# slower under the race detector.
 UNWATCHED = $(foreach p,bigmod edwards25519/... mlkem nistec/...,-gcflags='crypto/internal/fips140/$(p)=-race=false')
-# By default, the detector maps its shadow memory anew for each allocation of some size, and then pays for page faults.
+# By default, the race detector remaps its shadow memory for every large allocation, which causes costly page faults.
 RACE_OPTIONS := atexit_sleep_ms=0 clear_shadow_mmap_threshold=67108864
 
 .PHONY: race
@@ -163,10 +166,10 @@ race: $(TOOLS)/.test ## short and long tests of concurrent code under the race d
 		-p $(AT_ONCE) -parallel $(call PARALLEL,2) $(ARGS) -- $(call SLOWEST_FIRST,$(RACED))
 
 .PHONY: released
-released: ## build the newest release of RELEASES once, into the user's cache or IAPMESH_RELEASE_CACHE; needs its commit
+released: ## build and cache the latest release in RELEASES, in the user's cache or IAPMESH_RELEASE_CACHE; needs the release's commit
 	@tools/released.sh
 
-# Builds the releases that end-to-end tests run, and names them in the environment of the command that follows.
+# A command prefix that builds the releases used by end-to-end tests, and passes their paths in environment variables.
 WITH_RELEASES = newest=$$(tools/released.sh) && v02=$$(tools/released.sh 0.2) && v03=$$(tools/released.sh 0.3) && \
 	v04=$$(tools/released.sh 0.4) && v05=$$(tools/released.sh 0.5) && IAPMESH_RELEASED=$$newest/bin/iapmesh \
 	IAPMESH_RELEASE_02=$$v02/bin/iapmesh IAPMESH_RELEASE_03=$$v03/bin/iapmesh IAPMESH_RELEASE_04=$$v04/bin/iapmesh \
@@ -181,7 +184,7 @@ $(AXE)/.installed: e2e/axe/package.json e2e/axe/package-lock.json
 MCP := $(CURDIR)/$(BUILD)/mcp
 
 .PHONY: mcp
-mcp: $(MCP)/.installed ## install the clients, a server and the conformance suite of MCP, with a new Node.js from conda-forge; needs micromamba
+mcp: $(MCP)/.installed ## install MCP clients, a server and the conformance suite, with a recent Node.js from conda-forge; needs micromamba
 
 $(MCP)/.installed: e2e/mcp/package.json e2e/mcp/package-lock.json
 	$(REMOVE_ABSOLUTE) $(MCP) && mkdir -p $(MCP) && cp $^ $(MCP)
@@ -218,7 +221,7 @@ $(KUBERNETES)/.installed:
 		kubernetes-helm=4.2 terraform-provider-helm=3.1 coredns
 	@touch $@
 
-# What runs pods, and what their tests need. Debian's packages are only unpacked, so that they start no service.
+# Installs the programs needed to run and test pods. Debian packages are only unpacked, so that they start no services.
 $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 	$(REMOVE_ABSOLUTE) $(KUBERNETES)/debian && mkdir $(KUBERNETES)/debian
 	micromamba install -y -q -p $(KUBERNETES) -c conda-forge grpcurl
@@ -227,7 +230,7 @@ $(KUBERNETES)/.pods: $(KUBERNETES)/.installed
 	@touch $@
 
 .PHONY: e2e
-e2e: build ingress $(AXE)/.installed $(TOOLS)/.test ## real binaries, a browser, Terraform; skips what this machine lacks, under CI=true fails instead
+e2e: build ingress $(AXE)/.installed $(TOOLS)/.test ## run end-to-end tests with real binaries, a browser and Terraform; missing prerequisites skip a test, or fail it if CI=true
 	$(WITH_RELEASES) IAPMESH_KUBERNETES=$(KUBERNETES) IAPMESH_GRPC=$(GRPC) IAPMESH_INGRESS_BIN=$(CURDIR)/bin/iapmesh-ingress \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_AXE=$(CURDIR)/$(AXE)/node_modules/axe-core/axe.min.js IAPMESH_MCP=$(MCP) \
 		GOTESTSUM_FORMAT=testname $(GO_TEST) -count=1 -timeout 45m -parallel $(call PARALLEL,2) $(ARGS) -- ./e2e/...
@@ -235,7 +238,7 @@ e2e: build ingress $(AXE)/.installed $(TOOLS)/.test ## real binaries, a browser,
 APPS := $(BUILD)/apps
 
 .PHONY: e2e-apps
-e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.pods ## programs by others: identity providers, ingresses, databases, git, npm, Jupyter, a browser; needs root and tools/prerequisites.sh e2e-apps
+e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.pods ## test with third-party software: identity providers, ingresses, databases, git, npm, Jupyter, a browser; needs root and tools/prerequisites.sh e2e-apps
 	@for name in nginx caddy traefik grpcurl jupyterlab code-server seaweedfs; do \
 		[ -e $(APPS)/$$name/conda-meta/history ] || ! command -v micromamba >/dev/null || \
 			micromamba create -y -q -p $(CURDIR)/$(APPS)/$$name -c conda-forge $$name || exit 1; \
@@ -266,18 +269,18 @@ $(APPS)/.installed: e2e/apps/package.json e2e/apps/package-lock.json
 TARGETS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
 
 .PHONY: release
-release: $(TOOLS)/.release ## programs, packages, an OCI image, SBOMs and checksums in dist/; TARGETS='linux/amd64' builds less. SIGNING_KEY=file signs, and adds repositories
+release: $(TOOLS)/.release ## build binaries, packages, an OCI image, SBOMs and checksums in dist/; TARGETS='linux/amd64' limits the platforms; SIGNING_KEY=file signs them and adds repositories
 	$(if $(filter $(CURDIR)/dist $(CURDIR)/dist/%,$(abspath $(PUBLISHED) $(SIGNING_KEY) $(SIGNING_PASSPHRASE_FILE))),$(error \
 		make release deletes dist/: keep PUBLISHED, SIGNING_KEY and SIGNING_PASSPHRASE_FILE elsewhere))
 	deploy/package/release.sh $(TOOLS) $(TARGETS)
 	$(if $(SIGNING_KEY),deploy/package/sign.sh dist)
 
 .PHONY: tags
-tags: ## give each release of RELEASES its git tag; pushes nothing
+tags: ## create a git tag for each release in RELEASES, without pushing
 	@tools/tags.sh
 
 .PHONY: deb
-deb: $(TOOLS)/.nfpm ## only the deb package for this machine, in dist/
+deb: $(TOOLS)/.nfpm ## build only the deb package for this machine, in dist/
 	deploy/package/release.sh $(TOOLS) deb
 
 DEBIAN := $(BUILD)/debian.tar
@@ -290,14 +293,14 @@ $(DEBIAN): INCLUDE := systemd
 $(DEBIAN_CLOUD): INCLUDE := systemd,cloud-init,awscli,curl,ca-certificates,e2fsprogs,openssh-server,sudo
 $(DEBIAN_DNF): INCLUDE := systemd,dnf,rpm,curl,ca-certificates,gpg
 
-# An image gets its name only when it is complete, so that an interrupted run does not break the next run.
+# An image is renamed into place only when it is complete, so that an interrupted run does not break the next run.
 $(DEBIAN) $(DEBIAN_CLOUD) $(DEBIAN_DNF):
 	@mkdir -p $(BUILD)
 	mmdebstrap --variant=minbase --format=tar --include=$(INCLUDE) bookworm $@.partial
 	mv $@.partial $@
 
 .PHONY: e2e-release
-e2e-release: $(KUBERNETES)/.pods $(DEBIAN) $(DEBIAN_CLOUD) $(DEBIAN_DNF) ## install and upgrade a release as docs/install.md says, run the Helm chart's pods and the machines of the AWS modules; needs root and tools/prerequisites.sh e2e-release
+e2e-release: $(KUBERNETES)/.pods $(DEBIAN) $(DEBIAN_CLOUD) $(DEBIAN_DNF) ## test installs and upgrades as in docs/install.md, the Helm chart's pods and the AWS modules' machines; needs root and tools/prerequisites.sh e2e-release
 	$(MAKE) release TARGETS=linux/amd64 SIGNING_KEY=
 	rm -rf $(BUILD)/previous && git clone -q . $(BUILD)/previous && git -C $(BUILD)/previous checkout -q $$(awk '/^[0-9]/ {commit = $$2} END {print commit}' RELEASES)
 	$(BUILD)/previous/deploy/package/release.sh $(TOOLS) linux/amd64
@@ -311,14 +314,14 @@ e2e-release: $(KUBERNETES)/.pods $(DEBIAN) $(DEBIAN_CLOUD) $(DEBIAN_DNF) ## inst
 ROBUSTNESS ?= 30m
 
 .PHONY: robustness
-robustness: ## check random sequences of faults, rotations, restores and revocations against a model, on both engines, for ROBUSTNESS (30m); SEED=n plays one
+robustness: ## check random sequences of faults, rotations, restores and revocations against a model, on both engines, for ROBUSTNESS (30m); SEED=n replays one sequence
 	go test -vet=off -count=1 -timeout 0 -v -run '^TestRandomSequences$$' ./integration/robustness \
 		-logs '$(abspath $(BUILD))/robustness' $(if $(SEED),-seed $(SEED),-search $(ROBUSTNESS)) $(ARGS)
 
 CHAOS ?= 30m
 
 .PHONY: chaos
-chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clocks, processes, copies; needs root, strace and nftables. SEED=n repeats, SCENARIO='disk' LASTS=20s chooses
+chaos: build ## inject random faults for CHAOS (30m): network, disks, clocks, processes, copies; needs root, strace and nftables. SEED=n replays a run; SCENARIO='disk' LASTS=20s selects a scenario
 	mkdir -p $(BUILD)/chaos
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh $(if $(SCENARIO),,CHAOS=$(CHAOS)) \
 		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestFaultsMend$$' $(ARGS) ./e2e
@@ -327,7 +330,7 @@ chaos: build ## break a cluster by chance for CHAOS (30m): network, disks, clock
 qualify: ## make test with both Go releases, e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some
 	@exec tools/qualify.sh $(SUITES) $(SUITE)
 
-# A pipe fails where any part of it fails.
+# Fail if any command in a pipeline fails.
 fuzz bench: SHELL := /bin/bash
 fuzz bench: .SHELLFLAGS := -eo pipefail -c
 
@@ -344,7 +347,7 @@ fuzz: ## every fuzz target in turn, each for FUZZTIME (10s)
 
 BENCH ?= .
 COUNT ?= 1
-# Packages without a benchmark need no test binary. go test runs one benchmark at a time, and none beside a build.
+# Build test binaries only for packages with benchmarks. go test runs one benchmark at a time, and never during a build.
 BENCHED = $$(grep -rl --include='*_test.go' --exclude-dir=$(notdir $(INGRESS)) '^func Benchmark' . | xargs -n1 dirname | sort -u)
 
 .PHONY: bench
@@ -354,7 +357,7 @@ bench: build $(TOOLS)/.tools ## benchmarks into .build/bench.txt (see docs/perfo
 	$(TOOLS)/benchstat $(BASE) $(BUILD)/bench.txt
 
 .PHONY: bench-peers
-bench-peers: build ## compare a node with other proxies: CPU time, latency, memory; OLD=binary adds an older node; PEERS, TURNS and TURN choose less
+bench-peers: build ## compare a node with other proxies: CPU time, latency, memory; OLD=binary adds an older node; PEERS, TURNS and TURN shorten the run
 	IAPMESH_PEERS='$(or $(PEERS),all)' IAPMESH_TURNS=$(TURNS) IAPMESH_TURN=$(TURN) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=2h -run '^TestPeers$$' $(ARGS) ./e2e/bench
@@ -362,7 +365,7 @@ bench-peers: build ## compare a node with other proxies: CPU time, latency, memo
 RTT ?= 150ms
 
 .PHONY: bench-distance
-bench-distance: $(if $(BINARY),,build) ## latency and throughput between regions RTT (150ms) apart; needs root, nginx and nftables. ROWS and PATHS (regexps) measure less; BINARY=file replaces the nodes, OLD=file only those in OLD_AT (far)
+bench-distance: $(if $(BINARY),,build) ## measure latency and throughput between regions RTT (150ms) apart; needs root, nginx and nftables. ROWS and PATHS (regexps) select measurements; BINARY=file replaces all nodes, OLD=file only the nodes in OLD_AT (far)
 	IAPMESH_RTT=$(RTT) IAPMESH_ROWS='$(value ROWS)' IAPMESH_PATHS='$(value PATHS)' IAPMESH_OLD=$(abspath $(OLD)) IAPMESH_OLD_AT=$(OLD_AT) \
 		IAPMESH_BIN=$(abspath $(or $(BINARY),bin/iapmesh)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=1h -run '^TestDistance$$' $(ARGS) ./e2e/bench
@@ -370,14 +373,14 @@ bench-distance: $(if $(BINARY),,build) ## latency and throughput between regions
 MEMBERS ?= 3200
 
 .PHONY: bench-gossip
-bench-gossip: ## what gossip costs in one region: the pool doubles until it has MEMBERS (3200), or is too large for this machine
+bench-gossip: ## measure the cost of gossip in one region, doubling the pool until it reaches MEMBERS (3200) or this machine's capacity
 	IAPMESH_GOSSIP_MEMBERS=$(MEMBERS) go test -run='^$$' -bench='^BenchmarkLargePool$$' -benchtime=1x -v -timeout=1h $(ARGS) ./cluster/gossip
 
 RECORDS ?= 1000000 10000000
 CHECKPOINT ?= 1s
 
 .PHONY: bench-audit
-bench-audit: build ## searches, disk and memory of an audit log of each size in RECORDS; OLD=binary compares the CPU time to store a record; CHECKPOINT=5s signs less often than a node, and ends sooner
+bench-audit: build ## measure audit log searches, disk and memory use for each size in RECORDS; OLD=binary compares the CPU time to store a record; CHECKPOINT=5s signs less often than a real node, to finish sooner
 	IAPMESH_AUDIT_RECORDS='$(RECORDS)' IAPMESH_AUDIT_CHECKPOINT=$(CHECKPOINT) \
 		IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_OLD=$(abspath $(OLD)) \
 		go test -count=1 -v -timeout=2h -run '^TestAuditScale$$' $(ARGS) ./e2e/bench
@@ -385,7 +388,7 @@ bench-audit: build ## searches, disk and memory of an audit log of each size in 
 USERS ?= 2000 20000 200000
 
 .PHONY: bench-users
-bench-users: build ## the leader's startup and memory for each number in USERS, then renewals, queries and a failover; ROWS=failover or ROWS=lists selects less
+bench-users: build ## measure the leader's startup and memory for each count in USERS, then renewals, queries and a failover; ROWS=failover or ROWS=lists selects measurements
 	$(if $(findstring renewals,$(or $(ROWS),renewals)),go test -run='^$$' -bench='^BenchmarkRenewals$$' -benchtime=1x ./node/signins)
 	IAPMESH_USERS='$(USERS)' IAPMESH_ROWS='$(ROWS)' IAPMESH_BIN=$(CURDIR)/bin/iapmesh \
 		go test -count=1 -v -timeout=1h -run '^TestUserScale$$' $(ARGS) ./e2e/bench
@@ -394,7 +397,7 @@ NODES ?= 5000
 PROGRAM ?= bin/iapmesh
 
 .PHONY: bench-mesh
-bench-mesh: build ## what a mesh of NODES (5000) hollow nodes costs; needs root and nftables. ROWS=regexp measures less, PROFILES=dir saves CPU profiles, PROGRAM=path measures another release
+bench-mesh: build ## measure the resource use of a mesh of NODES (5000) hollow nodes; needs root and nftables. ROWS=regexp selects measurements, PROFILES=dir saves CPU profiles, PROGRAM=path measures another release
 	IAPMESH_NODES=$(NODES) IAPMESH_SITES=$(SITES) IAPMESH_ROWS='$(ROWS)' IAPMESH_PROFILES=$(abspath $(PROFILES)) \
 		IAPMESH_BIN=$(abspath $(PROGRAM)) PATH="$$PATH:/usr/sbin" \
 		go test -count=1 -v -timeout=2h -run '^TestLargeMesh$(if $(SITES),Sites,Costs)$$' $(ARGS) ./e2e/bench
@@ -410,18 +413,18 @@ bench-ingress: build ingress kubernetes ## the Ingress controller's latency, mem
 ##@ Check
 
 .PHONY: lint
-lint: $(TOOLS)/.lint ## golangci-lint by .golangci.yml, go vet included
+lint: $(TOOLS)/.lint ## run golangci-lint with .golangci.yml, including go vet
 	$(TOOLS)/golangci-lint run ./...
 	cd $(PROVIDER) && $(CURDIR)/$(TOOLS)/golangci-lint run ./...
 	cd $(INGRESS) && $(CURDIR)/$(TOOLS)/golangci-lint run ./...
 
-# The tests come last, so that what fails in seconds is known in seconds.
+# Tests run last, so that the fast checks report their failures first.
 STEPS := check-generate check-format check-shell check-proto check-nocloud check-windows check-provider check-release lint vuln test test-ingress test-long race e2e
-# Steps that the caller has just run.
+# Steps to skip because the caller has already run them.
 SKIP :=
 
 .PHONY: check
-check: $(TOOLS)/.tools $(TOOLS)/.lint ## everything that a change must pass, each step with its duration
+check: $(TOOLS)/.tools $(TOOLS)/.lint ## run all checks that a change must pass, and print each step's duration
 	@failed=; for step in $(filter-out $(SKIP),$(STEPS)); do \
 		printf '\n==> %s\n' "$$step"; start=$$(date +%s); \
 		$(MAKE) --no-print-directory "$$step" || failed="$$failed $$step"; \
@@ -429,7 +432,7 @@ check: $(TOOLS)/.tools $(TOOLS)/.lint ## everything that a change must pass, eac
 	done; \
 	[ -z "$$failed" ] || { printf '\nfailed:%s\n' "$$failed"; exit 1; }
 
-# Compares with a fresh copy instead of writing: the tree of whoever checks stays as it is.
+# Generates code in a temporary copy and compares the result, so that the working tree is not modified.
 .PHONY: check-generate
 check-generate: $(TOOLS)/.tools
 	@rm -rf $(BUILD)/generated
@@ -442,10 +445,10 @@ check-format: $(TOOLS)/.tools
 		[ -z "$$unformatted" ] || { printf 'gofmt would change:\n%s\n' "$$unformatted"; exit 1; }
 	@$(TOOLS)/buf format --diff --exit-code
 
-# SC2015 and SC2016 only question `a && b || c` and a $ in single quotes. They are excluded here because a directive
-# in a script that is part of user data would replace every user's machines.
+# SC2015 and SC2016 only warn about `a && b || c` and a $ in single quotes. They are excluded here because adding a
+# directive to a script that is part of user data would replace every user's machines.
 .PHONY: check-shell
-check-shell: ## shellcheck for the scripts of the Terraform modules; skips without it, under CI=true fails instead
+check-shell: ## run shellcheck on the Terraform modules' scripts; if it is not installed, skip, or fail if CI=true
 	@command -v shellcheck >/dev/null || { echo 'SKIPPED: this machine lacks shellcheck'; [ "$$CI" != true ]; exit; }; \
 		find deploy/terraform/modules -name '*.sh' -exec shellcheck --exclude=SC2015,SC2016 {} +
 
@@ -454,12 +457,12 @@ check-proto: $(TOOLS)/.tools
 	@$(TOOLS)/buf lint
 
 .PHONY: check-release
-check-release: $(TOOLS)/.tools ## fail if something that the newest release offers is removed or changed, or if a Go name is exported without a reason
+check-release: $(TOOLS)/.tools ## fail on a breaking change since the latest release, or if a Go name is exported without a reason
 	@released=$$(tools/released.sh) || exit; status=0; \
 		$(TOOLS)/buf breaking --against "$$released/src" && echo 'RPCs and messages: compatible' || status=1; \
 		go run ./internal/release/surface/compare "$$released" $(TOOLS)/apidiff && exit $$status
 
-# Without the clouds, which take most of the time. `make e2e-apps` runs the whole program.
+# Omits the cloud SDKs, which take most of the compile time. `make e2e-apps` tests the full binary.
 .PHONY: check-windows
 check-windows:
 	GOOS=windows GOARCH=amd64 go build $(call UNOPTIMISED,all) -ldflags '-s -w' -tags nocloud -o /dev/null ./cmd/iapmesh
@@ -477,10 +480,11 @@ check-provider: $(TOOLS)/.terraform
 		rm -rf $(BUILD)/provider-docs; $(PROVIDER)/docs.sh $(TOOLS) $(BUILD)/provider-docs && \
 		diff -r $(BUILD)/provider-docs $(PROVIDER)/docs || { echo 'the pages of the Terraform provider are old: run make provider-docs'; exit 1; }
 
-# A copy of Go's vulnerability database, as one directory in a .tar.xz file. Without it, govulncheck asks the network.
+# Path to an offline copy of Go's vulnerability database: a .tar.xz file that contains a single directory. If unset,
+# govulncheck uses the online database.
 VULNDB ?=
 
-# govulncheck exits with 3 for a finding and with 1 if it could not look.
+# govulncheck exits with 3 if it finds a vulnerability, and with 1 if the scan fails.
 .PHONY: vuln
 vuln: $(TOOLS)/.tools
 ifneq ($(VULNDB),)
@@ -500,8 +504,8 @@ endif
 
 # Tools
 
-# Their work is done by the standard library, golang.org/x/tools and staticcheck. The tools of a release compress
-# with other libraries, and are optimised.
+# Third-party packages are built unoptimized, because these tools spend their time in the standard library,
+# golang.org/x/tools and staticcheck. The release tools use other libraries for compression, so they stay optimized.
 TOOL_BUILD = go build -ldflags '-s -w' $(call UNOPTIMISED,github.com/... buf.build/... cel.dev/...)
 
 $(TOOLS)/.tools: tools/go.mod tools/go.sum

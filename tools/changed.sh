@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# changed.sh [BASE] prints the directories of the Go packages that differ from a commit, including uncommitted and
-# untracked files. The default is the commit where HEAD left origin/main, or else main. A file that is not Go code, such
-# as test data or an embedded page, belongs to the nearest package above it.
+# changed.sh [BASE] prints the directories of the Go packages that differ from BASE, including uncommitted and untracked
+# files. BASE defaults to the merge base of HEAD and origin/main, or else main. A non-Go file, such as test data or an
+# embedded page, belongs to the nearest enclosing package.
 set -euo pipefail
 root=$(git rev-parse --show-toplevel)
 cd "$root"

@@ -5,7 +5,7 @@
 set -euo pipefail
 provider=./cmd/terraform-provider-iapmesh
 
-# gotestsum calls this script back, to run the tests and after its summary.
+# gotestsum invokes this script again, once to run the tests and once after printing its summary.
 case $1 in
 --json) shift ;;
 --after)
@@ -20,9 +20,9 @@ case $1 in
 		--raw-command -- "$0" --json "${@:2}"
 	;;
 esac
-trap 'exit 130' INT # instead of going on to the provider's tests
+trap 'exit 130' INT # on Ctrl-C, do not continue with the provider's tests
 
-flags=(-json -vet=off) # `make lint` runs go vet. Here it would read all libraries once more.
+flags=(-json -vet=off) # `make lint` runs go vet; running it here would analyze all dependencies again
 while [ "$1" != -- ]; do
 	flags+=("$1")
 	shift

@@ -11,7 +11,7 @@ logs=.build/qualify
 # The lines to show while a suite runs: top-level tests, chaos scenarios and robustness seeds.
 progress='^=== (RUN|CONT) +[^/]+$|^--- (PASS|FAIL|SKIP): |: (PASSED|FAILED): |: seed [0-9]+ (passed|failed)'
 
-export CI=true # a test that lacks a program fails instead of skipping
+export CI=true # tests fail instead of skipping if a required program is missing
 export ROBUSTNESS=${ROBUSTNESS:-10m} CHAOS=${CHAOS:-10m}
 
 interrupted=false
@@ -38,7 +38,7 @@ run() {
 	group=$!
 	set +m
 
-	$interrupted || wait "$group" || status=$? # an interrupt ends the wait
+	$interrupted || wait "$group" || status=$? # an interrupt makes wait return
 	stop "$group"
 	return $status
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# released.sh [VERSION] prints a directory with a release of RELEASES, by default the newest: its source in src/, its
-# programs in bin/. It is built once for each commit, under $IAPMESH_RELEASE_CACHE or the user's cache directory, and
-# appears whole or not at all.
+# released.sh [VERSION] builds a release listed in RELEASES, by default the latest, and prints a directory with its
+# source in src/ and its binaries in bin/. Builds are cached by commit under $IAPMESH_RELEASE_CACHE or the user's cache
+# directory. The directory is created atomically.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -39,14 +39,14 @@ if ! whole; then
 	mkdir -p "$work/$commit/src"
 	git archive "$commit" | tar -x -C "$work/$commit/src"
 	(
-		# Today's flags, so that what has not changed since the release is not compiled again.
+		# Use the current flags, so that packages unchanged since the release come from the build cache.
 		GOFLAGS=$(<tools/goflags)
 		export CGO_ENABLED=0 GOWORK=off GOFLAGS
 		cd "$work/$commit/src"
 		go build -ldflags '-s -w' -o ../bin/ ./cmd/iapmesh
 		go build -C cmd/terraform-provider-iapmesh -ldflags '-s -w' -o ../../../bin/ .
 	) >&2
-	# This fails if another run was faster. Its result is as good.
+	# The move fails if a concurrent run finished first, in which case that run's result is used.
 	mv "$work/$commit" "$cache/" 2>/dev/null || whole || fail "cannot write $dir"
 fi
 echo "$dir"

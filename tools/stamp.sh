@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the linker flag that tells a program its commit, or nothing if the source is not a git repository of its own.
-# The go command can record the same, but not in a git worktree, and it takes a surrounding repository for ours.
+# Prints the linker flag that embeds the commit in a binary, or nothing if the source tree is not a git repository root.
+# Go's own VCS stamping does not work in a git worktree, and mistakes an enclosing repository for this one.
 set -eu
 cd "$(dirname "$0")/.."
 [ -e .git ] && head=$(git log -1 --no-show-signature --format=%H,%ct) && changes=$(git status --porcelain) || exit 0

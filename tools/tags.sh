@@ -1,6 +1,6 @@
 #!/bin/sh
-# Gives each release of RELEASES its git tag, such as v0.3.0. It pushes nothing, and never moves a tag: Go's checksum
-# database remembers what a tag has named. With `git config tag.gpgSign true`, the tags are signed.
+# Creates a git tag, such as v0.3.0, for each release in RELEASES. It does not push, and never moves a tag, because Go's
+# checksum database permanently records a tag's content. Set `git config tag.gpgSign true` to sign the tags.
 set -eu
 cd "$(dirname "$0")/.."
 grep '^[0-9]' RELEASES | while read -r version commit; do

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Prints the directory for the temporary files of tests. Meshes sync thousands of small files, which costs less in
-# memory than on a disk. /dev/shm is used if TMPDIR is not set, and if it is large and can hold programs.
+# Prints the directory for temporary test files. Test meshes sync thousands of small files, which is cheaper in memory
+# than on disk, so /dev/shm is used if TMPDIR is unset and /dev/shm is large enough and allows executables.
 set -eu
 
 has_room() { [ "$(df -Pk /dev/shm | awk 'NR == 2 {print $4}')" -ge $((8 * 1024 * 1024)) ]; }

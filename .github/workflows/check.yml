@@ -1,4 +1,4 @@
-# What each change must pass. This workflow has not run on GitHub yet: only actionlint has checked it.
+# The checks that every change must pass. This workflow has not run on GitHub yet; only actionlint has checked it.
 name: check
 
 on:
@@ -16,11 +16,11 @@ jobs:
     timeout-minutes: 120
     container:
       image: golang:1.26-bookworm
-      options: --privileged --init # the end-to-end tests make network namespaces
+      options: --privileged --init # the end-to-end tests create network namespaces
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the checks build the commits of RELEASES
+          fetch-depth: 0 # the checks build the commits listed in RELEASES
           persist-credentials: false
       - name: Prepare the container
         run: |

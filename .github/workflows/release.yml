@@ -1,5 +1,5 @@
-# Builds and signs the release of a tag, as a draft that the maintainer publishes. "Publishing" in CONTRIBUTING.md has
-# the secrets. This workflow has not run on GitHub yet: only actionlint has checked it.
+# Builds and signs the release for a tag, as a draft that the maintainer publishes. "Publishing" in CONTRIBUTING.md
+# lists the required secrets. This workflow has not run on GitHub yet; only actionlint has checked it.
 name: release
 
 on:
@@ -17,7 +17,7 @@ jobs:
 
   release:
     needs: check
-    runs-on: ubuntu-24.04 # it has gh, gpg, helm, jq and zip
+    runs-on: ubuntu-24.04 # includes gh, gpg, helm, jq and zip
     timeout-minutes: 90
     environment: release
     permissions:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# docs.sh TOOLS DIRECTORY: writes the pages of the Terraform provider, from its schema and examples.
+# docs.sh TOOLS DIRECTORY generates the Terraform provider's documentation from its schema and examples.
 set -euo pipefail
 tools=$(realpath "$1")
 mkdir -p "$2"
@@ -14,7 +14,7 @@ provider_installation {
   dev_overrides { "iapmesh/iapmesh" = "$work" }
 }
 EOF
-# The program knows only the namespace of HashiCorp.
+# tfplugindocs recognizes only the hashicorp namespace, so rewrite the provider's address.
 CHECKPOINT_DISABLE=1 TF_CLI_CONFIG_FILE=$work/rc terraform -chdir="$work" providers schema -json |
 	sed 's#terraform.io/iapmesh/#terraform.io/hashicorp/#' >"$work/schema.json"
 "$tools/tfplugindocs" generate --provider-name iapmesh --providers-schema "$work/schema.json" \

@@ -11,7 +11,7 @@ BUF = ROOT / ".build" / "tools" / "bin" / "buf"
 MARKER = "<!-- On the site, the generated reference replaces the rest of this page. -->"
 PACKAGE = ".iapmesh.v1."
 
-# The children of each kind of declaration, with the field numbers by which descriptor.proto locates comments.
+# The child kinds of each declaration kind, with the descriptor.proto field numbers used to locate their comments.
 MESSAGE = {"field": 2, "nestedType": 3, "enumType": 4}
 CHILDREN = {
     "file": {"messageType": 4, "enumType": 5, "service": 6},
@@ -30,7 +30,7 @@ def comment_at(location):
 
 
 def declarations(parent, kind, locations, path=(), prefix=""):
-    """Yields everything below parent by its qualified name, after adding its comment."""
+    """Yields each descendant of parent with its qualified name, after attaching its comment."""
     for child_kind, number in CHILDREN.get(kind, {}).items():
         for index, child in enumerate(parent.get(child_kind, [])):
             name, child_path = prefix + child["name"], (*path, number, index)

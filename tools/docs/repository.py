@@ -1,7 +1,7 @@
-"""Hooks of MkDocs, for pages that are written to be read on a git host.
+"""MkDocs hooks that adapt pages written to be read on a git host.
 
-Such pages link to files outside docs/. Those that the navigation names become pages of the site. Links to other
-files lead to the git host. A link to a file that does not exist stays as it is, so that MkDocs reports it.
+Such pages link to files outside docs/. Files listed in the navigation become pages of the site. Links to other
+files point to the git host. A link to a missing file is left unchanged, so that MkDocs reports it.
 """
 
 import posixpath
@@ -12,7 +12,7 @@ from pathlib import Path
 from mkdocs.structure.files import File
 
 ROOT = Path(__file__).resolve().parents[2]
-RENAMED = {"tour.md": "README.md"}  # docs/ has a README.md of its own
+RENAMED = {"tour.md": "README.md"}  # docs/ has its own README.md
 FOR_CONTRIBUTORS = ("decisions/", "adding-", "CONTRIBUTING", "architecture", "protocols", "state", "audit-store")
 LINK = re.compile(r"\]\(([^)\s#]+)(#[^)\s]*)?\)")
 FENCE = re.compile(r"(?ms)^( *)```.*?^\1```$")
@@ -27,14 +27,14 @@ def pages_in(nav):
 
 
 def source_of(file):
-    """The path of a file of the site in the repository."""
+    """Returns the repository path of a site file."""
     if file.generated_by:
         return RENAMED.get(file.src_uri, file.src_uri)
     return "docs/" + file.src_uri
 
 
 def indent_lists(markdown):
-    """Indents what a list item contains by four spaces. A git host needs fewer, Python-Markdown does not."""
+    """Indents the content of list items by four spaces, which Python-Markdown requires but git hosts do not."""
     out, at = "", 0
     for fence in FENCE.finditer(markdown):
         out += NESTED_ITEM.sub("    ", markdown[at : fence.start()])
@@ -68,5 +68,5 @@ def on_page_markdown(markdown, page, config, files):
         return link[0]
 
     if page.file.src_uri.startswith(FOR_CONTRIBUTORS):
-        page.meta["search"] = {"boost": 0.05}  # the search shows the pages for users first
+        page.meta["search"] = {"boost": 0.05}  # rank user documentation first in search results
     return LINK.sub(relink, indent_lists(markdown))

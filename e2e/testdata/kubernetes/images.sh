@@ -1,4 +1,4 @@
-# images.sh [ARCHIVE]: gives containerd the released image, and one with BusyBox for the sandboxes of pods.
+# images.sh [ARCHIVE] imports the release image into containerd, along with a BusyBox image for pod sandboxes.
 set -e
 mkdir -p pause/root/bin pause/root/tmp
 cd pause

@@ -1,10 +1,11 @@
-# Functions that do for a release of the chart what a kubelet would, where there is only an API server. They take
-# arguments, variables and tokens from the release's objects. A pod is a process, and its disk a directory.
+# Functions that emulate a kubelet for a Helm release in a cluster that has only an API server. They take arguments,
+# environment variables and tokens from the release's objects. Each pod is a process, and its volume is a directory.
 namespace=$(sed -n 's/.*namespace: \([a-z0-9-]*\).*/\1/p' kubeconfig)
 
 read_objects() { kubectl get statefulsets,jobs,configmaps,secrets -o json >objects.json; }
 
-# object KIND NAME FILTER, as of the last read_objects. The name of a Job has a suffix.
+# object KIND NAME FILTER runs a jq filter on an object from the last read_objects. NAME is ignored for a Job, whose
+# name has a suffix.
 object() {
 	jq -r --arg kind "$1" --arg name "$2" \
 		'first(.items[] | select(.kind == $kind and (.metadata.name == $name or $kind == "Job"))) | '"$3" objects.json
@@ -12,7 +13,7 @@ object() {
 
 secret() { object Secret "$1" ".data[\"$2\"] // \"\" | @base64d"; }
 
-# container KIND NAME POD FLAG... becomes the program of a pod. Its token is in the file POD.token.
+# container KIND NAME POD FLAG... executes a pod's container command. The pod's token is in the file POD.token.
 container() {
 	local words
 	mkdir -p "$3"
@@ -25,7 +26,7 @@ container() {
 	exec env "${words[@]}" --config="$3.yaml" --data-dir="$3/node" "${@:4}"
 }
 
-# job FLAG... runs the Job on the disk of mesh-0.
+# job FLAG... runs the Job on the volume of mesh-0.
 job() {
 	mkdir -p account
 	cp ca.crt account
@@ -37,7 +38,8 @@ job() {
 	(umask 077 && secret mesh-admin admin.json >admin.json)
 }
 
-# project POD [FLAG...] asks for the token of a pod, as its StatefulSet says. ACCOUNT, AUDIENCE and the flags change the request.
+# project POD [FLAG...] requests a pod's token as specified in its StatefulSet. ACCOUNT, AUDIENCE and the flags override
+# parts of the request.
 project() {
 	local account audience seconds
 	read -r account audience seconds < <(object StatefulSet "${1%-*}" '.spec.template.spec | .serviceAccountName + " " +
@@ -45,7 +47,7 @@ project() {
 	kubectl create token "${ACCOUNT:-$account}" --audience "${AUDIENCE:-$audience}" --duration "${seconds}s" "${@:2}" >"$1.token"
 }
 
-# pod POD ADDRESS FLAG... becomes a node.
+# pod POD ADDRESS FLAG... runs the pod's node.
 pod() {
 	IAPMESH_JOIN_KEY=$(secret "$(object StatefulSet "${1%-*}" \
 		'.spec.template.spec.containers[0].env[] | select(.name == "IAPMESH_JOIN_KEY").valueFrom.secretKeyRef.name')" key) \
