@@ -81,7 +81,7 @@ docs-serve: build $(MKDOCS)/.installed $(TOOLS)/.tools ## serve the manual at ht
 	$(MKDOCS)/bin/mkdocs serve --no-strict
 
 docs-pictures: build ## regenerate the portal and console screenshots in docs/img; needs chromium-headless-shell
-	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_PICTURES=$(CURDIR)/docs/img CI=true go test -count=1 -run '^TestPictures$$' ./e2e
+	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_PICTURES=$(CURDIR)/docs/img CI=true go test -count=1 -run '^TestManualScreenshots$$' ./e2e
 
 e2e-docs: build docs ## test the site in a browser: search must work, and no request may go to another host
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_SITE=$(CURDIR)/$(BUILD)/site CI=true go test -vet=off -count=1 -v -run '^TestManualSite$$' $(ARGS) ./e2e
@@ -252,7 +252,7 @@ e2e-apps: build mcp $(MCP_CLIENTS)/.installed $(APPS)/.installed $(KUBERNETES)/.
 	cp e2e/apps/*.mjs $(APPS)
 	status=0; \
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_MCP=$(MCP) IAPMESH_MCP_CLIENTS=$(MCP_CLIENTS) CI=true \
-		go test -vet=off -count=1 -timeout 120m -v -run '^Test(MCPByOthers|WorkingDay|SAMLByOthers|IngressesByOthers|DevicesByOthers|TCPByOthers|SSHByOthers|PostgresByOthers|PostgresSpeed|MySQLByOthers|MySQLSpeed|WindowsByOthers|ClientsByOthers|LargeFiles|StalledWatches|PagesByOthers|CrossSiteForms|InstallableApps)' $(ARGS) ./e2e || status=1; \
+		go test -vet=off -count=1 -timeout 120m -v -run '^Test(MCPInterop|SessionLifecycle|SAMLInterop|IngressInterop|DeviceInterop|TCPInterop|SSHInterop|PostgresInterop|PostgresSpeed|MySQLInterop|MySQLSpeed|WindowsUnderWine|ClientInterop|LargeFiles|StalledWatches|WebAppInterop|CrossSiteForms|InstallableApps)' $(ARGS) ./e2e || status=1; \
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh IAPMESH_APPS=$(CURDIR)/$(APPS) IAPMESH_KUBERNETES=$(KUBERNETES) CI=true \
 		go test -vet=off -count=1 -timeout 30m -v -run '^Test(KubectlWithPods|BehindNAT.+)$$' $(ARGS) ./e2e || status=1; \
 	IAPMESH_APPS=$(CURDIR)/$(APPS) \
@@ -324,7 +324,7 @@ CHAOS ?= 30m
 chaos: build ## inject random faults for CHAOS (30m): network, disks, clocks, processes, copies; needs root, strace and nftables. SEED=n replays a run; SCENARIO='disk' LASTS=20s selects a scenario
 	mkdir -p $(BUILD)/chaos
 	IAPMESH_BIN=$(CURDIR)/bin/iapmesh $(if $(SCENARIO),,CHAOS=$(CHAOS)) \
-		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestFaultsMend$$' $(ARGS) ./e2e
+		go test -vet=off -count=1 -timeout 0 -parallel 2 -v -artifacts -outputdir $(abspath $(BUILD))/chaos -run '^TestMeshRecoversFromFaults$$' $(ARGS) ./e2e
 
 .PHONY: qualify
 qualify: ## make test with both Go releases, e2e-docs, e2e-apps, e2e-release and ten minutes each of robustness and chaos, with a table of results; SUITES='chaos e2e-docs' selects some

@@ -115,8 +115,8 @@ func TestBrowser(t *testing.T) {
 	b.opensAFrame(west)
 }
 
-// TestBrowserKeepsTheAddress opens a link with a long query and a fragment, and fills in the provider's form.
-func TestBrowserKeepsTheAddress(t *testing.T) {
+// TestBrowserSignInKeepsURL opens a link with a long query and a fragment, and fills in the provider's form.
+func TestBrowserSignInKeepsURL(t *testing.T) {
 	t.Parallel()
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {

@@ -23,7 +23,7 @@ type round struct {
 	lasts time.Duration
 }
 
-// plan is what the environment asks of TestFaultsMend.
+// plan is what the environment asks of TestMeshRecoversFromFaults.
 type plan struct {
 	only   string // SCENARIO
 	chosen bool   // whether that is set
@@ -32,12 +32,12 @@ type plan struct {
 	seed   uint64
 }
 
-// TestFaultsMend breaks one thing after another, and lets the mesh mend itself: one with three control nodes,
-// and beside it one with one. It runs a short selection, or the scenarios whose names contain SCENARIO, each for
-// LASTS (3s). With CHAOS=30m it runs all lasting scenarios, and then the others by chance until that time is over;
-// a shorter CHAOS plays a random sample of all scenarios.
+// TestMeshRecoversFromFaults breaks one thing after another, and lets the mesh mend itself: one with three control
+// nodes, and beside it one with one. It runs a short selection, or the scenarios whose names contain SCENARIO,
+// each for LASTS (3s). With CHAOS=30m it runs all lasting scenarios, and then the others by chance until that time is
+// over; a shorter CHAOS plays a random sample of all scenarios.
 // SEED repeats the order. After a failure it goes on with a new mesh. With -artifacts, the logs of the nodes stay.
-func TestFaultsMend(t *testing.T) {
+func TestMeshRecoversFromFaults(t *testing.T) {
 	p := readPlan(t)
 	for _, size := range []struct {
 		name      string

@@ -32,9 +32,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestClientsByOthers opens applications with programs that know nothing of the mesh: each sends a token, as
+// TestClientInterop opens applications with programs that know nothing of the mesh: each sends a token, as
 // docs/clients.md shows. Between two requests of each program, the node that it talks to is killed.
-func TestClientsByOthers(t *testing.T) {
+func TestClientInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestConsoleOnALaptop reads a long recording and a route with many rules at 1280×800, by keyboard.
-func TestConsoleOnALaptop(t *testing.T) {
+// TestConsoleLaptopLayout reads a long recording and a route with many rules at 1280×800, by keyboard.
+func TestConsoleLaptopLayout(t *testing.T) {
 	t.Parallel()
 	b := openCheckedBrowser(t)
 	s := startSSHStoryIn(t, func(testing.TB) *harness.DevMesh { return b.mesh }, recordsContent)

@@ -41,7 +41,7 @@ listen databases
 	return route
 }
 
-func TestMySQLByOthersBehindBalancer(t *testing.T) {
+func TestMySQLInteropBehindBalancer(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")
@@ -148,7 +148,7 @@ func connectsWithTwin(
 	return nil, 0, nil, nil
 }
 
-func TestPostgresByOthersBehindBalancer(t *testing.T) {
+func TestPostgresInteropBehindBalancer(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

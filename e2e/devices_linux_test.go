@@ -27,7 +27,7 @@ const (
 	queryAndFragment = "?tab=a%20b#/view/1?c=(d)"
 )
 
-// TestDeviceInChromium follows what `iapmesh dev` prints. It is the short form of TestDevicesByOthers.
+// TestDeviceInChromium follows what `iapmesh dev` prints. It is the short form of TestDeviceInterop.
 // Then administrators sign in to the same mesh, first without and then with a device.
 func TestDeviceInChromium(t *testing.T) {
 	t.Parallel()
@@ -53,7 +53,7 @@ func TestDeviceInChromium(t *testing.T) {
 	b.requiresAnAdministratorsDevice()
 }
 
-// The hosts of TestDevicesByOthers. Only a wildcard in the nodes' certificate covers deviceHost.
+// The hosts of TestDeviceInterop. Only a wildcard in the nodes' certificate covers deviceHost.
 const (
 	deviceHost  = "device.corp.localhost"
 	laptopsHost = "laptops.corp.localhost" // only for devices
@@ -61,9 +61,9 @@ const (
 	nginxHost   = "nginx.corp.localhost"   // the same, but nginx forwards
 )
 
-// TestDevicesByOthers has real browsers show a certificate from OpenSSL. HAProxy passes TCP on one port, and
+// TestDeviceInterop has real browsers show a certificate from OpenSSL. HAProxy passes TCP on one port, and
 // nginx is the ingress of one application.
-func TestDevicesByOthers(t *testing.T) {
+func TestDeviceInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

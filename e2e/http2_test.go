@@ -19,9 +19,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestHTTP2ByH2spec has h2spec try a node and Go's own server, on which the node is built. The node may fail
+// TestHTTP2Conformance has h2spec try a node and Go's own server, on which the node is built. The node may fail
 // only what that server fails too and what docs/protocols.md names.
-func TestHTTP2ByH2spec(t *testing.T) {
+func TestHTTP2Conformance(t *testing.T) {
 	t.Parallel()
 	program, err := filepath.Abs("../.build/tools/bin/h2spec")
 	if err != nil {

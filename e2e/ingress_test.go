@@ -23,9 +23,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestIngressesByOthers has ingresses ask a node about each request, with the configuration that
+// TestIngressInterop has ingresses ask a node about each request, with the configuration that
 // docs/ingress.md shows. Debian's versions are years older than conda-forge's, and behave differently.
-func TestIngressesByOthers(t *testing.T) {
+func TestIngressInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

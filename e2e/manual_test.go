@@ -80,8 +80,8 @@ func TestManualSite(t *testing.T) {
 	b.reads("IssueKey registers", "successor_public_key", "MeshService is internal")
 }
 
-// TestPictures writes the pictures of the manual.
-func TestPictures(t *testing.T) {
+// TestManualScreenshots writes the pictures of the manual.
+func TestManualScreenshots(t *testing.T) {
 	b, dir := browserFor(t, "IAPMESH_PICTURES", "docs-pictures")
 	m, west := b.mesh, b.mesh.In("eu-west")
 	b.does("resize", chromedp.EmulateViewport(1200, 700))

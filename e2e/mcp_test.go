@@ -40,9 +40,9 @@ type mcpUse struct {
 	Tools                      []string
 }
 
-// TestMCPByOthers uses the official clients, servers and conformance suite of MCP. `make e2e` runs a part of
+// TestMCPInterop uses the official clients, servers and conformance suite of MCP. `make e2e` runs a part of
 // the cases, and `make e2e-apps` all of them.
-func TestMCPByOthers(t *testing.T) {
+func TestMCPInterop(t *testing.T) {
 	t.Parallel()
 	m, all := startMCPMesh(t), os.Getenv("IAPMESH_APPS") != ""
 	servers := map[string]struct{ host, allowed, refused, answer string }{

@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMCPByOthersWithARule connects the MCP Inspector and mcp-remote for a user who may use two tools of a server
+// TestMCPInteropWithToolRule connects the MCP Inspector and mcp-remote for a user who may use two tools of a server
 // that declares all capabilities.
-func TestMCPByOthersWithARule(t *testing.T) {
+func TestMCPInteropWithToolRule(t *testing.T) {
 	t.Parallel()
 	clients := os.Getenv("IAPMESH_MCP_CLIENTS")
 	if clients == "" {

@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestMySQL has Debian's MariaDB, with its programs and Go's driver. TestMySQLByOthers has the rest.
+// TestMySQL has Debian's MariaDB, with its programs and Go's driver. TestMySQLInterop has the rest.
 func TestMySQL(t *testing.T) {
 	t.Parallel()
 	s := startMySQLStory(t, mariaDB(t))
@@ -30,7 +30,7 @@ func TestMySQL(t *testing.T) {
 
 const mariaJDBC = "/usr/share/java/mariadb-java-client.jar"
 
-func TestMySQLByOthers(t *testing.T) {
+func TestMySQLInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

@@ -42,7 +42,7 @@ type natStory struct {
 	tcp     net.Listener // its connections are the test's
 }
 
-// TestBehindNAT is the short form of TestBehindNATForLong.
+// TestBehindNAT is the short form of TestBehindNATSoak.
 func TestBehindNAT(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) {
@@ -57,7 +57,7 @@ func TestBehindNAT(t *testing.T) {
 	s.replacesDroppedConnections(harness.DoneWithin) // a kernel alone needs 150 s or more
 }
 
-func TestBehindNATForLong(t *testing.T) {
+func TestBehindNATSoak(t *testing.T) {
 	if !longInOwnNetwork(t) {
 		return
 	}

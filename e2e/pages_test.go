@@ -17,9 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPagesByOthers uses applications as people do: in a browser, behind the routes that docs/applications.md shows.
+// TestWebAppInterop uses applications as people do: in a browser, behind the routes that docs/applications.md shows.
 // Scripts call the code of the pages, which then sends its own requests.
-func TestPagesByOthers(t *testing.T) {
+func TestWebAppInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

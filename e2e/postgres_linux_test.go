@@ -22,7 +22,7 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresByOthers has the rest.
+// TestPostgres has Debian's PostgreSQL, with its programs and pgx. TestPostgresInterop has the rest.
 func TestPostgres(t *testing.T) {
 	t.Parallel()
 	s := startPostgresStory(t, debianPostgres(t))
@@ -37,7 +37,7 @@ func TestPostgres(t *testing.T) {
 	s.endsStatements()
 }
 
-func TestPostgresByOthers(t *testing.T) {
+func TestPostgresInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -28,9 +28,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/ca"
 )
 
-// TestSAMLByOthers signs in and out at apps/saml.mjs, which verifies what the mesh signs and encrypts what it
+// TestSAMLInterop signs in and out at apps/saml.mjs, which verifies what the mesh signs and encrypts what it
 // answers.
-func TestSAMLByOthers(t *testing.T) {
+func TestSAMLInterop(t *testing.T) {
 	apps := os.Getenv("IAPMESH_APPS")
 	if apps == "" {
 		t.Skip("make e2e-apps runs this test")

@@ -17,9 +17,9 @@ import (
 	"github.com/iapmesh/iapmesh/internal/dev/mesh"
 )
 
-// TestWorkingDayInABrowser is one sign-in, three applications in three regions, each in a tab of its own, and
+// TestSessionLifecycleInBrowser is one sign-in, three applications in three regions, each in a tab of its own, and
 // more hours than a token lives. Nobody asks her to sign in again until she signs out.
-func TestWorkingDayInABrowser(t *testing.T) {
+func TestSessionLifecycleInBrowser(t *testing.T) {
 	path, err := exec.LookPath("chromium-headless-shell")
 	if err != nil {
 		harness.Lacks(t, "chromium-headless-shell")
@@ -112,8 +112,8 @@ func TestWorkingDayInABrowser(t *testing.T) {
 	}
 }
 
-// TestWorkingDayAtTheProvider is about what an identity provider can say about a sign-in, and what if it says nothing.
-func TestWorkingDayAtTheProvider(t *testing.T) {
+// TestSessionLifecycleAtIdP is about what an identity provider can say about a sign-in, and what if it says nothing.
+func TestSessionLifecycleAtIdP(t *testing.T) {
 	d := startWorkday(t)
 	var all []harness.Region
 	for _, r := range d.Regions {

@@ -21,7 +21,7 @@ const (
 	recordsInput   = "audit: {content: true, input: true}\n"
 )
 
-// TestSSH has what users do every day. TestSSHByOthers has the rest.
+// TestSSH has what users do every day. TestSSHInterop has the rest.
 func TestSSH(t *testing.T) {
 	t.Parallel()
 	if exec.Command("/usr/bin/python3", "-c", "import paramiko").Run() != nil {
@@ -185,7 +185,7 @@ func (s *sshStory) lastRequest() string {
 	return ids[len(ids)-1][1]
 }
 
-func TestSSHByOthers(t *testing.T) {
+func TestSSHInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

@@ -21,9 +21,9 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestSSHByOthersUnderAMemoryCap has ana stall four connections in both directions. Their windows are 960
+// TestSSHInteropUnderAMemoryCap has ana stall four connections in both directions. Their windows are 960
 // MiB, and the kernel lets the node grow by 600.
-func TestSSHByOthersUnderAMemoryCap(t *testing.T) {
+func TestSSHInteropUnderAMemoryCap(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

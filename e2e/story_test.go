@@ -24,8 +24,8 @@ import (
 // other things. The budget is 250 ms; what was measured is logged.
 const cutWithin = 30 * time.Second
 
-// TestStory is what somebody does who has just cloned the repository.
-func TestStory(t *testing.T) {
+// TestDevQuickstart is what somebody does who has just cloned the repository.
+func TestDevQuickstart(t *testing.T) {
 	t.Parallel()
 	started := time.Now()
 	m := harness.StartMesh(t)

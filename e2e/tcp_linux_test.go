@@ -36,8 +36,8 @@ type tcpStory struct {
 	here string // where the user's programs find the database
 }
 
-// TestTCPByOthers leaves out what the tests of packages prove: who may connect, and what ends a connection.
-func TestTCPByOthers(t *testing.T) {
+// TestTCPInterop leaves out what the tests of packages prove: who may connect, and what ends a connection.
+func TestTCPInterop(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

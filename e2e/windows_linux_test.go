@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/e2e/internal/harness"
 )
 
-// TestWindowsByOthers runs the program for Windows under Debian's Wine, with ssh and pgx of Linux.
-func TestWindowsByOthers(t *testing.T) {
+// TestWindowsUnderWine runs the program for Windows under Debian's Wine, with ssh and pgx of Linux.
+func TestWindowsUnderWine(t *testing.T) {
 	if os.Getenv("IAPMESH_APPS") == "" {
 		t.Skip("make e2e-apps runs this test")
 	}

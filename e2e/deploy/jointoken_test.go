@@ -11,7 +11,7 @@ import (
 )
 
 // A leader of 0.3 would ignore the rule, and admit whoever has the key.
-func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
+func TestOldNodeCannotLeadWithTokenBoundKey(t *testing.T) {
 	t.Parallel()
 	old := harness.Release03(t)
 	rule := []string{"--issuer", "https://oidc.example.com", "--claim", "sub=pod"}
@@ -35,7 +35,7 @@ func TestOldNodeNeverLeadsWithAKeyThatDemandsAToken(t *testing.T) {
 	refusesToStart(harness.StartControlNode(t, harness.Binary(t), append(rule, harness.JoinableBy("0.3"))...))
 }
 
-func TestTerraformKeepsAKeyThatDemandsAToken(t *testing.T) {
+func TestTerraformManagesTokenBoundKey(t *testing.T) {
 	t.Parallel()
 	m, _ := harness.StartControlNode(t, harness.Binary(t))
 	admin := m.By(harness.Binary(t))

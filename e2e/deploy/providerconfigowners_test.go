@@ -169,8 +169,8 @@ func TestTerraformConfigRecoversFromInterruptions(t *testing.T) {
 	m.has("service/b")
 }
 
-// TestReleaseConfigRemembersAnUnconfirmedCreation waits until the provider gives up on the leader.
-func TestReleaseConfigRemembersAnUnconfirmedCreation(t *testing.T) {
+// TestReleaseConfigTracksUnconfirmedCreate waits until the provider gives up on the leader.
+func TestReleaseConfigTracksUnconfirmedCreate(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	m := newConfigMesh(t, harness.Binary(t))

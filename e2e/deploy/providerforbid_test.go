@@ -81,7 +81,7 @@ func TestTerraformNeverOpensAForbiddenPath(t *testing.T) {
 	served(false)
 }
 
-func TestTerraformIsQuietAboutACorrectPlan(t *testing.T) {
+func TestTerraformValidPlanHasNoWarnings(t *testing.T) {
 	t.Parallel()
 	tf := newListMesh(t, harness.Binary(t)).tf
 	tf.run("init")
@@ -142,7 +142,7 @@ func TestTerraformWarnsOfDeletedForbidOnlyIfRouteRemains(t *testing.T) {
 	tf.run("plan", "Access may be wider without Policy/a")
 }
 
-func TestTerraformPlansANewKeyForTheSameHost(t *testing.T) {
+func TestTerraformPlansForEachKeyChange(t *testing.T) {
 	t.Parallel()
 	tf := newListMesh(t, harness.Binary(t)).tf.withFastStartup()
 	write := func(keys string) {

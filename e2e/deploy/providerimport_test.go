@@ -48,7 +48,7 @@ func (m listMesh) owned() (n int) {
 	return n
 }
 
-func TestTerraformClaimsAnImportDuringApply(t *testing.T) {
+func TestTerraformTakesOwnershipOfImportOnApply(t *testing.T) {
 	t.Parallel()
 	m := newListMesh(t, harness.Binary(t))
 	tf := m.tf.withFastStartup()

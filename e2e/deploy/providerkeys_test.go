@@ -233,7 +233,7 @@ func TestTerraformExamplesAreRun(t *testing.T) {
 	run := []string{
 		"resource.tf", "import-by-string-id.tf", // TestTerraformProvider
 		"data-source.tf", "ephemeral-resource.tf", "resource-variable.tf", "resource-rotated.tf", "import.sh", // the keys
-		"resource-token.tf",    // TestTerraformKeepsAKeyThatDemandsAToken
+		"resource-token.tf",    // TestTerraformManagesTokenBoundKey
 		"resource-mfa.tf",      // TestTerraformNeverOpensAForbiddenPath
 		"resource-editors.tf",  // TestTerraformWithCILogin
 		"resource-stored.tf",   // TestReleaseRunsInAWS

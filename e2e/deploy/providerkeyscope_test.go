@@ -30,7 +30,7 @@ func edgeKey(lines ...string) string {
 		`rotator = "ctl"`, `rotate_every = "168h"`)...)
 }
 
-func TestTerraformNamesTheNodesThatKeepTheirScope(t *testing.T) {
+func TestTerraformWarnsOfNodesWithOldKeyScope(t *testing.T) {
 	t.Parallel()
 	m, keyFile := newRotatorMesh(t)
 	tf := m.tf

@@ -31,8 +31,8 @@ var (
 	wordBoundary = regexp.MustCompile(`([a-z])([A-Z])`)
 )
 
-// TestTerraformAppliesTheManual creates the resources of each page of the manual in one run, and deletes them.
-func TestTerraformAppliesTheManual(t *testing.T) {
+// TestTerraformAppliesManualExamples creates the resources of each page of the manual in one run, and deletes them.
+func TestTerraformAppliesManualExamples(t *testing.T) {
 	t.Parallel()
 	if !harness.InOwnNetwork(t) { // the examples name real hosts, which the leader would contact
 		return

@@ -24,8 +24,8 @@ func routeWith(name, attributes string) string {
 		" answer = { status = 200 }\n %s\n}\n", name, attributes)
 }
 
-// TestTerraformRefusesMistakes needs no mesh: all of this fails before anything changes.
-func TestTerraformRefusesMistakes(t *testing.T) {
+// TestTerraformRejectsInvalidConfig needs no mesh: all of this fails before anything changes.
+func TestTerraformRejectsInvalidConfig(t *testing.T) {
 	t.Parallel()
 	tf := newTerraform(t, harness.NewCommandLine(t, t.TempDir(), t.TempDir()).Env)
 	write := func(parts ...string) {
@@ -154,9 +154,9 @@ func TestTerraformNestedAttributes(t *testing.T) {
 	tf.run("plan -detailed-exitcode", "No changes")
 }
 
-// TestTerraformNestedAttributesOf02 starts from what the provider and the mesh of 0.2 have stored. There,
+// TestTerraformNestedAttributesFromV02 starts from what the provider and the mesh of 0.2 have stored. There,
 // nested attributes had types.
-func TestTerraformNestedAttributesOf02(t *testing.T) {
+func TestTerraformNestedAttributesFromV02(t *testing.T) {
 	t.Parallel()
 	program := harness.Release02(t)
 	m := harness.StartMeshOf(t, program)

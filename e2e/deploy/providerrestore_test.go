@@ -104,7 +104,7 @@ func (f failedDeletions) lacks(names ...string) {
 	}
 }
 
-func TestTerraformRestoresTheForbidOfAZone(t *testing.T) {
+func TestTerraformRestoresZoneForbidPolicy(t *testing.T) {
 	t.Parallel()
 	f := newFailedDeletions(t)
 	tf := f.tf
@@ -153,7 +153,7 @@ func TestTerraformRestoresTheForbidOfAZone(t *testing.T) {
 	f.lacks("zone/money", "zone/eng", "policy/money-admin", "policy/eng-admin", "route/pay")
 }
 
-func TestTerraformRestoresTheForbidsOfRoutes(t *testing.T) {
+func TestTerraformRestoresRouteForbidPolicies(t *testing.T) {
 	t.Parallel()
 	f := newFailedDeletions(t)
 	tf := f.tf
@@ -213,7 +213,7 @@ func TestTerraformRestoresTheForbidsOfRoutes(t *testing.T) {
 	f.lacks("route/a", "route/b", "policy/a")
 }
 
-func TestTerraformRestoresAForbidThatIsDeletedAfterTheFailure(t *testing.T) {
+func TestTerraformRestoresForbidPolicyDeletedAfterFailure(t *testing.T) {
 	t.Parallel()
 	f := newFailedDeletions(t)
 
@@ -238,7 +238,7 @@ func TestTerraformRestoresAForbidThatIsDeletedAfterTheFailure(t *testing.T) {
 	f.gets(http.StatusForbidden, "/a/admin", "/a/late")
 }
 
-func TestTerraformReportsAForbidThatItCannotRestore(t *testing.T) {
+func TestTerraformReportsFailedForbidPolicyRestore(t *testing.T) {
 	t.Parallel()
 	f := newFailedDeletions(t)
 

@@ -204,7 +204,7 @@ func TestTerraformWarnsOfAZeroDuration(t *testing.T) {
 	tf.run("validate", "TemporaryGroup/root: approver_mfa: 0s is the same as leaving the field out")
 }
 
-func TestTerraformNewAddressesLoseNothing(t *testing.T) {
+func TestTerraformAddressChangeKeepsResources(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMesh(t))
 	tf := g.tf
@@ -246,7 +246,7 @@ func TestTerraformNewAddressesLoseNothing(t *testing.T) {
 	g.hasParts(0)
 }
 
-func TestTerraformOwnershipWithStateOfRelease(t *testing.T) {
+func TestTerraformOwnershipWithReleasedState(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateRespectsNewOwner)
 }
@@ -265,7 +265,7 @@ func releasedStateRespectsNewOwner(t *testing.T, program string) {
 	g.hasParts(1)
 }
 
-func TestTerraformWithLeaderOfRelease(t *testing.T) {
+func TestTerraformWithReleasedLeader(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Released(t)))
 
@@ -277,7 +277,7 @@ func TestTerraformWithLeaderOfRelease(t *testing.T) {
 	g.tf.run("plan -detailed-exitcode", "No changes")
 }
 
-func TestTerraformWithLeaderOf04(t *testing.T) {
+func TestTerraformWithV04Leader(t *testing.T) {
 	t.Parallel()
 	g := newGuardedPaths(t, harness.StartMeshOf(t, harness.Release04(t)))
 	tf := g.tf

@@ -41,9 +41,9 @@ func withReleases(t *testing.T, test func(t *testing.T, program string)) {
 	}
 }
 
-// TestTerraformStateOfRelease applies the examples of a release with the provider of that release.
+// TestTerraformReleasedStatePlansNoChanges applies the examples of a release with the provider of that release.
 // Neither that provider nor the current one may then find anything to do.
-func TestTerraformStateOfRelease(t *testing.T) {
+func TestTerraformReleasedStatePlansNoChanges(t *testing.T) {
 	t.Parallel()
 	withReleases(t, releasedStateHasEmptyPlan)
 }

@@ -56,7 +56,7 @@ func TestTerraformModulesForAWS(t *testing.T) {
 
 // Another user data makes the autoscaling group replace all proxies. Control nodes ignore it. An upgrade of the
 // module must not change the IAM policies either.
-func TestTerraformKeepsProxiesOfRelease(t *testing.T) {
+func TestTerraformUpgradeKeepsAWSProxies(t *testing.T) {
 	t.Parallel()
 	const proxies = "aws_launch_template.proxy"
 	before, policiesBefore := stateOf(t, filepath.Join(filepath.Dir(harness.Released(t)), "../src"), "aws")

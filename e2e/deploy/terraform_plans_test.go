@@ -55,7 +55,7 @@ func awaitNextSecond(t *testing.T) {
 	})
 }
 
-func TestReleaseRefusesLossesInThePlan(t *testing.T) {
+func TestReleaseRejectsDestructivePlans(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform", "jq")
 	before := plannedHosts{"ctl": plannedHost("a", "control"), "log": plannedHost("b", "aggregator", "proxy")}
@@ -81,7 +81,7 @@ func TestReleaseRefusesLossesInThePlan(t *testing.T) {
 	tf.run("destroy -auto-approve")
 }
 
-func TestReleaseKeepsMostControlNodesInAWS(t *testing.T) {
+func TestReleaseKeepsControlQuorumInAWS(t *testing.T) {
 	t.Parallel()
 	harness.NeedsReleaseTools(t, "terraform")
 	tf := inModule(t, "mesh")

@@ -41,7 +41,7 @@ func runsScript(t *testing.T, dir, script string) string {
 	return strings.TrimSpace(string(out))
 }
 
-func TestTerraformPlansHostsAtTheEntrance(t *testing.T) {
+func TestTerraformPlansHostsWithOneOpenPort(t *testing.T) {
 	t.Parallel()
 	tf := inModule(t, "hosts")
 	site := readmeExample(t, "deploy/terraform/modules/hosts", "**With one open port,**", "hcl")

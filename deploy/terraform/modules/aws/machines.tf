@@ -114,7 +114,7 @@ locals {
 }
 
 # User data contains no secrets, because anyone who can describe an instance can read it. Any change to it, even to a
-# comment in start.sh, replaces every user's proxies. TestTerraformKeepsProxiesOfRelease detects such changes.
+# comment in start.sh, replaces every user's proxies. TestTerraformUpgradeKeepsAWSProxies detects such changes.
 module "cloud_init" {
   source   = "../cloud-init"
   for_each = toset(concat([""], keys(var.control_nodes)))
