@@ -73,7 +73,8 @@ const (
 	callTimeout = 30 * time.Second // for one call to the leader
 	lookEvery   = time.Minute      // maximum sleep, because the clock may have been changed
 	firstRetry  = time.Second
-	lastRetry   = 45 * time.Second // so that, with jitter, the warning clears within a minute of a fix
+	// lastRetry is the maximum retry delay. Even with jitter, the warning clears within a minute of a fix.
+	lastRetry = 45 * time.Second
 )
 
 // Rotator rotates the keys of its jobs.

@@ -50,7 +50,7 @@ type Answer struct {
 	methods    []string
 	attributes map[string][]string
 	elements   []*etree.Element // the attributes as XML, including their values' child elements
-	unread     error            // if set, why elements may be incomplete
+	unread     error            // non-nil if some attributes could not be read into elements
 }
 
 // Session identifies a user's session at the provider. It holds everything that a logout request needs.

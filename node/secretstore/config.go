@@ -147,8 +147,8 @@ func plainPath(p string) bool {
 		func(part string) bool { return part == "" || part == "." || part == ".." })
 }
 
-// Check reports what this machine lacks for a valid configuration to work, as far as that can be determined
-// without using the secret store.
+// Check returns an error if this machine lacks something that the secret store needs, such as a writable
+// directory or a CA file. The configuration must be valid. Check does not contact the secret store.
 func (c *Config) Check(field string) error {
 	switch c.Kind() {
 	case KindFile:
@@ -170,7 +170,8 @@ func (c *Config) Check(field string) error {
 		return checkCA(field+".gcp_secret_manager", c.GCP.CAFile)
 	case KindVault:
 		err := checkCA(field+".vault", c.Vault.CAFile)
-		// Report only token files, because the service's environment differs from this process's.
+		// Report errors only for a token file, because the service's environment variables may differ from this
+		// process's.
 		if _, tokenErr := c.Vault.Token.Read(); tokenErr != nil && c.Vault.Token.File != "" {
 			err = errors.Join(err, diag.FieldError(field+".vault.token", ": %w", tokenErr))
 		}

@@ -78,7 +78,8 @@ func (v *Verifier) ByCertificate(view *state.View, conn *tls.ConnectionState) (*
 	if conn == nil || len(conn.PeerCertificates) == 0 {
 		return nil, ErrNotOurs
 	}
-	// Use all of it, because any part could be copied from another certificate.
+	// Use the whole certificate as the cache key, because any part of it could be copied from another
+	// certificate.
 	shown := string(conn.PeerCertificates[0].Raw)
 	return v.serviceOf(view, "", shown, func(r *rules) (*proof, error) {
 		return r.admitCertificate(conn.PeerCertificates, v.cfg.Now())

@@ -142,7 +142,9 @@ func (r *rules) admit(ctx context.Context, token string) (*proof, error) {
 		return nil, ErrNotOurs
 	}
 
-	var names struct { // use the faster decoder, because most applications' tokens are rejected here
+	// Use the faster decoder first, because most tokens that belong to applications get no further than this
+	// check.
+	var names struct {
 		Issuer  string `json:"iss"`
 		Subject string `json:"sub"`
 	}

@@ -420,7 +420,7 @@ const renewAgain = 30 * time.Second
 // renew renews an entry's session in the background, and re-evaluates the decision with the new session.
 func (l *Live) renew(ctx context.Context, o *openEntry, now time.Time) {
 	at := o.renewAt.Load()
-	// A later time was set while the clock was ahead.
+	// Ignore a retry time that is too far in the future, because it was set while the clock was ahead.
 	waits := now.Unix() < at && at <= now.Add(2*renewAgain).Unix()
 	if at < 0 || waits || !o.renewAt.CompareAndSwap(at, -1) {
 		return

@@ -36,8 +36,8 @@ type Grant struct {
 
 	Open Open // if Open.Only is set, the token must not be given to any client
 
-	// If Route is set, the token is not a session token but an access token for the MCP client Client and that
-	// route.
+	// If Route is set, the token is an access token rather than a session token. Client is then the MCP client
+	// that may use it, and Route is the only route that it opens.
 	Client, Route string
 	Consent       string // see Session.Consent
 
@@ -61,7 +61,8 @@ func (g *Grant) expires(t resource.SessionTimes, now time.Time) time.Time {
 
 	ends := now.Add(life)
 	if g.Open.Uncheckable {
-		checked = now.Add(time.Duration(t.Recheck)) // it must learn of its successor by then
+		// By then, the session must be linked to the browser's new session (Open.Successor).
+		checked = now.Add(time.Duration(t.Recheck))
 	}
 	for _, limit := range []time.Time{checked, g.SignedInAt.Add(time.Duration(t.Max))} {
 		if limit.Before(ends) {

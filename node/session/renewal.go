@@ -16,7 +16,7 @@ const RenewalCookie = CookiePrefix + "renewal"
 // MaxRenewal is the maximum combined length of the session ID and the secret, in bytes.
 const MaxRenewal = 256
 
-// WriteRenewal sets the renewal cookie. Its life should be the sign-in's maximum lifetime.
+// WriteRenewal sets the renewal cookie. The life argument should be the time for which the sign-in can last.
 func WriteRenewal(w http.ResponseWriter, id, secret string, life time.Duration) {
 	http.SetCookie(w, cookie(RenewalCookie, id+"."+secret, max(int(life/time.Second), 1)))
 }

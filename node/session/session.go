@@ -56,8 +56,12 @@ type Session struct {
 
 // Open describes a session that exists only for connections that were opened with an earlier token.
 type Open struct {
-	Only        bool // the session is only for open connections; a token requires the provider
-	Uncheckable bool // only a browser can query the provider, so session.recheck does not end it
+	// Only is true if the session applies only to open connections. To get a new token, the browser must go to
+	// the identity provider.
+	Only bool
+	// Uncheckable is true if only a browser can query the identity provider, in which case session.recheck does
+	// not end the session.
+	Uncheckable bool
 	// Successor is the ID of the browser's current session. Signing out of that session closes the connections.
 	Successor string
 }

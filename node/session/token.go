@@ -221,9 +221,9 @@ func (r registered) check(view *state.View, p Purpose, now time.Time) error {
 	return nil
 }
 
-// membership checks what a valid signature does not prove: that the signing key is still valid and matches
-// public, if that is given, and that its node is still trusted to mint. Tokens from a node that has left stay
-// valid until they expire, subject to inTime.
+// membership checks what a valid signature does not prove: that the signing key is still valid, and that its
+// node is still trusted to mint tokens. If public is not nil, the key must also match it. Tokens from a node
+// that has left stay valid until they expire, subject to inTime.
 func membership(
 	view *state.View, kid string, public ed25519.PublicKey,
 ) (*keyring.SigningKey, *keyring.Node, error) {
