@@ -32,11 +32,11 @@ type Term struct {
 	Who    string   // such as "in group okta/finance"
 	When   []string // required conditions, such as "from address 10.0.0.0/8"; may be empty
 
-	Groups []string // Who requires one of these groups
+	Groups []string // the caller must be in one of these groups
 	Anyone bool     // the policy does not depend on the caller
 }
 
-// Terms describes the policies of a route, sorted by id.
+// Terms describes the policies of a route, sorted by ID.
 func (s *Set) Terms(route string) []Term {
 	var out []Term
 	if rt := s.routes[route]; rt != nil {
@@ -112,7 +112,7 @@ type accessSearch struct {
 	allows    map[string]bool // by policy ID
 	forbidden string          // the first denial reason other than the default deny
 	cases     []*Request      // all requests that were tried
-	complete  bool            // whether it is proven that no other permit allows anything
+	complete  bool            // true if no other permit can allow anything
 }
 
 // run starts the search from the trial's request.
@@ -158,9 +158,9 @@ func (a *accessSearch) try(r *Request) {
 	}
 }
 
-// allowsNothing reports whether a permit that allowed none of the cases can never allow anything: its
-// requests are forbidden by other rules or never reach the route, or it has expired. Otherwise the cases
-// merely failed to match the permit, and it may still allow something.
+// allowsNothing reports whether a permit that allowed none of the cases can never allow anything. That is so
+// if its requests are forbidden by other rules or never reach the route, or if it has expired. Otherwise, the
+// cases merely failed to match the permit, and it may still allow something.
 func allowsNothing(permit *rule, cases []*trial) bool {
 	parts := permit.breakdown()
 	paths := parts.requiredKeys(&parts.logic, needPath|needUnder)
@@ -182,7 +182,7 @@ func allowsNothing(permit *rule, cases []*trial) bool {
 	return over
 }
 
-// canApply reports whether a policy applies to the principal in any circumstances.
+// canApply reports whether a policy can apply to the trial's principal under any circumstances.
 func (t *trial) canApply(r *rule) bool {
 	as := *t
 	as.action = slices.Index(r.actions[:], true)
@@ -226,7 +226,7 @@ func (s *Set) term(r *rule, t *trial) Term {
 
 	for _, c := range clauses {
 		switch n := clauseNeeds(c); {
-		case n == 0 && r.short: // authenticated: true
+		case n == 0 && r.short: // the short-form key "authenticated: true"
 			who = append(who, "everyone who is signed in")
 		case t != nil && r.listsEmails(c) && len(r.emails.written) > 1: // omit the other listed addresses
 			who = append(who, t.listed())

@@ -14,18 +14,19 @@ import (
 // An access review makes one decision for each set of users that a route's policies cannot distinguish. This
 // file determines what the policies can learn about a user other than their groups.
 
-// Audience describes how the policies of a route single out users, other than by their identity provider,
-// their groups and the domain of their e-mail address.
+// Audience describes how a route's policies distinguish users, other than by identity provider, group or
+// email domain.
 type Audience struct {
-	// Names are the subjects and e-mail addresses that the policies name.
+	// Names lists the subjects and email addresses that the policies mention.
 	Names []string
-	// Patterns match e-mail addresses. The key is the pattern in Cedar syntax.
+	// Patterns holds a matcher for each email address pattern, keyed by the pattern in Cedar syntax.
 	Patterns map[string]func(email string) bool
-	// Opaque is set if a policy uses the address in another way, so that any two users may differ.
+	// Opaque is set if a policy uses the email address in any other way. Any two users may then get different
+	// decisions.
 	Opaque bool
 }
 
-// Audience returns how the policies of a route single out users.
+// Audience describes how a route's policies distinguish individual users.
 func (s *Set) Audience(route string) Audience {
 	out := Audience{Patterns: map[string]func(string) bool{}}
 	rt := s.routes[route]
@@ -56,7 +57,7 @@ type userTests struct {
 	names    map[string]bool // subjects and addresses that are compared for equality
 	patterns []types.Pattern // patterns that addresses are matched against
 	needs    needs           // a subset of needUser
-	opaque   bool            // see Audience
+	opaque   bool            // see Audience.Opaque
 }
 
 func (u *userTests) addName(name string) {
@@ -66,7 +67,7 @@ func (u *userTests) addName(name string) {
 	u.names[name] = true
 }
 
-// add adds the tests of a rule.
+// add records the tests that a rule applies to a user's subject and email address.
 func (u *userTests) add(r *rule) {
 	u.needs |= r.needs & needUser
 	for _, id := range r.who.ids() {

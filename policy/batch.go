@@ -16,7 +16,8 @@ type batch struct {
 	ids      []cedar.PolicyID // "0", "1", …; reused across calls
 }
 
-// add queues the policy of a condition, which must be a permit.
+// add queues a condition for evaluation. p is the condition's policy and must be a permit, and o receives the
+// result.
 func (b *batch) add(p *cedar.Policy, o *outcome) {
 	b.policies, b.outcomes = append(b.policies, p), append(b.outcomes, o)
 	if len(b.ids) < len(b.policies) {

@@ -252,7 +252,7 @@ func (r *rule) inexactForCallers() string {
 // maxCallers limits the number of identities that a callerSearch builds.
 const maxCallers = 100_000
 
-// testsCaller reports whether the rule has a condition in Cedar that reads the caller.
+// testsCaller reports whether the rule is written in Cedar and has a condition that depends on the caller.
 func (r *rule) testsCaller() bool {
 	return !r.short && (r.needs&readsCaller != 0 || r.who.anyOf == nil &&
 		slices.ContainsFunc(r.tree.Conditions, readsPrincipal))
@@ -268,7 +268,8 @@ func entityNames(c clues, of types.EntityType) (names []string) {
 	return sorted(names)
 }
 
-// variationsOf combines an identity with the subjects, groups and addresses that Cedar conditions name.
+// variationsOf returns variants of an identity that combine it with the subjects, groups and email addresses
+// that Cedar conditions mention.
 func variationsOf(named identity.Identity, c clues) (out []identity.Identity) {
 	subjects, groups := entityNames(c, typeUser), entityNames(c, typeGroup)
 	emails := []string{named.Email}

@@ -11,8 +11,10 @@ const (
 	// maxNesting limits the depth of brackets and ifs, because cedar-go's parser is recursive and a stack
 	// overflow cannot be recovered.
 	maxNesting = 64
-	maxUnary   = 4    // ! and - in a row, as in Cedar's reference implementation
-	maxNodes   = 4096 // AST nodes; validation cost grows faster than the text size
+	maxUnary   = 4 // consecutive ! and - operators, as in Cedar's reference implementation
+	// maxNodes limits the AST nodes in a condition, because validation cost grows faster than the size of the
+	// text.
+	maxNodes = 4096
 )
 
 // checkCaps rejects Cedar text that could overload the parser, and must run before parsing. In invalid Cedar

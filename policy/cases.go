@@ -18,7 +18,7 @@ type Slice struct {
 	unsure bool
 }
 
-// Slice returns the policies that can apply to the principal of a request at its route.
+// Slice returns the policies on r's route that can apply to r's principal.
 func (s *Set) Slice(r *Request) *Slice {
 	sl := &Slice{set: s, request: *r}
 	rt, why := s.admit(r)

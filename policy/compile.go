@@ -380,7 +380,8 @@ func (c *compiler) index() {
 	parts := map[part]*bucket{} // shared by routes with the same protocol
 	take := func(r *route, scope types.EntityUID) {
 		b := c.scopes[scope]
-		if p := (part{b, r.operations.lacks()}); b != nil && b.operations&p.lacks != 0 { // see Operations
+		// Drop the permits that read a tool or account that this route does not support. See Operations.
+		if p := (part{b, r.operations.lacks()}); b != nil && b.operations&p.lacks != 0 {
 			if parts[p] == nil {
 				parts[p] = b.without(p.lacks)
 			}

@@ -58,7 +58,7 @@ func (c *compiler) names() {
 	c.routeEntities()
 }
 
-// serviceGroups lists the groups that services are in.
+// serviceGroups returns the sorted groups that any service belongs to.
 func (c *compiler) serviceGroups() []string {
 	var groups []string
 	for _, who := range c.set.services {

@@ -162,7 +162,7 @@ func propertiesIn(reads needs) (n int) {
 	return n
 }
 
-// newCondition compiles an expression of a rule. f is its formula.
+// newCondition compiles a rule's expression n to a condition. f is the formula for n.
 func newCondition(r *rule, n ast.IsNode, negated bool, f *formula) *condition {
 	compile := func(n ast.IsNode) *cedar.Policy {
 		p := ast.Permit()

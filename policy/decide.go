@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// anyone is the principal of a request without a session.
+// anyone is the principal for anonymous requests.
 var anyone = types.NewEntityUID(typeAnonymous, "anyone") // read-only
 
 // Decide evaluates a request and returns the decision. It is pure, does no I/O, never panics, and is safe for
@@ -159,7 +159,7 @@ func (s *Set) evaluate(r *Request, rt *route) Decision {
 		return Decision{Allow: true, Reason: only.allowed, Policies: []string{string(only.id)}}
 	}
 
-	tmp.request = *r // a pointer to r would move every caller's request to the heap
+	tmp.request = *r // copy r, because a pointer to it would make every request escape to the heap
 	tmp.entities = entities{set: s, request: &tmp.request, needs: n, principal: principal, route: &rt.entity,
 		groups: tmp.groups}
 	request := cedar.Request{

@@ -57,8 +57,8 @@ type digestService struct {
 	Groups []string
 }
 
-// digest hashes a valid source. encoding/json sorts maps and escapes injectively, so equal hashes mean equal
-// content.
+// digest returns the hash of a valid source. encoding/json sorts map keys and escapes strings unambiguously,
+// so equal hashes imply equal content.
 func digest(src Source) ([32]byte, error) {
 	d := digestDocument{Version: 1, Regions: sorted(src.Regions), AnyCase: sorted(src.AnyCase),
 		Groups: sorted(src.Groups)}

@@ -12,7 +12,7 @@ import (
 // A route can have thousands of accounts or tools, but the rules for one user name only a few. Names that
 // pass the same tests in those rules get the same decisions, so one name can represent them all.
 
-// nameTest is one comparison of the tool or the account with a literal.
+// nameTest is one comparison of a request's tool or account with a literal.
 type nameTest struct {
 	names   []string       // exact names that pass, sorted
 	pattern *types.Pattern // if set, the pattern to match instead of names
@@ -55,7 +55,8 @@ type nameTests struct {
 	opaque  bool     // the rule has other uses of the attribute, and may distinguish any two names
 }
 
-// nameTests returns the rule's tests of the tool, the account or the host, and nil for other attributes.
+// nameTests returns the rule's tests of the given attribute, which is the tool, the account or the host. It
+// returns nil for any other attribute.
 func (r *rule) nameTests(attribute needs) *nameTests {
 	switch attribute {
 	case needTool:
@@ -68,7 +69,7 @@ func (r *rule) nameTests(attribute needs) *nameTests {
 	return nil
 }
 
-// nameTestsOf finds the tests of a rule for needTool, needAccount or needHost.
+// nameTestsOf collects a rule's tests of an attribute, which must be needTool, needAccount or needHost.
 func nameTestsOf(r *rule, attribute needs) (out nameTests) {
 	is := func(n ast.IsNode) bool {
 		read, ok := n.(ast.NodeTypeAccess)

@@ -15,7 +15,7 @@ const maxEmails = 20_000
 // emailList holds an item's email addresses. The item's policy contains them as a single set value, so the
 // time to decide or explain a request does not depend on their number.
 type emailList struct {
-	written []string // in lower case, in the order of the item
+	written []string // lowercased, in the order in which the item lists them
 	set     types.Set
 }
 

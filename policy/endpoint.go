@@ -8,7 +8,7 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// endpoints are the paths at which a route's tool permits apply. The zero value does not restrict them.
+// endpoints holds the paths at which a route's tool permits apply. The zero value allows any path.
 type endpoints struct {
 	prefix string   // the route's path with a trailing slash
 	paths  []string // every accepted spelling
@@ -28,8 +28,9 @@ func endpointsOf(endpoint string, conventional bool) endpoints {
 	return e
 }
 
-// exclude reports whether tool permits do not apply to a request. It only checks paths below the prefix,
-// because the only other path that is routed here is the prefix without its trailing slash.
+// exclude reports whether a request is outside the endpoints, so that tool permits do not apply to it. It
+// checks only paths below the prefix, because the only other path that reaches the route is the prefix
+// without its trailing slash.
 func (e *endpoints) exclude(r *Request) bool {
 	if e.paths == nil {
 		return false

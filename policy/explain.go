@@ -47,7 +47,7 @@ type Topic string
 
 // Topics that a condition can be about.
 const (
-	AboutUser    Topic = "user" // subject or e-mail address
+	AboutUser    Topic = "user" // subject or email address
 	AboutGroups  Topic = "groups"
 	AboutMethod  Topic = "method"
 	AboutHost    Topic = "host"
@@ -129,7 +129,7 @@ func (s *Set) conditions(r *rule, missing []miss) (out []Condition) {
 	for _, c := range clauses {
 		n := clauseNeeds(c)
 		add(miss{clause: c}, n, func(m miss) bool { return m.clause.Body != nil && clause(m.clause) == clause(c) })
-		if n == 0 && r.short { // authenticated: true
+		if n == 0 && r.short { // the short-form key "authenticated: true"
 			out[len(out)-1].Text, out[len(out)-1].About = "signed in", []Topic{AboutUser}
 		}
 	}

@@ -37,10 +37,10 @@ type question struct {
 	// sides holds the caller's rules, either for one configuration or for before and after a change.
 	sides []*Slice
 	goal  goal
-	// only restricts the walk to the requests that it matches. It may be nil.
+	// only, if not nil, restricts the walk to the requests that match this rule.
 	only *rule
 
-	fixed   needs // these attributes keep the value of base
+	fixed   needs // attributes that keep their value from base
 	ignored needs // fixed attributes that yield varies itself; conditions on them are inconclusive
 
 	everyHost bool // try all hosts of the route, even if no rule reads the host
@@ -50,7 +50,8 @@ type question struct {
 	budget    int  // in steps; the default is maxWalkSteps
 }
 
-// A step is one evaluation of a condition. docs/performance.md says how long a search takes.
+// Step budget and step costs of a walk. One step is one evaluation of a condition. See docs/performance.md
+// for search times.
 const (
 	maxWalkSteps = 4_000_000
 	sampleSteps  = 5
@@ -92,7 +93,8 @@ type branch struct {
 	unproven  string // why the sides' rules may not distinguish all requests in this branch
 }
 
-// explore yields requests until yield returns false. The request is valid only during the call.
+// explore walks the requests that q describes, and calls yield for each until yield returns false. A request
+// is valid only during the call to yield.
 func explore(q question, yield func(*Request) bool) (w *walk) {
 	w = &walk{question: q, properties: properties(), yield: yield, visited: map[string]bool{},
 		unproven: make([]string, len(q.sides))}
@@ -148,7 +150,8 @@ func (w *walk) descend(b *branch, depth int) bool {
 		}
 	}
 
-	// Many rules name the same values, and a repeated sample only leads to a branch that was visited.
+	// Skip duplicate samples. Many rules name the same values, and a duplicate leads only to a branch that was
+	// already visited.
 	skipRepeats := p.reads&(needPath|needMethod|needIP) != 0 && !distinct &&
 		(w.goal == findAllowed || w.goal == findEachRule)
 	tried := triedSamples{}
@@ -196,7 +199,7 @@ func (t triedSamples) add(r *Request) bool {
 	return len(t) > before
 }
 
-// later returns the attributes of the properties after depth.
+// later returns the attributes of the properties that are assigned after depth.
 func (w *walk) later(depth int) (reads needs) {
 	for _, p := range w.properties[depth+1:] {
 		reads |= p.reads
@@ -204,7 +207,7 @@ func (w *walk) later(depth int) (reads needs) {
 	return reads
 }
 
-// samples yields the request's own value of a property, and then the samples of each side.
+// samples yields the request's current value of a property, followed by each side's samples.
 func (w *walk) samples(b *branch, p property) iter.Seq[change] {
 	return func(yield func(change) bool) {
 		varies := w.varies(b, p.reads)
@@ -411,7 +414,8 @@ func (w *walk) notProven() string { return cmp.Or(w.unproven...) }
 // reads reports whether a pending condition reads one of these attributes.
 func (b *branch) reads(attributes needs) bool { return b.readsLater(attributes, attributes) }
 
-// readsLater reports whether a pending condition reads both one of attributes and one of later.
+// readsLater reports whether a single pending condition reads both an attribute in attributes and an
+// attribute in later.
 func (b *branch) readsLater(attributes, later needs) bool {
 	for _, c := range b.pending() {
 		if c.reads&attributes != 0 && c.reads&later != 0 {
@@ -421,7 +425,7 @@ func (b *branch) readsLater(attributes, later needs) bool {
 	return false
 }
 
-// pending yields the conditions that are not evaluated yet, with their rules.
+// pending yields the conditions that have not been evaluated yet, with their rules.
 func (b *branch) pending() iter.Seq2[*rule, *condition] {
 	return func(yield func(*rule, *condition) bool) {
 		for _, st := range append([]sideState{b.only}, b.sides...) { // b.only has the most promising samples

@@ -40,9 +40,9 @@ type term struct {
 	// unknown holds the term's "has" tests for attributes that are not in the schema.
 	unknown  []ast.NodeTypeHas
 	literals []types.Value
-	patterns []string // with a NUL for each wildcard
+	patterns []string // like patterns, with each wildcard replaced by NUL
 
-	second ast.IsNode // see respeller; nil until it is needed
+	second ast.IsNode // form for normalized paths (see respeller); nil until needed
 }
 
 const wildcard = "\x00"

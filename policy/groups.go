@@ -26,7 +26,7 @@ type groupIndex struct {
 	exact   map[string]bool
 	anyCase []string            // providers whose groups match in any letter case
 	lower   map[string][]string // groups of the anyCase providers, by lowercase name
-	byPart  map[string][]part   // by the first part of the name
+	byPart  map[string][]part   // list parts, keyed by the first element of the name
 }
 
 // part describes how a group that policies name would appear in a list-valued group.
@@ -84,7 +84,8 @@ func trimStart(list string) string {
 	return list
 }
 
-// cutPart returns the first part of a list without padding, and what follows its separator.
+// cutPart splits a list at its first separator. It returns the first element without padding, and the rest of
+// the list.
 func cutPart(list string) (first, rest string) {
 	first = trimStart(list)
 	for i := range len(first) {
@@ -120,7 +121,7 @@ func (x *groupIndex) same(group string) iter.Seq[string] {
 	}
 }
 
-// appendOf appends the named groups that a user is in, temporary ones included.
+// appendOf appends the user's groups that policies name, including temporary groups.
 func (x *groupIndex) appendOf(to []types.EntityUID, who *identity.Identity) []types.EntityUID {
 	return x.appendSame(x.appendSame(to, who.Groups), who.Temporary)
 }
@@ -181,7 +182,7 @@ func withParts(r *Request, parts []string) *Request {
 	return &out
 }
 
-// names reports whether a policy of the route names the group.
+// names reports whether any of the route's policies names the group.
 func (rt *route) names(group string) bool {
 	return slices.ContainsFunc(rt.groups, func(named map[string]bool) bool { return named[group] })
 }

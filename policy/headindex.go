@@ -18,10 +18,11 @@ type indexKeys struct {
 	networks  []netip.Prefix
 }
 
-// endOfPath lets a prefix match a whole path. No path contains it.
+// endOfPath is a terminator that lets a prefix key match only a whole path. No path contains it.
 const endOfPath = "\x00"
 
-// newIndexKeys returns nil if a condition cannot be indexed. f is the condition's formula.
+// newIndexKeys returns the index keys for a condition, or nil if it cannot be indexed. f is the condition's
+// formula.
 func newIndexKeys(c *condition, f *formula) *indexKeys {
 	if c.heads != nil && c.reads&(needHost|needOperation) != 0 {
 		return &indexKeys{heads: c.heads}
@@ -67,7 +68,7 @@ func (k *indexKeys) add(f *formula) bool {
 	return false
 }
 
-// fitPath reports whether the condition can hold for a path as it is written.
+// fitPath reports whether the condition can be true for a path as written.
 func (k *indexKeys) fitPath(path string) bool {
 	path += endOfPath
 	return slices.ContainsFunc(k.heads, func(head string) bool { return strings.HasPrefix(path, head) })
@@ -92,13 +93,13 @@ func (b *breakdown) requiredKeys(l *logic, reads needs) *indexKeys {
 }
 
 // headIndex finds the open rules that may match a path, address, host, tool or account. Without it, a walk
-// over a thousand rules with a name each would evaluate a million conditions.
+// over a thousand rules that each name a different value would evaluate a million conditions.
 type headIndex struct {
 	open  []candidate
 	reads needs
 
 	// The following fields hold indexes into open.
-	general     []int // the rules that any value may match
+	general     []int // rules that may match any value
 	byHead      map[string][]int
 	byRespelled map[string][]int
 	byNetwork   map[netip.Prefix][]int
@@ -106,7 +107,7 @@ type headIndex struct {
 	networkBits []int // the prefix lengths in byNetwork
 }
 
-// newHeadIndex returns nil if an index would not help.
+// newHeadIndex indexes the open rules by the attributes in reads. It returns nil if an index would not help.
 func newHeadIndex(sd *side, open []candidate, reads needs) *headIndex {
 	manyNames := reads&(needHost|needOperation) != 0 && len(open) >= minIndexed
 	if len(open) == 0 || reads&(needPath|needIP) == 0 && !manyNames {
@@ -142,8 +143,8 @@ func newHeadIndex(sd *side, open []candidate, reads needs) *headIndex {
 	return x
 }
 
-// matching returns the rules that may match a request, in their order. It returns none if no permit can match
-// the request as it is written, because other readings can only deny a request.
+// matching returns the rules that may match a request, in their original order. It returns nil if no permit
+// can match the request as written, because other readings can only deny a request.
 func (x *headIndex) matching(r *Request) []candidate {
 	places, ok := x.lookUp(r)
 	if !ok {
@@ -191,11 +192,12 @@ func (x *headIndex) lookUp(r *Request) (places []int, ok bool) {
 		name = r.Operation.Account
 	}
 
-	// A permit also matches without a name, and a forbid matches the real name of a personal account.
+	// The index cannot be used without a name, which any permit may match, or for a personal account, whose
+	// real name a forbid may match.
 	return byPrefix(x.byHead, name), name != "" && name != OwnAccount
 }
 
-// byPrefix returns the entries for all prefixes of a value.
+// byPrefix returns the index entries for every prefix of value.
 func byPrefix(index map[string][]int, value string) (places []int) {
 	for end := range len(value) + 1 {
 		places = append(places, index[value[:end]]...)

@@ -56,9 +56,9 @@ type rule struct {
 	actions [actionCount]bool
 	who     who
 	tree    *ast.Policy   // as written
-	cedar   *cedar.Policy // without its scope and who.anyOf
+	cedar   *cedar.Policy // the compiled policy, without its scope and the who.anyOf clause
 	second  *cedar.Policy // form for normalized paths (see respeller); nil if the path is not read
-	like    bool          // the second form compares with patterns or tags
+	like    bool          // the rule uses like patterns or tags, so the second form must always be evaluated
 	// allowed is the precomputed Decision.Reason of a permit that has no condition other than who and signedIn.
 	// It is empty for other rules.
 	allowed  string
@@ -185,7 +185,8 @@ type who struct {
 	is types.EntityType
 	eq types.EntityUID
 	in types.EntityUID
-	// anyOf comes from a leading "when { principal in [literals] }" clause, which like a scope cannot fail.
+	// anyOf comes from a leading "when { principal in [literals] }" clause. Like a scope, that clause cannot
+	// cause an evaluation error.
 	anyOf []types.EntityUID
 }
 

@@ -39,7 +39,8 @@ func nameGroups(groups map[string]bool) map[string]namedGroups {
 	return out
 }
 
-// findRestrictingGroups completes s.named once all rules are compiled.
+// findRestrictingGroups records in s.named which groups can restrict access. It must be called after all
+// rules are compiled.
 func (s *Set) findRestrictingGroups() {
 	restricting := map[string]bool{}
 	for _, r := range s.byID {
@@ -59,8 +60,8 @@ func (s *Set) findRestrictingGroups() {
 	}
 }
 
-// RestrictsGroup reports whether membership in a group may take access away: a deny or a forbid names the
-// group, or a Cedar condition does, which could negate it.
+// RestrictsGroup reports whether membership in a group can reduce a user's access. That is the case if a deny
+// or forbid names the group, or if a Cedar condition names it, because the condition could be negated.
 func (s *Set) RestrictsGroup(group string) bool {
 	provider, _, _ := strings.Cut(group, "/")
 	_, found := slices.BinarySearch(s.named[provider].restricting, group)
@@ -129,8 +130,8 @@ func (s *Set) StrictGroupsDigest(provider string) string {
 	return s.named[provider].strictDigest
 }
 
-// GroupsOutdated reports whether a user's groups were selected for other policies, so that some named groups
-// may be missing. among is the user's GroupsAmong.
+// GroupsOutdated reports whether a user's groups were filtered for a different set of policies, so that some
+// groups that the current policies name may be missing. among is the user's GroupsAmong.
 func (s *Set) GroupsOutdated(provider, among string) bool {
 	digest, _, _ := strings.Cut(among, ".")
 	return digest != "" && digest != s.GroupsDigest(provider) && digest != s.StrictGroupsDigest(provider)

@@ -224,7 +224,7 @@ func (rt *route) permits(action int, principal types.EntityType) (out []*rule, n
 
 const unknownGroupsNote = " (the user's groups are not known)"
 
-// texts describes the missing conditions. Each text completes the sentence "the policy would apply …".
+// texts describes the missing conditions. Each description completes the sentence "the policy would apply …".
 func (r *rule) texts(missing []miss) []string {
 	var out []string
 	for _, m := range missing {
@@ -284,7 +284,7 @@ func (w *who) names() (names []string) {
 	return names
 }
 
-// groups returns the groups that the scope lists, or nil if it also admits callers by name.
+// groups returns the groups that the scope lists, or nil if the scope also lists individual callers.
 func (w *who) groups() []string {
 	if slices.ContainsFunc(w.ids(), func(id types.EntityUID) bool { return id.Type != typeGroup }) {
 		return nil
@@ -317,7 +317,7 @@ func (r *rule) methods() string {
 	return "method " + oneOf(names)
 }
 
-// shortText describes a clause that comes from the short form of a policy.
+// shortText returns a human-readable description of a clause in a short-form rule.
 func shortText(c ast.ConditionType) string {
 	n := clauseNeeds(c)
 	switch n {

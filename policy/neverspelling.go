@@ -80,7 +80,8 @@ func (suite *neverSuite) networkWarning(n Never) string {
 	return ""
 }
 
-// valuesInRules returns an attribute's values in the rules of a route, or of all routes if route is empty.
+// valuesInRules returns the values that a route's rules mention for an attribute. If route is empty, it
+// searches all routes.
 func (suite *neverSuite) valuesInRules(route string, reads needs) (values []string) {
 	seen := map[*rule]bool{}
 	for name, rt := range suite.set.routes {

@@ -8,7 +8,7 @@ import (
 // Opening is a human-readable description of a policy that names a group. It is shown to the person who
 // approves a membership.
 type Opening struct {
-	Forbid bool // the group changes what the policy forbids
+	Forbid bool // true if the policy is a forbid that depends on the group
 	// Accounts and Tools are the names that a short-form rule lists, or nil. A trailing * matches a prefix.
 	Accounts, Tools []string
 	When            []string // the policy's other conditions, as in Term

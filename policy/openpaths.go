@@ -16,9 +16,9 @@ import (
 // already allows it, as in [{authenticated: true}, {groups: [admins], paths: [/admin/]}]. It omits the
 // permits that [Set.VoidConditions] reports, and never reports "not proven".
 //
-// A finding is marked Once unless its permit requires MFA. A Once finding is omitted if before, which may be
-// nil, has the same finding for the same two permits. known lists users who have signed in, and is used to
-// estimate how groups overlap.
+// A finding is marked Once unless its permit requires MFA. A Once finding is omitted if the previous set
+// before has the same finding for the same two permits. before may be nil. known lists users who have signed
+// in, and is used to estimate how groups overlap.
 func (s *Set) OpenPaths(route string, before *Set, known []identity.Identity) (out []Slip) {
 	defer func() { // a stored rule must not crash the leader
 		if p := recover(); p != nil {
@@ -68,12 +68,12 @@ func (s *Set) permitsOf(route string) []*rule {
 	return slices.DeleteFunc(s.routes[route].rules(), func(r *rule) bool { return r.forbid })
 }
 
-// openPathCheck checks the permits of one route.
+// openPathCheck searches one route's permits for paths that a wider permit already allows.
 type openPathCheck struct {
 	voidCheck
 	route string
 	known []identity.Identity
-	users map[*Slice]int // the number of known users of each kind; see knownUsers
+	users map[*Slice]int // number of known users in each class; see knownUsers
 }
 
 // run returns the first finding for permit that wanted accepts, or nil.
@@ -96,7 +96,8 @@ func (c *openPathCheck) run(permit *rule, wanted func(wider *rule, once bool) bo
 			continue
 		}
 
-		// If everyone reads and a few also write, the overlap is intended, unless the path looks sensitive.
+		// If everyone can read and a few users can also write, assume that the overlap is intended, unless the
+		// path looks sensitive.
 		example := v.openedBy(other, forbid, permit.tree.Action)
 		onlyReads := example == nil && permit.protectsReads() && !other.onlyWrites()
 		if onlyReads {
@@ -169,14 +170,15 @@ func (c *openPathCheck) seemsWider(other *rule) bool {
 		return true
 	}
 
-	// Administrators are rarely the larger group. This decides only whether to warn, never who keeps access.
+	// Administrators are rarely the larger group. This heuristic decides only whether to warn, and never
+	// affects access.
 	forAdmins := other.hasAdminPath() ||
 		!slices.ContainsFunc(other.groups, func(group string) bool { return !isAdminName(group) })
 	stricter := c.rule.needs&needSignIn != 0 && other.needs&needSignIn == 0 && !forAdmins
 	return c.selects(c.rule)&needPath != 0 && (stricter || members > 0 && outsiders >= members)
 }
 
-// maxComparedUsers bounds the known users that are compared with the rules of one route.
+// maxComparedUsers limits how many known users are compared with the rules of one route.
 const maxComparedUsers = 5000
 
 func (c *openPathCheck) knownUsers() map[*Slice]int {
@@ -192,8 +194,9 @@ func (c *openPathCheck) knownUsers() map[*Slice]int {
 	return c.users
 }
 
-// openedBy returns a request that other allows and forbid would deny, or nil. The request's caller must
-// already have, for the given methods, all the access that the checked permit grants on one of its paths.
+// openedBy returns a request that the permit other allows and that forbid would deny, or nil. It considers
+// only callers who, for the given methods, already have all the access that the checked permit grants on one
+// of its paths.
 func (v *reservation) openedBy(other, forbid *rule, methods ast.IsActionScopeNode) *Request {
 	conditions, _ := split(v.rule.tree.Conditions, readsCaller)
 	conditions = v.withOperation(conditions)

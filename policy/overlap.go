@@ -41,13 +41,15 @@ func newOverlapIndex(rules []*rule, reads needs) *overlapIndex {
 	return x
 }
 
-// listsValuesOf reports whether a condition has prefixes (heads) for the property that reads identifies.
+// listsValuesOf reports whether a condition lists values (as prefixes in heads) for the property identified
+// by reads.
 func (c *condition) listsValuesOf(reads needs) bool {
 	return c.heads != nil && (c.reads == reads || propertiesIn(c.reads|reads) <= 1)
 }
 
-// find returns the rules that have no heads, or a head that is a prefix or an extension of one of these
-// heads. The result is unsorted, and may have duplicates. The search ends early once it has limit entries.
+// find returns the rules that may overlap with any of the given prefixes. These are the rules without
+// prefixes, and the rules with a prefix that extends, or is extended by, a given prefix. The result is
+// unsorted and may contain duplicates. The search stops early once it has limit entries.
 func (x *overlapIndex) find(heads []string, limit int) []int {
 	found := slices.Clone(x.unrestricted)
 	for _, head := range heads {
@@ -67,8 +69,8 @@ func (x *overlapIndex) find(heads []string, limit int) []int {
 	return found
 }
 
-// overlapCandidates returns a copy of a slice's rules, without most of the rules that are disjoint from the
-// permit that is being checked.
+// overlapCandidates returns a copy of a slice's rules, omitting most rules that cannot overlap with the
+// permit being checked.
 func (c *voidCheck) overlapCandidates(sl *Slice) []*rule {
 	if len(sl.rules) < minOverlapIndex {
 		return slices.Clone(sl.rules)

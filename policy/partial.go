@@ -7,20 +7,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// A session may prove a user's membership in some groups and say nothing about others (docs/decisions/0026).
+// A session may know a user's membership in some groups but not in others (docs/decisions/0026).
 // Identity.GroupsAmong then has the form DIGEST.FORMAT.CHECKED, where each part may be empty:
 //
 //   - DIGEST is the Set.GroupsDigest of the policies for which the groups were filtered.
-//   - FORMAT has "t" if the user's groups include a tenant, and "o" if they are object IDs. Membership in a
-//     group that is written in another format is always unknown.
-//   - CHECKED has the hashes of groups that were looked up, which stay known when the digest changes.
+//   - FORMAT contains "t" if the user's groups include a tenant, and "o" if they are object IDs. Membership
+//     in a group that is written in another format is always unknown.
+//   - CHECKED contains the hashes of the groups that were looked up. These groups stay known when the digest
+//     changes.
 //
 // Older nodes write only a digest, and treat every other value as an expired session.
 //
-// A name that cannot be compared with the user's groups, such as an Entra ID display name, is unknown. A new
-// sign-in would not help, so a rule that fails closed on that name results in an ordinary denial. A session
-// with all of its user's groups records their format only if policies already have such a name, because the
-// record marks the groups as incomplete.
+// Membership is unknown for a name that cannot be compared with the user's groups, such as an Entra ID
+// display name. A new sign-in would not help, so a rule that fails closed on that name results in an ordinary
+// denial. A session that holds all of its user's groups records their format only if policies already use
+// such a name, because recording the format marks the groups as incomplete.
 
 const (
 	maxCheckedGroups = 64
@@ -30,7 +31,7 @@ const (
 // groupTraits holds the values needed to compare a named group with Identity.GroupsAmong.
 type groupTraits struct {
 	hash     string
-	misnamed []string // the values of FORMAT that the name does not fit
+	misnamed []string // FORMAT values that the group's name does not match
 }
 
 func formatCode(f identity.GroupFormat) (code string) {
@@ -96,12 +97,12 @@ func splitAmong(among string) (digest, format, checked string) {
 	return digest, format, checked
 }
 
-// groupStatus is what a session says about the user's membership in a named group.
+// groupStatus indicates whether a session knows the user's membership in a group that policies name.
 type groupStatus int
 
 const (
 	groupKnown    groupStatus = iota
-	groupStale                // unknown until the provider is asked again
+	groupStale                // unknown until the identity provider is queried again
 	groupMisnamed             // unknown until the policy is corrected
 )
 
@@ -138,8 +139,8 @@ func (s *Set) statusOf(who *identity.Identity, group string) groupStatus {
 	return groupStale
 }
 
-// HasStaleGroup reports whether the provider must be asked again to learn if a user is in one of these named
-// groups.
+// HasStaleGroup reports whether the identity provider must be queried again to learn whether the user is in
+// any of the given groups.
 func (s *Set) HasStaleGroup(who *identity.Identity, groups []string) bool {
 	return slices.ContainsFunc(groups, func(group string) bool { return s.statusOf(who, group) == groupStale })
 }
@@ -161,8 +162,8 @@ func (s *Set) HasStaleGroupAt(who *identity.Identity, route string) bool {
 	return false
 }
 
-// blindTo reports whether a rule must fail closed, because it depends on a group in which the user's
-// membership is unknown. A user is in no group of another provider.
+// blindTo reports whether a rule must fail closed because it depends on a group in which the user's
+// membership is unknown. Groups of other providers are never unknown, because the user cannot be in them.
 func (s *Set) blindTo(r *rule, who *identity.Identity) bool {
 	if who.GroupsUnknown {
 		return slices.Contains(r.asks, who.Provider())
@@ -183,5 +184,5 @@ func (s *Set) blindAt(rt *route, who *identity.Identity) bool {
 	})
 }
 
-// restricts reports whether membership in one of the rule's groups may take access away.
+// restricts reports whether membership in one of the rule's groups can reduce a user's access.
 func (r *rule) restricts() bool { return r.refusesGroups() && (r.forbid || !r.short) }

@@ -21,7 +21,7 @@ type Reach struct {
 
 	// OwnAccount returns a user's personal account, or "". It may be nil.
 	OwnAccount func(*identity.Identity) string
-	// CanBeOwn reports whether some user can have a name as their personal account. It may be nil.
+	// CanBeOwn reports whether name could be some user's personal account. It may be nil.
 	CanBeOwn func(name string) bool
 	// Users returns variants of a synthetic user that have what the route needs: a group that may request the
 	// user's temporary groups and, in additional variants, each of the personal accounts in ownNames. It may be
@@ -123,7 +123,7 @@ func anyWebsite() Reach {
 
 func (at *site) name() string { return string(at.entity.UID.ID) }
 
-// hostNames returns one name for each host of the route.
+// hostNames returns the route's hosts, with each wildcard replaced by a placeholder label.
 func (at *site) hostNames() []string {
 	names := make([]string, len(at.Hosts))
 	for i, h := range at.Hosts {

@@ -9,8 +9,8 @@ import (
 )
 
 // redundant reports whether a value that matches no request is a precaution rather than a mistake. It is a
-// precaution if it denies something that is unavailable anyway, such as the account root on a route that has
-// no such account. Deny lists that several routes share often have these values.
+// precaution if it denies something that is unavailable anyway, such as the root account on a route that has
+// no such account. Such values are common in deny lists that several routes share.
 func (c *ruleCheck) redundant(t *term) bool {
 	text := t.text()
 
@@ -40,7 +40,7 @@ func (c *ruleCheck) unmentioned(of func(*site) []string) []string {
 	})
 }
 
-// redundant reports whether an invariant that no request fits is a precaution rather than a mistake.
+// redundant reports whether an invariant that matches no request is a precaution rather than a mistake.
 func (n *neverRun) redundant() bool {
 	isServed := func(method string) bool { return !isUnservedMethod(method) }
 	if len(n.Methods) > 0 && !slices.ContainsFunc(n.Methods, isServed) {

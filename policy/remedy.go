@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// Limits of a suggested Policy and its explanation.
+// Size limits for a suggested Policy and its explanation.
 const (
 	maxIDInName = 40   // bytes
 	maxRemedy   = 2000 // bytes
@@ -49,7 +49,7 @@ func (c *voidCheck) withRemedy(found *voidFinding) string {
 		forbids = append(forbids, forbid.tree)
 	}
 
-	// The permits that keep their access may be enough to make the safeguard ineffective.
+	// Check whether the permits that keep their access would still make the safeguard ineffective.
 	rest := &voidCheck{set: c.set, at: c.at, rule: c.rule, ignored: v.wider, steps: c.steps}
 	if still := rest.firstFinding(); still != nil {
 		forbids = append(forbids, c.requirement(still.void))
@@ -65,7 +65,8 @@ func (c *voidCheck) withRemedy(found *voidFinding) string {
 	return found.text + v.effect(outsiders) + c.advice(cmp.Or(wider, found.wider), forbids...)
 }
 
-// requirement returns a forbid that enforces some safeguards of the permit for the permit's own callers.
+// requirement returns a forbid that enforces the permit's ineffective safeguards (void) for the permit's own
+// callers.
 func (c *voidCheck) requirement(void needs) *ast.Policy {
 	tree := *c.rule.printable()
 	rest, guard := split(tree.Conditions, void)
@@ -99,8 +100,8 @@ func (c *voidCheck) nonMembers(other *rule) []*Slice {
 	return slices.DeleteFunc(c.callersOf(other), func(sl *Slice) bool { return c.appliesTo(c.rule, sl) })
 }
 
-// losses describes the callers other than the permit's own who would lose access through the forbid, and
-// lists the wider permits that allow something that it denies.
+// losses describes the callers, other than the permit's own, who would lose access because of forbid. It also
+// lists the wider permits that allow something that forbid denies.
 func (v *reservation) losses(forbid *rule) (outsiders []string, wider string) {
 	var labels []string
 	for _, other := range v.wider {
@@ -139,7 +140,8 @@ func (c *voidCheck) overrides(forbid, permit *rule, sl *Slice) bool {
 	return found != nil
 }
 
-// callerNames describes the callers in a permit who share a slice, such as the addresses of one list.
+// callerNames describes the callers that a permit names and that share the slice sl, such as the addresses in
+// one email list.
 func (c *voidCheck) callerNames(permit *rule, sl *Slice) (names []string) {
 	for _, named := range namedBy([]*rule{permit}) {
 		for _, who := range c.at.usersLike(named) {

@@ -2,8 +2,8 @@ package policy
 
 import "slices"
 
-// Requirement is a forbid that refuses every caller who lacks MFA, an authentication class or a managed
-// device, such as the policies that the console's form writes. A forbid that exempts some callers is not a
+// Requirement is a forbid that denies every caller who lacks MFA, an authentication class or a managed
+// device, such as the policies that the console's form generates. A forbid that exempts some callers is not a
 // Requirement.
 type Requirement struct {
 	ID       string // ID of the forbid
@@ -12,7 +12,7 @@ type Requirement struct {
 	Devices  []string // the device authorities that it names
 }
 
-// Requirements lists the requirements that forbids place on a route. Do not change the list.
+// Requirements lists the requirements that forbids place on a route. The caller must not modify the result.
 func (s *Set) Requirements(route string) []Requirement {
 	rt := s.routes[route]
 	if rt == nil {
@@ -23,7 +23,8 @@ func (s *Set) Requirements(route string) []Requirement {
 	return rt.requirements
 }
 
-// requirementOf recognizes a requirement by its normal form, so "unless" and "when not" are equivalent.
+// requirementOf returns the Requirement that a rule expresses, if any. It inspects the rule's normal form, so
+// "unless" and "when not" are equivalent.
 func requirementOf(r *rule) (req Requirement, ok bool) {
 	if !r.forbid || r.needs&needSignIn == 0 {
 		return req, false
@@ -57,7 +58,7 @@ func (f *formula) isPathPrefix() bool {
 	return t != nil && t.attribute == "context.http.under" && !t.negated && !t.guard
 }
 
-// holdsWithout reports whether the formula is certain to hold if the selected comparisons are all false.
+// holdsWithout reports whether the formula is guaranteed to be true if all selected comparisons are false.
 func (f *formula) holdsWithout(selected func(*term) bool) bool {
 	switch {
 	case f.term != nil:

@@ -36,8 +36,8 @@ type reservation struct {
 // exception is a permit that keeps its access to the target.
 type exception struct {
 	permit *rule
-	limits []ast.IsNode // further conditions
-	note   string       // describes the limits
+	limits []ast.IsNode // additional conditions on the exception
+	note   string       // describes the limits in messages
 }
 
 // reserve works out how to reserve the target of the permit being checked. It returns nil if the permit
@@ -75,8 +75,9 @@ func (c *voidCheck) reserve() *reservation {
 	return v
 }
 
-// extendsAdminRule reports whether the permit only admits more people to a part of another group's /admin/,
-// such as auditors to /admin/logs/. A permit with a safeguard restricts that part instead.
+// extendsAdminRule reports whether the checked permit only grants additional users a part of another group's
+// admin path, such as /admin/logs/ for auditors. A permit with a safeguard is instead assumed to restrict
+// that part.
 func (v *reservation) extendsAdminRule(other *rule) bool {
 	adminPaths, own := other.adminPaths(), v.rule.valueTerms(needPath|needUnder)
 	return !other.isBroad() && v.rule.needs&needSafeguard == 0 && len(own) > 0 &&
@@ -84,9 +85,9 @@ func (v *reservation) extendsAdminRule(other *rule) bool {
 }
 
 // namedPart returns the conditions for the part of the target that another permit lists explicitly, or nil.
-// only reports that the permit grants no other part of the target.
+// only is true if that permit grants no other part of the target.
 func (v *reservation) namedPart(other *rule) (conditions []ast.IsNode, only bool) {
-	// A broad permit that lists the very same target is the mistake, not an exception.
+	// A broad permit that lists exactly the same target is the mistake being reported, so it gets no exception.
 	repeats := other.isBroad() && v.repeatsTarget(other)
 	kinds := v.selects(v.rule)
 	if kinds == 0 { // the target is a list of methods
@@ -144,7 +145,8 @@ func (v *reservation) repeatsTarget(other *rule) bool {
 	return other.needs&needContext&^compared == 0
 }
 
-// includesMembers reports whether the rules alone show that another permit applies to all the members.
+// includesMembers reports whether the rules prove that another permit applies to all callers of the checked
+// permit.
 func (v *reservation) includesMembers(other *rule) bool {
 	return len(v.members) > 0 &&
 		!slices.ContainsFunc(v.members, func(sl *Slice) bool { return !v.appliesTo(other, sl) })
@@ -168,11 +170,11 @@ func (v *reservation) forbid() *ast.Policy {
 			func(n ast.IsNode) bool { return normalize(n, false).reads&needMethod != 0 })...)
 	}
 
-	// Each exception is a clause of its own, because a forbid loses every clause that names a group when the
-	// user's groups are unknown.
+	// Use a separate clause for each exception, because every clause that names a group is dropped from a
+	// forbid when the user's groups are unknown.
 	for _, e := range v.exceptions {
 		parts := slices.DeleteFunc(append(e.permit.requirements(), e.limits...), func(n ast.IsNode) bool {
-			_, isHas := n.(ast.NodeTypeHas) // the validator needs it in every clause
+			_, isHas := n.(ast.NodeTypeHas) // the validator requires "has" tests in every clause
 			return !isHas && slices.ContainsFunc(implied, func(m ast.IsNode) bool { return reflect.DeepEqual(n, m) })
 		})
 
@@ -195,8 +197,8 @@ func (c *voidCheck) callersOf(permit *rule) []*Slice {
 		func(sl *Slice) bool { return !c.appliesTo(permit, sl) })
 }
 
-// appliesTo reports whether the caller of a slice meets a permit's conditions on the caller. The slice alone
-// does not show that for a Cedar clause that also reads the request.
+// appliesTo reports whether a slice's caller meets a permit's conditions on the caller. Membership in the
+// slice is not sufficient for a Cedar clause that also reads the request.
 func (c *voidCheck) appliesTo(permit *rule, sl *Slice) bool {
 	if listed := slices.Contains(sl.rules, permit); !listed || permit.short {
 		return listed
@@ -221,7 +223,7 @@ func (c *voidCheck) selects(r *rule) (kinds needs) {
 	return kinds
 }
 
-// requirements returns the expressions that must all hold for a rule to match at one of its routes.
+// requirements returns the expressions that must all be true for a rule to match on one of its routes.
 func (r *rule) requirements() []ast.IsNode {
 	p := r.printable()
 	all := []ast.IsNode{scopeCondition(ast.Principal(), p.Principal), scopeCondition(ast.Action(), p.Action)}
@@ -232,7 +234,7 @@ func (r *rule) requirements() []ast.IsNode {
 	return all
 }
 
-// valueTerms returns the rule's comparisons of these attributes with a literal or a pattern.
+// valueTerms returns the rule's terms that compare an attribute in reads with a literal or a pattern.
 func (r *rule) valueTerms(reads needs) (out []*term) {
 	if r.needs&reads == 0 {
 		return nil
@@ -285,10 +287,12 @@ func sharesMethod(a, b *rule) bool {
 	return false
 }
 
-// isBroad reports whether a permit is for anyone, for all who are signed in, or for whole domains.
+// isBroad reports whether a permit applies to anyone, to all authenticated callers, or to entire email
+// domains.
 func (r *rule) isBroad() bool { return len(r.who.ids()) == 0 && len(r.groups) == 0 && r.emails == nil }
 
-// isAdminName recognizes paths and groups such as /wp-admin and okta/administrators.
+// isAdminName reports whether a path or group name suggests administrators, such as /wp-admin or
+// okta/administrators.
 func isAdminName(name string) bool {
 	name = strings.TrimSuffix(strings.TrimSuffix(strings.ToLower(name), "s"), "istrator")
 	head, found := strings.CutSuffix(name, "admin")

@@ -71,7 +71,8 @@ func (x *search) cluesFor(reads needs, terms []*term) clues {
 		}
 
 		c.patterns = append(c.patterns, t.patterns...)
-		if t.reads&needAccount != 0 && reads != needAccount { // as in context.account == principal.email
+		// For comparisons such as context.account == principal.email.
+		if t.reads&needAccount != 0 && reads != needAccount {
 			c.texts = append(c.texts, x.at.Accounts...)
 		}
 
@@ -188,7 +189,7 @@ func (x *search) times(c clues) iter.Seq[change] {
 		})
 }
 
-// schedulesIn returns the schedules that clues name.
+// schedulesIn returns the schedules whose names appear in c.
 func (s *Set) schedulesIn(c clues) []*schedule {
 	return slices.DeleteFunc(slices.Clone(s.schedules), func(schedule *schedule) bool {
 		return !slices.ContainsFunc(c.limits, types.String(schedule.name).Equal)
@@ -301,7 +302,7 @@ func (c clues) ages() []time.Duration {
 		switch v := limit.(type) {
 		case types.Duration:
 			add(v.ToMilliseconds(), time.Millisecond)
-		case types.Long: // as in authAge.toHours() > 8
+		case types.Long: // for conditions such as authAge.toHours() > 8
 			for _, unit := range []time.Duration{time.Millisecond, time.Second, time.Minute, time.Hour,
 				24 * time.Hour} {
 				add(int64(v), unit)
@@ -373,7 +374,7 @@ func (x *search) viewAges(c clues) iter.Seq[change] {
 	return sampled(c.ages(), nil, func(r *Request, age time.Duration) { r.KeyringAge = age })
 }
 
-// regionOf returns the region of a fleet's server if it matters, and otherwise "".
+// regionOf returns the region of a fleet server, or "" if the region does not affect the search.
 func (x *search) regionOf(host string) string {
 	if !x.byRegion {
 		return ""
@@ -456,7 +457,7 @@ func (x *search) accounts(c clues) iter.Seq[change] {
 				return
 			}
 		}
-		yield(func(r *Request) { r.Operation.Account = "" }) // as when a connection opens
+		yield(func(r *Request) { r.Operation.Account = "" }) // no account, as when a connection is opened
 	}
 }
 

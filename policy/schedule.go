@@ -19,7 +19,7 @@ type schedule struct {
 	name     string
 	location *time.Location
 	days     [7]bool
-	from, to int // minutes since midnight; to exceeds a day if the window crosses midnight
+	from, to int // minutes since midnight; the end exceeds 24 hours if the window crosses midnight
 }
 
 const day = 24 * 60

@@ -74,7 +74,7 @@ func (c *shortForm) bad(format string, args ...any) {
 }
 
 // ifPresent guards a clause on an optional attribute. If the attribute is absent, the result is true if deny
-// is set and false otherwise.
+// is set and false otherwise, so that a missing attribute satisfies a deny but not an allow.
 func ifPresent(has, clause ast.Node, deny bool) ast.Node {
 	if deny {
 		return ast.IfThenElse(has, clause, ast.True())

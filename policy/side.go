@@ -109,7 +109,7 @@ type candidate struct {
 	parts    *breakdown
 	index    int // position among the side's rules
 	outcomes []outcome
-	inexact  *term // a term for which samples may miss a value; nil if there is none
+	inexact  *term // a term that the samples may not fully cover, or nil
 }
 
 func (c *candidate) whyInexact() string {
@@ -144,7 +144,8 @@ func (w *walk) begin(sd *side, rules []*rule) (st sideState) {
 	return st
 }
 
-// inexactTerm returns a term of a condition for which the samples may miss a value that matters, or nil.
+// inexactTerm returns a term in a condition whose relevant values the samples may not fully cover, or nil if
+// there is none.
 func (w *walk) inexactTerm(sd *side, r *rule, c *condition) *term {
 	if r.short {
 		return nil
@@ -290,7 +291,7 @@ type evaluation struct {
 	batch *batch
 }
 
-// bits returns the bits of an outcome that the reading sets. asWritten comes first, and sets all bits.
+// bits returns the outcome bits that this reading sets. asWritten is evaluated first, and sets all bits.
 func (e *evaluation) bits() outcome {
 	if e.how == asWritten {
 		return holds
@@ -318,7 +319,8 @@ func (e *evaluation) apply(c *condition, o *outcome) {
 	}
 }
 
-// respells reports whether a decision evaluates a condition a second time.
+// respells reports whether a decision evaluates a condition a second time, with a normalized path or a
+// personal account's real name.
 func (e *evaluation) respells(c *condition) bool {
 	if c.reads&(needPath|needUnder) != 0 {
 		return !e.at.exact

@@ -161,7 +161,7 @@ func (v *review) sitesOf(r *rule, reads needs) []*site {
 	return slices.Clone(sites)
 }
 
-// ruleCheck finds the slips of one rule.
+// ruleCheck finds the likely mistakes (slips) in one rule.
 type ruleCheck struct {
 	search
 	owner Owner
@@ -224,7 +224,8 @@ func (c *ruleCheck) run(f *formula) {
 }
 
 // branch checks the whole rule or one of its alternatives, and then recurses into nested alternatives. beside
-// holds the formulas that must be true together with f. They are known to have a witness on the route known.
+// holds the formulas that must be true together with f, and known is a route on which they already have a
+// witness.
 func (c *ruleCheck) branch(f *formula, beside []*formula, known *site) {
 	if c.tired() {
 		return

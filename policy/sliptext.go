@@ -108,7 +108,7 @@ func noAttribute(has ast.NodeTypeHas) string {
 	return of + " has no such attribute" + names.Suggest(name, siblings)
 }
 
-// ofSites collects names from the routes of the rule.
+// ofSites calls of for each of the rule's routes, and returns the sorted union of the names.
 func (c *ruleCheck) ofSites(of func(*site) []string) (all []string) {
 	for _, at := range c.sites {
 		all = append(all, of(at)...)

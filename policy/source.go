@@ -35,10 +35,10 @@ type Route struct {
 	// not apply to paths below it. Such a permit has to allow requests without a tool, and would therefore
 	// allow every request to those paths.
 	Endpoint string
-	// ConventionalEndpoints also accepts "mcp" below Endpoint, and both paths with a trailing slash.
+	// ConventionalEndpoints also accepts the path "mcp" below Endpoint, and either path with a trailing slash.
 	ConventionalEndpoints bool
 
-	// FleetHosts are the hosts of a route with Operations.Servers. Each begins with "*.".
+	// FleetHosts lists the hosts of a route that sets Operations.Servers. Each host starts with "*.".
 	FleetHosts  []string
 	Allow, Deny []Item
 	File        string // File and Line are used only in messages

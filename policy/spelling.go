@@ -91,7 +91,7 @@ func WithoutFormat(p string) string {
 		return Fold(p[:end])
 	}
 	ending := path.Ext(p)
-	if len(ending) == len(p)-strings.LastIndexByte(p, '/')-1 { // a hidden file
+	if len(ending) == len(p)-strings.LastIndexByte(p, '/')-1 { // a dot file, which has no extension
 		return p
 	}
 	return p[:len(p)-len(ending)]

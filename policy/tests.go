@@ -88,7 +88,7 @@ type Never struct {
 	User      string   `yaml:"user,filled"`
 	Anonymous bool     `yaml:"anonymous,filled"`
 	Route     string   `yaml:"route,filled"`
-	Methods   []string `yaml:"methods,filled,one"` // read, write or verbs
+	Methods   []string `yaml:"methods,filled,one"` // "read", "write" or HTTP methods
 	// /x/ includes everything below /x; /x and =/x match exactly /x.
 	Path       string     `yaml:"path,filled"`
 	IP         netip.Addr `yaml:"ip"`

@@ -1,8 +1,8 @@
 package policy
 
-// decideUnverified reevaluates a request as if the user's unverified email address were verified. That never
-// grants access, but a deny that names the address does apply. If verification is all that is missing, the
-// reason mentions it.
+// decideUnverified reevaluates a request as if the user's unverified email address were verified. This never
+// grants access, but it does enforce a deny that names the address. If only the missing verification prevents
+// access, the denial reason says so.
 func (s *Set) decideUnverified(r *Request, rt *route, d Decision) Decision {
 	if r.Principal.UnverifiedEmail == "" {
 		return d
@@ -22,8 +22,8 @@ func asVerified(r *Request) *Request {
 	return &trusted
 }
 
-// ReadsAddress reports whether a Cedar text reads the e-mail address or its domain. Such a policy may allow
-// more to a user without an address. The short form never does.
+// ReadsAddress reports whether any Cedar policy reads the user's email address or its domain. Such a policy
+// may grant more access to a user without an address. Short-form rules never do.
 func (s *Set) ReadsAddress() bool {
 	for _, r := range s.byID {
 		if !r.short && r.needs&needUser != 0 {

@@ -51,7 +51,7 @@ func (s *Set) VoidConditions(routes []string) (out []Slip) {
 	return out
 }
 
-// voidCheck checks the permits of one route.
+// voidCheck searches one route's permits for ineffective conditions.
 type voidCheck struct {
 	set    *Set
 	at     *site
@@ -87,7 +87,7 @@ func (c *voidCheck) route(name string) (out []Slip) {
 		return nil
 	}
 
-	// Remedies have a budget of their own, so that they never make a result "not proven".
+	// Give remedies a separate step budget, so that computing them never makes a result "not proven".
 	advisor := &voidCheck{set: c.set}
 	for _, c.rule = range permits {
 		if scopeEntity(c.rule.tree.Resource) != rt.entity.UID || c.rule.needs&needSafeguard == 0 {
@@ -131,7 +131,7 @@ func (c *voidCheck) kindOf(who *identity.Identity) string {
 	return c.set.SameAccess(c.at.name(), who)
 }
 
-// sliceOf returns the rules for a caller who has just signed in.
+// sliceOf returns the rules that can apply to a caller who has just signed in.
 func (c *voidCheck) sliceOf(who identity.Identity) *Slice {
 	kind := c.kindOf(&who)
 	if c.slices[kind] != nil {
@@ -212,7 +212,7 @@ func (c *voidCheck) others(sl *Slice) *Slice {
 	return &others
 }
 
-// disjoint reports whether another permit lists only other paths or names than the permit.
+// disjoint reports whether another permit's paths or names do not overlap with the checked permit's.
 func (c *voidCheck) disjoint(other *rule) bool {
 	for _, own := range c.rule.breakdown().conditions {
 		for _, theirs := range other.breakdown().conditions {
@@ -233,8 +233,8 @@ func (c *voidCheck) disjoint(other *rule) bool {
 	return false
 }
 
-// find returns a request that matches the rule only and that accept accepts. If it finds none, unproven
-// explains why such a request may still exist.
+// find searches for a request that matches the given rule (only) and for which accept returns true. If it
+// finds none, unproven explains why such a request may still exist.
 func (c *voidCheck) find(
 	sl *Slice, only *rule, g goal, accept func(*Request, *trial) bool,
 ) (found *Request, unproven string) {
@@ -309,7 +309,8 @@ func (c *voidCheck) uncovered(callers []*Slice, r *rule) (*Slice, *Request) {
 
 		found, unproven := c.find(others, r, findDenied,
 			func(_ *Request, t *trial) bool { return !matchesAny(t, others.rules) })
-		if found != nil || unproven != "" && c.steps >= maxVoidSteps { // route reports an exhausted budget
+		// An exhausted budget is reported by voidCheck.route.
+		if found != nil || unproven != "" && c.steps >= maxVoidSteps {
 			return others, found
 		}
 		c.unproven = cmp.Or(c.unproven, unproven)
@@ -317,7 +318,7 @@ func (c *voidCheck) uncovered(callers []*Slice, r *rule) (*Slice, *Request) {
 	return nil, nil
 }
 
-// voidPart is the permit, or the permit for only one of the values that it lists.
+// voidPart is either the whole permit, or the permit restricted to one of the values that it lists.
 type voidPart struct {
 	rule  *rule
 	value string // such as ` for path "/admin/"`; empty for the whole permit

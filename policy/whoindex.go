@@ -177,7 +177,7 @@ func uniqueRules(rules []*rule) []*rule {
 	return slices.Compact(rules)
 }
 
-// applicable returns the rules that apply to the principal of a trial in some circumstances, sorted by id.
+// applicable returns the rules that can apply to a trial's principal under some circumstances, sorted by ID.
 func (rt *route) applicable(t *trial) []*rule {
 	groups := t.groups
 	if t.parts != nil {

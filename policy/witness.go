@@ -30,12 +30,12 @@ type search struct {
 	// State of the current attempt.
 	at      *site
 	loose   bool
-	second  bool // terms are in their second form, see respeller
+	second  bool // evaluate terms with normalized paths; see respeller
 	request Request
 
 	// A walk needs complete samples: one for each combination of true and false terms. See explore.go.
 	complete bool
-	fixed    needs // see question
+	fixed    needs // attributes that are not varied; see question.fixed
 	byRegion bool  // servers in different regions can get different decisions
 	lists    *nameLists
 	ownNames []string // the caller's personal account on the other side, if any
@@ -153,7 +153,7 @@ func (x *search) weaken(t *term) []*term {
 	switch {
 	case t.reads == readsNothing, t.reads == needAccount && x.at.Accounts != nil,
 		t.reads == needHost && !x.at.hasWildcard():
-		return []*term{t} // all values are tried
+		return []*term{t} // the samples cover every value
 	case t.attribute == "" || t.reads&(readsRoute|needActive) != 0: // routes and tags may be added later
 		return nil
 	case !isLike:
