@@ -32,7 +32,7 @@ const (
 	// restoreDenialsWithin is the timeout for one aggregator. It is long because entire audit logs are read if
 	// denials are missing.
 	restoreDenialsWithin = 10 * time.Minute
-	restoreDenialsFor    = 10 * time.Minute // how long after an election aggregators are retried
+	restoreDenialsFor    = 10 * time.Minute // how long after an election the leader keeps retrying aggregators
 	// restoreDenialsBack is how far a leader searches back from its last known change. It allows for clock
 	// skew, and for earlier leaders that could not reach an aggregator.
 	restoreDenialsBack = 24 * time.Hour
@@ -211,7 +211,7 @@ func (f *forgottenRecords) query(
 	ctx context.Context, client iapmeshv1.AuditServiceClient, node string, kind audit.Kind,
 ) error {
 	latest := f.began.Latest
-	if latest.After(f.began.Since) { // a clock was ahead
+	if latest.After(f.began.Since) { // the timestamp came from a clock that was ahead
 		latest = f.began.Since
 	}
 

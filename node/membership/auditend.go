@@ -24,7 +24,8 @@ const (
 	// may have just transferred leadership.
 	lastReportRounds = 3
 
-	// A deleted node never runs again, so it retries closing its audit log, for example during an election.
+	// Timeout and retry interval for closing a deleted node's audit log. The node never runs again, so it must
+	// retry now, for example during an election.
 	closeDeletedWithin = 5 * time.Second
 	closeDeletedEvery  = time.Second
 )
@@ -105,8 +106,8 @@ func (m *Membership) deletedInView() bool {
 }
 
 func (m *Membership) askIfDeleted(ctx context.Context) bool {
-	// Skip the request for a quarantined or revoked node. It does not state that the node has stopped serving,
-	// so it would withdraw the node's earlier confirmation.
+	// Do not ask if this node is quarantined or revoked. This status request does not report that the node has
+	// stopped serving, so it would withdraw the node's earlier confirmation that it has.
 	if v := m.Source.Load(); v != nil {
 		if own := v.Keyring.Node(m.Identity.NodeID); own != nil && !own.Trusted() {
 			return false

@@ -62,7 +62,7 @@ func (m *Membership) requestStatus(
 			req.Succession = active.Succession
 		}
 	} else {
-		req.Stopped = m.search.handedOver.Load() // before that, the view may still be loading
+		req.Stopped = m.search.handedOver.Load() // until handedOver is set, the view may still be loading
 	}
 
 	resp, err := iapmeshv1.NewEnrollServiceClient(s.client).MembershipStatus(ctx, req)

@@ -266,7 +266,7 @@ func (m *Membership) reportDenials(
 		part := left[:oneCall(left)]
 		err := m.sendReport(ctx, s,
 			&iapmeshv1.DenialReport{Denials: part, Offset: uint32(progress.sent), Last: len(part) == len(left)})
-		if fault.Is(err, fault.NotFound) && progress.sent > 0 { // the leader has changed
+		if fault.Is(err, fault.NotFound) && progress.sent > 0 { // the leader has changed, so start over
 			progress.sent = 0
 			continue
 		}

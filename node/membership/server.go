@@ -20,8 +20,8 @@ import (
 // maxAnswer limits the size of a response from a server that may not be verified yet.
 const maxAnswer = 64 << 10
 
-// server is an open connection over the join protocol. The peer has proved only that it holds the private key
-// for key.
+// server is an open connection to another node over the join protocol. The peer is not trusted yet: it has
+// only proved that it owns the public key in the key field.
 type server struct {
 	address    string
 	id, region string // as claimed by its certificate

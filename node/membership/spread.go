@@ -11,7 +11,8 @@ import (
 // restored. Each query costs a TLS handshake. After an election all nodes are in this state, and their
 // queries could overload the control nodes so that none gets a response.
 
-// askPerNode is each node's share of a query round. A round for 5,000 nodes takes 30 seconds.
+// askPerNode is the time that each node adds to a round of status queries. A round for 5,000 nodes takes 30
+// seconds.
 const askPerNode = 6 * time.Millisecond
 
 // queryPacer paces one node's status queries. The zero value is the state of a connected node.

@@ -6,8 +6,8 @@ import (
 	"net/http"
 )
 
-// brandSlot is the placeholder for the organization's name and logo. A single-sheet page has it above the
-// sheet, and other pages place it with {{template "brand"}}.
+// brandSlot is the placeholder for the organization's name and logo. The default layout puts it above the
+// content. A page with its own layout places it with {{template "brand"}}.
 const (
 	brandSlot = `<span class="owner"></span>`
 	brandText = `{{define "brand"}}` + brandSlot + `{{end}}`

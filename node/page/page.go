@@ -110,9 +110,9 @@ type sources struct {
 	events, images bool
 }
 
-// Parse returns the page for an html/template text. The text must define "title", and either "body" for the
-// content of a single-sheet page or "page" for the entire visible page. Like template.Must, Parse panics on
-// an error, because the text is part of the program.
+// Parse parses html/template text into a page. The text must define "title", and either "body" for content
+// within the default layout or "page" for the entire visible page. Like template.Must, Parse panics on an
+// error, because the text is part of the program.
 func Parse(text string) Template {
 	t := Template{html: template.Must(template.Must(template.New("frame").Parse(frame)).Parse(text))}
 	if strings.Contains(text, "<script ") {
@@ -222,7 +222,7 @@ func (m Message) Whom() []Link {
 	return append(parts, Link{Text: contact[at:]})
 }
 
-// Write renders the message as the response. See Template.Write for code.
+// Write renders the message as the response, with code as the value of ResponseHeader.
 func (m Message) Write(w http.ResponseWriter, status int, code string) {
 	switch {
 	case len(m.Frames) == 0:
@@ -234,7 +234,7 @@ func (m Message) Write(w http.ResponseWriter, status int, code string) {
 	}
 }
 
-// These are parsed once and never change.
+// The templates for a Message, without and with the Continue button. Each is parsed once and never modified.
 var (
 	message   = lazy.Parse(Parse, messagePage(""))
 	continued = lazy.Parse(Parse, messagePage(continueButton))

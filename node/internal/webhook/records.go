@@ -70,7 +70,7 @@ func waiting(v *state.View, now time.Time) []*iapmeshv1.WebhookMessage {
 	})
 }
 
-// obsolete is a record to delete.
+// obsolete is a webhook record that can be deleted from the replicated state.
 type obsolete struct {
 	key     string
 	dropped *iapmeshv1.WebhookMessage // set if the record is an undelivered emergency message

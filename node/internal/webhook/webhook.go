@@ -70,7 +70,7 @@ type receiver struct {
 	accepted map[string]bool
 }
 
-// delivery is a message for a target.
+// delivery is a message together with the target that it is sent to.
 type delivery struct {
 	group   string
 	target  target
