@@ -23,7 +23,7 @@ import (
 )
 
 const (
-	// Window is how many bytes of a body a user's client may send before the handler reads them.
+	// Window is how many body bytes a client may send before the handler reads them.
 	Window = 1 << 20
 
 	// maxStreams is far more streams than a server accepts. Only a client that ignores refused streams reaches
@@ -55,7 +55,7 @@ func NewConn(c net.Conn) *Conn { return &Conn{Conn: c, bodies: map[uint32]body{}
 
 type connKey struct{}
 
-// Context returns the context for the connection's requests, which StreamOf needs.
+// Context returns a context for the connection's requests. StreamOf works only on requests that use it.
 func (c *Conn) Context(parent context.Context) context.Context {
 	return context.WithValue(parent, connKey{}, c)
 }
@@ -188,8 +188,8 @@ func StreamOf(r *http.Request) (Stream, bool) {
 	return Stream{conn, uint32(v.Uint())}, true
 }
 
-// Watch calls notify with the number of body bytes that have arrived: once now, and again before the server
-// buffers more. The first call may overlap with later ones. The caller must call Unwatch.
+// Watch calls notify with the number of body bytes received so far: once immediately, and again each time
+// before the server buffers more. The first call may overlap with later ones. The caller must call Unwatch.
 func (s Stream) Watch(notify func(received int64)) {
 	s.conn.mu.Lock()
 	received := s.conn.bodies[s.id].received

@@ -75,8 +75,8 @@ func (r *review) cacheOverrides(ctx context.Context) (notices []Notice) {
 	return notices
 }
 
-// consoleCertificates finds the console hosts that an ACME certificate covers. Proxies get the private keys
-// of these certificates.
+// consoleCertificates finds the console hosts that an ACME certificate covers. This is a risk because proxies
+// receive the private keys of those certificates.
 func (r *review) consoleCertificates() (notices []Notice) {
 	settings := r.config.Settings
 	if settings == nil || settings.ACME == nil {

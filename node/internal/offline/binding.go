@@ -31,7 +31,7 @@ const (
 	ParamSignature = "signature"
 )
 
-// Extras are the fields that a proxy adds to its JSON responses for a CLI that sent ParamStatement.
+// Extras holds the fields that a proxy adds to its JSON responses for a CLI that sent ParamStatement.
 type Extras struct {
 	// Statement is a token that grants no access by itself. Combined with a signature, it can be exchanged for
 	// tokens for any host.

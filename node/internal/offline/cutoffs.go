@@ -59,7 +59,7 @@ func (c Cutoff) AddTo(old *iapmeshv1.SignInCutoffs, now time.Time) *iapmeshv1.Si
 // Status is a token's status according to the cutoff list.
 type Status int
 
-// The statuses, from best to worst.
+// The possible values of Status, from best to worst.
 const (
 	Current  Status = iota
 	Outdated        // the identity has changed, or the token predates the oldest retained entries
@@ -105,7 +105,8 @@ func MayLeadUntracked(n *keyring.Node) bool {
 		!slices.Contains(n.Features, feature.OfflineSignIns)
 }
 
-// IncompleteUntil returns the record that makes Tracked false for all confirmations up to a revision.
+// IncompleteUntil returns a record that makes Tracked return false for all confirmations up to the given
+// revision.
 func IncompleteUntil(at revision.Revision) *iapmeshv1.SignInCutoffs {
 	return &iapmeshv1.SignInCutoffs{Shard: globalShard, IncompleteUntil: state.RevisionProto(at)}
 }

@@ -50,7 +50,7 @@ func New(t *txn.Tx, kind, by string, scope ...string) *iapmeshv1.Operation {
 	}
 }
 
-// Put adds an operation to a commit.
+// Put adds a write of op to the transaction.
 func Put(t *txn.Tx, op *iapmeshv1.Operation) error {
 	value, err := proto.Marshal(op)
 	if err != nil {
@@ -97,7 +97,7 @@ type Order func(*txn.Tx) (*iapmeshv1.Operation, error)
 // makes to op are persisted.
 type Step func(t *txn.Tx, op *iapmeshv1.Operation) (more bool, err error)
 
-// Act makes one commit, as txn.Writer.Act does.
+// Act performs one commit, like txn.Writer.Act.
 type Act func(ctx context.Context, what string, decide func(*txn.Tx) error) (revision.Revision, error)
 
 // Run tracks the work on an operation by one request, or by one round of the leader's background task.
@@ -131,8 +131,8 @@ func (r *Run) Detail(detail map[string]string) map[string]string {
 	return detail
 }
 
-// Next commits one step. A request's first step joins the stored operation, if an earlier request with the
-// same scope left one.
+// Next commits one step. If an earlier request with the same scope left a stored operation, a request's first
+// step resumes that operation.
 func (r *Run) Next(ctx context.Context, what string, act Act, step Step) error {
 	var op *iapmeshv1.Operation
 	var more bool

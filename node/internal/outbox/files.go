@@ -30,7 +30,7 @@ const (
 	maxFileSize = 2 * maxEntrySize
 )
 
-// header is the first line of a decrypted file, as JSON. The request follows it, as protobuf.
+// header is the first line of a decrypted file, encoded as JSON. The protobuf-encoded request follows.
 type header struct {
 	Version uint64    `json:"version"`
 	Kind    kind      `json:"kind"`

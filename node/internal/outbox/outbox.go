@@ -45,7 +45,7 @@ const (
 var ErrFull = fault.New(fault.Unavailable, "the outbox is full: too many requests are waiting for the leader")
 
 // ErrNotStored is returned by Config.Leader or Config.Consents if the leader has committed a revocation that
-// this node could not write to disk. The request counts as delivered, but its entry stays and is retried.
+// this node could not write to disk. The request counts as delivered, but its entry is kept and retried.
 var ErrNotStored = fault.New(fault.Internal, "the revocation is committed, but this node cannot save it")
 
 // Result indicates how far a request has progressed. Greater values are better.

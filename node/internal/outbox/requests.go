@@ -142,7 +142,7 @@ func (o *Outbox) pendingSignIns(id string) []string {
 	return ids
 }
 
-// SignOutUnverified queues the sign-out of a client that has only a renewal secret. It takes effect when the
+// SignOutUnverified queues a sign-out for a client that has only a renewal secret. It takes effect once the
 // leader has verified the secret.
 func (o *Outbox) SignOutUnverified(ctx context.Context, id, host, secret string) Result {
 	req := &iapmeshv1.RenewSessionRequest{SessionId: id, Host: host, Secret: secret}
@@ -236,7 +236,7 @@ func (o *Outbox) verifySignOut(ctx context.Context, req *iapmeshv1.RenewSessionR
 	resp, err := o.cfg.Leader.RenewSession(ctx, req.SessionId, req.Host, req.Secret)
 	switch {
 	case fault.Is(err, fault.Unauthenticated) && !signInPending:
-		return nil // the secret is wrong, or the sign-in has ended
+		return nil // the secret is wrong, or the sign-in has already ended
 	case err != nil:
 		return err
 	case o.SignOut(ctx, req.SessionId, resp.GetIdentity().GetSubject(), "") == Unsaved:

@@ -47,7 +47,7 @@ type attempt struct {
 	conn        *http1Conn
 	ticket      ticket
 	pipelined   bool
-	canFailOver bool // the request was not written yet, or has an expiry
+	canFailOver bool // the request has not been written yet, or carries an expiry
 }
 
 type attemptKey struct{}
@@ -159,7 +159,7 @@ func (a *attempt) send(t *http.Transport) (*http.Response, error) {
 	return res, err
 }
 
-// checkConn pings the connection, and returns nil once the peer has answered. If the request can be
+// checkConn pings the connection, and returns nil once the peer has responded. If the request can be
 // pipelined, checkConn calls write right after sending the ping.
 func (a *attempt) checkConn(write func()) error {
 	p, ctx := a.pool, a.request.Context()

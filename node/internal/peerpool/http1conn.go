@@ -14,7 +14,7 @@ import (
 
 const maxPingBytes = 16 << 10 // size limit for a ping response
 
-// http1Conn is an HTTP/1.1 connection that can send pings between requests. It hides their responses from
+// http1Conn is an HTTP/1.1 connection that can send pings between requests. It hides the ping responses from
 // net/http, which always has a Read pending on an idle connection.
 type http1Conn struct {
 	net.Conn

@@ -162,7 +162,7 @@ func (p *Pool) dialLane(ctx context.Context, l *lane) (net.Conn, error) {
 	}
 	return &windowConn{Conn: c, heard: heard, streams: map[uint32]*transfer{}, closed: sync.OnceFunc(func() {
 		if l.conns.Add(-1) == 0 {
-			go p.disconnected(l) // net/http may hold its locks
+			go p.disconnected(l) // in a goroutine, because net/http may hold its locks
 		}
 	})}, nil
 }
@@ -175,7 +175,7 @@ func (p *Pool) disconnected(l *lane) {
 	// If lanes time out together, the first one to get here has already started reopening the others.
 	expected := timedOut || l.opening || !slices.Contains(p.lanes, l)
 	if timedOut {
-		p.fill(time.Now()) // other lanes may have had traffic
+		p.fill(time.Now()) // other lanes may have had recent traffic
 	}
 	p.mu.Unlock()
 

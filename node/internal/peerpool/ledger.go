@@ -9,7 +9,8 @@ import (
 )
 
 const (
-	// ledgerRetention is longer than TCP keeps retransmitting a request.
+	// ledgerRetention is how long tickets are remembered. It exceeds the time for which TCP retransmits a
+	// request.
 	ledgerRetention = time.Hour
 
 	// These limits apply per sender. When they are exceeded, the ledger refuses withdrawals, but never

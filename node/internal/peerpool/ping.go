@@ -14,7 +14,8 @@ const (
 	pingPath = "/.iapmesh/ping"
 	pingWait = 2 * time.Second
 
-	// Both headers hold Unix milliseconds on the peer's clock, so the two clocks need not agree.
+	// headerClock and headerExpires hold Unix milliseconds on the peer's clock, so the two clocks need not
+	// agree.
 	headerClock   = "X-Iapmesh-Clock"   // in the response
 	headerExpires = "X-Iapmesh-Expires" // in the ping
 

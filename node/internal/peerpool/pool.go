@@ -44,8 +44,8 @@ const (
 	// extraCost estimates the memory of an idle connection, in bytes.
 	extraCost = 64 << 10
 
-	// A quiet lane sends an HTTP/2 ping after pingEvery, and a connection is lost if a ping stays unanswered for
-	// lostAfter. TCP doubles its retransmission timeout, so an outage of 7 s can delay a ping by 15 s.
+	// A quiet lane sends an HTTP/2 ping after pingEvery, and a connection is considered lost if a ping goes
+	// unanswered for lostAfter. TCP doubles its retransmission timeout, so a 7s outage can delay a ping by 15s.
 	pingEvery = 5 * time.Second
 	lostAfter = 16 * time.Second
 	// staleAfter is how long a lane may be silent and still get new requests. During a short outage, requests
@@ -243,8 +243,8 @@ func (p *Pool) pause() {
 	p.pausedUntil = time.Now().Add(sweepEvery)
 }
 
-// suspect closes idle connections after a sign that the peer is stopping or has vanished. The next request
-// then dials, and a dial can fail over quickly and safely.
+// suspect closes idle connections when there is evidence that the peer is shutting down or gone. The next
+// request then dials, and a dial can fail over quickly and safely.
 func (p *Pool) suspect() {
 	p.pause()
 

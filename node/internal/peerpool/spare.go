@@ -10,10 +10,12 @@ import (
 )
 
 const (
-	// Replacing a spare connection takes several round trips, during which more tunnels can open.
+	// Several spares are kept because replacing one takes several round trips, during which more tunnels can
+	// open.
 	eagerSpares = 4
 	maxSpares   = 6
-	// maxSpareAge keeps a long-lived tunnel from starting on a connection with outdated certificates.
+	// maxSpareAge limits the age of a spare, so that a long-lived tunnel does not start on a connection with
+	// outdated certificates.
 	maxSpareAge = 2 * time.Minute
 )
 

@@ -20,7 +20,7 @@ const ticketPrefix = "ticket="
 //
 // When a connection is reset or goes silent, the sender cannot tell whether the request has arrived. So the
 // sender withdraws the ticket over another connection. If the peer's Ledger confirms that the ticket has not
-// arrived and will be refused, the request can be retried whatever its method.
+// arrived and will be rejected, the request can be retried regardless of its method.
 type ticket struct {
 	number uint64
 	issued time.Time

@@ -59,7 +59,7 @@ type transfer struct {
 	ended       bool
 }
 
-// sendOnLane sends a request over HTTP/2, and retries it once if its connection turns out to have been dead.
+// sendOnLane sends a request over HTTP/2, and retries it once if the connection turns out to be dead.
 func (p *Pool) sendOnLane(route string, r *http.Request) (*http.Response, error) {
 	grpc := IsGRPCStream(r)
 
@@ -290,7 +290,7 @@ func (t *transfer) Read(b []byte) (int, error) {
 }
 
 func (t *transfer) Close() error {
-	if t.closed.Swap(true) { // net/http would credit the unread bytes to the connection again
+	if t.closed.Swap(true) { // a second Close would credit the unread bytes to the connection twice
 		return nil
 	}
 

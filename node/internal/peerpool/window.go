@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/h2frame"
 )
 
-// A response's flow-control window is how much can arrive in one round trip, and also how much memory the
-// response takes if its client stops reading.
+// A response's flow-control window limits how much data can arrive per round trip, and also how much memory
+// the response uses if its client stops reading.
 const (
 	firstWindow = 1 << 20
 	maxWindow   = 6 << 20

@@ -1,5 +1,5 @@
-// Package privatekeys finds and hides PEM private keys in the JSON or YAML of a resource. Apply refuses such
-// keys, but older releases stored them. Callers decide who may see one.
+// Package privatekeys finds and redacts PEM private keys in the JSON or YAML of a resource. Apply rejects
+// such keys, but older releases stored them. Callers decide who may see a key.
 package privatekeys
 
 import "github.com/iapmesh/iapmesh/internal/text/lazy"

@@ -166,14 +166,15 @@ func (s *Set[T]) Get(pivot Item[T]) (value T) {
 	return value
 }
 
-// All yields all values in order. The set must not be modified meanwhile.
+// All yields all values in order. The set must not be modified during iteration.
 func (s *Set[T]) All() iter.Seq[T] {
 	return func(yield func(T) bool) {
 		s.ascend(0, 0, func(item Item[T]) bool { return yield(item.Value) })
 	}
 }
 
-// From yields the items that are not less than a pivot, in order. The set must not be modified meanwhile.
+// From yields the items that are not less than pivot, in order. The set must not be modified during
+// iteration.
 func (s *Set[T]) From(pivot Item[T]) iter.Seq[Item[T]] {
 	return func(yield func(Item[T]) bool) {
 		c, i, _ := s.search(pivot)

@@ -20,10 +20,13 @@ import (
 )
 
 const (
-	surveyEvery  = 10 * time.Second // while no running control node is blocked and the leader has all keys
-	recheckEvery = 5 * time.Second  // otherwise; also the time limit of a survey
-	// confirmations is how many consecutive surveys must find a successor, so that a brief fault causes no
-	// election.
+	// surveyEvery is the interval between surveys while no running control node is blocked and the leader has
+	// all keys.
+	surveyEvery = 10 * time.Second
+	// recheckEvery is the interval between surveys otherwise, and also the timeout for one survey.
+	recheckEvery = 5 * time.Second
+	// confirmations is how many consecutive surveys must find a successor, so that a brief fault does not cause
+	// an election.
 	confirmations = 3
 	// runningWithin is how recent a control node's last report must be for the node to count as running.
 	runningWithin = 3 * time.Second

@@ -14,8 +14,8 @@ const (
 )
 
 // minGain is the net witness weight that a handover must gain. A control node has this weight, as does a
-// proxy that is the only one in the sample. Otherwise each proxy has half of it, so a single proxy cannot
-// move the leader.
+// proxy that is the only one in the sample. Otherwise each proxy has half of it, so one proxy among several
+// cannot trigger a handover.
 const minGain = 2
 
 // witness is a node that probes the control nodes, with its results.
@@ -41,7 +41,8 @@ func chooseWitnesses(k *keyring.Snapshot) []*witness {
 		}
 	}
 
-	// Silent proxies come last: most of them are gone, but some may be the ones that cannot reach the leader.
+	// Sample silent proxies last. Most of them are gone, but some may be silent because they cannot reach the
+	// leader.
 	var heard, silent []*keyring.Node
 	for _, n := range k.TrustedNodes() {
 		if n.Silent {

@@ -15,7 +15,8 @@ const (
 	pollInterval = 250 * time.Millisecond
 )
 
-// Server evaluates readiness on demand, so its answers are never stale and an idle node does no work.
+// Server implements the gRPC health service. It evaluates readiness on demand, so its responses are never
+// stale and an idle node does no work.
 type Server struct {
 	healthv1.HealthServer // handles all other service names
 	ready                 func() bool

@@ -69,7 +69,7 @@ func parseContents(plain []byte) (c contents) {
 	return c
 }
 
-// ErrOvertaken stops an attempt when another attempt of the same call has committed first.
+// ErrOvertaken aborts an attempt when another attempt of the same call has committed first.
 var ErrOvertaken = fault.New(fault.Unavailable, "an earlier attempt of this call has committed: try again")
 
 // Request identifies a call.

@@ -11,8 +11,8 @@ type NamedValue struct {
 	Data []byte
 }
 
-// Values records the first 64 KiB of each value, as the only events of a request. It skips empty values, and
-// does nothing unless the route records content.
+// Values records the first 64 KiB of each value. They must be the request's only events. It skips empty
+// values, and does nothing unless the route records content.
 func Values(p Permit, values ...NamedValue) error {
 	if !p.RecordsContent() {
 		return nil

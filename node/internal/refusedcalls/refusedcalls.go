@@ -118,9 +118,9 @@ func (c call) isRefusal() bool {
 	return denied && row.Mutates && !c.isDryRun()
 }
 
-// isProbe reports whether a call is a read that is part of the role's normal work. The CLI, Terraform and the
-// Go client try to read the status and the nodes, and continue without them for an editor. Viewers run doctor
-// along with status.
+// isProbe reports whether a refused read is expected in the role's normal work. The CLI, Terraform and the Go
+// client try to read the status and the nodes, and continue without them if the caller is an editor. Viewers
+// run doctor along with status.
 func (c call) isProbe(role keyring.AdminRole) bool {
 	switch c.method {
 	case iapmeshv1.ClusterService_GetStatus_FullMethodName, iapmeshv1.NodeService_ListNodes_FullMethodName:

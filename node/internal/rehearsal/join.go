@@ -18,8 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// IsForLaterJoins reports whether a key is meant to admit replacements: it has --leave-after, or unlimited
-// uses. Any other key is expected to expire or to be used up. k may be nil.
+// IsForLaterJoins reports whether a key is meant to admit replacement nodes, meaning that it has
+// --leave-after or unlimited uses. Any other key is expected to expire or be used up. k may be nil.
 func IsForLaterJoins(k *keyring.Key) bool {
 	return k != nil && k.Service == "" && (k.LeaveAfter > 0 || k.MaxUses == 0)
 }
@@ -154,7 +154,8 @@ func leaderWarns(s *keyring.Snapshot, key *keyring.Key, now time.Time) bool {
 		func(w *iapmeshv1.Warning) bool { return w.Subject == key.ID })
 }
 
-// dryRun tries the addresses, and asks a control node whether it would admit the replacement.
+// dryRun checks that the join addresses are reachable, and asks a control node whether it would admit the
+// replacement.
 func (j Join) dryRun(ctx context.Context, r enroll.Request) error {
 	err := reachAny(ctx, r)
 	if err != nil {
@@ -175,7 +176,7 @@ func (j Join) dryRun(ctx context.Context, r enroll.Request) error {
 
 	_, err = r.Check(ctx, &iapmeshv1.CheckJoinBody{Roles: state.RolesProto(j.Roles), Region: j.Region}, 0)
 	switch {
-	// Exhausted means max_active, since the view already shows the remaining uses.
+	// Exhausted can only mean max_active, since the view already shows whether uses remain.
 	case err == nil, fault.Is(err, fault.Exhausted):
 		return nil
 	case fault.Is(err, fault.Unavailable), ctx.Err() != nil: // no leader, or a rate limit
@@ -184,7 +185,7 @@ func (j Join) dryRun(ctx context.Context, r enroll.Request) error {
 	return fmt.Errorf("a replacement could not join, because the mesh refuses a dry run: %w", err)
 }
 
-// isSpent reports whether a token has admitted a node already, or has expired in its file.
+// isSpent reports whether a token has already admitted a node, or comes from a file and has expired.
 func (j Join) isSpent(token string) bool {
 	digest, expires, ok := jointoken.Peek(token)
 	if !ok {

@@ -100,7 +100,7 @@ func (t *Trial) Request() <-chan struct{} {
 	return t.requested
 }
 
-// Suspect schedules an attempt soon, because something else indicates a problem.
+// Suspect schedules an early attempt. Call it when something else indicates a problem.
 func (t *Trial) Suspect() { t.suspect.Store(true) }
 
 // Run runs a round of checks periodically until ctx is canceled.

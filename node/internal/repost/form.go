@@ -40,7 +40,7 @@ type Form struct {
 
 type field struct{ name, value []byte }
 
-// Check returns ErrType or ErrTooLarge if the headers of a request already rule out its form.
+// Check returns ErrType or ErrTooLarge if the request's headers already show that its form is unacceptable.
 func Check(r *http.Request) error {
 	mediaType, _, err := mime.ParseMediaType(r.Header.Get("Content-Type"))
 	switch {

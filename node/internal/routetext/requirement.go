@@ -8,14 +8,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// cedarCondition matches a condition that configedit.Require writes, as the policy engine quotes it.
+// cedarCondition matches a condition written by configedit.Require, in the form in which the policy engine
+// prints it.
 var cedarCondition = lazy.MustCompile( // read-only
 	`when \{ context\.http\.under\.contains\("([^"\\]+)"\) \}|` +
 		`unless \{ context\.session has mfaAge && context\.session\.mfaAge <= duration\("([^"]+)"\) \}|` +
 		`unless \{ context\.session\.devices\.contains\("([^"\\]+)"\) \}`)
 
-// parseCondition returns the path to which a condition limits a forbid policy, or the proof that exempts a
-// request from it. Both are empty for any other condition.
+// parseCondition returns the path to which a condition limits a forbid policy, or a description of the proof
+// (MFA or a device) that exempts a request from the policy. Both are empty for any other condition.
 func parseCondition(cedar string) (path, proof string) {
 	match := cedarCondition.FindStringSubmatch(cedar)
 	if match == nil || match[0] != cedar {
@@ -53,8 +54,8 @@ func Requirement(conditions []string) string {
 	return cmp.Or(scope, "access") + " requires " + required
 }
 
-// InWords replaces the Cedar conditions of requirements in a text with plain English, because someone who
-// used the console's form has never seen that Cedar. Other conditions are left as their author wrote them.
+// InWords replaces the Cedar conditions of requirements in text with plain English, because someone who used
+// the console's form has never seen that Cedar. Other conditions are left unchanged.
 func InWords(text string) string {
 	return cedarCondition.ReplaceAllStringFunc(text, func(condition string) string {
 		switch path, proof := parseCondition(condition); {

@@ -26,8 +26,8 @@ type Config struct {
 	Registerer prometheus.Registerer
 }
 
-// Queue holds searches in memory until their records are written. Before a search runs, it is either in the
-// audit log or in the node's own log, so not even a crash loses it silently.
+// Queue holds searches in memory until their records are written. Before a search runs, it has been written
+// to either the audit log or the node's own log, so even a crash cannot lose it silently.
 type Queue struct {
 	cfg     Config
 	waiting chan *entry

@@ -48,8 +48,8 @@ type Recorder interface {
 	RecordSearch(Search)
 }
 
-// Record returns the audit record of the search. The filter is only a detail, so a search for a user, request
-// or key never matches it.
+// Record returns the audit record for the search. The filter is stored only as a detail, so searching for a
+// user, request or key never matches this record through its filter.
 func (s Search) Record(now time.Time) *audit.Record {
 	detail := map[string]string{"action": s.Action, "filter": phrase.Clip(s.Filter, maxFilter)}
 	if now.Sub(s.Time).Abs() > lateAfter {

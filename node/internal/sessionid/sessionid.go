@@ -35,8 +35,8 @@ func hash(secret string) string {
 	return base32.StdEncoding.EncodeToString(sum[:])[:half]
 }
 
-// Next returns a new ID for the browser whose last session was previous. If previous is empty, the ID starts
-// a new browser.
+// Next returns a new ID for the browser whose last session was previous. If previous is empty, the ID
+// identifies a new browser.
 func Next(previous string) string {
 	id := rand.Text()[:length]
 	if len(previous) != length {

@@ -173,8 +173,8 @@ func (n Needs) Routes(keys ...*keyring.SigningKey) []string {
 	return routes
 }
 
-// InForce lists the CAs of the given recipient groups that are active, about to become active, or recently
-// retired.
+// InForce lists the CAs of the given recipient groups that sign now, will sign, or have recently stopped
+// signing.
 func InForce(s *keyring.Snapshot, groups ...string) []*keyring.SigningKey {
 	return slices.DeleteFunc(s.VerifyingKeys(keyring.SigningSSH),
 		func(k *keyring.SigningKey) bool { return !slices.Contains(groups, GroupOf(k)) })

@@ -23,8 +23,9 @@ type Change struct {
 	Users  func() ([]identity.Identity, error) // called only if the change names or drops a group
 }
 
-// Findings warns if naming or dropping a group affects users with many groups on routes that are not edited.
-// Their sessions may be interrupted, or an application may receive different groups.
+// Findings warns if adding or removing a reference to a group affects users with many groups on routes that
+// the change does not edit. Their sessions may be interrupted, or an application may receive different
+// groups.
 func (c Change) Findings() (interruptions, assertedGroups finding.List) {
 	providers := slices.DeleteFunc(slices.Sorted(maps.Keys(c.Next.Providers)), func(name string) bool {
 		return c.View.Config.Providers[name] == nil ||

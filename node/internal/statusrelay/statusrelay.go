@@ -1,12 +1,12 @@
 // Package statusrelay answers status requests on control nodes that are not the leader. A follower fetches
-// the status from the leader, or builds a partial status from its own view if it cannot reach one.
+// the status from the leader, or builds a partial status from its own view if it cannot reach the leader.
 //
 // The follower calls the leader under its own identity, so the leader never sees the administrator. The
 // follower therefore releases the leader's status only after authorizing the administrator against a view
 // that is at least as new as that status. See docs/decisions/0121-any-control-node-answers-status.md.
 //
-// A control node whose certificate lacks the shared name renews it once per connection to a leader, until an
-// upgraded leader issues the name.
+// A control node whose certificate lacks the name that all control nodes share renews the certificate once
+// per connection to a leader, until an upgraded leader includes the name.
 package statusrelay
 
 import (
@@ -35,7 +35,8 @@ const (
 	fetchTimeout   = 10 * time.Second // the status of a large mesh can be many megabytes
 	catchUpTimeout = 2 * time.Second
 
-	// maxFetches keeps callers from using up the connections that the leader allows this node.
+	// maxFetches limits concurrent fetches, so that callers cannot use up the connections that the leader
+	// allows this node.
 	maxFetches = 64
 )
 
@@ -170,8 +171,8 @@ func serverName(ctx context.Context) string {
 	return ""
 }
 
-// Server serves GetStatus to other control nodes on the leader. It never relays, so a request cannot loop
-// between nodes that disagree about the leader.
+// Server runs on the leader and serves GetStatus to other control nodes. It never relays, so a request cannot
+// loop between nodes that disagree about the leader.
 type Server struct {
 	iapmeshv1.UnimplementedClusterServiceServer
 

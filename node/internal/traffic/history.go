@@ -53,7 +53,8 @@ func bucketStart(i int) float64 {
 const (
 	hourIntervals = 60
 	dayIntervals  = 48
-	// spareSlots keeps the oldest interval available to a control node whose clock is slightly behind.
+	// spareSlots is the number of extra slots in each ring. They keep the oldest interval available to a
+	// control node whose clock is slightly behind.
 	spareSlots = 2
 )
 
@@ -100,7 +101,7 @@ type rings struct {
 type slot struct {
 	interval uint32 // counted from the Unix epoch
 	results  [numResults]uint32
-	relayed  uint32 // how many of the results belong to requests that another proxy counts
+	relayed  uint32 // the number of results whose requests are counted by another proxy
 	latency  [latencyBuckets]uint32
 }
 
@@ -120,7 +121,8 @@ func (h *History) Add(now time.Time, result Result, latency time.Duration) {
 	h.add(now, result, latency, 0)
 }
 
-// AddResult counts an error or a refusal, but not its request, which another proxy counts as Served.
+// AddResult counts an error or a refusal without counting a request, because another proxy counts that
+// request as Served.
 func (h *History) AddResult(now time.Time, result Result) { h.add(now, result, NoLatency, 1) }
 
 func (h *History) add(now time.Time, result Result, latency time.Duration, relayed uint32) {

@@ -40,7 +40,8 @@ func Dialing(dial func(*keyring.Node) (*grpc.ClientConn, error)) Ask {
 type Reader struct {
 	Ask    Ask
 	Window Window
-	// Nodes includes former nodes, whose counts are lost. In a large mesh, only the first proxies are asked.
+	// Nodes includes former nodes, whose counts are lost. In a large mesh, only the first maxProxies proxies
+	// are queried.
 	Nodes []*keyring.Node
 }
 
@@ -49,7 +50,7 @@ type Series struct {
 	Total      Counts
 	Intervals  []Interval
 	Unanswered []string // sorted names of the proxies that are unreachable or run an older release
-	Skipped    int      // proxies that were not asked, because there are too many
+	Skipped    int      // the number of proxies not queried because there are too many
 }
 
 // Interval is one step of a Series.

@@ -234,7 +234,7 @@ func (k *check) sharedAddresses() {
 	}
 }
 
-// escapes reports whether a user is not covered by the deny rules of a route or policy.
+// escapes reports whether the deny rules of a route or policy fail to cover a user.
 func escapes(who *identity.Identity, spec resource.Spec) bool {
 	if route, ok := spec.(*resource.Route); ok && !route.Takes(who.Provider()) {
 		return false

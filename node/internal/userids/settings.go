@@ -28,7 +28,7 @@ const signInHost = "sign_in_host of Settings"
 var effects = map[string]effect{
 	"kind":              changesNothing,
 	"name":              changesIDs, // the name is the prefix of every account
-	"preset":            changesIDs, // GitHub has its own protocol
+	"preset":            changesIDs, // the GitHub preset uses its own protocol
 	"scim_token.secret": changesNothing,
 	"mfa_acr":           changesNothing,
 
