@@ -107,7 +107,8 @@ func auditKeepalive() keepalive.ServerParameters {
 	return keepalive.ServerParameters{Time: 90 * time.Second, Timeout: 5 * time.Second}
 }
 
-// admitControlNode lets trusted control nodes read the audit log, for the console and to find lost commits.
+// admitControlNode checks that the caller is a trusted control node. Control nodes read the audit log to
+// serve the console and to find lost commits.
 func (a *aggregatorRole) admitControlNode(ctx context.Context) error {
 	id, err := callerNode(ctx)
 	if err != nil {

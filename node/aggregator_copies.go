@@ -93,9 +93,9 @@ func (a *aggregatorRole) uncopied() (out []*iapmeshv1.UncopiedAggregator) {
 	return out
 }
 
-// storesWholeLog reports whether this aggregator can assume that a record it cannot fetch is lost. It returns
-// false if another aggregator may have the record but does not serve copies, because that aggregator is
-// quarantined or the mesh does not use audit-store.
+// storesWholeLog reports whether this aggregator has access to the entire audit log, so that a record it
+// cannot fetch must be lost. It returns false if another aggregator may have the record but does not serve
+// copies, because that aggregator is quarantined or the mesh does not use audit-store.
 func (a *aggregatorRole) storesWholeLog() bool {
 	view, copying := a.views.Load().Keyring, a.otherAggregators()
 	for n := range view.AllNodes() {

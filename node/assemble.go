@@ -23,7 +23,7 @@ type core struct {
 	gossip      *gossiper
 	auditAccess *auditaccess.Guard
 	rotator     *rotate.Rotator    // nil unless the node rotates provisioning keys
-	devices     *devicecrl.Samples // certificates that this node has seen, or has received as the leader
+	devices     *devicecrl.Samples // device certificates seen by this node, or reported to it as leader
 }
 
 // roles holds the node's roles. A field is nil if the node lacks the role. Roles do not refer to each other.
@@ -146,7 +146,7 @@ func openRoles(ctx context.Context, c core, all *parts) (r roles, err error) {
 		all.include(r.aggregator.parts)
 	}
 
-	// The console opens last, because it shares the proxy's outbox.
+	// Create the console last, because it shares the proxy's outbox.
 	if r.control != nil {
 		err = r.control.serveConsole(ctx, proxyOutbox)
 		all.include(r.control.parts)
@@ -154,8 +154,8 @@ func openRoles(ctx context.Context, c core, all *parts) (r roles, err error) {
 	return r, err
 }
 
-// connectCallbacks sets the references from earlier components to later ones. Only tasks use these
-// references, and no task has started yet, so they need no locks.
+// connectCallbacks wires components to the components that were created after them. Only tasks use these
+// references, and no task has started yet, so no locking is needed.
 func connectCallbacks(c core, r roles, m *monitor) {
 	c.engine.leader = c.leader
 	c.network.gossipMembers = c.gossip.members

@@ -99,7 +99,7 @@ func (s *auditShipper) shipFormerLog(ctx context.Context, dir string) error {
 	case err != nil:
 		return err
 	}
-	if _, err := s.awaitAggregators(ctx); err != nil { // wait first, since an open spool keeps growing
+	if _, err := s.awaitAggregators(ctx); err != nil { // wait before opening the spool, which grows while open
 		return err
 	}
 

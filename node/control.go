@@ -158,7 +158,7 @@ func (c *controlRole) addSignIns(refresher *login.Refresher) *http.ServeMux {
 	return handler
 }
 
-// addLeaderTasks adds the work that only the leader does, and the warnings about that work.
+// addLeaderTasks adds the tasks that only do work on the leader, and their warning sources.
 func (c *controlRole) addLeaderTasks() error {
 	client, err := fetch.NewClient("", 0)
 	if err != nil {
@@ -233,7 +233,7 @@ func (c *controlRole) recordProviderReport(ctx context.Context, by string) error
 func (c *controlRole) commitCutoff(ctx context.Context, cutoff offline.Cutoff) error {
 	_, err := c.controller.ActConcurrently(ctx, "record the end or change of a sign-in", func(t *txn.Tx) error {
 		t.Upkeep(action.OfSignIns)
-		// Makes the commit conditional on the shard.
+		// Guard against concurrent changes to the shard.
 		if _, err := t.Get(state.PrefixSignInCutoff + cutoff.Shard()); err != nil {
 			return err
 		}
@@ -294,7 +294,7 @@ func (c *controlRole) monitorReachability() (*reachability.Monitor, func(context
 	return reachability.NewMonitor(cfg), campaign.Run
 }
 
-// askWitness asks a node which control nodes it can reach.
+// askWitness asks node n which control nodes it can reach.
 func (c *controlRole) askWitness(
 	ctx context.Context, n *keyring.Node,
 ) (*iapmeshv1.ProbeControlNodesResponse, error) {
@@ -324,7 +324,7 @@ func (c *controlRole) canLead() bool {
 // unless Raft is blocked on the disk, in which case Raft stops the node.
 const stepDownWithin = 2 * time.Second
 
-// stepDown transfers leadership away from a node whose disk hangs.
+// stepDown transfers leadership away from this node. It is called while the node's disk is hung.
 func (c *controlRole) stepDown(ctx context.Context) {
 	if !c.leads() {
 		return

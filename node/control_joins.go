@@ -24,7 +24,7 @@ const (
 	maxAgeForDryRun = 30 * time.Second
 )
 
-// newJoinServer returns a join server that forwards joins to the leader, answers dry runs, and informs nodes
+// newJoinServer returns a join server that forwards joins to the leader, answers dry runs, and notifies nodes
 // that have been removed or have missed a restore.
 func (c *controlRole) newJoinServer() *enroll.Server {
 	server := enroll.NewServer(enroll.ToLeader(c.leader.client), c.views.locateControlNodes, c.logger,

@@ -88,8 +88,8 @@ func (s *viewSource) mayFollow(node string) error {
 }
 
 // mayBeFollowed returns an error if this node's followers should switch to another control node. They would
-// miss revocations while this node's disk hangs or the leader cannot reach it. The leader is exempt, because
-// it has every commit and may be the only control node.
+// miss revocations while this node's disk is hung or the leader cannot reach this node. The leader is exempt,
+// because it has every commit and may be the only control node.
 //
 // Followers must also disconnect and search for the restored mesh once a restore has replaced this node's
 // history.
@@ -105,8 +105,8 @@ func (c *controlRole) mayBeFollowed() error {
 	return c.engine.rewinds.holdsFollowers()
 }
 
-// checkReplication returns an error if the leader answers this node's reports, but its Raft messages do not
-// arrive. The mesh then commits changes that this node does not see.
+// checkReplication returns an error if the leader responds to this node's reports but the leader's Raft
+// messages do not arrive. In that case, the mesh commits changes that this node does not see.
 func (c *controlRole) checkReplication() error {
 	sinceAnswer := time.Since(c.leader.membership.LastAnswer())
 	if c.engine.raft == nil || sinceAnswer > membership.AnswerWithin {

@@ -84,7 +84,8 @@ func (m *monitor) suspend(why error) {
 	}
 }
 
-// hungDiskWarnings warns if only the audit store's disk hangs. monitor.problem covers the other disks.
+// hungDiskWarnings returns a warning if the audit store's disk is the only hung disk. monitor.problem covers
+// the other disks.
 func (m *monitor) hungDiskWarnings() []*iapmeshv1.Warning {
 	err := m.disks.auditTrouble()
 	if err == nil || m.disks.trouble() != nil {

@@ -76,8 +76,8 @@ func (s observedStore) Commit(ctx context.Context, t store.Txn) (store.Revision,
 	return at, err
 }
 
-// openEngine opens Raft or etcd on a control node, and a replica on any other node. It makes the engine the
-// input of views.
+// openEngine opens Raft or etcd on a control node, and a replica on any other node. It also connects views to
+// the engine, from which views reads the state.
 func openEngine(
 	ctx context.Context, self *local, views *viewSource, network *meshNetwork,
 ) (e *stateEngine, err error) {
@@ -155,8 +155,8 @@ func (e *stateEngine) retireRaft(ctx context.Context) error {
 	return nil
 }
 
-// openRaft opens the embedded Raft store. A control node that has just joined knows no Raft members. It
-// replicates once the leader has added it, and votes once it has caught up.
+// openRaft opens the embedded Raft store. A newly joined control node has no Raft configuration. It starts
+// replicating once the leader has added it, and becomes a voter once it has caught up.
 func (e *stateEngine) openRaft(network *meshNetwork) error {
 	if err := os.Remove(filepath.Join(e.config.DataDir, SeenFile)); err != nil &&
 		!errors.Is(err, fs.ErrNotExist) {

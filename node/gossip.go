@@ -108,7 +108,8 @@ func (g *gossiper) decryptKeys(v *state.View) [][]byte {
 	return keys
 }
 
-// updateKeys installs a view's gossip keys. A rotation continues only after nodes have acknowledged the view.
+// updateKeys installs a view's gossip keys. A key rotation proceeds only after nodes have acknowledged the
+// view.
 func (g *gossiper) updateKeys(v *state.View) {
 	mesh := g.mesh.Load()
 	if mesh == nil {

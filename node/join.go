@@ -98,9 +98,9 @@ func (c *Config) DryRunRequest(key keyring.ProvisioningSecret) (*enroll.Request,
 // errRejoined stops a node that must restart with its new identity. See StartsAnew.
 var errRejoined = errors.New("it has joined again and must be restarted")
 
-// rejoin joins a proxy to the mesh as a new node if a rule of its provisioning key removed it, or if the mesh
-// has lost its record. If the mesh rejects the join, the data directory keeps the old identity. last is the
-// node's last view, or nil. See docs/decisions/0021.
+// rejoin joins a proxy to the mesh as a new node if it left under its provisioning key's leave_after rule, or
+// if the mesh has lost its record. If the mesh rejects the join, the data directory keeps the old identity.
+// last is the node's last view, or nil. See docs/decisions/0021.
 func (n *Node) rejoin(ctx context.Context, removed *membership.RemovedError, last *keyring.Snapshot) error {
 	var lost *keyring.Snapshot
 	if removed.State == keyring.NodeLeft && removed.Reason == report.ReasonUnknownNode {

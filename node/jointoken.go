@@ -27,7 +27,7 @@ type JoinToken struct {
 const (
 	tokenRetry   = 3 * time.Second // delay between rounds of attempts, which may run a command
 	tokenTimeout = 30 * time.Second
-	tokenGrace   = time.Second // wait for child processes that hold the output open
+	tokenGrace   = time.Second // how long to wait for children that hold stdout open
 )
 
 // validateKey validates join.key. An empty key is valid, because only a node that has not joined yet needs

@@ -95,7 +95,7 @@ var _ session.Announcer = leaderCalls{}
 func (n leaderCalls) AnnounceSigningKey(
 	ctx context.Context, kid string, pub ed25519.PublicKey, proof []byte,
 ) (at revision.Revision, err error) {
-	if err := n.duplicate(); err != nil { // the other process could not sign with this key
+	if err := n.duplicate(); err != nil { // the other process would lack this signing key
 		return at, fault.New(fault.Unavailable, "announce a session key: %w", err)
 	}
 	resp, err := n.link.Mesh("announce a session key").AnnounceSigningKey(ctx,
@@ -131,7 +131,7 @@ func (n leaderCalls) RenewSession(
 		&iapmeshv1.RenewSessionRequest{SessionId: sessionID, Secret: secret, Host: host, KnowsOpenOnly: true})
 }
 
-// RenewOpen asks the leader whether the sign-in of an open call is still valid.
+// RenewOpen asks the leader whether the sign-in behind a long-running request is still valid.
 func (n leaderCalls) RenewOpen(
 	ctx context.Context, sessionID, host string,
 ) (*iapmeshv1.RenewSessionResponse, error) {
@@ -146,7 +146,7 @@ func (n leaderCalls) RenewUndelivered(
 	return n.link.Mesh("renew a session").RenewSession(rpc.WithIdempotent(ctx), req)
 }
 
-// ListConsents asks the leader for the MCP clients of a user.
+// ListConsents asks the leader for the MCP clients that a user has authorized.
 func (n leaderCalls) ListConsents(
 	ctx context.Context, req *iapmeshv1.ListConsentsRequest,
 ) (*iapmeshv1.ListConsentsResponse, error) {

@@ -153,13 +153,13 @@ func (m *monitor) newDoctor() *doctor.Node {
 	}
 	if p := m.proxy; p != nil {
 		n.Targets, n.Forwarders, n.DialOut = p.server.Targets, p.server.UntrustedForwarders, p.describeDialOut
-		n.Providers = p.signIn // so that the doctor's findings become warnings
+		n.Providers = p.signIn // so that doctor findings are reported as warnings
 	}
 	return n
 }
 
 func (m *monitor) failingAggregators() []ship.FailingAggregator {
-	failing := m.shipper.Failing() // read first, so that the view is at least as new
+	failing := m.shipper.Failing() // read before the view, so that the view is at least as new
 	return stillAggregators(m.views.Load(), failing)
 }
 
@@ -224,7 +224,8 @@ func (m *monitor) problem() *state.Problem {
 	return nil
 }
 
-// secretsCheck decrypts the node's secrets whenever one of them changes.
+// secretsCheck verifies that the node can decrypt its secrets. It repeats the check whenever a secret
+// changes.
 type secretsCheck struct {
 	mu   sync.Mutex
 	view *state.View // last view checked; guarded by mu

@@ -117,7 +117,8 @@ func (m *monitor) readinessWarnings() []string {
 		out = append(out, trouble)
 	}
 
-	for _, w := range m.clockWarnings() { // "iapmesh status" fails if all profiles seem expired
+	// Include clock warnings, because "iapmesh status" fails if all profiles appear expired.
+	for _, w := range m.clockWarnings() {
 		out = append(out, w.Text)
 	}
 	if trouble, serves := m.certificateTrouble(); trouble != "" && serves {
@@ -161,9 +162,9 @@ func (m *monitor) auditStoreTrouble() string {
 	return m.aggregator.storeTrouble()
 }
 
-// replicationTrouble explains why this control node receives no changes, and reports whether it stays ready.
-// A proxy stays ready if there is no leader, because removing all such nodes would take every application
-// down.
+// replicationTrouble explains why this control node is not receiving changes, and reports whether the node
+// stays ready. A node that is also a proxy stays ready if there is no leader, because taking all such nodes
+// out of service would take every application down.
 func (m *monitor) replicationTrouble() (trouble string, serves bool) {
 	if m.engine.etcd != nil {
 		if err := m.engine.etcd.Healthy(); err != nil {

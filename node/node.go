@@ -102,8 +102,9 @@ type local struct {
 	// These are set by prepare, after the node has joined.
 	member seal.Member // decrypts the mesh's secrets
 	cert   *peer.Identity
-	clock  *clock.Clock // for deletions and rotations, which must not follow a jump of the system clock
-	stop   *shutdown
+	// clock schedules deletions and rotations, which must not be triggered by a jump of the system clock.
+	clock *clock.Clock
+	stop  *shutdown
 }
 
 // New loads or creates the node's identity. It needs no network unless a key management service seals the

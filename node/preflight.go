@@ -177,8 +177,8 @@ func (c *Config) preflightJoin(elsewhere bool) error {
 		return nil
 	}
 	_, err := c.joinSecret()
-	// A missing key may only be pending: installation scripts fetch the key last, and only systemd can open a
-	// systemd credential.
+	// A missing key is reported as pending, because installation scripts fetch the key last and only systemd
+	// can open a systemd credential.
 	pending := errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrPermission) ||
 		key.Credential != "" && os.Getenv("CREDENTIALS_DIRECTORY") == "" ||
 		key.Env != "" && elsewhere && os.Getenv(key.Env) == ""

@@ -181,7 +181,7 @@ func (p *proxyRole) drain(ctx context.Context) {
 	var users sync.WaitGroup
 	users.Go(func() { p.server.Leave(ctx, p.listener, delay) })
 	if hub := p.network.hub; hub != nil {
-		_ = wait.Sleep(ctx, delay) // this node may be the only relay
+		_ = wait.Sleep(ctx, delay) // keep relaying, since this node may be the only relay
 		hub.Leave(ctx)
 	}
 	users.Wait()
@@ -210,8 +210,8 @@ func (p *proxyRole) serveRequests(ctx context.Context) (err error) {
 	return nil
 }
 
-// serveAsMember adds a server that starts once the node has checked whether the mesh still trusts it. Until
-// then, users wait in the listener's backlog.
+// serveAsMember adds a server task that starts once the node has checked whether the mesh still trusts it.
+// Until then, user connections wait in the listener's backlog.
 func (p *proxyRole) serveAsMember(name string, serve func(context.Context) error) {
 	p.addTask(stageServing, name, func(ctx context.Context) error {
 		if err := p.leader.membership.Await(ctx); err != nil {
@@ -257,7 +257,7 @@ func (p *proxyRole) serveDeviceChecks(ctx context.Context) error {
 	return nil
 }
 
-// sampleCertificates collects the device certificates from which the leader learns the addresses of CRLs.
+// sampleCertificates wraps next to collect device certificates, from which the leader learns the CRL URLs.
 func (p *proxyRole) sampleCertificates(next http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {

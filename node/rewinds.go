@@ -22,8 +22,9 @@ const (
 // rewinds keeps revocations in force after etcd is restored from a backup, until the leader has committed
 // them again. This node enforces them from memory, and its followers keep their existing state.
 type rewinds struct {
-	views    *state.Source
-	lost     chan []store.Entry // read by package lostcommits, which calls recovered for each
+	views *state.Source
+	// lost carries the lost states to package lostcommits, which calls recovered once for each state.
+	lost     chan []store.Entry
 	releases chan func()
 	latest   atomic.Pointer[time.Time]
 
@@ -59,7 +60,8 @@ func (r *rewinds) noticeAfterRestart(until store.Revision) {
 // recovered releases the revocations retained for the oldest rewind.
 func (r *rewinds) recovered() { (<-r.releases)() }
 
-// holdsFollowers returns an error while this node's state may lack revocations that its followers have.
+// holdsFollowers returns an error while followers must not replicate from this node, because its state may
+// lack revocations that they already have.
 func (r *rewinds) holdsFollowers() error {
 	if r == nil || len(r.releases) == 0 || time.Since(*r.latest.Load()) > maxFollowerHold {
 		return nil

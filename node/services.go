@@ -37,9 +37,9 @@ const (
 	maxAdminMessage = 16 << 20 // enough for a complete mesh.yaml
 )
 
-// serveMeshPort adds the tasks that serve nodes, administrators and joins to the parts in all. Each server
-// has its own protocol on the mesh port. The gRPC servers get the services common to every node, plus the
-// roles' services in all.services.
+// serveMeshPort creates the servers for nodes, administrators and joins, and adds their tasks to all. Each
+// server has its own protocol on the mesh port. The gRPC servers get the services common to every node, plus
+// the roles' services in all.services.
 func serveMeshPort(ctx context.Context, m *monitor, all *parts) error {
 	nodes, admins := newNodeServer(m.core, m.roles), newAdminServer(m.core, m.control)
 	iapmeshv1.RegisterNodeCheckServiceServer(nodes, m.newDoctor())

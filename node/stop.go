@@ -17,8 +17,10 @@ import (
 
 // A node stops within stop_delay plus these two timeouts. The systemd unit and the Helm chart allow 20 s.
 const (
-	stopWithin    = 18 * time.Second // graceful stop: 11s for open requests, then audit and leadership
-	abandonWithin = time.Second      // final wait after canceling all remaining stages
+	// stopWithin is the time allowed for a graceful stop: 11s for open requests, and the rest to upload audit
+	// records and transfer leadership.
+	stopWithin    = 18 * time.Second
+	abandonWithin = time.Second // final wait after canceling all remaining stages
 )
 
 // errAbandoned means that some of the node's goroutines are still running, so the process must exit.

@@ -18,11 +18,12 @@ import (
 type stage int
 
 const (
-	stageFoundation    stage = iota // mesh port, etcd and spool (needed by a stopping leader), and exports
-	stageAuditIngest                // the aggregator's server, which also receives this node's last records
-	stageAuditShipping              // the shipper, which outlives everything that writes audit records
-	stageBackground                 // replication, leadership and periodic work
-	stageServing                    // servers for users, administrators and other nodes
+	// stageFoundation has the audit exports, and the mesh port, etcd and spool, which a stopping leader needs.
+	stageFoundation    stage = iota
+	stageAuditIngest         // the aggregator's server, which also receives this node's last records
+	stageAuditShipping       // the shipper, which outlives everything that writes audit records
+	stageBackground          // replication, leadership and periodic work
+	stageServing             // servers for users, administrators and other nodes
 	stageCount
 )
 

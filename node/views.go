@@ -94,8 +94,8 @@ func (s *viewSource) findNode(id string) *iapmeshv1.Node {
 	return nil
 }
 
-// findLeftByRule is like findNode, but only finds nodes that were removed by a rule of their provisioning
-// key. Any node may inform them of the removal, because the mesh did not wait for them to acknowledge it.
+// findLeftByRule is like findNode, but only finds nodes that left under their provisioning key's leave_after
+// rule. Any node may inform them of the removal, because the mesh did not wait for them to acknowledge it.
 func (s *viewSource) findLeftByRule(id string) *iapmeshv1.Node {
 	if v := s.Load(); v == nil || v.Keyring.Node(id) == nil || !v.Keyring.Node(id).LeftByRule() {
 		return nil
@@ -103,7 +103,8 @@ func (s *viewSource) findLeftByRule(id string) *iapmeshv1.Node {
 	return s.findNode(id)
 }
 
-// provisioningKey returns the public key of a provisioning key, or nil if the key is unknown or not secret.
+// provisioningKey returns the public key of a provisioning key. It returns nil if the key is unknown, or if
+// it requires a platform token and so is not secret.
 func (s *viewSource) provisioningKey(id string) ed25519.PublicKey {
 	if v := s.Load(); v != nil {
 		if k := v.Keyring.Keys[id]; k != nil {
@@ -127,7 +128,7 @@ func (s *viewSource) usesAuditStore() bool {
 	return v != nil && slices.Contains(v.FeaturesInUse(), feature.AuditStore)
 }
 
-// callerNode returns the ID of the node that makes a gRPC call.
+// callerNode returns the ID of the node that made a gRPC call.
 func callerNode(ctx context.Context) (string, error) {
 	who, err := peer.FromContext(ctx)
 	if err != nil {
@@ -165,7 +166,7 @@ func nodeOf(c net.Conn) *keyring.Node {
 	return who.Node
 }
 
-// callerAdmin returns the administrator who makes a gRPC call, either directly or through a console.
+// callerAdmin returns the administrator who made a gRPC call, either directly or through a console.
 func (s *viewSource) callerAdmin(ctx context.Context) (control.Administrator, error) {
 	who, err := peer.FromContext(ctx)
 	switch {

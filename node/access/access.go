@@ -184,8 +184,8 @@ type asked struct {
 	view     *state.View // source of memberships; nil if the identities include them
 	// invented is true if the query is about a synthetic user, whose email address is unknown.
 	invented bool
-	accounts map[*resource.Route][]string // see accountsOf
-	answers  map[[2]string]policy.Access  // see answer
+	accounts map[*resource.Route][]string // cache for accountsOf
+	answers  map[[2]string]policy.Access  // cache for the answer method
 	// canceled reports whether the caller has stopped waiting for the result. It may be nil.
 	ended func() bool
 	// keyless holds the names of the Services that are known to call without a service key.
@@ -281,7 +281,7 @@ func (a *asked) sameAccess(route string, who *identity.Identity) string {
 	if r := a.config.Route(route); r != nil && r.HasPersonalAccounts() {
 		if own, _ = r.OwnAccount(who); own != "" && !a.config.Policy.ReadsRealNames(route) {
 			own = policy.OwnAccount
-		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // may represent users who have one
+		} else if own == "" && strings.HasSuffix(who.Subject, "/?") { // synthetic, may have an account
 			own = who.Email
 		}
 	}
@@ -432,7 +432,7 @@ const (
 func (a *asked) when(route *resource.Route, r *policy.Request) policy.Access {
 	reaches := func(c *policy.Request) bool {
 		return (route.TCPPort() == "" || c.Method == r.Method) && a.config.Match(c.Host, c.Path) == route &&
-			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // accounts are tried below
+			c.Operation.Account == "" && (a.ended == nil || !a.ended()) // withAnyAccount tries the accounts
 	}
 	accounts := a.distinctAccounts(route, r)
 	return a.config.Policy.AccessBy(r, reaches, func(c *policy.Request) policy.Decision {

@@ -378,7 +378,7 @@ func (x *explaining) today(ctx context.Context) error {
 		}
 	} else if !r.Anonymous {
 		known, err := x.mesh.users(ctx, subject)
-		// Invalid: looks misspelled.
+		// Invalid means that the subject looks misspelled.
 		if err != nil && !fault.Is(err, fault.NotFound) && !fault.Is(err, fault.Invalid) {
 			return err
 		}

@@ -25,7 +25,7 @@ type comparison struct {
 	before, after   *asked
 	users           knownUsers         // empty if the change affects no user
 	services        []*person          // in a fixed order
-	bySubject       map[string]*person // see known
+	bySubject       map[string]*person // cache for the known method
 	changedServices []string           // subjects of the changed services
 	concernsUsers   bool               // false if only the access of services can change
 	effects         map[effectKey]*effect
@@ -34,7 +34,7 @@ type comparison struct {
 	differing       []string                  // routes at whose addresses user access may change
 	unseenUsers     uint64                    // number of known users that an older control node omitted
 	sideEffects     []string                  // parts of the headline, from the leader's findings
-	gaps            skew.Gaps                 // gaps that can affect the result
+	gaps            skew.Gaps                 // resources too new for this version that can affect the result
 	out             *Preview
 }
 
@@ -460,7 +460,7 @@ func (c *comparison) add(route string, f finding, who *person) *Affected {
 	row := &Affected{Name: who.name, Subject: who.Subject}
 	if !who.invented {
 		e.users = append(e.users, row)
-		if email := strings.ToLower(who.Email); e.anybody[email] { // a rule names this user; list them only once
+		if email := strings.ToLower(who.Email); e.anybody[email] { // a rule names this user, so list them only once
 			e.Anybody = slices.DeleteFunc(e.Anybody, func(name string) bool { return name == email })
 		}
 		return row

@@ -99,8 +99,8 @@ type Fact struct {
 // forges more.
 const maxOfRequest = 100
 
-// maxReadings is how many records of access to a request's recording are skipped at most when explaining the
-// request.
+// maxReadings limits how many recording-access records are skipped while searching for a request's own
+// records.
 const maxReadings = 5000
 
 // searchRequest returns the records of a request. It omits the records of who has read the request's
@@ -311,8 +311,8 @@ func causeOf(r *audit.Record) Cause {
 	return ByOther
 }
 
-// describe fills in the explanation from the record alone. If re-evaluation reaches the same decision, it
-// later replaces the headline with a more detailed one.
+// describe fills in the explanation from the record alone. If re-evaluation later reaches the same decision,
+// the headline is replaced with a more detailed one.
 func (x *explaining) describe() {
 	r := &x.Record.Record
 	x.Request, x.Allowed, x.Cause = requestText(r), r.Decision == audit.Allow, causeOf(r)

@@ -12,10 +12,10 @@ import (
 // maxCombined limits the number of synthetic users with two attributes that are generated for one route.
 const maxCombined = 500
 
-// invented returns a synthetic user for each kind of user that the policies of routes distinguish. The
-// anonymous user comes first. Then, for each identity provider, come a user with no other attributes, the
-// users that policies name, and pairs of those. Pairs are needed because a deny rule only affects a user whom
-// another policy allows.
+// invented returns a synthetic user for each kind of user that the routes' policies distinguish. The
+// anonymous user comes first. For each identity provider, the result then has a user with no other
+// attributes, the users that policies name, and pairwise combinations of those users. Combinations are needed
+// because a deny rule only affects a user whom another policy allows.
 func (c *comparison) invented(route string, routes []string) []*person {
 	var providers []string
 	var named []identity.Identity

@@ -105,8 +105,8 @@ func (d *downloadedUsers) findings(
 	}
 }
 
-// indexedUsers are the users in the directory of a control node. The directory divides them into classes
-// without reading each user's identity.
+// indexedUsers implements knownUsers with a control node's user directory. The directory partitions the users
+// into classes without reading each user's identity.
 type indexedUsers struct {
 	users   *directory.Users
 	node    *asked // evaluates blocks and memberships in the node's view
@@ -138,7 +138,7 @@ func (x *indexedUsers) person(e *directory.Entry) *person {
 
 func (x *indexedUsers) find(subject string) *person {
 	for _, e := range x.users.Find(subject) {
-		if e.Subject == subject { // Find also matches addresses
+		if e.Subject == subject { // Find also matches email addresses
 			return x.person(e)
 		}
 	}

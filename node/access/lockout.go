@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Lockout describes a revoked or unblocked user. Such a user must prove a new authentication, which is
-// impossible if their identity provider sends no auth_time.
+// Lockout describes a revoked or unblocked user. Such a user must reauthenticate, which cannot be verified if
+// their identity provider sends no auth_time.
 type Lockout struct {
 	Revocation *keyring.Revocation        // may be nil
 	Provider   *resource.IdentityProvider // may be nil
@@ -20,7 +20,7 @@ type Lockout struct {
 
 // Remedy tells an administrator how to resolve a Lockout.
 type Remedy struct {
-	Certain  bool     // false if the provider may still send auth_time when it is asked to
+	Certain  bool     // false if the provider might send auth_time on request
 	Text     string   // message that introduces the commands
 	Commands []string // to be run in order
 }

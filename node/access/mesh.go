@@ -127,8 +127,9 @@ type answer struct {
 }
 
 // matchesOf estimates the total number of matches on all aggregators, given the number of distinct records
-// that they returned. The sum without copies misses the records of a lost aggregator, and any single answer
-// misses records that are not copied yet. Neither counts a copy twice, so the larger value is used.
+// that they returned. Summing the counts without copies misses the records of a lost aggregator, and any
+// single aggregator's count misses records that are not copied yet. Neither method counts a copy twice, so
+// the larger value is used.
 func matchesOf(answers []answer, distinct uint64) uint64 {
 	var firstHand, largest, unsent uint64
 	for _, a := range answers {
@@ -142,7 +143,7 @@ func (a Aggregator) search(ctx context.Context, req *iapmeshv1.QueryRequest) (ou
 	var newest []*iapmeshv1.QueryResponse
 	size, count := 0, uint32(0)
 	err = auditread.Query(ctx, a.Client, req, func(resp *iapmeshv1.QueryResponse) error {
-		if resp.Coverage != nil && out.Missing == nil { // sent only once unless following
+		if resp.Coverage != nil && out.Missing == nil { // coverage is sent only once unless following
 			out.Missing = []string{}
 			for _, gap := range resp.Coverage.Gaps {
 				out.Missing = append(out.Missing, gap.Message)

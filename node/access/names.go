@@ -23,7 +23,7 @@ import (
 // maxReviewed limits how many of a request's groups are checked against the known groups.
 const maxReviewed = 1000
 
-// namesLike returns the known accounts and email addresses of which user may be a misspelling.
+// namesLike returns the known accounts and email addresses that are spelled similarly to user.
 func namesLike(config *resource.Configuration, users *directory.Users, user string) *spelling.Known {
 	if !strings.ContainsAny(user, "/@") {
 		return spelling.NewKnown(config.AnyCase()...)

@@ -50,7 +50,7 @@ func (c *comparison) isNeutral(ch *iapmeshv1.ResourceChange) bool {
 	})
 }
 
-// upstreamsMatter reports whether the new upstreams of a route can alter a decision. Decisions read the
+// upstreamsMatter reports whether a route's new upstreams can alter a decision. Decisions depend on the
 // protocol, the TCP port, the regions and a fleet's servers. They also depend on whether two routes of one
 // host share an upstream; see resource.Configuration.PageOf.
 func (c *comparison) upstreamsMatter(before, after *resource.Route) bool {

@@ -120,7 +120,7 @@ func onRequest(users []*directory.Entry, outcomeOf func(int) *outcome, p *page) 
 	return out
 }
 
-// GroupOf describes a temporary group for a review.
+// GroupOf converts a temporary group to the form used in an access review.
 func GroupOf(g *resource.TemporaryGroup) *iapmeshv1.AccessGroup {
 	out := &iapmeshv1.AccessGroup{Name: identity.TemporaryPrefix + g.Name, Requesters: g.Requesters,
 		Approvers: g.Approvers, Approvals: uint32(max(g.Approvals, 1)), Max: durationpb.New(time.Duration(g.Max))}

@@ -28,7 +28,7 @@ func operationText(op policy.Operation) (text string) {
 	return text
 }
 
-// accountsOf returns the accounts of a route, sorted.
+// accountsOf returns the sorted accounts that a route's rules name.
 func (a *asked) accountsOf(route *resource.Route) []string {
 	if a.accounts == nil {
 		a.accounts = map[*resource.Route][]string{}
@@ -41,8 +41,8 @@ func (a *asked) accountsOf(route *resource.Route) []string {
 	return list
 }
 
-// distinctAccounts returns one representative of each class of a route's accounts that the sender's policies
-// distinguish.
+// distinctAccounts groups a route's accounts into classes that the sender's policies treat alike, and returns
+// one account from each class.
 func (a *asked) distinctAccounts(route *resource.Route, r *policy.Request) []string {
 	if route.Gateway() == "" {
 		return nil

@@ -32,7 +32,7 @@ type page struct {
 	cursors cursors
 	limit   int  // maximum length of each list
 	size    int  // size of the users added so far, in bytes
-	more    bool // a user was left for a later page
+	more    bool // true if a user was deferred to a later page
 }
 
 func newPage(req *iapmeshv1.ListAccessRequest) (*page, error) {
@@ -59,8 +59,8 @@ func (p *page) start(users []*directory.Entry) int {
 	return sort.Search(len(users), func(i int) bool { return users[i].Position().Compare(p.cursors.Users) > 0 })
 }
 
-// accept returns a user's last sign-in if the user belongs on this page, and then advances the cursor.
-// listed is the length of the list so far. Users must be offered in order.
+// accept returns a user's last sign-in and advances the cursor if the user belongs on this page. Otherwise it
+// returns nil. listed is the length of the list so far. Callers must pass users in sorted order.
 func (p *page) accept(cursor *directory.Position, listed int, e *directory.Entry) *iapmeshv1.SignIn {
 	full := listed >= p.limit || p.size > maxUsersBytes
 	if full && p.more || e.Position().Compare(*cursor) <= 0 {

@@ -28,9 +28,8 @@ type Preview struct {
 	Headline string   `json:"headline"`
 	Gains    []Effect `json:"gains"`
 	Losses   []Effect `json:"losses"`
-	// Unclear lists effects where different policies apply and no request with a different decision was found,
-	// but none was ruled out either. It also lists effects that depend on a resource that is too new for this
-	// version.
+	// Unclear lists effects where the policies differ, but a changed decision was neither found nor ruled out.
+	// It also lists effects that depend on a resource that is too new for this version.
 	Unclear []Effect `json:"unclear,omitempty"`
 	How     string   `json:"how,omitempty"`   // describes the method, using the three counts below
 	Notes   []string `json:"notes,omitempty"` // what could not be examined
@@ -70,8 +69,8 @@ type Affected struct {
 	Last     time.Time `json:"last_request,omitzero"` // time of the latest such request
 }
 
-// Who describes who is affected, for example "41 users: ana@example.com, chen@example.com, 39 others; anybody
-// in okta/oncall".
+// Who returns a description of the affected users, for example "41 users: ana@example.com, chen@example.com,
+// 39 others; anybody in okta/oncall".
 func (e *Effect) Who() string {
 	names, subjects := make([]string, len(e.Users)), make([]string, len(e.Users))
 	for i, u := range e.Users {
@@ -121,8 +120,9 @@ const (
 )
 
 // Preview reports who gains and who loses access through the change described by a dry run of Apply. It also
-// re-evaluates the newest recorded requests of the last 30 days to the routes that may be affected, up to the
-// limit given by requests. If there is no aggregator, a note says that the recorded requests are missing.
+// re-evaluates the newest recorded requests from the last 30 days for the routes that may be affected. The
+// requests parameter limits their number. If there is no aggregator, the result has a note that the recorded
+// requests are missing.
 //
 // It returns Conflict if the configuration has changed since the dry run (with delegated zones, only if one
 // of the dry run's resources has changed), and Unavailable if ctx is canceled before all routes are compared.
@@ -275,7 +275,7 @@ func policyText(a *asked, route string) string {
 }
 
 // noteUsers adds notes about the users that an older control node omitted, and about the users whose
-// membership is unknown for a group named by an affected route.
+// truncated group list may lack a group that an affected route names.
 func (c *comparison) noteUsers() {
 	if c.unseenUsers > 0 {
 		c.note("Only %d of %d known users were compared. Upgrade the control nodes to compare all users.",
@@ -329,7 +329,7 @@ func (c *comparison) replay(ctx context.Context, m *Mesh, routes []string, limit
 			break
 		}
 
-		// Skip forwarded requests, since the first proxy also records them, unless they include an account, which
+		// Skip forwarded requests, because the first proxy also records them. Keep those with an account, which
 		// the first proxy never learns.
 		cause, repeated := causeOf(&r.Record), r.Detail["from_node"] != "" && r.Detail["account"] == ""
 		if cause != ByPolicy && cause != BySpelling && cause != ByStaleView && cause != ByOtherProvider ||

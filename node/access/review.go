@@ -59,8 +59,8 @@ func (a *asked) ofRoute(
 	}
 }
 
-// refine splits the partition between any two users for whom request, sameAccess or offers can differ on a
-// route, except for the differences that refineByView handles.
+// refine splits the partition so that request, sameAccess and offers give the same result on a route for all
+// users in a class. It leaves out the differences that refineByView handles.
 func (a *asked) refine(p *directory.Partition, users *directory.Users, route *resource.Route) {
 	audience, temporary := a.config.Policy.Audience(route.Name), a.temporaryGroups(route)
 	if audience.Opaque || route.HasPersonalAccounts() && a.config.Policy.ReadsRealNames(route.Name) {

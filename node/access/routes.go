@@ -135,8 +135,8 @@ func whoMay(terms []policy.Term) string {
 	return strings.Join(who, "; ")
 }
 
-// UpstreamsIn returns a function that finds the upstreams of a route in a status. An upstream is Healthy only
-// if it has answered a proxy.
+// UpstreamsIn returns a function that looks up a route's upstreams in a status. An upstream is Healthy only
+// if it has responded to a proxy.
 func UpstreamsIn(s *iapmeshv1.Status) func(*resource.Route) []Upstream {
 	answering := health.Upstreams{}.Merge(s.GetAnsweringUpstreams())
 	serves := slices.ContainsFunc(s.GetRegions(), func(r *iapmeshv1.RegionStatus) bool { return r.Serving > 0 })

@@ -10,7 +10,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// noteSideEffects adds the access changes that the leader found to the headline.
+// noteSideEffects extends the headline with the access changes that the leader found.
 func (c *comparison) noteSideEffects(findings []*iapmeshv1.Finding) {
 	has := func(code string) bool {
 		return slices.ContainsFunc(findings, func(f *iapmeshv1.Finding) bool { return f.Code == code })

@@ -23,8 +23,8 @@ func (c *comparison) withoutHidden(routes []string, gaps skew.Gaps) []string {
 		func(name string) bool { return gaps.Hide(c.hostsOf(name)...) })
 }
 
-// noteGaps reports what this version cannot evaluate. If a gap can affect the change, the result is not
-// proven, and the gains and losses that depend on the gap become unclear.
+// noteGaps adds notes about the resources that this version cannot evaluate (gaps). If a gap can affect the
+// change, the result is marked as not proven, and the gains and losses that depend on the gap become unclear.
 func (c *comparison) noteGaps(gaps skew.Gaps, changed []resource.Ref, concerned []string) {
 	for _, text := range gaps.Texts() {
 		c.note("Not evaluated: %s. %s", text, skew.Advice)

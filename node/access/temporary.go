@@ -90,8 +90,8 @@ func requesterAt(g *resource.TemporaryGroup, provider string) string {
 	return ""
 }
 
-// withRequesters adds a requester group for each temporary group if groups consists only of temporary groups.
-// All added groups belong to the same identity provider.
+// withRequesters returns groups plus one requester group for each temporary group, if groups contains only
+// temporary groups. All added groups belong to the same identity provider.
 func withRequesters(config *resource.Configuration, groups []string) []string {
 	first := temporaryGroup(config, groups[0])
 	if first == nil || identity.ProviderOf(groups) != identity.TemporaryProvider {
@@ -151,7 +151,8 @@ func (x *explaining) addMemberships(ctx context.Context) {
 			case r.RequestID != id || r.Detail["user"] != x.Record.Actor.Subject:
 			case r.Detail["action"] == "access.request":
 				reason = fmt.Sprintf("; reason %q", short(r.Detail["reason"]))
-			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "": // only the final one has "until"
+			// With two approvals, only the second has "until".
+			case r.Detail["action"] == "access.approve" && r.Detail["until"] != "":
 				by := whoIs(&r.Record)
 				if first := r.Detail["first_approver"]; first != "" {
 					by = first + " and " + by

@@ -19,7 +19,7 @@ import (
 type Trail struct {
 	ID      string
 	User    string   // the requester's subject
-	Steps   []Record // the request, its responses and its end, oldest first
+	Steps   []Record // the request, approvals or denials, and the end; oldest first
 	Missing []string // as in Found
 
 	// The membership started at from, was due to expire at until, and actually ended at end. All are zero if

@@ -57,7 +57,7 @@ func (c *comparison) unjudgedFields(ch *iapmeshv1.ResourceChange) ([]string, err
 	case slices.Contains(known, "*"):
 		return nil, nil
 	case whole && (ch.Kind == "Service" || ch.Kind == "IdentityProvider"):
-		return nil, nil // the routes determine their access
+		return nil, nil // access is determined by the routes
 	case whole && ch.Kind == "Route":
 		return c.takenOver(ch.Name)
 	}
