@@ -193,7 +193,7 @@ func (m *Manager) begin(ctx context.Context, w work) (stop func()) {
 }
 
 // retry calls try until it succeeds or ctx is canceled, and reports each failure for all of the hosts. The
-// delay between attempts is half the time since the first attempt.
+// delay between attempts is half the time since the first attempt, within the backoff limits.
 func (m *Manager) retry(ctx context.Context, hosts []string, try func() error) {
 	for began := time.Now(); ctx.Err() == nil; {
 		err := try()
@@ -255,8 +255,8 @@ func (m *Manager) manage(ctx context.Context, w work) error {
 	return nil
 }
 
-// obtain obtains a certificate for host using the config first, unless one already exists. It then hands the
-// certificate to the config renewing for future renewals.
+// obtain gets an initial certificate for host with the first config, unless a certificate already exists. It
+// then hands the certificate to the renewing config for future renewals.
 func (m *Manager) obtain(ctx context.Context, first, renewing *certmagic.Config, host string) error {
 	stored := first.Storage.Exists(ctx, certmagic.StorageKeys.SiteMeta(first.Issuers[0].IssuerKey(), host))
 	if err := first.ObtainCertAsync(ctx, host); err != nil { // blocks despite its name
@@ -273,8 +273,9 @@ func (m *Manager) obtain(ctx context.Context, first, renewing *certmagic.Config,
 	return err
 }
 
-// occupyPort listens on a port to be passed to certmagic, so that certmagic does not answer challenges
-// itself: it leaves a port alone if it is already in use. The proxies answer the challenges instead.
+// occupyPort listens on an unused port, which is then given to certmagic as its challenge port. certmagic
+// skips a port that is already in use, so it does not answer challenges itself and leaves them to the
+// proxies.
 func unused(ctx context.Context) (net.Listener, error) {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -294,7 +295,7 @@ func unused(ctx context.Context) (net.Listener, error) {
 	return l, nil
 }
 
-// log handles certmagic's events, and records successes and failures.
+// log handles certmagic events by recording each success or failure.
 func (m *Manager) log(ctx context.Context, event string, data map[string]any) error {
 	host := fmt.Sprint(data["identifier"])
 	switch event {
@@ -303,7 +304,8 @@ func (m *Manager) log(ctx context.Context, event string, data map[string]any) er
 		m.cfg.Record(ctx, host)
 		m.cfg.Logger.Info("certificate obtained", "host", data["identifier"], "issuer", data["issuer"])
 	case "cert_failed":
-		if err, _ := data["error"].(error); !errors.As(err, new(certmagic.ErrNoRetry)) { // reported by retry
+		// ErrNoRetry is reported by Manager.retry.
+		if err, _ := data["error"].(error); !errors.As(err, new(certmagic.ErrNoRetry)) {
 			m.failed(ctx, host, err)
 		}
 	}

@@ -29,7 +29,7 @@ func replacements(issuer, name string, wanted map[string]bool) (keys []string) {
 	return keys
 }
 
-// replaced returns the remaining files of the outgoing certificates whose replacements all exist.
+// replaced returns the remaining files of each outgoing certificate whose replacements have all been issued.
 func (h handover) replaced(s *storage) []string {
 	missing := func(key string) bool { return s.find(key) == nil }
 

@@ -28,7 +28,8 @@ const (
 // JWKS returns the JSON key set for a host (lowercase, without a port) and its ETag. The set contains the
 // announced, active and verify-only assertion keys whose selector covers one of the host's routes, sorted by
 // kid. A host without routes, such as the sign-in host, gets the keys that cover every route. The same keys
-// always produce the same bytes. Fewer routes are considered for the keys of a private region; see ownRoutes.
+// always produce the same bytes. A private region's key is included only if it also covers one of the routes
+// that ownRoutes returns.
 func JWKS(view *state.View, host string) (body []byte, etag string) {
 	routes := routesOf(view.Config, host)
 	private, own := slices.Collect(view.Keyring.PrivateRegions), ownRoutes(view.Config, host, routes)

@@ -10,8 +10,9 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// CheckRestore performs a dry run of Restore. It runs every step up to writing the engine, for a control node
-// that exists only in memory. It ignores c.Config, and discards the keys and certificates that it creates.
+// CheckRestore performs a dry run of Restore. It runs every step before the write to the storage engine, for
+// a control node that exists only in memory. It ignores c.Config, and discards the keys and certificates that
+// it creates.
 func CheckRestore(c RestoreConfig) (*Recovered, error) {
 	fallback.Clock(&c.Now)
 	sealing, err := seal.GenerateSealingKey()

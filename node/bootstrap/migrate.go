@@ -131,7 +131,8 @@ func (c *MigrateConfig) vacant(ctx context.Context, id *identity.Identity) error
 		if err != nil {
 			return err
 		}
-		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) { // Fill writes this key last
+		// Fill writes this key last, so a later revision means that a node has used the copy.
+		if leader, _ := s.Leader(); leader != "" || !mesh.Revision.Same(last) {
 			return fault.New(fault.Conflict,
 				"control nodes already use this etcd: the migration can no longer be canceled, but you can migrate back")
 		}

@@ -73,7 +73,7 @@ const (
 	beforeDir     = node.RaftDir + ".before-recovery-"
 )
 
-// Recover restores a mesh that has lost its quorum, using one surviving control node, which must be stopped.
+// Recover rebuilds a mesh that has lost its quorum from one surviving control node, which must be stopped.
 // That node becomes the only voter in a later epoch, with all the state that it knew to be committed. The
 // other control nodes are removed. Sign-ins and joins are blocked until an administrator confirms the result.
 // The old engine's data is kept next to the new engine. Recover returns Conflict if the node is running.

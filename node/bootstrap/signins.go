@@ -26,8 +26,8 @@ func copySignIns(ctx context.Context, from *profile.Client, to newStore) (copied
 	leading, stop := context.WithCancel(ctx)
 	defer stop()
 	err = fault.New(fault.Unavailable, "this command could not become the leader of the new engine")
-	// Only a leader can write records. RunAsLeader's error is ignored, because it only reports that leading was
-	// canceled.
+	// Only a leader can write records. RunAsLeader's error is ignored, because it only reports that its context
+	// was canceled.
 	_ = to.RunAsLeader(leading, func(ctx context.Context, term store.Term) error {
 		defer stop()
 		c := &signInCopy{to: to, term: term}

@@ -154,7 +154,8 @@ func protect(mux http.Handler) http.Handler {
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ContentLength != 0 { // the server's ReadTimeout would also end event streams
-			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin)) // always supported
+			// net/http always supports read deadlines, so the error is ignored.
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(readWithin))
 		}
 		protected.ServeHTTP(w, r)
 	})
@@ -211,8 +212,8 @@ func (c *Console) tlsConfig() *tls.Config {
 	return config
 }
 
-// Session is an administrator who has signed in to the console. Its fields include ID, Subject, Email and
-// the current Role.
+// Session is the session of an administrator who has signed in to the console. Its fields include ID,
+// Subject, Email and the current Role.
 type Session session.Session
 
 // SessionOfCall returns the console session in an incoming RPC's metadata, after verifying it against view.

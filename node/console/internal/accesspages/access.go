@@ -253,7 +253,7 @@ func accountOf(r *web.Request, u *iapmeshv1.AccessUser, resp *iapmeshv1.ListAcce
 	return a
 }
 
-// adminRoles describes an account's roles, based on the groups and address of its last sign-in.
+// adminRoles describes an account's admin roles, based on the groups and email address of its last sign-in.
 func adminRoles(r *web.Request, subject string) string {
 	known, err := r.Directory(r.Context())
 	if err != nil {
@@ -295,7 +295,8 @@ func groupNamed(r *web.Request, text string) string {
 	return found[0]
 }
 
-// similar lists the routes, groups and users whose names contain text, or its host if it is a URL.
+// similar lists the routes, groups and users whose names contain text. If text is a URL, it searches for the
+// URL's host.
 func similar(r *web.Request, text string) []ui.Cell {
 	if pasted, err := url.Parse(text); err == nil && pasted.Hostname() != "" {
 		text = pasted.Hostname()
@@ -377,7 +378,7 @@ func onRequest(r *web.Request, on *iapmeshv1.AccessOnRequest) *onRequestTables {
 	return out
 }
 
-// usageWithin is how long a page waits for the aggregators before it says "Unknown".
+// usageWithin is how long a page waits for the aggregators before it shows "Unknown".
 const usageWithin = 5 * time.Second
 
 // addUsage adds last-use data from the aggregators to resp, and returns notes about any missing data.

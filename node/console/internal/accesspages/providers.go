@@ -136,7 +136,8 @@ func (c *providerChecker) askProviders(r *web.Request) map[string]*providerAnswe
 		return c.byName
 	}
 
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), providerWait) // results are shared
+	// The results are shared between requests, so the probes must outlive this request.
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), providerWait)
 	defer cancel()
 	answers := map[string]*providerAnswer{}
 	var asking sync.WaitGroup

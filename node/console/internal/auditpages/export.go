@@ -64,8 +64,8 @@ func (h *handlers) exportAuditLog(r *web.Request) {
 	writeExport(r, found, lacks, "iapmesh query audit --limit 0 -o csv"+flags)
 }
 
-// writeExport writes the CSV file. If records are missing, the file's name and first rows say so. command is
-// the CLI command for a full export. Terminal output is omitted, but counts toward the limit.
+// writeExport writes the CSV file. If records are missing, this is flagged in the file's name and first rows.
+// command is the CLI command for a full export. Terminal output is omitted, but counts toward the limit.
 func writeExport(r *web.Request, found *access.Found, lacks []string, command string) {
 	if has := uint64(len(found.Records)); has < found.Matches {
 		lacks = append(lacks, "This file covers only the newest "+ui.Number(has)+" of "+

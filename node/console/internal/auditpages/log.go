@@ -31,11 +31,12 @@ type auditPage struct {
 	Proof, Export            string
 }
 
-// showChanges is the URL value of the "Changes" filter in links and bookmarks. Despite its value, it selects
-// more than records of kind admin.
+// showChanges is the URL value of the "Changes" filter in links and bookmarks. Although the value is "admin",
+// the filter also selects other kinds of records.
 const showChanges = "admin"
 
-// parseSearch returns the URL's query as a request, as a phrase for the heading, and as CLI flags.
+// parseSearch parses the URL's query, and returns it as a QueryRequest, as a phrase for the heading, and as
+// CLI flags.
 func parseSearch(r *web.Request) (req *iapmeshv1.QueryRequest, words, flags string, err error) {
 	query := r.URL.Query()
 	req = &iapmeshv1.QueryRequest{Route: query.Get("route"), Limit: auditview.RecordsPerPage}
@@ -191,7 +192,8 @@ func showLog(r *web.Request) (*web.Page, error) {
 		if loaded.After(req.From.AsTime()) {
 			req.From = timestamppb.New(loaded)
 		}
-		// Count entries, because the outcome record of a request that is already shown adds no row.
+		// Count entries rather than records, because the outcome record of a request that is already shown adds
+		// no row.
 		if found, err := searchRows(r, mesh, req); err == nil &&
 			(found.Matches > web.PageSize || len(auditview.Entries(found.Records)) > 0) {
 			data.More = ui.Cell{Text: "Show new entries", Link: r.URLWith()}

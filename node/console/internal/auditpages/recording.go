@@ -130,7 +130,7 @@ type recordingPage struct {
 	Matches *ui.Table // search results, shown in place of the player
 }
 
-// besideTranscript is the widest terminal, in columns, that is legible at half the page's width.
+// besideTranscript is the maximum terminal width, in columns, that is still legible at half the page's width.
 const besideTranscript = 100
 
 // Wide reports whether the player needs most of the width of the page.

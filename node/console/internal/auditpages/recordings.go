@@ -28,7 +28,7 @@ type recordingsPage struct {
 	Recordings                *ui.Table
 }
 
-// recordingsFilter returns the URL's query as a filter and as CLI flags.
+// recordingsFilter parses the URL's query, and returns it as a filter and as CLI flags.
 func recordingsFilter(r *web.Request) (f recordings.Filter, flags string, err error) {
 	query := r.URL.Query()
 	f = recordings.Filter{User: strings.TrimSpace(query.Get("user")), Route: query.Get("route"),

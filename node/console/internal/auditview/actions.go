@@ -49,8 +49,8 @@ func actionSentence(r *audit.Record) (text string) {
 	return text
 }
 
-// actionWords has a display text for each name in package action, and for actions that are recorded without a
-// commit. Unknown actions from other releases are shown by name, as in the CLI.
+// actionWords maps action names to display text. It covers each name in package action, and the actions that
+// are recorded without a commit. Unknown actions from other releases are shown by name, as in the CLI.
 var actionWords = map[string]string{ // read-only
 	"access.approve":            "Approved temporary access",
 	"access.end":                "Ended temporary access",

@@ -60,7 +60,8 @@ func whoCell(r *web.Request, facts *auditfacts.Facts) ui.Cell {
 	return c
 }
 
-// withSize adds an allowed request's size to its activity, because the answer's column is too narrow for it.
+// withSize adds the size of an allowed request to its activity cell, because the Answer column is too narrow
+// for it.
 func withSize(c ui.Cell, e *Entry) ui.Cell {
 	size := auditread.SizeText(&cmp.Or(e.end, e.Record).Record)
 	if size != "" && !e.refused() && !isConnection(&e.Record.Record) {

@@ -31,7 +31,7 @@ type Entry struct {
 	*access.Record
 	relayed *access.Record // the decision of the second proxy, if there is one
 	account *access.Record // the decision about the account of a connection, if there is one
-	end     *access.Record // the outcome, if it has a record of its own
+	end     *access.Record // the outcome, if it was recorded separately
 	farEnd  *access.Record // the outcome at the second proxy
 	result  *access.Record // the result, if the record is a statement
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// ProtocolNames has a display name for each scheme in package scheme.
+// ProtocolNames maps each scheme in package scheme to its display name.
 var ProtocolNames = map[string]string{ // read-only
 	scheme.TCP:      "TCP tunnel",
 	scheme.SSH:      "SSH",
@@ -84,7 +84,8 @@ func requestCell(e *Entry, route *resource.Route) ui.Cell {
 	return ui.Cell{Text: strings.Join(parts, ", "), Small: ui.Clip(strings.Join(where, ", "))}
 }
 
-// kubernetesObject returns "in pods/web-1 of shop" for /api/v1/namespaces/shop/pods/web-1/exec.
+// kubernetesObject describes the object in a Kubernetes API path. For example, it returns "in pods/web-1 of
+// shop" for /api/v1/namespaces/shop/pods/web-1/exec.
 func kubernetesObject(path, verb string) string {
 	parts := strings.Split(path, "/")
 	if len(parts) == 8 && parts[3] == "namespaces" && parts[7] == verb {
@@ -147,7 +148,8 @@ func entryOfExplanation(x *access.Explanation) *Entry {
 	return &Entry{Record: &x.Record}
 }
 
-// UseProtocolTerms rewrites an explanation to say, for example, "SSH as root" instead of "CONNECT".
+// UseProtocolTerms rewrites an explanation in the terms of its protocol, for example "SSH as root" instead of
+// "CONNECT".
 func UseProtocolTerms(r *web.Request, x *access.Explanation) {
 	if x.Record.Kind != audit.KindDecision {
 		return

@@ -86,7 +86,7 @@ func (h *handlers) whileParsing(r *web.Request, f func() error) error {
 	return f()
 }
 
-// via returns the proposal's ApplyRequest.via.
+// via returns the value of ApplyRequest.Via for the proposal.
 func (p proposal) via() string {
 	switch {
 	case p.reasonPrefix != "":
@@ -97,7 +97,7 @@ func (p proposal) via() string {
 	return confighistory.ViaEdit
 }
 
-// dryRun builds the request that checks the proposal.
+// dryRun builds the dry-run ApplyRequest that checks the proposal.
 func (p proposal) dryRun() (*iapmeshv1.ApplyRequest, error) {
 	req := &iapmeshv1.ApplyRequest{DryRun: true, Base: p.bases, Delete: p.deletes, Via: p.via()}
 	switch {
@@ -377,11 +377,11 @@ func withLocalUsers(r *web.Request, leader grpc.ClientConnInterface) grpc.Client
 		}}
 }
 
-// page returns the parts of a preview that need no leader.
+// page returns the parts of a preview that can be built without a leader.
 func (p proposal) page() *changePage {
 	data := &changePage{Again: base64.StdEncoding.EncodeToString(p.file), Delete: strings.Join(p.deletes, " "),
 		ReasonPrefix: p.reasonPrefix, Input: p.input, Next: p.next, Cancel: cmp.Or(p.cancel, "/access")}
-	if p.bases != nil { // not shown for an uploaded file
+	if p.bases != nil { // show the YAML only for a form; an uploader already has the file
 		data.YAML = ui.Printable(string(p.file))
 	}
 	return data

@@ -92,7 +92,7 @@ func (h *handlers) formRoute(path string, open func(*web.Request) (*web.Page, er
 	return web.Route{Path: path, Template: "change", Get: show, Post: submit}
 }
 
-// formValue returns a submitted field.
+// formValue returns the trimmed value of a submitted field.
 func formValue(r *web.Request, name string) string {
 	return strings.TrimSpace(strings.ReplaceAll(r.PostFormValue(name), "\r\n", "\n"))
 }
@@ -230,7 +230,8 @@ func (f *configForm) placeErrors(err error) error {
 	return errInFields
 }
 
-// fieldOf returns the index of the field for a problem, or -1, and the text to show there.
+// fieldOf returns the index of the form field that a problem belongs to, or -1, and the message to show
+// there.
 func (f *configForm) fieldOf(problem error) (int, string) {
 	if f.overwrites {
 		return 0, problem.Error() // the editor has only one field
@@ -278,9 +279,10 @@ func proposalOf(r *web.Request, next string, notes []string, specs ...resource.S
 	return proposal{file: file, bases: basesOf(r, refs...), next: next, notes: notes}, err
 }
 
-// leaderManifest returns the hash and the owner of every resource, and optionally its writers.
+// leaderManifest fetches the hash and owner of every resource from the leader, and optionally the resources'
+// writers.
 func leaderManifest(r *web.Request, withWriters bool) (*iapmeshv1.GetResourcesResponse, error) {
-	// Every response has the whole manifest, so ask for a kind with small resources.
+	// Every response includes the whole manifest, so request a kind whose resources are small.
 	return web.Call(r, iapmeshv1.NewConfigServiceClient, iapmeshv1.ConfigServiceClient.GetResources,
 		&iapmeshv1.GetResourcesRequest{Kind: "Zone", WithWriters: withWriters})
 }
@@ -326,8 +328,8 @@ func secretCommands(d resource.Document) (commands []ui.Cell) {
 	return commands
 }
 
-// selectOptions returns an option for each value. If none is not empty, it is the label of an additional
-// first option with no value.
+// selectOptions returns an option for each value. Unless none is "", it prepends an option that has no value
+// and is labeled none.
 func selectOptions(none string, values []string) (out []ui.Option) {
 	if none != "" {
 		out = append(out, ui.Option{Text: none})

@@ -117,7 +117,7 @@ func downloadResource(r *web.Request) {
 	sendYAML(r, strings.ToLower(d.Ref().Kind)+"-"+d.Ref().Name+".yaml", text)
 }
 
-// downloadProposal sends the file of a preview.
+// downloadProposal sends a preview's YAML file as a download.
 func downloadProposal(r *web.Request) {
 	if err := r.ReadForm(); err != nil {
 		r.Fail(err)

@@ -119,7 +119,7 @@ func applicationFields(r *web.Request, kind string) []*formField {
 	})
 }
 
-// withRoute passes the route named in the URL to a page.
+// withRoute returns a page handler that looks up the route named in the URL and passes it to show.
 func withRoute(
 	show func(*web.Request, *resource.Route) (*web.Page, error),
 ) func(*web.Request) (*web.Page, error) {

@@ -24,7 +24,7 @@ func showRouteSetup(r *web.Request, route *resource.Route) (*web.Page, error) {
 	}
 
 	switch {
-	case r.IsUpdate: // skip on live updates, because doctor contacts every upstream
+	case r.IsUpdate: // Live updates refresh only the rollout, because doctor contacts every upstream.
 	case !r.HasRole(keyring.Operator):
 		p.Notes = []string{r.RoleHint(keyring.Operator, "run these checks")}
 	default:

@@ -155,7 +155,7 @@ type keyPage struct {
 	Needs    ui.Cell // explains a missing button; Small is the equivalent CLI command
 }
 
-// branch is one key of a rotation chain, with the nodes that joined with it.
+// branch is one key of a rotation chain, together with the nodes that joined using that key.
 type branch struct {
 	Name, State ui.Cell
 	Nodes       []leaf
@@ -220,7 +220,8 @@ func keyFacts(r *web.Request, k *keyring.Key) []ui.Cell {
 	return append(facts, ui.Cell{Label: "Id", Text: k.ID, Code: true})
 }
 
-// lineageTree lists the keys of a rotation chain with their nodes. Session counts need a leader.
+// lineageTree lists the keys of a rotation chain with their nodes. Session counts are only available if there
+// is a leader.
 func lineageTree(
 	r *web.Request, asked *keyring.Key, chain []keyring.Branch,
 ) (tree []branch, notShown string) {
@@ -466,7 +467,7 @@ func confirmRevokeKey(r *web.Request) (*web.Page, error) {
 		case c.cascade == iapmeshv1.Cascade_CASCADE_KEEP:
 			button.Text += ", keep its nodes"
 		case len(preview.Blast.GetSigningKeys()) == 0:
-			continue // the same as the first choice
+			continue // same effect as the first choice
 		}
 
 		if data.Needs == "" && preview.Blast.GetRefusal() == "" {
@@ -496,8 +497,8 @@ func revokeKey(r *web.Request) (string, error) {
 		cmp.Or(err, requireWholeName(r, resp, keyring.KeyRevoked))
 }
 
-// cascadeHasBegun reports whether this node's view shows the request's key as revoked with cascade c, and c
-// stops nodes.
+// cascadeHasBegun reports whether c is a cascade that stops nodes, and this node's view already shows the
+// request's key as revoked with c.
 func cascadeHasBegun(r *web.Request, c iapmeshv1.Cascade) bool {
 	k, err := r.Views.Load().Keyring.FindKey(r.PathValue("key"))
 	return err == nil && c != iapmeshv1.Cascade_CASCADE_KEEP && k.Cascade == state.CascadeOf(c)

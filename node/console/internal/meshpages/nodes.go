@@ -469,7 +469,7 @@ func showNodes(r *web.Request) (*web.Page, error) {
 		Data: data}, nil
 }
 
-// urgency ranks states: the worse the state, the higher the number.
+// urgency returns the rank of a state. A worse state has a higher rank.
 func urgency(state ui.Cell) int { return slices.Index([]string{ui.Warn, ui.Bad}, state.State) }
 
 // addNodeCommands are the commands that add a proxy to this mesh.

@@ -41,8 +41,8 @@ func SummaryCell(summary string) (c ui.Cell) {
 	return c
 }
 
-// Requirement returns a sentence such as "/admin requires MFA in the last 15 minutes", or "" if that would
-// not describe the whole policy.
+// Requirement summarizes a policy as a sentence such as "/admin requires MFA in the last 15 minutes". It
+// returns "" if such a sentence would not describe the whole policy.
 func Requirement(t policy.Term) string {
 	if text := routetext.Requirement(t.When); text != "" && t.Forbid && t.Anyone {
 		return ui.Capitalize(text)
@@ -120,7 +120,7 @@ func NameRules(r *web.Request, text string) string {
 	})
 }
 
-// PolicyCell names a policy, and also shows the ID that the CLI and the audit log use.
+// PolicyCell shows a policy's readable name, along with the ID that the CLI and the audit log use.
 func PolicyCell(r *web.Request, id string) ui.Cell {
 	if words := NameRules(r, id); words != id {
 		return ui.Cell{Text: ui.Capitalize(words), Small: id}
@@ -161,7 +161,7 @@ func GroupCells(g *iapmeshv1.AccessGroup) []ui.Cell {
 		approval, {Text: phrase.Duration(g.Max.AsDuration())}}
 }
 
-// Reason prepares the reason for an access decision for display.
+// Reason formats the reason for an access decision for display.
 func Reason(r *web.Request, reason string) string {
 	return NameRules(r, legacy.ExplainDefaultDeny(reason))
 }

@@ -1,5 +1,5 @@
-// Package session signs and verifies the console's tokens. Each control node signs with its own key, so
-// nothing that a proxy holds can create a session.
+// Package session signs and verifies the console's tokens. Each control node signs with its own key, so a
+// proxy holds no key that can create a session.
 package session
 
 import (
@@ -37,7 +37,7 @@ const (
 	MetadataKey = "iapmesh-console-session"
 )
 
-// Session is an administrator who has signed in at the console.
+// Session is the session of an administrator who has signed in to the console.
 type Session struct {
 	ID      string `json:"sid"`
 	Subject string `json:"sub"` // <idp>/<subject>

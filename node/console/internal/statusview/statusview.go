@@ -58,7 +58,7 @@ func Problems(r *web.Request, kind diag.Kind, name string) (problems []ui.Proble
 		switch {
 		case IsOutage(w):
 		case kind == diag.Node && w.Subject != name && w.Subject != health.SubjectManyNodes:
-			// Any other warning lists a node only because the node reported it.
+			// Other warnings list a node only because that node reported them.
 		case diag.Concerns(w, kind, name):
 			if diag.Concerns(w, kind, w.Subject) { // the title must not name another route or key
 				w = proto.CloneOf(w)

@@ -21,8 +21,8 @@ type ChartData struct {
 	Format  func(uint64) string // optional; by default, values are counts
 }
 
-// Chart has a bar for each interval. Positions are percentages, so that the chart fills any width and its
-// text keeps its size.
+// Chart is a bar chart with one bar per interval. Positions are percentages, so that the chart fills any
+// width without scaling its text.
 type Chart struct {
 	Bars, Medians  []bar
 	BarWidth       string

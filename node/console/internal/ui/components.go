@@ -1,4 +1,4 @@
-// Package ui has the components from which console pages are built, and formats text, times and URLs for
+// Package ui provides the components from which console pages are built, and formats text, times and URLs for
 // them. It does no I/O. The components are rendered by templates/components.html in package web.
 package ui
 
@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// Values of Cell.State. Each has a color and a shape, and is always shown with a text.
+// Values of Cell.State. Each has a color and a shape, and is always accompanied by text.
 const (
 	OK   = "ok"
 	Warn = "warn"
@@ -63,7 +63,7 @@ func (t *Table) Heads() []Cell {
 	return out
 }
 
-// Add appends a row, which must have a cell for each column, and makes its texts printable.
+// Add appends a row and sanitizes its text with Printable. The row must have a cell for each column.
 func (t *Table) Add(cells ...Cell) *Row {
 	for i, head := range t.Heads() {
 		c := &cells[i]
@@ -101,7 +101,7 @@ type Confirmation struct {
 	URL, Reason string
 	Choices     []Choice
 	Back        Cell
-	Needs       string // why there are no buttons
+	Needs       string // explains why there are no buttons
 	Done        bool   // the change is complete, so only Back is shown
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/configedit"
 )
 
-// Printable replaces control characters, with which untrusted text could hide or reorder a page's content.
+// Printable replaces control characters, which untrusted text could use to hide or reorder a page's content.
 func Printable(text string) string {
 	return strings.Map(func(r rune) rune {
 		if unicode.IsControl(r) && r != '\n' || unicode.Is(unicode.Bidi_Control, r) {

@@ -27,7 +27,8 @@ func ResourceURL(ref resource.Ref) string {
 // AccessRequestURL returns the URL of a request for temporary access.
 func AccessRequestURL(id string) string { return RequestsPath + "/" + url.PathEscape(id) }
 
-// EventsURL links to the commands and statements of a "user" or a "request". The value must be query-escaped.
+// EventsURL returns the URL that lists the commands and statements of a user or a request. filter is "user"
+// or "request", and value must be query-escaped.
 func EventsURL(period, filter, value string) string {
 	return "/audit?answer=event&from=" + period + "&" + filter + "=" + value
 }
