@@ -1,15 +1,40 @@
-// Package keyring has the rules for what binds a mesh together: provisioning keys, nodes, administrators,
-// signing keys, certificate authorities, revocations, and which nodes can decrypt which secrets. Its
-// functions take a state and return the next one, without I/O, so that every rule can be tested alone. The
-// leader (node/control) stores the results, each in one guarded commit:
-// docs/decisions/0081.
+// Package keyring implements the lifecycle rules for the credentials of a mesh: provisioning keys, nodes,
+// administrators, signing keys, certificate authorities, revocations, and which nodes can decrypt which
+// secrets.
 //
-// Invariants. Nothing that is revoked becomes valid again. A key is never used more often than it allows.
-// The key with which a node first joined never changes. An unknown node, key or session is refused.
-// Functions get the time as an argument; none reads a clock.
+// # Records
+//
+// A [Key] is a provisioning key, which lets a machine join the mesh as a [Node]. The mesh stores only the
+// public key, and the joining machine holds the [ProvisioningSecret]. An [Admin] is an administrator's
+// credential, and an [Authority] is a root CA. A [SigningKey] verifies sessions, assertions or SSH
+// certificates, and a [Revocation] invalidates sessions. A [RecipientGroup] lists the nodes that can decrypt
+// a [Secret].
+//
+// [Contents] holds all records at one revision of the mesh's state. A [Snapshot] is an immutable, indexed
+// version of Contents, with lookups such as [Snapshot.FindKey] and [Snapshot.Revoked].
+//
+// # State transitions
+//
+// A transition is a function that takes the current records and returns the updated ones. It does no I/O, so
+// every rule can be tested in isolation. For example, [IssueKey] creates a provisioning key. When a node
+// joins, [AdmitJoin] checks the key's rules and consumes one use, and [EnrolNode] creates the node's record.
+// Later, [RotateKey] replaces the key, or [RevokeKey] revokes it, optionally with its nodes. [SweepKey] and
+// [SweepNode] apply the transitions that time causes, such as expiry.
+//
+// The package stores nothing. The leader (node/control) writes each result in one guarded commit; see
+// docs/decisions/0081. Package keyring/seal encrypts the secrets.
+//
+// # Invariants
+//
+//   - Nothing that is revoked becomes valid again.
+//   - A provisioning key is never used more often than it allows.
+//   - The record of which key a node first joined with never changes.
+//   - An unknown node, key or session is refused.
+//   - No function reads a clock. The caller passes the current time.
 //
 // Fields such as CreatedRevision and StateRevision order events without a clock. Each holds the revision of
-// the state in which the leader decided the event, or zero if that is not known: docs/decisions/0096.
+// the state in which the leader decided the event, or zero if that revision is unknown. See
+// docs/decisions/0096.
 package keyring
 
 import (
