@@ -1,11 +1,35 @@
-// Package store is the interface of the replicated state: an ordered map from a key to a value and its
-// revision. It is changed by guarded commits, and watched by revision. Two engines implement it
-// (cluster/raftstore and cluster/etcdstore), and the copy on followers (cluster/replica); cluster/storetest
-// tests them all in the same way.
+// Package store defines the interface to the mesh's replicated state: an ordered key-value map in which each
+// [Entry] carries the [Revision] of its last write.
 //
-// Invariants. A commit is applied completely or not at all. Each commit has a higher revision than the one
-// before, with gaps. A reader sees only states that existed, completely and in order. The state never reads
-// a clock: the writer puts times into values.
+// # Reading
+//
+// A [Reader] reads the local copy of the state, which may be stale. [Reader.Watch] yields a [Change] for each
+// commit after a given revision, or the full state if it cannot resume from there. For a linearizable read,
+// call [Store.Sync] and pass its result to [Reader.Wait] first.
+//
+// # Writing
+//
+// Writes use optimistic concurrency control. Read the entries that a decision depends on, then pass
+// [Store.Commit] a [Txn] with the writes and a [Guard] for each of those entries. If a guarded entry has
+// changed in the meantime, Commit writes nothing and returns an error of kind Conflict. If Commit returns
+// [ErrInDoubt], the commit may have been applied, so read the state again before retrying.
+//
+// [Store.RunAsLeader] runs a function while this node is the leader, and passes it a [Term]. Set that term in
+// each Txn, so that the commits of a deposed leader fail. [Records] holds frequently changing data that only
+// the leader reads.
+//
+// # Invariants
+//
+//   - A commit is applied completely or not at all.
+//   - Each commit has a higher revision than the previous one. Revisions may have gaps.
+//   - A reader sees only complete states that really existed, and sees them in order.
+//   - The state never depends on a clock. A writer that needs a timestamp puts it in the value.
+//
+// # Implementations
+//
+// The storage engines cluster/raftstore and cluster/etcdstore implement [Store]. Package cluster/replica
+// implements [Reader] for the copy on followers. Package cluster/storetest is the conformance suite for all
+// three.
 package store
 
 import (
