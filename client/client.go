@@ -1,17 +1,35 @@
-// Package client is for Go programs that work with a mesh.
+// Package client lets Go programs verify the identity of callers behind a mesh, and manage a mesh through its
+// API.
 //
-// An application behind the mesh learns who calls it from a [Verifier]. It needs no credentials:
+// # Identifying callers
+//
+// The mesh sends an application a signed assertion of the caller's identity in the [AssertionHeader] header.
+// A [Verifier] checks the assertion against the mesh's public keys, so the application needs no credentials:
 //
 //	verifier, err := client.NewVerifier(client.VerifierConfig{...})
-//	handler = verifier.Middleware(handler) // in handler: client.IdentityFrom(r.Context())
+//	handler = verifier.Middleware(handler)
 //
-// A program that manages the mesh calls [Dial] with the profile of an administrator:
+// [Verifier.Middleware] refuses every request without a valid assertion. In the handler, [IdentityFrom]
+// returns the caller's [Identity]. An application that renders its own error pages calls [Verifier.Verify]
+// instead.
+//
+// # Managing a mesh
+//
+// [Dial] returns a [Client] that authenticates with an administrator's profile. [DialJSON] takes the contents
+// of a profile instead of its name or path.
 //
 //	mesh, err := client.Dial("default")
 //	status, err := mesh.Status(ctx)
 //
-// The package leaves the messages and services of the API to proto/iapmesh/v1. It imports no part of a
-// server, so a program does not depend on Raft or etcd.
+// The client finds the leader, and retries for up to a minute if there is none. The API's messages and
+// services are defined in proto/iapmesh/v1. To call a service, pass [Client.Conn] to its generated client.
+//
+// Errors from a Client carry a gRPC code, and [InfoOf] returns their machine-readable details. A call that
+// returns an error may still have changed the mesh, so check [OutcomeUnknown] before you retry a change.
+//
+// # Dependencies
+//
+// The package imports no server code, so a program that uses it does not depend on Raft or etcd.
 package client
 
 import (
