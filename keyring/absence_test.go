@@ -38,7 +38,7 @@ func TestOnlyAPrivateKeyAllowsAnAbsence(t *testing.T) {
 	}
 }
 
-func TestWhichControlNodesAnOldViewBelieves(t *testing.T) {
+func TestControlNodesTrustedByStaleView(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()

@@ -22,7 +22,7 @@ func snapshotWith(r keyring.Revocation) *keyring.Snapshot {
 		Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{keyring.RevokeSubject: {r.Value: &r}}})
 }
 
-func TestWhomABlockRefuses(t *testing.T) {
+func TestAddressBlockMatching(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		who              identity.Identity
@@ -47,7 +47,7 @@ func TestWhomABlockRefuses(t *testing.T) {
 	}
 }
 
-func TestALiftRevivesNoSessionOfTheAddress(t *testing.T) {
+func TestLiftingAddressBlockKeepsSessionsRevoked(t *testing.T) {
 	t.Parallel()
 	who := &identity.Identity{Subject: "corp/7", Email: blockedEmail}
 	lifted, err := keyring.LiftRevocation(blockWith(keyring.BlockedAddress{Email: blockedEmail}), "admin/a", time.Now())
@@ -68,7 +68,7 @@ func TestALiftRevivesNoSessionOfTheAddress(t *testing.T) {
 }
 
 // Two blocks of one account meet in a repeated command, a signed denial and a restore.
-func TestMergedBlocksRefuseWhomEitherDid(t *testing.T) {
+func TestMergedBlocksCoverBothOriginals(t *testing.T) {
 	t.Parallel()
 	random := rand.New(rand.NewPCG(1, 2))
 	accounts, emails := []string{"corp/1", "corp/2", "other/1"}, []string{blockedEmail, "a@example.org"}

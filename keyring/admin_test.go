@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAnAdministratorsCredential(t *testing.T) {
+func TestAdminCredential(t *testing.T) {
 	t.Parallel()
 	a, err := keyring.NewAdmin("ana", keyring.Owner, public("ana"), now)
 	if err != nil {

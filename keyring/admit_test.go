@@ -149,7 +149,7 @@ func from(ip string) func(f *keyring.JoinFacts) {
 	return func(f *keyring.JoinFacts) { f.SourceIP = netip.MustParseAddr(ip) }
 }
 
-func TestExhaustedSaysByWhomAndWhen(t *testing.T) {
+func TestExhaustedErrorNamesNodeAndTime(t *testing.T) {
 	t.Parallel()
 	k, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
 	if err != nil {
@@ -175,7 +175,7 @@ func TestAnUnlimitedKeyRemembersItsLastUses(t *testing.T) {
 	}
 }
 
-func TestAnUnconfirmedJoinGivesItsUseBack(t *testing.T) {
+func TestUnconfirmedJoinReturnsKeyUse(t *testing.T) {
 	t.Parallel()
 	used, err := keyring.AdmitJoin(issued(t, nil), facts(nil))
 	if err != nil {

@@ -87,7 +87,7 @@ func TestASuccessorTakesOverWithItsApproval(t *testing.T) {
 
 // What may have become of the predecessor while its successor waited: where it has no place to give up, the
 // approval is refused, and nobody's word brings a key in through the back door.
-func TestAnApprovalThatComesTooLate(t *testing.T) {
+func TestApprovalDependsOnPredecessorState(t *testing.T) {
 	t.Parallel()
 	k := issued(t, nil)
 	_, next, err := keyring.RotateKey(k, keyring.RotateRequest{SuccessorPublicKey: public("next"),

@@ -96,7 +96,7 @@ func (as *authorities) states() string {
 	return out
 }
 
-func TestAnAuthoritysLife(t *testing.T) {
+func TestAuthorityLifecycle(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first := as.order[0]
@@ -126,7 +126,7 @@ func TestAnAuthoritysLife(t *testing.T) {
 	}
 }
 
-func TestAuthoritiesRefuse(t *testing.T) {
+func TestInvalidAuthorityTransitionsAreRefused(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	first, second := as.order[0], as.prepare()
@@ -225,7 +225,7 @@ func TestEveryPinVerifiesEveryLeafAtEveryMoment(t *testing.T) {
 }
 
 // A cross certificate leads from a root to another's leaves, and to nothing else.
-func TestACrossCertificateIsNoRootAndSignsNoAuthority(t *testing.T) {
+func TestCrossCertificateIsNotRootAndCannotSignCAs(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
@@ -296,7 +296,7 @@ func TestReadyToActivate(t *testing.T) {
 	}
 }
 
-func TestWhatHangsOnARetiredAuthority(t *testing.T) {
+func TestHoldsOnRetiredAuthority(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()
@@ -385,7 +385,7 @@ func TestWhatHangsOnARetiredAuthority(t *testing.T) {
 }
 
 // What a later authority issued does not hang on an earlier one, nor the other way round.
-func TestAuthoritiesAreForgottenEachByItself(t *testing.T) {
+func TestAuthoritiesArePrunedIndependently(t *testing.T) {
 	t.Parallel()
 	as := newAuthorities(t)
 	as.rotate()

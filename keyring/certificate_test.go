@@ -100,7 +100,7 @@ func TestAnAuthorityIsASelfSignedRootForTenYears(t *testing.T) {
 	}
 }
 
-func TestANodesCertificate(t *testing.T) {
+func TestNodeCertificate(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	for control, uri := range map[bool]string{
@@ -127,7 +127,7 @@ func TestANodesCertificate(t *testing.T) {
 	}
 }
 
-func TestAnAdministratorsCertificateIsForClientsOnly(t *testing.T) {
+func TestAdminCertificateIsClientOnly(t *testing.T) {
 	t.Parallel()
 	cert := newCA(t).admin(t, "ana")
 	if cert.URIs[0].String() != "spiffe://mesh.example/admin/ana" || cert.NotAfter != now.Add(90*24*time.Hour) ||
@@ -139,7 +139,7 @@ func TestAnAdministratorsCertificateIsForClientsOnly(t *testing.T) {
 	}
 }
 
-func TestWhatARequestAsksForIsNotGiven(t *testing.T) {
+func TestFieldsRequestedInCSRAreIgnored(t *testing.T) {
 	t.Parallel()
 	c := newCA(t)
 	uri, err := url.Parse("spiffe://mesh.example/control/eu-west/n-0")

@@ -27,7 +27,7 @@ func TestANodeIsEnrolledUnderItsKey(t *testing.T) {
 	}
 }
 
-func TestEnrolNodeNamesWhatIsWrong(t *testing.T) {
+func TestEnrolNodeErrorNamesInvalidField(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(r *keyring.EnrolRequest)
@@ -56,7 +56,7 @@ func TestEnrolNodeNamesWhatIsWrong(t *testing.T) {
 	}
 }
 
-func TestARepeatedJoinIsAnsweredAgain(t *testing.T) {
+func TestRepeatedJoinIsIdempotent(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		change   func(k *keyring.Key, n *keyring.Node, id *keyring.JoinIdentity)

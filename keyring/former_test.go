@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestWhichRecordsMove(t *testing.T) {
+func TestNodesDueToMoveToFormer(t *testing.T) {
 	t.Parallel()
 	type contents = keyring.Contents
 	left := func(id string, ago time.Duration) *keyring.Node {
@@ -61,7 +61,7 @@ func TestWhichRecordsMove(t *testing.T) {
 }
 
 // A node that has left still knows keys, so its revocation is not settled.
-func TestOnlyARevocationOfANodeThatHasLeftIsOpen(t *testing.T) {
+func TestOnlyRevocationStillAppliesToDepartedNode(t *testing.T) {
 	t.Parallel()
 	left := map[string]*keyring.Node{"n": {ID: "n", State: keyring.NodeLeft}}
 	for where, contents := range map[string]keyring.Contents{"nodes": {Nodes: left}, "former": {Former: left}} {

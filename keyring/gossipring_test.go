@@ -32,7 +32,7 @@ func lettersOf(keys [][]byte) string {
 	return out.String()
 }
 
-func TestTheGossipRingsSteps(t *testing.T) {
+func TestGossipRingRotationSteps(t *testing.T) {
 	t.Parallel()
 	begin := func(r keyring.GossipRing, keys [][]byte) (keyring.GossipRing, [][]byte, error) {
 		return keyring.BeginRing(r, keys, ringKey('z'), now)
@@ -94,7 +94,7 @@ func third[A, B any](_ A, _ B, err error) error { return err }
 // Nodes take up each ring when they come to it, the next step waits for all, and another change may begin at
 // any moment: whatever happens, any two nodes understand each other, and of what was known before a change
 // nothing counts once it is done.
-func TestNodesAlwaysUnderstandEachOther(t *testing.T) {
+func TestNodesCanGossipThroughoutRingRotation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(t *rapid.T) {
 		const nodes = 4

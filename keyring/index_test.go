@@ -152,7 +152,7 @@ func TestUnchangedRecordsAreNotIndexedAgain(t *testing.T) { //nolint:paralleltes
 	}
 }
 
-func TestDistinctFactsDecideAsAllDo(t *testing.T) {
+func TestDeduplicatedFactsGiveSameReadiness(t *testing.T) {
 	t.Parallel()
 	r, now := rand.New(rand.NewPCG(3, 4)), time.Now()
 	at := func() revision.Revision {

@@ -26,7 +26,7 @@ func TestAKeyIsIssuedWithSafeDefaults(t *testing.T) {
 	}
 }
 
-func TestAKeyForAServiceNeedsItsNameOnly(t *testing.T) {
+func TestServiceKeyRequiresOnlyServiceName(t *testing.T) {
 	t.Parallel()
 	got, err := keyring.IssueKey(keyring.KeyRequest{PublicKey: public("key"), Service: "ci-shop", By: "ana", Now: now})
 	if err != nil {
@@ -47,7 +47,7 @@ func TestAKeyForAServiceNeedsItsNameOnly(t *testing.T) {
 	}
 }
 
-func TestABootstrapKeyGrantsControlAndProxySixteenTimesInADay(t *testing.T) {
+func TestBootstrapKeyDefaults(t *testing.T) {
 	t.Parallel()
 	k, err := keyring.IssueKey(keyring.BootstrapRequest(public("key"), "init", now))
 	if err != nil {

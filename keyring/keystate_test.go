@@ -69,7 +69,7 @@ func TestKeyTransitions(t *testing.T) {
 	}
 }
 
-func TestTimeMovesKeys(t *testing.T) {
+func TestKeyStateChangesOverTime(t *testing.T) {
 	t.Parallel()
 	expiry := now.Add(24 * time.Hour)
 	for name, tc := range map[string]struct {
@@ -207,7 +207,7 @@ func TestARevocationCascades(t *testing.T) {
 	}
 }
 
-func TestRevokingAnew(t *testing.T) {
+func TestRevokeKeyFromAnyStateAndRepeatedly(t *testing.T) {
 	t.Parallel()
 	node := []*keyring.Node{ptr(in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive))}
 	for _, from := range allKeyStates {
@@ -235,7 +235,7 @@ func TestRevokingAnew(t *testing.T) {
 	wantRefusal(t, err, fault.Invalid, "shrug")
 }
 
-func TestWhatAQuarantineFindsLeftBehind(t *testing.T) {
+func TestSigningKeysLeftBehindByQuarantine(t *testing.T) {
 	t.Parallel()
 	nodes := map[string]*keyring.Node{
 		"a": {ID: "a", ProvisioningKey: "k", BoundKey: "k", State: keyring.NodeActive},

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestWhichChangeOfAKeyLetsIn(t *testing.T) {
+func TestKeyGrantsAccess(t *testing.T) {
 	t.Parallel()
 	in := func(s keyring.KeyState) *keyring.Key { return &keyring.Key{State: s} }
 	awaiting, approved := &keyring.Key{State: keyring.KeyPending,
@@ -44,7 +44,7 @@ func TestWhichChangeOfAKeyLetsIn(t *testing.T) {
 	}
 }
 
-func TestWhichChangeOfANodeLetsIn(t *testing.T) {
+func TestNodeGrantsAccess(t *testing.T) {
 	t.Parallel()
 	in := func(s keyring.NodeState) *keyring.Node { return &keyring.Node{State: s, BoundKey: "k-1"} }
 	for name, tc := range map[string]struct {
@@ -67,7 +67,7 @@ func TestWhichChangeOfANodeLetsIn(t *testing.T) {
 	}
 }
 
-func TestWhenAScheduledRotationIsOverdue(t *testing.T) {
+func TestRotationOverdue(t *testing.T) {
 	t.Parallel()
 	k := keyring.Key{State: keyring.KeyActive, NotBefore: now, ExpiresAt: now.Add(90 * 24 * time.Hour),
 		RotateEvery: time.Hour, Rotator: "n-1"}

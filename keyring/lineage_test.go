@@ -27,7 +27,7 @@ func drawn(chain []keyring.Branch) string {
 	return strings.Join(parts, " → ")
 }
 
-func TestTheLineageOfAKey(t *testing.T) {
+func TestKeyLineage(t *testing.T) {
 	t.Parallel()
 	link := func(id, predecessor, successor string) *keyring.Key {
 		return &keyring.Key{ID: id, Predecessor: predecessor, Successor: successor}

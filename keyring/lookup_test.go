@@ -24,7 +24,7 @@ func ids(nodes []*keyring.Node) (out []string) {
 	return out
 }
 
-func TestWhichNodesAKeyAnswersFor(t *testing.T) {
+func TestNodesUnderKey(t *testing.T) {
 	t.Parallel()
 	node := func(id, joined, bound string, s keyring.NodeState, roles ...keyring.Role) *keyring.Node {
 		return &keyring.Node{ID: id, ProvisioningKey: joined, BoundKey: bound, State: s, Roles: roles,
@@ -58,7 +58,7 @@ func TestWhichNodesAKeyAnswersFor(t *testing.T) {
 }
 
 // A key and its successors share their places, but for those of a key that was revoked.
-func TestARotationLetsInNoMore(t *testing.T) {
+func TestSuccessorKeysShareActiveNodeLimit(t *testing.T) {
 	t.Parallel()
 	key := func(id, before, after string, s keyring.KeyState) *keyring.Key {
 		return &keyring.Key{ID: id, Predecessor: before, Successor: after, State: s}
@@ -256,7 +256,7 @@ func TestSigningKeysOfASnapshot(t *testing.T) {
 	}
 }
 
-func TestASnapshotKnowsAdministratorsAndRootsByKey(t *testing.T) {
+func TestSnapshotIndexesAdminsAndRoots(t *testing.T) {
 	t.Parallel()
 	c, next := newCA(t), newCA(t)
 	retired := next.Authority
@@ -279,7 +279,7 @@ func TestASnapshotKnowsAdministratorsAndRootsByKey(t *testing.T) {
 	}
 }
 
-func TestWhatASnapshotRefuses(t *testing.T) {
+func TestSnapshotRevocationLookup(t *testing.T) {
 	t.Parallel()
 	at := func(i uint64) revision.Revision { return revision.Revision{Epoch: 1, Index: i} }
 	s := snapshot(keyring.Contents{Revocations: map[keyring.RevocationKind]map[string]*keyring.Revocation{

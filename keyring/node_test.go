@@ -78,7 +78,7 @@ func TestNodeTransitions(t *testing.T) {
 	}
 }
 
-func TestALongReasonChangesNothing(t *testing.T) {
+func TestOverlongReasonIsRejected(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	after, err := keyring.RevokeNode(n, strings.Repeat("x", 513), now)
@@ -88,7 +88,7 @@ func TestALongReasonChangesNothing(t *testing.T) {
 	}
 }
 
-func TestSilenceMovesNodes(t *testing.T) {
+func TestSilenceChangesNodeState(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		state      keyring.NodeState
@@ -136,7 +136,7 @@ func TestAMeshThatWasOffForAMonthKeepsItsNodes(t *testing.T) {
 	}
 }
 
-func TestWhoseTokensCount(t *testing.T) {
+func TestTokenValidityByNodeState(t *testing.T) {
 	t.Parallel()
 	for state, want := range map[keyring.NodeState]bool{
 		keyring.NodeEnrolled: true, keyring.NodeActive: true, keyring.NodeExpired: true, keyring.NodeLeft: true,

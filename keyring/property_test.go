@@ -13,7 +13,7 @@ import (
 
 // Whatever is done to a key, in whatever order: no path leaves revoked, uses never exceed the maximum, and
 // each edge that is taken is one of docs/protocols.md.
-func TestWhateverIsDoneToAKey(t *testing.T) {
+func TestKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	allowed := map[keyring.KeyState][]keyring.KeyState{
 		// Activate and resume pass through active to what time makes of it at once.
@@ -115,7 +115,7 @@ func TestWhateverIsDoneToAKey(t *testing.T) {
 
 // Whatever is done to a node: no path leaves revoked, none brings one back that has left, the parent never
 // changes, and from quarantine only an operator's release or a revocation leads out.
-func TestWhateverIsDoneToANode(t *testing.T) {
+func TestNodeInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	from, to, err := keyring.RotateKey(issued(t, nil),
 		keyring.RotateRequest{SuccessorPublicKey: public("next"), Grace: time.Hour, Now: now})
@@ -190,7 +190,7 @@ func TestWhateverIsDoneToANode(t *testing.T) {
 
 // Whatever is done to a node's session keys: at most one is active, at most one announced, and nothing
 // revives a revoked one.
-func TestWhateverIsDoneToSessionKeys(t *testing.T) {
+func TestSessionKeyInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	rapid.Check(t, func(rt *rapid.T) {

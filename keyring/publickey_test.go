@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestAPublicHalfIsHandedOver(t *testing.T) {
+func TestPublicKeyTextRoundTrips(t *testing.T) {
 	t.Parallel()
 	text := keyring.PublicKeyText(public("key"))
 	if want := fmt.Sprintf("%s %x", keyring.KeyID(public("key")), []byte(public("key"))); text != want {
@@ -46,7 +46,7 @@ func TestAPublicHalfIsHandedOver(t *testing.T) {
 
 // For a point of low order a signature needs no private key: 64 zero bytes, or nearly, will do for one
 // message of a few.
-func TestAKeyForWhichAnybodySignsIsNotIssued(t *testing.T) {
+func TestWeakPublicKeyIsRejected(t *testing.T) {
 	t.Parallel()
 	for _, y := range []string{
 		"0000000000000000000000000000000000000000000000000000000000000000",

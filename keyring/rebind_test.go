@@ -115,7 +115,7 @@ func TestFollowRotation(t *testing.T) {
 	}
 }
 
-func TestFromWhereANodeMaySpeak(t *testing.T) {
+func TestNodeSourceAddressRestrictions(t *testing.T) {
 	t.Parallel()
 	key, _ := pairOfKeys(t)
 	open := issued(t, nil)

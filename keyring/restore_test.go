@@ -193,7 +193,7 @@ func TestRestoredStates(t *testing.T) {
 }
 
 // Nothing is left but the snapshot and what others remember.
-func TestRestoredWithoutAPresentState(t *testing.T) {
+func TestRestoreWithoutCurrentState(t *testing.T) {
 	t.Parallel()
 	snapshot := newHistory()
 	snapshot.key("k-1", keyring.KeyActive)
@@ -241,7 +241,7 @@ func TestRestoredWithoutAPresentState(t *testing.T) {
 
 // Whatever was done in whatever order, no older snapshot un-revokes or un-blocks anything, neither before nor
 // after its whole list is confirmed; and what it made is a fixed point.
-func TestNoRestoreUnrevokes(t *testing.T) {
+func TestRestoreNeverUndoesRevocation(t *testing.T) {
 	t.Parallel()
 	rapid.Check(t, func(rt *rapid.T) {
 		h := newHistory()
@@ -383,7 +383,7 @@ func neverAccepts(rt *rapid.T, when string, before, after *keyring.Contents) {
 
 func opens(s keyring.KeyState) bool { return s == keyring.KeyActive || s == keyring.KeyRetiring }
 
-func TestTheGate(t *testing.T) {
+func TestRestorationClosesMeshAndFencesSessions(t *testing.T) {
 	t.Parallel()
 	c := &keyring.Contents{}
 	if c.Closed() != nil || c.Fenced(revision.Revision{Epoch: 1, Index: 9}) {
@@ -405,7 +405,7 @@ func TestTheGate(t *testing.T) {
 	}
 }
 
-func TestStatements(t *testing.T) {
+func TestRestorationStatements(t *testing.T) {
 	t.Parallel()
 	pub, private, err := ed25519.GenerateKey(nil)
 	if err != nil {
@@ -465,7 +465,7 @@ func TestStatements(t *testing.T) {
 
 // A call carries few of them, and the mesh may be confirmed before the last: what must not be lost comes
 // first.
-func TestDenialsNameTheGravestFirstAndNoSession(t *testing.T) {
+func TestDenialsAreSortedBySeverityAndOmitSessions(t *testing.T) {
 	t.Parallel()
 	at := time.Now()
 	c := keyring.Contents{

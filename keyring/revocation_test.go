@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-func TestARevocationEndsWithTheLongestSessionUnlessItBlocks(t *testing.T) {
+func TestNonBlockingRevocationExpiresWithLongestSession(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		r    keyring.RevocationRequest

@@ -44,7 +44,7 @@ func proposed(t testing.TB, k keyring.Key, by keyring.Node, name string, at time
 	return p
 }
 
-func TestASchedule(t *testing.T) {
+func TestScheduleKey(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	gone := in(n, keyring.NodeRevoked)
@@ -97,7 +97,7 @@ func TestASchedule(t *testing.T) {
 	}
 }
 
-func TestWhenARotationIsDue(t *testing.T) {
+func TestRotationDue(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	asked := func(k keyring.Key) keyring.Key {
@@ -158,7 +158,7 @@ func TestProposalsForAKeyAreBounded(t *testing.T) {
 	wantRefusal(t, propose(keyring.MaxProposals), fault.Exhausted, "stored none of them")
 }
 
-func TestARotationInTwoPhases(t *testing.T) {
+func TestTwoPhaseRotation(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -207,7 +207,7 @@ func TestARotationInTwoPhases(t *testing.T) {
 	}
 }
 
-func TestWhoMayProposeASuccessor(t *testing.T) {
+func TestProposeSuccessorAuthorization(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -271,7 +271,7 @@ func TestWhoMayProposeASuccessor(t *testing.T) {
 	}
 }
 
-func TestWhatKeepsARotationFromCompleting(t *testing.T) {
+func TestCompleteRotationPreconditions(t *testing.T) {
 	t.Parallel()
 	n := rotatorNode(t)
 	k := scheduled(t, n)
@@ -355,7 +355,7 @@ func TestAnOperatorsRotationInheritsTheSchedule(t *testing.T) {
 
 // Whatever operators, rotators and time do to a chain of keys: at most one key of it is in use and at most
 // one is proposed, uses stay within their maximum, a proposal admits nobody, and nothing leaves revoked.
-func TestWhateverIsDoneToAChain(t *testing.T) {
+func TestKeyChainInvariantsUnderRandomOperations(t *testing.T) {
 	t.Parallel()
 	nodes := []keyring.Node{rotatorNode(t), in(enrolled(t, issued(t, nil), "other"), keyring.NodeActive)}
 	rapid.Check(t, func(rt *rapid.T) {

@@ -30,7 +30,7 @@ func vectorSecret(t testing.TB) keyring.ProvisioningSecret {
 	return s
 }
 
-func TestTheVectorOfTheProtocol(t *testing.T) {
+func TestSecretMatchesProtocolVector(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	if s.String() != vector {
@@ -85,7 +85,7 @@ func TestParseSecretNamesTheRule(t *testing.T) {
 	}
 }
 
-func TestASecretDoesNotPrintItself(t *testing.T) {
+func TestSecretIsRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
 	s := vectorSecret(t)
 	held := struct{ s keyring.ProvisioningSecret }{s}
@@ -114,7 +114,7 @@ func TestASecretDoesNotPrintItself(t *testing.T) {
 	}
 }
 
-func TestTheZeroSecretIsNoKey(t *testing.T) {
+func TestZeroSecretIsInvalid(t *testing.T) {
 	t.Parallel()
 	var s keyring.ProvisioningSecret
 	if !s.IsZero() || s.String() != "" || s.ID() != "" || s.PublicKey() != nil || s.PrivateKey() != nil ||

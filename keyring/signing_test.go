@@ -52,7 +52,7 @@ func inState(k keyring.SigningKey, s keyring.SigningState) keyring.SigningKey {
 	return k
 }
 
-func TestANodesFirstSessionKeySignsAtOnce(t *testing.T) {
+func TestFirstSessionKeyIsActiveImmediately(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	k := announced(t, n, "s1", nil)
@@ -94,7 +94,7 @@ func TestALaterSessionKeyIsAnnouncedFirst(t *testing.T) {
 	}
 }
 
-func TestWhoMayAnnounceASessionKey(t *testing.T) {
+func TestAnnounceSessionKeyAuthorization(t *testing.T) {
 	t.Parallel()
 	n := in(enrolled(t, issued(t, nil), "a"), keyring.NodeActive)
 	for name, tc := range map[string]struct {
@@ -114,7 +114,7 @@ func TestWhoMayAnnounceASessionKey(t *testing.T) {
 	}
 }
 
-func TestAssertionKeysTakeTurnsByRegionAndSelector(t *testing.T) {
+func TestAssertionKeysRotatePerRegionAndSelector(t *testing.T) {
 	t.Parallel()
 	announce := func(region, selector string, have ...keyring.SigningKey) keyring.SigningKey {
 		t.Helper()
@@ -234,7 +234,7 @@ func TestSigningKeyTransitions(t *testing.T) {
 	}
 }
 
-func TestAKeyVerifiesUntilItsLastTokenIsOver(t *testing.T) {
+func TestKeyVerifiesUntilLastTokenExpires(t *testing.T) {
 	t.Parallel()
 	k, err := keyring.StopSigning(keyring.SigningKey{Kind: keyring.SigningSession, State: keyring.SigningActive},
 		now)

@@ -21,7 +21,7 @@ func requestWithToken(t *testing.T) (keyring.ProvisioningSecret, keyring.KeyRequ
 	return secret, r
 }
 
-func TestAKeyThatIsNoSecretHasAnotherPrefix(t *testing.T) {
+func TestNonSecretKeyHasDistinctPrefix(t *testing.T) {
 	t.Parallel()
 	secret, _ := requestWithToken(t)
 	text := secret.AsPublic().String()
@@ -38,7 +38,7 @@ func TestAKeyThatIsNoSecretHasAnotherPrefix(t *testing.T) {
 	}
 }
 
-func TestTokenRulesThatAreRefused(t *testing.T) {
+func TestInvalidTokenRulesAreRejected(t *testing.T) {
 	t.Parallel()
 	claim := func(name string, values ...string) func(*keyring.KeyRequest) {
 		return func(r *keyring.KeyRequest) { r.Token.Claims = map[string][]string{name: values} }
@@ -65,7 +65,7 @@ func TestTokenRulesThatAreRefused(t *testing.T) {
 }
 
 // Also if a caller forgets to ask for the token, and whatever else is wrong with the key.
-func TestEveryUseOfAKeyAsksForItsTokenFirst(t *testing.T) {
+func TestEveryKeyUseChecksTokenFirst(t *testing.T) {
 	t.Parallel()
 	_, r := requestWithToken(t)
 	k, err := keyring.IssueKey(r)

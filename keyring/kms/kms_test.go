@@ -133,7 +133,7 @@ func TestAnEncryptionContextIsPartOfTheWrap(t *testing.T) {
 	}
 }
 
-func TestErrorsSayWhetherWaitingHelps(t *testing.T) {
+func TestErrorsIndicateWhetherToRetry(t *testing.T) {
 	key := []byte("0123456789abcdefSECRETDATAKEY_32")
 	for name, c := range clouds(t) {
 		t.Run(name, func(t *testing.T) {
@@ -226,7 +226,7 @@ func mustOpenIn(ctx context.Context, t *testing.T, c kms.Config, raw string) *se
 	return k
 }
 
-func TestAServiceThatIsNotThereIsWaitedFor(t *testing.T) {
+func TestUnreachableServiceIsRetryable(t *testing.T) {
 	all := clouds(t)
 	t.Setenv("VAULT_ADDR", "http://127.0.0.1:1")
 	nobody := roundTripper(func(*http.Request) (*http.Response, error) {
@@ -251,7 +251,7 @@ type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-func TestURLsThatCannotBeRightAreRefused(t *testing.T) {
+func TestInvalidURLsAreRejected(t *testing.T) {
 	all := clouds(t)
 	for name, tc := range map[string]struct{ url, wantText string }{
 		"aws without a region":            {"awskms://alias/mesh", "region"},
@@ -274,7 +274,7 @@ func TestURLsThatCannotBeRightAreRefused(t *testing.T) {
 	}
 }
 
-func TestADataKeyLeavesTheMachineByTLSAlone(t *testing.T) {
+func TestDataKeyIsSentOnlyOverTLS(t *testing.T) {
 	clouds(t)
 	sent := false
 	spy := roundTripper(func(*http.Request) (*http.Response, error) {
@@ -294,7 +294,7 @@ func TestADataKeyLeavesTheMachineByTLSAlone(t *testing.T) {
 	}
 }
 
-func TestNothingIsAskedBeforeAURLIsOpened(t *testing.T) {
+func TestNoRequestsBeforeURLIsOpened(t *testing.T) {
 	all := clouds(t)
 	for _, c := range all {
 		kms.Openers(c.config)

@@ -10,7 +10,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/kms"
 )
 
-func TestABuildWithoutCloudsSaysSo(t *testing.T) {
+func TestNoCloudBuildReportsMissingSupport(t *testing.T) {
 	t.Parallel()
 	openers := kms.Openers(kms.Config{})
 	if len(openers) == 0 {

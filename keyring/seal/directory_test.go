@@ -26,7 +26,7 @@ func base64Key(fill byte) string {
 	return "base64key://" + base64.URLEncoding.EncodeToString(bytes.Repeat([]byte{fill}, 32))
 }
 
-func TestADirectoryOpensAgain(t *testing.T) {
+func TestDirectoryReopens(t *testing.T) {
 	t.Parallel()
 	for name, urls := range map[string]func(dir string) (create, open []string){
 		"key file beside the data": func(string) ([]string, []string) {
@@ -128,7 +128,7 @@ func TestCreateRefuses(t *testing.T) {
 	}
 }
 
-func TestASealedDirectoryIsNotSealedAnew(t *testing.T) {
+func TestSealedDirectoryIsNotResealed(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	create(t, dir, "file://seal.key")
@@ -197,7 +197,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 }
 
-func TestNothingSecretLiesInTheOpen(t *testing.T) {
+func TestNoSecretIsStoredInPlaintext(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	s := create(t, dir, base64Key(7), "file://seal.key")

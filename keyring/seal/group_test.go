@@ -58,7 +58,7 @@ func mustOpenRecipientGroup(
 	return key
 }
 
-func TestMembersOpenAndOthersDoNot(t *testing.T) {
+func TestOnlyGroupMembersCanDecrypt(t *testing.T) {
 	t.Parallel()
 	aud, key, keys := trio(t)
 	secret := mustSeal(t, key, "okta-client", "hunter2")
@@ -146,7 +146,7 @@ func TestAMemberIsAdded(t *testing.T) {
 	}
 }
 
-func TestAfterARotationWhoIsLeftOutOpensNothingNew(t *testing.T) {
+func TestRemovedMemberCannotDecryptAfterRotation(t *testing.T) {
 	t.Parallel()
 	aud, key, keys := trio(t)
 	old := mustSeal(t, key, "x", "v")
@@ -181,7 +181,7 @@ func TestAfterARotationWhoIsLeftOutOpensNothingNew(t *testing.T) {
 	}
 }
 
-func TestASecretIsBoundToItsPlace(t *testing.T) {
+func TestSecretIsBoundToNameGroupAndVersion(t *testing.T) {
 	t.Parallel()
 	_, key, _ := trio(t)
 	_, otherKey, _ := trio(t)
@@ -296,7 +296,7 @@ func TestAWrapOpensForItsPurposeOnly(t *testing.T) {
 	}
 }
 
-func TestKeysDoNotPrintThemselves(t *testing.T) {
+func TestKeysAreRedactedWhenPrinted(t *testing.T) {
 	t.Parallel()
 	_, key, keys := trio(t)
 	priv, err := keys["a"].Bytes()

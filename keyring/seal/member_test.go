@@ -40,7 +40,7 @@ func TestAMemberOpensTheSecretsOfASnapshot(t *testing.T) {
 	}
 }
 
-func TestTheGroupOfAssertionsNamesEverySelector(t *testing.T) {
+func TestAssertionGroupNameCoversEverySelector(t *testing.T) {
 	t.Parallel()
 	for selector, want := range map[string]string{"": "assert/eu-west/_", "x=y": "assert/eu-west/x=y"} {
 		if got := keyring.AssertionGroup("eu-west", selector); got != want {

@@ -92,7 +92,7 @@ func (d *sealedDir) wraps() []string {
 	return urls
 }
 
-func TestARotationMakesANewKeyAndKeepsTheDataKey(t *testing.T) {
+func TestRotationCreatesNewKeyAndKeepsDataKey(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	key, stored := d.read("seal.key"), d.read(seal.FileName)
@@ -192,7 +192,7 @@ func TestEachOfSeveralKeyProvidersOpens(t *testing.T) {
 	}
 }
 
-func TestRootRotatesForTheNodesUser(t *testing.T) {
+func TestRotationByRootKeepsFileOwner(t *testing.T) {
 	t.Parallel()
 	if os.Geteuid() != 0 {
 		t.Skip("only root can give files away")
@@ -264,7 +264,7 @@ func TestAFailedRotationChangesNothing(t *testing.T) {
 	}
 }
 
-func TestAURLOfAServiceHoldsNoCredentials(t *testing.T) {
+func TestServiceURLContainsNoCredentials(t *testing.T) {
 	t.Parallel()
 	d := seal.Directory{Path: t.TempDir(), Openers: map[string]secrets.KeeperURLOpener{"broken": brokenOpener{}}}
 	for _, raw := range []string{"broken://ana:hunter2@k", "broken://hunter2@k", "broken://", "broken:///",
@@ -299,7 +299,7 @@ func TestADirectoryThatDoesNotOpenIsNotRotated(t *testing.T) {
 	}
 }
 
-func TestRotationsGoOneAfterAnother(t *testing.T) {
+func TestRotationsAreSerialized(t *testing.T) {
 	t.Parallel()
 	d := newSealedDir(t, "file://seal.key")
 	var once sync.Once
