@@ -27,8 +27,8 @@ import (
 )
 
 // The suite of who wants in without a right to it: what stands between a joiner and its mesh, who replays,
-// who mixes protocols, who holds doors open. TestAPlainNodeOnlyPointsTheWay,
-// TestSignaturesHoldOnOneConnectionOnly, TestEverySignatureCoversAll and
+// who mixes protocols, who holds doors open. TestNonControlNodeOnlyRedirects,
+// TestSignaturesAreBoundToConnection, TestSignaturesCoverEntireRequest and
 // TestOlderTLSAndOtherProtocolsAreRefused belong to it.
 
 // signed is a join as the joiner signs it for one connection.
@@ -99,7 +99,7 @@ func (l *line) join(t testing.TB, req *iapmeshv1.JoinRequest) error {
 // A man in the middle who holds a plain node's certificate of the very CA, and passes all through to a
 // control node: the joiner turns away before it has signed anything. With a control node's certificate it
 // gets signatures, and they are valid for it alone.
-func TestAManInTheMiddleGetsNothingThatCounts(t *testing.T) {
+func TestManInTheMiddleGetsNoUsableSignature(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	genuine := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -180,7 +180,7 @@ func TestReplayedAndReorderedMessages(t *testing.T) {
 // What a key signs for one purpose is worth nothing for another, also where the signer can be made to sign
 // what an attacker chose: nodes sign certificate requests, checkpoints, announcements and TLS handshakes;
 // whoever joins, each with three keys.
-func TestASignatureOfOneProtocolIsNoneOfAnother(t *testing.T) {
+func TestSignaturesAreDomainSeparated(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)

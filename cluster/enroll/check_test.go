@@ -97,7 +97,7 @@ func TestADryRunConnectsOnlyToItsCaller(t *testing.T) {
 	}
 }
 
-func TestAPortCountsOnlyIfTheCallerAnswersThere(t *testing.T) {
+func TestPortCheckPassesOnlyIfCallerResponds(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	mesh.checks = &enroll.Checks{Decide: admitUnlessNamedRefused}

@@ -44,7 +44,7 @@ func TestJoin(t *testing.T) {
 }
 
 // A joiner has a secret to sign with; it signs for a control node under its pin, or not at all.
-func TestAJoinerTalksToNobodyElse(t *testing.T) {
+func TestJoinerTrustsOnlyPinnedControlNodes(t *testing.T) {
 	t.Parallel()
 	mesh, other := newTestMesh(t), newTestMesh(t)
 	admin := mesh.certificate(true)
@@ -79,7 +79,7 @@ func TestAJoinerTalksToNobodyElse(t *testing.T) {
 
 // A node of the same mesh that is no control node is never asked to join by: it may say where control nodes
 // are, and no more.
-func TestAPlainNodeOnlyPointsTheWay(t *testing.T) {
+func TestNonControlNodeOnlyRedirects(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	asked := func(context.Context, *iapmeshv1.RelayJoinRequest) (*iapmeshv1.JoinResponse, error) {
@@ -101,7 +101,7 @@ func TestAPlainNodeOnlyPointsTheWay(t *testing.T) {
 }
 
 // A man in the middle, even with a certificate of the mesh's own, cannot use what a joiner signed for them.
-func TestSignaturesHoldOnOneConnectionOnly(t *testing.T) {
+func TestSignaturesAreBoundToConnection(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -141,7 +141,7 @@ func (mesh *testMesh) callOver(t *testing.T, conn *peer.Conn, req *iapmeshv1.Joi
 }
 
 // Whatever of a request is changed or exchanged on the way, a signature no longer holds.
-func TestEverySignatureCoversAll(t *testing.T) {
+func TestSignaturesCoverEntireRequest(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -202,7 +202,7 @@ func TestEverySignatureCoversAll(t *testing.T) {
 	}
 }
 
-func TestALostReplyIsAskedForAgain(t *testing.T) {
+func TestRequestIsRetriedAfterLostResponse(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	lost := 0
@@ -238,7 +238,7 @@ func TestARefusalIsFinal(t *testing.T) {
 
 // After a rotation of the CA the answer holds cross certificates beside the roots: they are presented, and
 // none is trusted.
-func TestCrossCertificatesAreNoRoots(t *testing.T) {
+func TestCrossCertificatesAreNotRoots(t *testing.T) {
 	t.Parallel()
 	mesh, next := newTestMesh(t), newTestMesh(t)
 	cross, err := keyring.CrossSign(next.authority, next.caKey, mesh.authority, time.Now())
@@ -257,7 +257,7 @@ func TestCrossCertificatesAreNoRoots(t *testing.T) {
 
 // What comes back is checked: a certificate for another key, or under another root, would make this node
 // somebody else's.
-func TestAWrongAnswerIsRefused(t *testing.T) {
+func TestInvalidResponseIsRejected(t *testing.T) {
 	t.Parallel()
 	other := newTestMesh(t)
 	for name, change := range map[string]func(mesh *testMesh, a *iapmeshv1.JoinResponse){
@@ -296,7 +296,7 @@ func TestAWrongAnswerIsRefused(t *testing.T) {
 	}
 }
 
-func TestJoinEndsWithItsContext(t *testing.T) {
+func TestJoinStopsWhenContextIsDone(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
@@ -334,7 +334,7 @@ func TestOlderTLSAndOtherProtocolsAreRefused(t *testing.T) {
 	}
 }
 
-func TestTooLargeIsRefusedBeforeItIsRead(t *testing.T) {
+func TestOversizedRequestIsRejectedUnread(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -350,7 +350,7 @@ func TestTooLargeIsRefusedBeforeItIsRead(t *testing.T) {
 }
 
 // Two hundred that stall, at every stage, keep a real one waiting for nothing.
-func TestStalledJoinersBlockNobody(t *testing.T) {
+func TestStalledJoinersDoNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -376,7 +376,7 @@ func TestStalledJoinersBlockNobody(t *testing.T) {
 }
 
 // Who asks too often is told to wait, and is admitted when it has waited; the leader hears little of it.
-func TestAFloodWaits(t *testing.T) {
+func TestFloodIsRateLimited(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)
@@ -396,7 +396,7 @@ func TestAFloodWaits(t *testing.T) {
 
 // An attacker who knows only a key's id can flood the control nodes with joins in its name, from many
 // addresses. Whoever holds the key still joins.
-func TestAFloodOfAKeysIDKeepsNoHolderOut(t *testing.T) {
+func TestFloodWithKeyIDDoesNotLockOutKeyHolder(t *testing.T) {
 	t.Parallel()
 	mesh := newTestMesh(t)
 	addr := mesh.serve(mesh.certificate(true), mesh.admit)

@@ -74,7 +74,7 @@ func (s *memberships) ask(
 	return enroll.MembershipStatus(soon(t), conn, node, key)
 }
 
-func TestWhoHoldsANodesKeyIsToldItsStanding(t *testing.T) {
+func TestMembershipStatusRequiresNodeKey(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	resp, err := s.ask(t, s.id, s.key)
@@ -98,7 +98,7 @@ func TestWhoHoldsANodesKeyIsToldItsStanding(t *testing.T) {
 	}
 }
 
-func TestMembershipStatusAnswersByItsOldName(t *testing.T) {
+func TestMembershipStatusIsServedUnderOldName(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
@@ -115,7 +115,7 @@ func TestMembershipStatusAnswersByItsOldName(t *testing.T) {
 }
 
 // What was signed for one connection says nothing on another.
-func TestAStandingsSignatureIsForItsConnection(t *testing.T) {
+func TestMembershipSignatureIsBoundToConnection(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(soon(t), s.addr)
@@ -145,7 +145,7 @@ func TestAStandingsSignatureIsForItsConnection(t *testing.T) {
 	}
 }
 
-func FuzzStanding(f *testing.F) {
+func FuzzMembershipStatus(f *testing.F) {
 	s := newMemberships(f, true)
 	conn, err := (peer.Pinned{Pin: s.secret.Pin()}).Dial(context.Background(), s.addr)
 	must.Do(f, err)

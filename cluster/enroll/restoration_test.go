@@ -16,7 +16,7 @@ import (
 
 // Strangers at its own address must not keep a node from telling what it remembers: nobody else may know of a
 // revocation.
-func TestStrangersDoNotKeepANodeFromTellingWhatItRemembers(t *testing.T) {
+func TestUnauthenticatedClientsDoNotBlockDenialReports(t *testing.T) {
 	t.Parallel()
 	s := newMemberships(t, true)
 	pinned := peer.Pinned{Pin: s.secret.Pin()}

@@ -14,7 +14,7 @@ import (
 )
 
 // A command that makes a mesh writes its first state in this way, and may be repeated.
-func TestACommandUsesEtcdWithoutANode(t *testing.T) {
+func TestStandaloneCommandUsesEtcd(t *testing.T) {
 	t.Parallel()
 	c := etcdstore.Config{Client: clientv3.Config{Endpoints: []string{"http://" + startEtcd(t)}}, NodeID: "n-1",
 		Logger: slog.New(slog.DiscardHandler)}
@@ -32,7 +32,7 @@ func TestACommandUsesEtcdWithoutANode(t *testing.T) {
 	}
 }
 
-func TestACommandEndsWithItsContextIfEtcdDoesNotAnswer(t *testing.T) {
+func TestStandaloneCommandHonorsContextIfEtcdIsUnresponsive(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 200*time.Millisecond)
 	defer cancel()

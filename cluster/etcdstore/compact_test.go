@@ -60,7 +60,7 @@ func withUser(t *testing.T, addr string, cfg etcdstore.Config) etcdstore.Config 
 	return cfg
 }
 
-func TestTheLeaderCompactsAnEtcdOfItsOwn(t *testing.T) {
+func TestLeaderCompactsDedicatedEtcd(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	etcd := raw(t, addr)
@@ -72,7 +72,7 @@ func TestTheLeaderCompactsAnEtcdOfItsOwn(t *testing.T) {
 	txntest.Wait(t, m, txntest.Commit(t, m, txntest.Put("k", "after")))
 }
 
-func TestTheHistoryOfOthersIsOnlyReported(t *testing.T) {
+func TestSharedEtcdIsReportedButNotCompacted(t *testing.T) {
 	t.Parallel()
 	for _, key := range []string{"/a", "/registry/pods"} { // before and after the prefix
 		t.Run(key, func(t *testing.T) {
@@ -103,7 +103,7 @@ func TestAUserWhoCannotCompactReportsALongHistory(t *testing.T) {
 }
 
 // The interceptor answers as etcd 3.5.28 and 3.6.0 do: https://github.com/etcd-io/etcd/issues/21663.
-func TestMembersThatGiveTheirStatusOnlyToRoot(t *testing.T) {
+func TestMemberHealthWhenStatusRequiresRoot(t *testing.T) {
 	t.Parallel()
 	addr := startEtcd(t)
 	cut := newWay(t, "").addr

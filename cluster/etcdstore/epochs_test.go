@@ -26,7 +26,7 @@ func TestEpochOfAnIndex(t *testing.T) {
 	}
 }
 
-func TestWhichCommitsWereLostWithAnEpoch(t *testing.T) {
+func TestCommitsLostAtEpochChange(t *testing.T) {
 	t.Parallel()
 	const value = "1@7-50 4@60 6@90-95 9" // put back in epochs 1 and 6
 	for at, want := range map[store.Revision]bool{

@@ -59,7 +59,7 @@ func raw(t *testing.T, etcd string) *clientv3.Client {
 }
 
 // What a node has missed may be compacted: it reads everything, and its watches start anew.
-func TestACompactedPastIsReadAnew(t *testing.T) {
+func TestStateIsReloadedAfterCompaction(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	w := newWay(t, etcd)
@@ -148,7 +148,7 @@ func TestACutOffLeaderIsFenced(t *testing.T) {
 	}
 }
 
-func TestALaterEpoch(t *testing.T) {
+func TestAdvanceEpoch(t *testing.T) {
 	t.Parallel()
 	etcd := startEtcd(t)
 	m, other := open(t, config(etcd, "/m/", "control-1")), open(t, config(etcd, "/m/", "control-2"))
@@ -192,7 +192,7 @@ func TestALaterEpoch(t *testing.T) {
 }
 
 // Another cluster that is ahead is believed as a whole, never on top of what was.
-func TestAnotherClusterIsReadWhole(t *testing.T) {
+func TestDifferentClusterTriggersFullReload(t *testing.T) {
 	t.Parallel()
 	first, second := startEtcd(t), startEtcd(t)
 	w := newWay(t, first)

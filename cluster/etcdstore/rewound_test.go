@@ -77,7 +77,7 @@ func commitAll(t *testing.T, r *restorable, txns ...store.Txn) (at store.Revisio
 }
 
 // The mesh goes on by itself with what etcd has, under a later epoch: no node keeps a commit that is gone.
-func TestAnEtcdThatIsPutBackIsNoticed(t *testing.T) {
+func TestEtcdRollbackIsDetected(t *testing.T) {
 	t.Parallel()
 	for name, overtake := range map[string]int{"behind": 0, "as far": 4, "ahead": 9} {
 		t.Run(name, func(t *testing.T) {
@@ -117,7 +117,7 @@ func TestAnEtcdThatIsPutBackIsNoticed(t *testing.T) {
 }
 
 // All control nodes are stopped while etcd is restored: nobody has the lost commits in memory.
-func TestANodeThatWasStoppedNoticesThatEtcdWasPutBack(t *testing.T) {
+func TestEtcdRollbackIsDetectedAfterRestart(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	cfg := config(r.ways[0].addr, "/m/", "control-3")
@@ -147,7 +147,7 @@ func TestANodeThatWasStoppedNoticesThatEtcdWasPutBack(t *testing.T) {
 }
 
 // What a node had read and etcd has forgotten, the node still tells.
-func TestAForgottenStateIsHandedOver(t *testing.T) {
+func TestStateLostInRollbackIsReported(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	cfg := config(r.ways[0].addr, "/m/", "control-3")
@@ -169,7 +169,7 @@ func TestAForgottenStateIsHandedOver(t *testing.T) {
 }
 
 // What a node commits by what it has read goes into no history that lacks it.
-func TestNothingIsCommittedOnAnEtcdThatWasPutBack(t *testing.T) {
+func TestCommitsFailAfterEtcdRollback(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	commitAll(t, r, txntest.Put("k", "kept"))
@@ -188,7 +188,7 @@ func TestNothingIsCommittedOnAnEtcdThatWasPutBack(t *testing.T) {
 }
 
 // An etcd that lost everything is no state of the mesh: everybody would be let in again, or nobody.
-func TestAnEmptiedEtcdIsNotBelieved(t *testing.T) {
+func TestWipedEtcdIsNotTrusted(t *testing.T) {
 	t.Parallel()
 	r := startRestorable(t)
 	have := commitAll(t, r, txntest.Put("k", "kept"))

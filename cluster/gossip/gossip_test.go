@@ -157,7 +157,7 @@ func (n *node) tell(t *testing.T, msg string, others ...*node) {
 	})
 }
 
-func TestThreeMeetOneDiesAndComesBackElsewhere(t *testing.T) {
+func TestMemberFailsAndRejoinsAtNewAddress(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()
@@ -193,7 +193,7 @@ func TestThreeMeetOneDiesAndComesBackElsewhere(t *testing.T) {
 	})
 }
 
-func TestWhoCannotJoin(t *testing.T) {
+func TestUnauthorizedNodesCannotJoin(t *testing.T) {
 	t.Parallel()
 	for name, change := range map[string]func(*gossip.Config){
 		"another key":    func(c *gossip.Config) { c.Keys = [][]byte{newKey()} },
@@ -257,7 +257,7 @@ func TestMessagesReachEveryRegion(t *testing.T) {
 	}
 }
 
-func TestAForgedMessageIsNotPassedOn(t *testing.T) {
+func TestForgedMessageIsNotForwarded(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	// The liar reaches the far node through the pool between regions only, so through the honest one.
@@ -272,7 +272,7 @@ func TestAForgedMessageIsNotPassedOn(t *testing.T) {
 	}
 }
 
-func TestANodeThatWasAwayHearsWhatStillCounts(t *testing.T) {
+func TestLateMemberReceivesCurrentMessages(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	cluster.start("a", "r1", func(c *gossip.Config) {
@@ -314,7 +314,7 @@ func TestKeysRotate(t *testing.T) {
 	}
 }
 
-func TestStrangersStreamsAreBounded(t *testing.T) {
+func TestUnauthenticatedStreamsAreLimited(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	registry := prometheus.NewRegistry()

@@ -41,7 +41,7 @@ func (n *node) watch(t *testing.T, alive ...string) {
 // A node was revoked while a change of the key was under way: the ring holds three keys for a moment. At each
 // step, with only some of the nodes at it, every two understand each other; at the end the revoked node's
 // keys say nothing to anybody.
-func TestMembershipHoldsWhileTheKeyIsReplacedStepByStep(t *testing.T) {
+func TestMembershipSurvivesStagedKeyRotation(t *testing.T) {
 	t.Parallel()
 	cluster := newTestCluster(t)
 	// A machine that stands still for a moment kills nobody.

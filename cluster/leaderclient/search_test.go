@@ -56,7 +56,7 @@ func TestSearch(t *testing.T) {
 	}
 }
 
-func TestTheCallerEndsASearch(t *testing.T) {
+func TestCallerCancelsSearch(t *testing.T) {
 	t.Parallel()
 	enough := errors.New("enough")
 	err := leaderclient.Search[string]{
@@ -76,7 +76,7 @@ func TestTheCallerEndsASearch(t *testing.T) {
 	}
 }
 
-func TestRetriesAreSpreadByTheSizeOfTheMesh(t *testing.T) {
+func TestRetryJitterScalesWithMeshSize(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		nodes       int

@@ -125,7 +125,7 @@ func TestANodeIsFoundWhenItsAddressBecomesKnown(t *testing.T) {
 }
 
 // A node that is down is asked for again and again: its absence must not become a load for all others.
-func TestANodeThatIsDownIsNotSearchedForAllTheTime(t *testing.T) {
+func TestSearchForDownNodeIsRateLimited(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)
@@ -151,7 +151,7 @@ func TestANodeThatIsDownIsNotSearchedForAllTheTime(t *testing.T) {
 
 // One connection has found the node: the next need no search, though their callers know the old address
 // alone.
-func TestWhereANodeWasFoundIsRememberedUntilItLeaves(t *testing.T) {
+func TestDiscoveredAddressIsCachedUntilNodeLeaves(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	cert := m.node("c1", keyring.RoleControl)

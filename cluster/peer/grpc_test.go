@@ -152,7 +152,7 @@ func TestRPCByAnAdministratorWithPlainTLS(t *testing.T) {
 	}
 }
 
-func TestWhoJoinsIsAnonymous(t *testing.T) {
+func TestJoinerIsAnonymous(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	s := m.service("c1", map[string]peer.Policy{peer.ProtoJoin: peer.Nobody})
@@ -173,7 +173,7 @@ func TestWhoJoinsIsAnonymous(t *testing.T) {
 	}
 }
 
-func TestAJoinerTrustsThePinnedRootAlone(t *testing.T) {
+func TestJoinerTrustsOnlyPinnedRoot(t *testing.T) {
 	t.Parallel()
 	m, other := newMesh(t), newMesh(t)
 	key := m.node("c1", keyring.RoleControl).PrivateKey.(ed25519.PrivateKey)

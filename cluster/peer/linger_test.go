@@ -29,7 +29,7 @@ func TestALingeringConnectionAdmitsNothing(t *testing.T) {
 }
 
 // Each further view rechecks, and it lingers no longer for that.
-func TestALingeringConnectionEnds(t *testing.T) {
+func TestLingeringConnectionClosesDespiteRechecks(t *testing.T) {
 	t.Parallel()
 	m, server, _, c := lingering(t, 50*time.Millisecond)
 	m.setState("n1", keyring.NodeRevoked)

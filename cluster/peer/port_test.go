@@ -23,7 +23,7 @@ var allProtos = map[string]peer.Policy{
 	"known":         peer.KnownNode, "proxies": peer.Proxy,
 }
 
-func TestWhoIsAdmittedToWhat(t *testing.T) {
+func TestAdmissionByProtocolAndPeer(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	now := time.Now() // and no later: how far a clock may be off is among what is tested
@@ -102,7 +102,7 @@ func TestWhoIsAdmittedToWhat(t *testing.T) {
 	}
 }
 
-func TestAServerIsHeldToTheRecord(t *testing.T) {
+func TestServerIsVerifiedAgainstNodeRecord(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	client := m.node("c1", keyring.RoleControl)
@@ -150,7 +150,7 @@ func TestAServerIsHeldToTheRecord(t *testing.T) {
 	}
 }
 
-func TestWhatTheTLSStackRefuses(t *testing.T) {
+func TestInvalidTLSHandshakesAreRefused(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
@@ -243,7 +243,7 @@ func open(t *testing.T, d *peer.Dialer, proto string, server *port) *peer.Conn {
 	return c
 }
 
-func TestStalledHandshakesKeepNobodyOut(t *testing.T) {
+func TestStalledHandshakesDoNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	registry := prometheus.NewRegistry()
@@ -267,7 +267,7 @@ func TestStalledHandshakesKeepNobodyOut(t *testing.T) {
 	}
 }
 
-func TestHandshakesOfManyNodesDoNotEndEachOther(t *testing.T) {
+func TestConcurrentHandshakesDoNotEvictEachOther(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) {
@@ -333,7 +333,7 @@ func TestAnonymousConnectionsAreBounded(t *testing.T) {
 
 // A node that is removed loses its connections like any other, and those that it makes then, for what it may
 // still say, are bounded as a stranger's.
-func TestANodeThatWasPutOutIsAStranger(t *testing.T) {
+func TestRemovedNodeIsTreatedAsAnonymous(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), func(c *peer.Config) { c.MaxAnonymousPerSource = 1 },
@@ -433,7 +433,7 @@ func TestRenewalSwapsTheCertificate(t *testing.T) {
 	}
 }
 
-func TestListenRefusesWhatAdmitsNobodyAndWhatIsTaken(t *testing.T) {
+func TestListenRejectsInvalidPolicyAndDuplicateProtocol(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)
@@ -475,7 +475,7 @@ func TestAClosedListenerRefusesItsProtocolOnly(t *testing.T) {
 	}
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestConcurrentDials(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, allProtos)

@@ -75,7 +75,7 @@ func (c *tapped) Write(p []byte) (int, error) {
 	return c.Conn.Write(p)
 }
 
-func TestARelayReadsAndChangesNothing(t *testing.T) {
+func TestRelayCannotReadOrModifyTraffic(t *testing.T) {
 	t.Parallel()
 	s := newRelayScene(t, keyring.RoleProxy)
 	relay := &tapped{Conn: s.outside}
@@ -146,7 +146,7 @@ func TestAPrivateProxyCannotRelay(t *testing.T) {
 	}
 }
 
-func TestARelayedCallerSpeaksFromItsKeysAddresses(t *testing.T) {
+func TestSourceCIDRsApplyToRelayedCallers(t *testing.T) {
 	t.Parallel()
 	for from, admitted := range map[netip.AddrPort]bool{
 		callerAddress: true, netip.MustParseAddrPort("198.51.100.7:4711"): false, {}: false,

@@ -50,7 +50,7 @@ func (m *mesh) from(t *testing.T, d peer.DialConfig, source string) *peer.Dialer
 
 // A node speaks only from where its key says that its nodes come from: on every protocol, for as long as it
 // is connected.
-func TestANodeSpeaksFromItsKeysAddresses(t *testing.T) {
+func TestSourceCIDRsApplyToNodeConnections(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.node("n-server", keyring.RoleControl)

@@ -33,7 +33,7 @@ func (c *slowLink) flush() error {
 }
 
 // A client sends its request while the server still waits for the end of the handshake.
-func TestAListenerThatStopsAcceptsTheHandshakesThatHaveBegun(t *testing.T) {
+func TestStoppingListenerCompletesPendingHandshakes(t *testing.T) {
 	t.Parallel()
 	m := newMesh(t)
 	server := m.port(m.node("c1", keyring.RoleControl), nil, nil)

@@ -37,7 +37,7 @@ func (d lateDisk) StoreLogs(logs []*raft.Log) error {
 	return d.LogStore.StoreLogs(logs)
 }
 
-func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
+func TestEmptyMemberHidesStaleStateDuringCatchUp(t *testing.T) {
 	t.Parallel()
 	for name, bySnapshot := range map[string]bool{"from the log": false, "from a snapshot": true} {
 		t.Run(name, func(t *testing.T) {
@@ -111,7 +111,7 @@ func TestAMemberWithoutStateShowsNoStateOfThePast(t *testing.T) {
 }
 
 // The first entry after a start does not say what is committed, so without the marker nothing is known to be.
-func TestTheOnlyMemberGoesOnWithoutItsMarker(t *testing.T) {
+func TestSingleMemberStartsWithoutMarker(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.Heartbeat = 100 * time.Millisecond

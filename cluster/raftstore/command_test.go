@@ -25,7 +25,7 @@ var commands = map[string]store.Txn{
 	},
 }
 
-func TestCommandsSurviveTheLog(t *testing.T) {
+func TestCommandEncodingRoundTrips(t *testing.T) {
 	t.Parallel()
 	for name, want := range commands {
 		got, epoch, err := raftstore.DecodeCommand(raftstore.EncodeCommit(want))

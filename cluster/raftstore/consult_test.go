@@ -99,7 +99,7 @@ func (c *consultation) reportDenials(m *member) {
 
 // A commit that two of three have acknowledged outlives that one of them forgets it while the other is down,
 // as long as the third knows that it has forgotten something, or it has no state at all.
-func TestAVoterThatForgotElectsNobody(t *testing.T) {
+func TestVoterWithLostLogDoesNotVote(t *testing.T) {
 	t.Parallel()
 	for name, putBack := range map[string]func(c *consultation, old raftstore.Config, addr string) *member{
 		"its disk was put back": func(c *consultation, old raftstore.Config, addr string) *member {
@@ -148,7 +148,7 @@ func TestAVoterThatForgotElectsNobody(t *testing.T) {
 
 // Nobody knows that two of three disks were put back. What was lost must not count as later than what comes
 // next, though it was written by leaders of whom the copies know nothing.
-func TestWhatWasLostIsEarlierThanWhatComesNext(t *testing.T) {
+func TestNewRevisionsExceedLostRevisions(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
 	a := g.leader()
@@ -168,7 +168,7 @@ func TestWhatWasLostIsEarlierThanWhatComesNext(t *testing.T) {
 }
 
 // A member that starts again takes leadership from nobody.
-func TestARestartMovesNoLead(t *testing.T) {
+func TestRestartDoesNotChangeLeader(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, func(int, *raftstore.Config) {})
 	a := g.leader()
@@ -183,7 +183,7 @@ func TestARestartMovesNoLead(t *testing.T) {
 }
 
 // After a power cut two of three go on by themselves, and the third joins them.
-func TestAfterAPowerCutNobodyNeedsHelp(t *testing.T) {
+func TestClusterRecoversFromPowerLossUnattended(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
 	members := slices.Clone(g.members)
@@ -203,7 +203,7 @@ func TestAfterAPowerCutNobodyNeedsHelp(t *testing.T) {
 	}
 }
 
-func TestTheLastWordOfADeadMemberKeepsNobodyOut(t *testing.T) {
+func TestStaleResponseFromDeadMemberDoesNotBlockVoting(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
 	members := slices.Clone(g.members)
@@ -227,7 +227,7 @@ func TestTheLastWordOfADeadMemberKeepsNobodyOut(t *testing.T) {
 }
 
 // A member that knows no present address of the others asks the leader where that one calls from.
-func TestAMemberFindsALeaderThatCallsIt(t *testing.T) {
+func TestMemberFindsLeaderFromInboundConnection(t *testing.T) {
 	t.Parallel()
 	g := newConsultation(t, fastTiming)
 	members := slices.Clone(g.members)
@@ -246,7 +246,7 @@ func TestAMemberFindsALeaderThatCallsIt(t *testing.T) {
 }
 
 // Who is alone asks nobody.
-func TestTheOnlyMemberGoesOn(t *testing.T) {
+func TestSingleMemberSkipsPeerCheck(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.Heartbeat = 100 * time.Millisecond

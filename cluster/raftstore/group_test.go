@@ -121,7 +121,7 @@ func TestCallsOutliveDeadConnections(t *testing.T) {
 	}
 }
 
-func TestOthersNameTheLeader(t *testing.T) {
+func TestFollowersReportLeader(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, nil)
 	leader := g.leader()
@@ -195,7 +195,7 @@ func TestACommitWhoseContextEndsIsInDoubt(t *testing.T) {
 	})
 }
 
-func TestAPlannedStopHandsLeadershipOver(t *testing.T) {
+func TestGracefulStopTransfersLeadership(t *testing.T) {
 	t.Parallel()
 	// By timeout nobody would lead again.
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.Heartbeat = time.Hour })
@@ -240,7 +240,7 @@ func (d *disk) StoreLogs(logs []*raft.Log) error {
 // stall is how long a write may take where a test has one fail: longer than a loaded machine's.
 const stall = 10 * time.Second
 
-func TestAStalledDiskEndsTheLeader(t *testing.T) {
+func TestStalledDiskStopsLeader(t *testing.T) {
 	t.Parallel()
 	disks := make([]*disk, 3)
 	g := newGroup(t, 3, func(i int, c *raftstore.Config) {
@@ -271,7 +271,7 @@ func TestAStalledDiskEndsTheLeader(t *testing.T) {
 	}
 }
 
-func TestAFailingDiskEndsTheMember(t *testing.T) {
+func TestFailingDiskStopsMember(t *testing.T) {
 	t.Parallel()
 	disk := newDisk()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
@@ -293,7 +293,7 @@ func TestAFailingDiskEndsTheMember(t *testing.T) {
 
 // Without the nudge, an idle group's followers learn of a commit after CommitTimeout × [1, 2): here, after
 // all patience.
-func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
+func TestFollowersLearnOfCommitImmediately(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 3, func(_ int, c *raftstore.Config) { c.CommitTimeout = 10 * patience })
 	leader := g.leader()
@@ -348,7 +348,7 @@ func TestAFollowerFarBehindGetsASnapshot(t *testing.T) {
 	}
 }
 
-func TestMembersComeAndGo(t *testing.T) {
+func TestAddAndRemoveMembers(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	first := g.leader()
@@ -383,7 +383,7 @@ func TestMembersComeAndGo(t *testing.T) {
 	}
 }
 
-func TestANewEpochStartsWatchesAnew(t *testing.T) {
+func TestNewEpochResetsWatches(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	m := g.leader()
@@ -439,7 +439,7 @@ func TestMetrics(t *testing.T) {
 }
 
 // Raft's own shutdown would wait for the dial.
-func TestAMemberEndsWhileAnotherIsDown(t *testing.T) {
+func TestShutdownDoesNotWaitForDownMember(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.RPCTimeout = time.Minute })
 	leader := g.leader()

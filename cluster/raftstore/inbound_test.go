@@ -12,7 +12,7 @@ import (
 )
 
 // The third member is added while the second is cut off; then the leader fails.
-func TestAMemberVotesForOneThatItDoesNotKnow(t *testing.T) {
+func TestMemberVotesForUnknownCandidate(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 2, nil)
 	first, second := g.members[0], g.members[1]
@@ -31,7 +31,7 @@ func TestAMemberVotesForOneThatItDoesNotKnow(t *testing.T) {
 }
 
 // Two members of three that refuse their votes because of a leader that is gone would end all elections.
-func TestACandidateVotesThoughItHasHeardALeader(t *testing.T) {
+func TestCandidateVotesDespiteKnownLeader(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) {
 		c.Heartbeat, c.Election = 100*time.Millisecond, time.Hour // soon a candidate, and for good

@@ -27,7 +27,7 @@ func (w *wire) AppendEntries(
 
 // A follower takes for committed whatever it has up to the index that it is told, and it may still have
 // entries of a deposed leader.
-func TestANudgeSaysNothingOfWhatWasNotSent(t *testing.T) {
+func TestNudgeDoesNotCommitUnsentEntries(t *testing.T) {
 	t.Parallel()
 	w := &wire{}
 	pipeline, nudge := raftstore.NudgedPipeline(w)

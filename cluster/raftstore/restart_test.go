@@ -175,7 +175,7 @@ func TestASnapshotAndTheLogAfterItRestoreTogether(t *testing.T) {
 	}
 }
 
-func TestOneProcessAtATime(t *testing.T) {
+func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	_, err := g.tryStart(g.members[0].cfg, "")
@@ -184,7 +184,7 @@ func TestOneProcessAtATime(t *testing.T) {
 	}
 }
 
-func TestReadsWorkBeforeRunAndNothingElse(t *testing.T) {
+func TestOnlyReadsWorkBeforeRun(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, nil)
 	m := g.members[0]
@@ -235,7 +235,7 @@ func sealed(t *testing.T, g *group, canary string) (raftstore.Config, string) {
 	return m.cfg, want
 }
 
-func TestNothingOfTheStateIsReadableOnDisk(t *testing.T) {
+func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
 	const canary = "canary-5d1f"
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
@@ -270,7 +270,7 @@ func TestNothingOfTheStateIsReadableOnDisk(t *testing.T) {
 	}
 }
 
-func TestAChangedFileIsAnErrorAtOpen(t *testing.T) {
+func TestOpenRejectsModifiedFile(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	original, _ := sealed(t, g, "k")
@@ -373,7 +373,7 @@ func TestAChangedFileIsAnErrorAtOpen(t *testing.T) {
 }
 
 // Wherever a byte of the log is changed: an error, or the very same state (some bytes say nothing).
-func TestNoChangedLogByteChangesTheState(t *testing.T) {
+func TestLogCorruptionNeverAltersState(t *testing.T) {
 	t.Parallel()
 	g := newGroup(t, 1, func(_ int, c *raftstore.Config) { c.TrailingLogs = 4 })
 	original, want := sealed(t, g, "k")

@@ -22,7 +22,7 @@ func nobody(t *testing.T, g *group) raftstore.Transport {
 
 // The disk of one voter of three is put back while another is away, so that a commit is lost that all had
 // acknowledged. The third, which still has it, must not keep a state of its own.
-func TestAMemberWithLostCommitsBeginsAnew(t *testing.T) {
+func TestMemberWithLostCommitsIsReset(t *testing.T) {
 	t.Parallel()
 	for name, tc := range map[string]struct {
 		lost, later int  // commits

@@ -70,7 +70,7 @@ func records(t *testing.T, b []byte) []int {
 	return starts
 }
 
-func TestNothingOnDiskIsReadable(t *testing.T) {
+func TestStateIsEncryptedOnDisk(t *testing.T) {
 	t.Parallel()
 	cfg, _ := filled(t)
 	files := 0
@@ -94,7 +94,7 @@ func TestNothingOnDiskIsReadable(t *testing.T) {
 }
 
 // Wherever a write was cut short, what was written before it is there.
-func TestATornTailIsLeftOut(t *testing.T) {
+func TestTornTailIsDiscarded(t *testing.T) {
 	t.Parallel()
 	cfg, states := filled(t)
 	whole, err := os.ReadFile(file(cfg))
@@ -125,7 +125,7 @@ func TestATornTailIsLeftOut(t *testing.T) {
 }
 
 // Damage that no crash explains: nothing of the file is served, and the state is fetched anew.
-func TestADamagedFileIsSetAsideAndFetchedAnew(t *testing.T) {
+func TestCorruptFileIsSetAsideAndRefetched(t *testing.T) {
 	t.Parallel()
 	for name, damage := range map[string]func(b []byte, starts []int) []byte{
 		"a bit in the snapshot":    func(b []byte, s []int) []byte { b[s[0]+40] ^= 1; return b },
@@ -167,7 +167,7 @@ func TestADamagedFileIsSetAsideAndFetchedAnew(t *testing.T) {
 	}
 }
 
-func TestAForeignFileIsAnErrorAndStays(t *testing.T) {
+func TestForeignFileIsRejectedAndKept(t *testing.T) {
 	t.Parallel()
 	original, states := filled(t)
 	for name, change := range map[string]func(*replica.Config){
@@ -186,7 +186,7 @@ func TestAForeignFileIsAnErrorAndStays(t *testing.T) {
 	}
 }
 
-func TestOneProcessAtATime(t *testing.T) {
+func TestDirectoryIsLockedByOneProcess(t *testing.T) {
 	t.Parallel()
 	cfg, _ := filled(t)
 	r, err := replica.Open(cfg)
@@ -221,7 +221,7 @@ func TestTheFileIsCompacted(t *testing.T) {
 
 // A disk that refuses does not keep a revocation from being applied, and is caught up with once it takes
 // writes again.
-func TestADiskThatRefusesIsServedFromMemory(t *testing.T) {
+func TestStateIsServedFromMemoryIfDiskFails(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	cfg := config(t.TempDir(), dial(t, serve(t, replica.ServerConfig{Reader: s})))

@@ -17,7 +17,7 @@ import (
 
 // A node that is revoked is told so by its own record, whole commits up to that one, and gets nothing after
 // it: otherwise it would go on serving by the last view that it had.
-func TestARevokedNodeHearsOfItAndNothingMore(t *testing.T) {
+func TestRevokedNodeReceivesOnlyItsRevocation(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.WithLinger(replica.ServerConfig{
@@ -91,7 +91,7 @@ func (l late) Seal(plaintext, context []byte) ([]byte, error) {
 
 // The last that a source sends to a node that it turns away is that it is revoked: a disk that is busy at
 // that moment does not lose it.
-func TestWhatCameBeforeAStreamEndedIsApplied(t *testing.T) {
+func TestChangesReceivedBeforeStreamEndAreApplied(t *testing.T) {
 	t.Parallel()
 	for range 20 { // it may be up to chance
 		messages := append(replica.Parts(reset(3, "a"), "all"), replica.Parts(commit(4, "b", false), "")...)

@@ -48,7 +48,7 @@ func groupScope(
 	}
 }
 
-func TestASecretShowsWhenMembershipBeginsAndGoesWhenItEnds(t *testing.T) {
+func TestSecretIsVisibleOnlyDuringGroupMembership(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s, Scope: groupScope(s)})
@@ -94,7 +94,7 @@ func TestASecretShowsWhenMembershipBeginsAndGoesWhenItEnds(t *testing.T) {
 }
 
 // A node whose scope changed at the very revision that it has is told, and so are its watches.
-func TestAScopeThatChangedMeanwhileResetsAtTheSameRevision(t *testing.T) {
+func TestChangedScopeResetsAtSameRevision(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	rev := txntest.Commit(t, s, txntest.Put("secret/x", "v", "plain", "v"))
@@ -129,7 +129,7 @@ func TestAScopeThatChangedMeanwhileResetsAtTheSameRevision(t *testing.T) {
 	}
 }
 
-func TestAResumedStreamSendsNoStateAgain(t *testing.T) {
+func TestResumedStreamDoesNotResendState(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	for i := range 10 {
@@ -176,7 +176,7 @@ func (s *countingStream) Send(m *iapmeshv1.FollowResponse) error {
 }
 
 // A state larger than a message arrives whole.
-func TestALargeStateComesInParts(t *testing.T) {
+func TestLargeStateIsSentInChunks(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	var rev store.Revision
@@ -192,7 +192,7 @@ func TestALargeStateComesInParts(t *testing.T) {
 	}
 }
 
-func TestASlowFollowerHoldsUpNobody(t *testing.T) {
+func TestSlowFollowerDoesNotBlockOthers(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	src := serve(t, replica.ServerConfig{Reader: s})
@@ -238,7 +238,7 @@ func TestASlowFollowerHoldsUpNobody(t *testing.T) {
 	}
 }
 
-func TestAnotherSourceTakesOver(t *testing.T) {
+func TestFollowerFailsOverToAnotherSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	first, second := serve(t, replica.ServerConfig{Reader: s}), serve(t, replica.ServerConfig{Reader: s})
@@ -265,7 +265,7 @@ func silent(
 	return stream.Context().Err()
 }
 
-func TestASilentSourceIsLeft(t *testing.T) {
+func TestFollowerLeavesUnresponsiveSource(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	mute := listen(t, &source{follow: silent})
@@ -284,7 +284,7 @@ func TestASilentSourceIsLeft(t *testing.T) {
 	}
 }
 
-func TestAStateNeverGoesBack(t *testing.T) {
+func TestStateNeverRollsBack(t *testing.T) {
 	t.Parallel()
 	ahead, behind := newStore(t), newStore(t)
 	for i := range 20 {
@@ -395,7 +395,7 @@ func TestForgottenNodeGetsNoReset(t *testing.T) {
 	}
 }
 
-func TestPongsTellAgeAndLeader(t *testing.T) {
+func TestPongsReportAgeAndLeader(t *testing.T) {
 	t.Parallel()
 	s := newStore(t)
 	rev := txntest.Commit(t, s, txntest.Put("k", "1"))
@@ -440,7 +440,7 @@ func TestPongsTellAgeAndLeader(t *testing.T) {
 }
 
 // A node's second stream ends its first, so that a connection that died unnoticed costs nothing.
-func TestANewerStreamEndsTheOlder(t *testing.T) {
+func TestNewStreamClosesOldStream(t *testing.T) {
 	t.Parallel()
 	src := serve(t, replica.ServerConfig{Reader: newStore(t)})
 	begin := func() grpc.BidiStreamingClient[iapmeshv1.FollowRequest, iapmeshv1.FollowResponse] {

@@ -167,7 +167,7 @@ func TestRoutineCommitIsSentWithoutPing(t *testing.T) {
 	})
 }
 
-func TestSmallMeshHoldsNothing(t *testing.T) {
+func TestSmallMeshDoesNotDelayCommits(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startFleet(t, 3)

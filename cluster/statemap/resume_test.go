@@ -7,7 +7,7 @@ import (
 )
 
 // A watch reads its next change outside the lock, so a commit may push it out of the history just then.
-func TestAChangeStaysWholeWhenTheHistoryForgetsIt(t *testing.T) {
+func TestChangeStaysIntactAfterHistoryEviction(t *testing.T) {
 	at := func(index uint64) store.Revision { return store.Revision{Epoch: 1, Index: index} }
 	m := New(at(1), 3)
 	commit := func(index uint64) {

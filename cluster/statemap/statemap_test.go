@@ -69,7 +69,7 @@ func wantNext(t *testing.T, next func() string, want ...string) {
 	}
 }
 
-func TestNothingIsKnownAtFirst(t *testing.T) {
+func TestNewMapHasNoState(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{}, 8)
 	if _, err := m.Get(t.Context(), "a"); !fault.Is(err, fault.Unavailable) {
@@ -138,7 +138,7 @@ func TestCloseEndsWatchesAndWaits(t *testing.T) {
 }
 
 // Two leaders wrote under the same indexes: the mesh has lost what the first one wrote after 3.109.
-func TestAWatchResumesOnlyFromAStateOfThisPast(t *testing.T) {
+func TestWatchResumesOnlyWithinSameHistory(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(store.Revision{Epoch: 1, Term: 3, Index: 99}, 100)
 	for i := range uint64(20) {
@@ -187,7 +187,7 @@ func TestListIsInKeyOrderAndByPrefix(t *testing.T) {
 	}
 }
 
-func TestAWatchNeverGoesBack(t *testing.T) {
+func TestWatchNeverYieldsOlderState(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
 	write(m, 2, "a")
@@ -202,7 +202,7 @@ func TestAWatchNeverGoesBack(t *testing.T) {
 	wantNext(t, later, "reset 2.2 a b c d")
 }
 
-func TestAWatchEndsWithItsContext(t *testing.T) {
+func TestWatchStopsWhenContextIsDone(t *testing.T) {
 	t.Parallel()
 	m := statemap.New(at(1), 8)
 	ctx, cancel := context.WithCancel(t.Context())
