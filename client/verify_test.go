@@ -163,7 +163,7 @@ func serve(v *client.Verifier, assertions ...string) (status int, seen *client.I
 	return w.Code, seen
 }
 
-func TestOnlyAGoodAssertionIsVerified(t *testing.T) {
+func TestVerifierAcceptsOnlyValidAssertions(t *testing.T) {
 	t.Parallel()
 	now := time.Now()
 	m := newMint(t)
@@ -301,7 +301,7 @@ func TestKeyRotationAndRevocation(t *testing.T) {
 	})
 }
 
-func TestKeysOutOfReach(t *testing.T) {
+func TestVerifierWithUnreachableKeys(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMint(t)
 		key := m.announce("k1")
@@ -327,7 +327,7 @@ func TestKeysOutOfReach(t *testing.T) {
 	})
 }
 
-func TestOtherRequestsDoNotMakeAnUnknownKeyWaitLonger(t *testing.T) {
+func TestOtherRequestsDoNotDelayUnknownKeyFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMint(t)
 		m.broken["us"] = "hangs"
