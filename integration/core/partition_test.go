@@ -21,7 +21,7 @@ func TestARevocationReachesACutOffRegionWhenItHeals(t *testing.T) {
 	away.EventuallyRefuses(ana)
 }
 
-func TestAStaleViewDeniesWhereTheRouteSaysSo(t *testing.T) {
+func TestStaleViewDeniesIfRouteRequiresFreshness(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	away := mesh.Follower()
@@ -36,7 +36,7 @@ func TestAStaleViewDeniesWhereTheRouteSaysSo(t *testing.T) {
 	})
 }
 
-func TestAFollowerServesWithoutAnyControlNodeAlsoAfterARestart(t *testing.T) {
+func TestFollowerServesWithoutControlNodesAcrossRestart(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west")
 	edge := mesh.AddNode("edge", "proxy")

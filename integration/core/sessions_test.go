@@ -24,7 +24,7 @@ func TestOneSignInServesEveryRegion(t *testing.T) {
 	}
 }
 
-func TestARotationLogsNobodyOut(t *testing.T) {
+func TestRotationKeepsSessionsValid(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("us-east").SignIn("ana@example.com")
@@ -52,7 +52,7 @@ func TestARotationLogsNobodyOut(t *testing.T) {
 	}
 }
 
-func TestARevocationEndsWhatIsOpen(t *testing.T) {
+func TestRevocationClosesOpenStreams(t *testing.T) {
 	t.Parallel()
 	mesh := nodetest.Start(t, "eu-west", "us-east", "ap-south")
 	ana := mesh.In("eu-west").SignIn("ana@example.com")
