@@ -23,8 +23,9 @@ const maxShown = 200 // maximum stored length of a client or route name, in byte
 
 var errNoConsent = fault.New(fault.NotFound, "there is no such consent")
 
-// ConsentID returns the public ID of a grant. It includes the session ID because users hold their sign-in's
-// key and can therefore choose a grant ID. With the grant ID alone, they could revoke other users' grants.
+// ConsentID returns the public ID of a grant. It is derived from the session ID too, because users hold their
+// sign-in's key and can therefore choose a grant ID. With the grant ID alone, they could revoke other users'
+// grants.
 func ConsentID(sessionID, grantID string) string {
 	sum := sha256.Sum256([]byte(sessionID + " " + grantID))
 	return keyring.ConsentPrefix + hex.EncodeToString(sum[:12])

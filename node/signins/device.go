@@ -9,8 +9,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// SignedInOn returns the user of each sign-in on the given device that is valid in view. device is a
-// keyring.DeviceValue.
+// SignedInOn returns the users who have a valid sign-in on the given device, with one entry per sign-in.
+// device has the format of keyring.DeviceValue.
 func (s *SignIns) SignedInOn(
 	ctx context.Context, view *state.View, device string,
 ) (users []identity.Identity, err error) {

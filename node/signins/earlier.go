@@ -14,7 +14,8 @@ import (
 
 // EndEarlier ends a browser's other sign-ins, for all of its accounts, when its user signs out. Each visit to
 // the provider starts a new sign-in, and the cookies of other hosts, CLIs and MCP clients may still use any
-// of them. Call it after revoking session id and before End. It calls revoke for each session to revoke.
+// of them. Call it after revoking the given session and before calling End. It calls revoke for each session
+// that must be revoked.
 func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id string) error) error {
 	term, _, err := s.leading()
 	if err != nil {
@@ -79,7 +80,8 @@ func (s *SignIns) EndEarlier(ctx context.Context, id string, revoke func(id stri
 		}
 
 		s.revoke(ctx, view, in)
-		ended = append(ended, other) // even if revocation failed, deleting it prevents new tokens
+		// Delete the sign-in even if the revocation failed, so that it gets no new tokens.
+		ended = append(ended, other)
 	}
 
 	for batch := range slices.Chunk(ended, store.MaxOps/2) { // each sign-in also deletes its grants record

@@ -22,8 +22,8 @@ import (
 const MaxProviderSession = 256
 
 // These limits keep a provider from ending all users' sessions by mistake. Within limitFor, it may end the
-// sessions of a tenth of its users, or of minEnded users if that is more. Fewer users than that sign out even
-// at the end of a working day.
+// sessions of a tenth of its users, or of minEnded users if that is more. Normal sign-outs stay below that
+// limit, even at the end of a working day.
 const (
 	limitFor = 10 * time.Minute
 	minEnded = 20
@@ -189,7 +189,7 @@ func (x *index) sameBrowser(id, other string) bool {
 }
 
 // BelongElsewhere reports whether any of the given provider sessions is known to belong to a different user
-// or browser than the provider session own. The session IDs have the format of Who.Session.
+// or browser than the caller's provider session, own. The session IDs have the format of Who.Session.
 func (s *SignIns) BelongElsewhere(
 	ctx context.Context, provider string, sessions []string, own string,
 ) (bool, error) {

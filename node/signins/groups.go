@@ -42,7 +42,8 @@ func (s *SignIns) recordGroups(in *iapmeshv1.SignIn) {
 	if who.GroupsUnknown {
 		r.Detail["groups"] = groupsUnknown
 	}
-	// Record the current format, which explains why a rule fails closed, even a rule that is added later.
+	// Record the groups in the current format, so that the record can explain why a rule fails closed, even if
+	// the rule is added later.
 	if who.GroupsAmong != "" {
 		r.Detail["groups_among"] = policy.AssumeCurrentGroups(who).GroupsAmong
 	}

@@ -17,10 +17,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The number of consecutive users who must sign in without groups to trigger a warning. A single user is not
-// enough, because some users belong to no group.
+// These constants set how many consecutive users must sign in without groups to trigger a warning. A single
+// user is not enough, because some users belong to no group.
 const (
-	withoutGroupsAtFirst = 2 // if no sign-in has had groups
+	withoutGroupsAtFirst = 2 // applies if no sign-in has had groups yet
 	withoutGroupsLater   = 5
 )
 

@@ -16,12 +16,12 @@ import (
 const (
 	minCallsAtOnce = 32
 	maxCallsAtOnce = 512
-	maxAddedDelay  = time.Second // latency that our concurrent calls may add at the provider
+	maxAddedDelay  = time.Second // maximum latency that our concurrent calls may add at the provider
 )
 
 // concurrencyLimit grows while calls are waiting, and shrinks when more calls only make the provider slower.
 type concurrencyLimit struct {
-	extra    int           // calls above minCallsAtOnce
+	extra    int           // number of calls allowed above minCallsAtOnce
 	baseline time.Duration // latency of the last call made under low concurrency
 }
 
@@ -44,7 +44,7 @@ func (l *concurrencyLimit) answered(took time.Duration, crowded, backlog bool) {
 
 const (
 	defaultRetryAfter = 10 * time.Second
-	maxRetryAfter     = 10 * time.Minute // disabled accounts go unnoticed during a pause
+	maxRetryAfter     = 10 * time.Minute // capped because disabled accounts go unnoticed during a pause
 
 	// The provider's limit is estimated from the calls that it has accepted within rateWindow, if there are at
 	// least minSamples.
@@ -75,7 +75,7 @@ func retryAfter(err error) (time.Duration, bool) {
 }
 
 // pacer pauses calls when a provider hits its rate limit, and then resumes them gradually. The zero value
-// delays nothing.
+// does not delay any calls.
 type pacer struct {
 	recent []time.Time // when calls were accepted, oldest first
 
@@ -135,7 +135,7 @@ func (p *pacer) reserve(now time.Time, backlog int) time.Duration {
 	return 0
 }
 
-// resume chooses the rate after a pause. It leaves half of the provider's limit to sign-ins.
+// resume chooses the call rate after a pause. It leaves half of the provider's rate limit for new sign-ins.
 func (p *pacer) resume() {
 	p.startRate, p.doubling = probeRate, fastDoubling
 	if len(p.recent) >= minSamples {

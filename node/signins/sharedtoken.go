@@ -25,9 +25,10 @@ const (
 	sharedLife    = keyring.MaxSession + 2*keyring.Skew
 	maxCandidates = 8
 
-	// A token may be refused because its replacement is still in a proxy's outbox.
+	// A token may be rejected because its replacement is still in a proxy's outbox, so the leader waits for the
+	// replacement to be delivered.
 	deliveryWait         = time.Second
-	deliveryAfterOutage  = 20 * time.Second // from the start of a leader's term
+	deliveryAfterOutage  = 20 * time.Second // measured from the start of a leader's term
 	maxReplacementRounds = 4
 )
 
@@ -87,7 +88,7 @@ func (t *sharedTokens) receive(
 	return tokenOnly(in), nil
 }
 
-// add makes a sign-in's token a candidate, and removes the obsolete candidates.
+// add stores a sign-in's token as a candidate, and removes the obsolete candidates.
 func (t *sharedTokens) add(
 	ctx context.Context, term store.Term, in *iapmeshv1.SignIn, obsolete []string,
 ) error {
@@ -137,15 +138,15 @@ func (t *sharedTokens) load(
 	return id, tokens[:min(len(tokens), maxCandidates)], nil
 }
 
-// tokenGroup is a user's sign-ins, and the tokens that may be valid for them.
+// tokenGroup holds a user's sign-ins and the tokens that may be valid for them.
 type tokenGroup struct {
 	signIns    []*iapmeshv1.SignIn
 	candidates []string
-	answerLost bool // a check of any of the sign-ins may have rotated the token without our knowledge
+	answerLost bool // whether a check may have rotated the token without our knowledge
 }
 
-// group loads a user's sign-ins and candidate tokens. It reads the sign-ins first, and they are written last,
-// so no sign-in in the result has a newer token than the candidates.
+// group loads a user's sign-ins and candidate tokens. It reads the sign-ins before the candidates, the
+// reverse of the write order, so no sign-in in the result has a newer token than the candidates.
 func (t *sharedTokens) group(ctx context.Context, term store.Term, subject string) (g tokenGroup, err error) {
 	s, view := t.s, t.s.cfg.Views.Load()
 	if current, _ := s.cfg.Leading(); current != term {
@@ -181,7 +182,7 @@ func (t *sharedTokens) group(ctx context.Context, term store.Term, subject strin
 	}
 
 	_, g.candidates, err = t.load(ctx, view, subject)
-	if len(g.signIns) > 0 { // a token from before the preset was set is stored only in its sign-in
+	if len(g.signIns) > 0 { // A token issued before the Dex preset was configured is stored only in its sign-in.
 		g.candidates = append(g.candidates, slices.MaxFunc(g.signIns, func(a, b *iapmeshv1.SignIn) int {
 			return a.CheckedAt.AsTime().Compare(b.CheckedAt.AsTime())
 		}).RefreshToken)

@@ -47,7 +47,7 @@ import (
 // Timeouts and limits for provider checks and stored sign-ins.
 const (
 	callFor      = 2 * time.Minute  // timeout for all requests of one check, once it leaves the queue
-	answerWithin = 3 * time.Second  // a renewal waits at most this long for its check
+	answerWithin = 3 * time.Second  // maximum time that a renewal waits for its check
 	drainFor     = 10 * time.Second // how long running calls may delay a shutdown
 	pauseFor     = 30 * time.Second // delay before a failed check is retried
 	// settleFor is how long a new leader postpones early checks, which the previous leader may still be

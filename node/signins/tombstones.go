@@ -63,8 +63,8 @@ func tombstoneNames(in *iapmeshv1.SignIn) []string {
 		providerSessionName(k.provider(), k.session, ""), providerSessionName(k.provider(), k.session, k.subject)}
 }
 
-// tombstoneNames returns the names for a provider's report. A subject alone needs no tombstone, because the
-// revocation of the user covers late sign-ins.
+// tombstoneNames returns the names of the tombstones to write for a provider's report. A report with only a
+// subject needs no tombstone, because revoking the user also covers late sign-ins.
 func (who Who) tombstoneNames(provider string) []string {
 	var names []string
 	if who.Email != "" {
@@ -151,7 +151,8 @@ func (s *SignIns) writeProviderTombstones(
 	return s.cfg.AdvanceRevision(ctx, "provider/"+provider)
 }
 
-// writeTombstones ends the sign-ins that have one of the names and began before a revision.
+// writeTombstones stores a tombstone for each name. The tombstones end the matching sign-ins that started
+// before the given revision.
 func (s *SignIns) writeTombstones(
 	ctx context.Context, view *state.View, before revision.Revision, names ...string,
 ) error {

@@ -40,7 +40,8 @@ func (s *SignIns) hashedID(view *state.View, idPrefix, name string) (string, err
 	return idPrefix + base64.RawURLEncoding.EncodeToString(mac.Sum(nil)), nil
 }
 
-// lastRecord returns the record that stores in as its user's last sign-in. It contains no secrets.
+// lastRecord returns the record that stores the given sign-in as its user's last sign-in. The record contains
+// no secrets.
 func (s *SignIns) lastOf(view *state.View, in *iapmeshv1.SignIn) (store.Entry, error) {
 	id, err := s.lastID(view, in.GetIdentity().GetSubject())
 	if err != nil {

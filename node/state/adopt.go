@@ -41,7 +41,8 @@ func (v *View) withRevocationsOf(newer *keyring.Snapshot) *View {
 	})
 }
 
-// withEnded returns a copy of known in which each record that has ended is replaced by its newer version.
+// withEnded returns a copy of known, in which a record is replaced by its newer version if ended reports true
+// for that version.
 func withEnded[T any](known, newer map[string]*T, ended func(*T) bool) map[string]*T {
 	merged := maps.Clone(known)
 	for id := range known {

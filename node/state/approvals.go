@@ -14,8 +14,8 @@ import (
 // maxNameLen is the maximum length, in characters, of an email address or name in a request.
 const maxNameLen = 256
 
-// firstApprovalFor is how long the first of two approvals stays valid. It is limited because a revocation of
-// the approver is not retained any longer than this.
+// firstApprovalFor is how long the first of two approvals stays valid. It must not exceed the time for which
+// a revocation of the approver is retained.
 const firstApprovalFor = keyring.MaxSession
 
 // PersonOf converts a user's identity to the form stored in an access request.

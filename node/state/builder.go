@@ -28,7 +28,7 @@ type builder struct {
 	blobs       map[string]resource.Document // by path
 	blobErrs    map[string]error             // errors from decoding blobs, by path
 	config      *resource.Configuration
-	configErr   error // why the newest manifest is not in force
+	configErr   error // non-nil if the newest manifest could not be applied
 	regions     []string
 	problems    []error
 	requests    *accessRequests

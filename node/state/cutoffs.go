@@ -28,7 +28,7 @@ func (b *builder) applyCutoffs(entries []store.Entry) {
 	shards, problems := recordsAfter(b.cutoffs, entries, PrefixSignInCutoff, (*iapmeshv1.SignInCutoffs).GetShard)
 	b.cutoffs, b.problems = shards, append(b.problems, problems...)
 
-	// A shard that cannot be decoded applies to every sign-in that it could have listed.
+	// Fail closed: an undecodable shard cuts off every sign-in that it could have listed.
 	for _, e := range entries {
 		shard, found := strings.CutPrefix(e.Key, PrefixSignInCutoff)
 		if found && !e.Deleted && shards[shard] == nil {

@@ -28,15 +28,16 @@ func ForFollowers(key string, value []byte) []byte {
 	return value
 }
 
-// The numbers of the fields of iapmeshv1.Node that trimNode changes. The sealing key must stay: followers
-// need it to convert a state that 0.1 wrote.
+// Field numbers of iapmeshv1.Node that trimNode changes. The sealing key must be kept, because followers need
+// it to convert a state written by release 0.1.
 const (
 	nodeJoinID           = 12
 	nodeSessionPublicKey = 17
 	nodeFeatures         = 19
 )
 
-// trimNode works on the encoded record, because a whole-state transfer trims the record of every node.
+// trimNode removes the fields that followers do not need from a node record. It works on the encoded form for
+// speed, because a full state transfer trims every node's record.
 func trimNode(value []byte) []byte {
 	kept := make([]byte, 0, min(len(value), 512))
 	var hidden []byte // one encoded feature name that was removed
@@ -73,7 +74,7 @@ func trimNode(value []byte) []byte {
 	return kept
 }
 
-// The numbers of the fields of iapmeshv1.SigningKey that trimSessionKey reads or removes.
+// Field numbers of iapmeshv1.SigningKey that trimSessionKey reads or removes.
 const (
 	signingKeyKind            = 2
 	signingKeyRegion          = 4

@@ -25,9 +25,9 @@ func (v *View) WhyInactive(r *iapmeshv1.AccessRequest, member ...identity.Identi
 	return ""
 }
 
-// ApprovedBy returns the active memberships that an approver matched by is has approved or extended for
-// another user. A membership ends as a whole, so each is represented by its longest-lasting request,
-// regardless of who approved that request.
+// ApprovedBy returns the active memberships that were approved or extended for another user by an approver
+// who matches the given predicate. A membership ends as a whole, so each is represented by its
+// longest-lasting request, regardless of who approved that request.
 func ApprovedBy(
 	all []*iapmeshv1.AccessRequest, now time.Time, is func(approver *iapmeshv1.AccessPerson) bool,
 ) (found []*iapmeshv1.AccessRequest) {

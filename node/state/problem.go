@@ -18,7 +18,7 @@ type Cause string
 // The possible causes of a Problem.
 const (
 	CauseFeature       Cause = "feature"       // the mesh uses a feature that this binary lacks
-	CauseRevocation    Cause = "revocation"    // there is a revocation of an unknown kind
+	CauseRevocation    Cause = "revocation"    // the state has a revocation of an unknown kind
 	CauseConfiguration Cause = "configuration" // the newest manifest does not compile
 	CauseDisk          Cause = "disk"          // the node's disk hangs: see Source.Suspend
 )

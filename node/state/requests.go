@@ -86,7 +86,7 @@ func (a *accessRequests) after(entries []store.Entry) (_ *accessRequests, proble
 	return next, problems
 }
 
-// RequesterRevoked is one of the reasons that VoidAccessRequests gives.
+// RequesterRevoked is the reason that VoidAccessRequests reports if the requester was revoked.
 const RequesterRevoked = "the user was revoked"
 
 // whyVoid returns the reason why a request is void regardless of its state, or "" if it is not void.
@@ -149,7 +149,7 @@ func (v *View) AccessRequest(id string) *iapmeshv1.AccessRequest {
 	return nil
 }
 
-// AccessRequests lists all requests, the newest first.
+// AccessRequests returns all requests, newest first.
 func (v *View) AccessRequests() []*iapmeshv1.AccessRequest {
 	if v.requests == nil {
 		return nil
@@ -157,7 +157,7 @@ func (v *View) AccessRequests() []*iapmeshv1.AccessRequest {
 	return v.listed(slices.Collect(maps.Values(v.requests.byID)))
 }
 
-// AccessRequestsOf lists the requests of one user, the newest first.
+// AccessRequestsOf returns the requests of one user, newest first.
 func (v *View) AccessRequestsOf(subject string) []*iapmeshv1.AccessRequest {
 	if v.requests == nil {
 		return nil

@@ -6,8 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Retain enforces denials in all later views until release is called, even if the store loses them. Unlike
-// release, Retain does not wait for the current view's consumers.
+// Retain enforces the given denials in all later views until release is called, even if the store loses them.
+// Unlike release, Retain does not wait for the current view's consumers.
 func (s *Source) Retain(denials []keyring.Denial) (release func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -27,7 +27,7 @@ func (s *Source) Retain(denials []keyring.Denial) (release func()) {
 	}
 }
 
-// withRetained adds the retained denials that a view lacks.
+// withRetained returns v with any missing retained denials applied.
 func (s *Source) withRetained(v *View) *View {
 	s.mu.Lock()
 	sets := slices.Clone(s.retained)

@@ -21,8 +21,8 @@ func KeepUnknown(old, next store.Entry) store.Entry {
 	return put(next.Key, to)
 }
 
-// copyUnknown copies unknown fields and enum values between messages, without overwriting values that are
-// already set in to. It reports whether it changed to.
+// copyUnknown copies unknown fields and enum values from one message to another, without overwriting values
+// that the destination already has. It reports whether it changed the destination.
 func copyUnknown(from, to protoreflect.Message) (changed bool) {
 	if lacking := fieldsNotIn(from.GetUnknown(), to.GetUnknown()); len(lacking) > 0 {
 		to.SetUnknown(slices.Concat(to.GetUnknown(), lacking))
@@ -44,8 +44,8 @@ func copyUnknown(from, to protoreflect.Message) (changed bool) {
 	return changed
 }
 
-// copyUnknownOfList appends unknown enum values to the list in to, and restores the unknown fields of each
-// message that is still in the list.
+// copyUnknownOfList appends unknown enum values to the destination list, and restores the unknown fields of
+// each message that is still in the list.
 func copyUnknownOfList(
 	field protoreflect.FieldDescriptor, from protoreflect.List, to protoreflect.Message,
 ) (changed bool) {

@@ -20,8 +20,8 @@ import (
 
 // Special values of Config.Health. Any other non-empty value is a URL path.
 const (
-	HealthTCP  = "tcp"  // the port accepts a TCP handshake
-	HealthGRPC = "grpc" // grpc.health.v1.Health/Check, for the whole server
+	HealthTCP  = "tcp"  // checks that the port accepts a TCP handshake
+	HealthGRPC = "grpc" // calls grpc.health.v1.Health/Check for the whole server
 )
 
 const (
@@ -99,8 +99,8 @@ func (u *Upstream) check(ctx context.Context) error {
 
 // The variants of a health check request, in the order in which they are tried.
 const (
-	formUser    int32 = iota // with the Host and the headers of a user's request
-	formNoPort               // the same, but Host has no port
+	formUser    int32 = iota // uses the Host and headers of a user's request
+	formNoPort               // like formUser, but without a port in Host
 	formReduced              // like formNoPort, with the reduced headers that release 0.4 sent
 	forms
 )
@@ -223,7 +223,7 @@ func reduceHeaders(h http.Header) {
 		delete(h, name)
 	}
 	if _, rest, found := strings.Cut(h.Get("Forwarded"), ";"); found {
-		h.Set("Forwarded", rest) // without "for="
+		h.Set("Forwarded", rest) // strip the "for=" parameter
 	}
 }
 

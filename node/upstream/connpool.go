@@ -53,7 +53,7 @@ func (u *Upstream) newConnPool() *connPool {
 	return p
 }
 
-// retireConns takes a pool out of use, unless it is nil or already retired.
+// retireConns retires the connection pool p, unless it is nil or already retired.
 func (u *Upstream) retireConns(p *connPool) {
 	if p == nil || !u.currentConns.CompareAndSwap(p, nil) {
 		return

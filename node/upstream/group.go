@@ -25,7 +25,7 @@ type Group struct {
 	all        []*Upstream
 	relayed    *relayed // replaces byDistance[otherRegions]; nil if the route has no Relay
 	retryFor   time.Duration
-	takes      func(*Upstream) bool // see WithFailoverIf; nil allows all upstreams
+	takes      func(*Upstream) bool // see WithFailoverIf; if nil, all upstreams are allowed
 	pool       *Pool
 	route      string // Config.HealthOf of the members
 }
@@ -99,7 +99,7 @@ func (g *Group) httpHealth() *healthcheck.Route {
 	return g.pool.httpHealth(g.route)
 }
 
-// Upstreams returns the upstreams of the group, the nearest first.
+// Upstreams returns the upstreams of the group, nearest first.
 func (g *Group) Upstreams() (all []*Upstream) {
 	if g == nil || g.relayed == nil {
 		return g.Fixed()
@@ -149,8 +149,8 @@ func (g *Group) WithoutFailover() *Group {
 	return &only
 }
 
-// WithFailoverIf returns a copy of the group that fails over to an upstream only if takes returns true for
-// it. takes is called just before each failover.
+// WithFailoverIf returns a copy of the group that fails over to an upstream only if the given predicate
+// accepts it. The predicate is called just before each failover.
 func (g *Group) WithFailoverIf(takes func(*Upstream) bool) *Group {
 	only := *g
 	only.takes = takes
@@ -277,7 +277,8 @@ func choose(from []member, now int64, may func(*Upstream) bool) *Upstream {
 	return a
 }
 
-// draw returns a random upstream and its weight. The addresses of a name share its weight.
+// draw picks an upstream at random by weight, and returns it with its weight. The addresses of a host name
+// share that name's weight.
 func draw(from []member, now int64, may func(*Upstream) bool) (drawn *Upstream, weight float64) {
 	sum := 0.0
 	for _, m := range from {

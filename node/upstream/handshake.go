@@ -69,7 +69,7 @@ func handshakeIsUnseen(ctx context.Context) bool {
 	}
 	defer second.Close()
 
-	_ = l.SetDeadline(time.Now().Add(patience)) // Accept reports a closed listener
+	_ = l.SetDeadline(time.Now().Add(patience)) // on error, Accept fails too, because the listener is closed
 	accepted, err := l.Accept()
 	if err != nil {
 		return false

@@ -54,7 +54,7 @@ func (p *Pool) httpHealth(route string) *healthcheck.Route {
 	return p.unrouted
 }
 
-// speaksHTTP reports whether the upstream is an application that HTTP health applies to.
+// speaksHTTP reports whether the upstream is an application to which HTTP health checks apply.
 func (u *Upstream) speaksHTTP() bool {
 	return !u.opaque && u.dialer.node == nil && u.config.Health != HealthGRPC
 }

@@ -212,7 +212,8 @@ func (u *Upstream) recordLookupFailure(err error) {
 	case n.missingSince.IsZero():
 		n.missingSince = now
 	case now.Sub(n.missingSince) >= dropAfter && u.resolved():
-		if !u.config.Passive || !u.Healthy() { // otherwise, the application has only scaled to zero
+		// Do not eject a healthy passive upstream, which has only scaled to zero.
+		if !u.config.Passive || !u.Healthy() {
 			u.health.Unreachable(err)
 		}
 		for _, at := range *u.addresses.Load() {

@@ -15,7 +15,7 @@ import (
 type Nodes interface {
 	// Dial connects to the node with the given ID.
 	Dial(ctx context.Context, id string) (net.Conn, error)
-	// Send rewrites an application request as a request to a node, and sends it through over, a transport to
+	// Send rewrites an application request as a request to a node, and sends it over the given transport to
 	// that node. A DialError means that the node could not reach the application.
 	Send(r *http.Request, over http.RoundTripper) (*http.Response, error)
 }

@@ -27,7 +27,7 @@ type plain struct {
 	answer time.Duration // response header timeout
 
 	mu     sync.Mutex
-	idle   []*conn     // most recently used last
+	idle   []*conn     // ordered from least to most recently used
 	timer  *time.Timer // runs prune; set while there are idle connections
 	closed bool        // if true, idle connections are no longer kept
 }

@@ -24,7 +24,7 @@ type Prober struct {
 	// serve the same routes. Each group maps to the Host that its checks use if it has no Config.HealthOf.
 	Groups func() (hosts map[*Group]string, nodes int)
 	Every  time.Duration // interval between rounds; default 5s
-	// Passive treats each upstream as if it had Config.Passive.
+	// Passive treats every upstream as if Config.Passive were set.
 	Passive bool
 }
 

@@ -12,7 +12,7 @@ import (
 // connects. Only the dials race: the slow dial is reported as failed, so its node receives no part of the
 // request. See docs/decisions/0041.
 //
-// Slow dials are hedged, because trying vanished proxies one by one takes too long. A failed proxy returns to
+// Hedging is needed because trying vanished proxies one by one takes too long. A failed proxy returns to
 // service through a probe, which spares users the timeout. Silent proxies are tried last but never excluded,
 // because a region that has lost the leader is also silent.
 
@@ -73,7 +73,7 @@ func (r *race) connect(ctx context.Context) (net.Conn, error) {
 	winner := make(chan *Upstream, 1)
 	for round := 0; ; round++ {
 		select {
-		case got := <-own: // always fires by the dial timeout
+		case got := <-own: // guaranteed to fire when the dial times out
 			return got.Conn, got.err
 		case u := <-winner:
 			return nil, nodeError{overtakenError{u}}

@@ -21,7 +21,7 @@ type Region struct {
 	pool    *Pool
 	name    string
 	connect time.Duration
-	proxies atomic.Pointer[[]*Upstream] // each has a link; replaced only when the list changes
+	proxies atomic.Pointer[[]*Upstream] // each Upstream has a link; replaced only when the list changes
 }
 
 // NewRegion returns a Region with no proxies. connect is the timeout for connecting to a proxy.

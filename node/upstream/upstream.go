@@ -42,8 +42,9 @@ type Config struct {
 	HealthOf          string        // route whose headers health checks use; optional
 	Passive           bool          // if true, a Prober checks the upstream only while it is failing
 	Node              string        // node ID; empty if the upstream is not a node
-	Route             string        // for a node, the route; its reachability can differ between routes
-	Address           string        // pins Try and Send to one address of the host name; optional
+	// Route is set only for a node, which may be able to reach one route's application but not another's.
+	Route   string
+	Address string // pins Try and Send to one address of the host name; optional
 }
 
 // shared returns the Config under which routes share an upstream. A route needs its own upstream only if its
@@ -110,8 +111,8 @@ func (u *Upstream) begin() {
 	u.health.Begin()
 }
 
-// isHung reports whether the upstream has responded to no request during the second half of the interval from
-// since to now.
+// isHung reports whether the upstream has not responded to any request during the second half of the time
+// elapsed since the given time.
 func (u *Upstream) silent(since time.Time) bool {
 	now := time.Now()
 	return now.UnixNano()-u.health.LastResponse() > int64(now.Sub(since)/2)

@@ -16,8 +16,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// AdminLogin is a request for a short-lived administrator profile. Set exactly one of: Service with Token,
-// Ask, or Show.
+// AdminLogin is a request for a short-lived administrator profile. Set exactly one of Service (together with
+// Token), Ask and Show.
 type AdminLogin struct {
 	Console string // host and port
 	CSR     []byte // certificate signing request for the profile's key
@@ -30,7 +30,7 @@ type AdminLogin struct {
 	Show func(address string)
 }
 
-// SignInAdmin signs a person or a Service in at the console. It stores nothing.
+// SignInAdmin signs a user or service in to the console. It does not store any credentials.
 func (c Client) SignInAdmin(ctx context.Context, l AdminLogin) (*adminsession.Grant, error) {
 	// Fetch the options first, so that a mistyped host does not receive the token and the user does not sign in
 	// for nothing.
@@ -88,7 +88,7 @@ func (c Client) adminOptions(ctx context.Context, console string) (options admin
 	return options, nil
 }
 
-// obtainCode has the user sign in and confirm in a browser.
+// obtainCode has the user sign in and confirm in a browser, and returns the resulting code.
 func (l AdminLogin) obtainCode(ctx context.Context, options adminsession.Options) (arrival, error) {
 	csr, err := keyring.ParseCSR(l.CSR)
 	if err != nil {

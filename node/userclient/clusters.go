@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// Clusters returns the hosts of the Kubernetes clusters that the user may open now.
+// Clusters returns the hosts of the Kubernetes clusters that the user can currently access.
 func (c Client) Clusters(ctx context.Context) ([]string, error) {
 	var in signIn
 	if err := read(signInFile, &in); err != nil {

@@ -23,7 +23,7 @@ type retryableError struct {
 
 func (e retryableError) Unwrap() error { return e.error }
 
-// withRetryAfter marks the error of a response in which the node asks the client to try again.
+// withRetryAfter wraps err in a retryableError if the node's response asks the client to retry.
 func withRetryAfter(err error, resp *http.Response) error {
 	seconds, parseErr := strconv.ParseInt(resp.Header.Get("Retry-After"), 10, 16)
 	if resp.StatusCode != http.StatusServiceUnavailable || parseErr != nil || seconds < 1 {

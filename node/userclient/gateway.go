@@ -33,7 +33,7 @@ func (c Client) Gateway(ctx context.Context, to Application) (scheme string, err
 	return scheme, err
 }
 
-// KnownHosts fetches the SSH host key that all nodes present from a host of the mesh. If host contains a
+// KnownHosts fetches the mesh's SSH host key, which all nodes share, from the given host. If host contains a
 // wildcard, it contacts the sign-in host instead. It writes the key to a file for ssh's UserKnownHostsFile
 // option. All hosts of a mesh share that file.
 func (c Client) KnownHosts(ctx context.Context, host string) (key, file string, err error) {

@@ -12,7 +12,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/login"
 )
 
-// RequestAccess asks for a temporary group. If d is zero, the mesh chooses the duration.
+// RequestAccess requests membership in a temporary group. If d is zero, the mesh chooses the duration.
 func (c Client) RequestAccess(
 	ctx context.Context, group, reason string, d time.Duration,
 ) (login.AccessRequest, error) {

@@ -58,8 +58,8 @@ func (c Client) requestToken(ctx context.Context, in signIn, host string) (resp 
 	return resp, err
 }
 
-// updateStatement stores the statement from a token response, if there is one. It fetches the statement from
-// the sign-in host if the response says to.
+// updateStatement stores the statement from a token response, if there is one. If extras.AskSignInHost is
+// set, it fetches the statement from the sign-in host.
 func (c Client) updateStatement(ctx context.Context, in signIn, extras offline.Extras) error {
 	if extras.AskSignInHost {
 		c.Timeout = min(c.Timeout, statementTimeout)

@@ -79,8 +79,8 @@ type SignedIn struct {
 	Expires        time.Time // when the login expires; zero if the proxy did not report it
 }
 
-// SignIn passes a URL to show, waits for the user to confirm at that URL in their browser, and stores the key
-// of the browser's sign-in.
+// SignIn calls show with a URL, waits for the user to confirm at that URL in their browser, and stores the
+// key of the browser's sign-in.
 func (c Client) SignIn(ctx context.Context, host string, show func(address string)) (in SignedIn, err error) {
 	if err := checkFormat(); err != nil {
 		return in, err
@@ -97,8 +97,8 @@ func (c Client) SignIn(ctx context.Context, host string, show func(address strin
 	return c.redeem(ctx, from, verifier)
 }
 
-// listenForCode waits until the browser delivers a code to a loopback port (RFC 8252 §7.3). show gets the
-// query parameters that tell the server about that port.
+// listenForCode waits until the browser delivers a code to a loopback port (RFC 8252 §7.3). It calls show
+// with the query parameters that tell the server about that port.
 func listenForCode(ctx context.Context, show func(url.Values)) (from arrival, err error) {
 	var lc net.ListenConfig
 	listener, err := lc.Listen(ctx, "tcp4", "127.0.0.1:0")
