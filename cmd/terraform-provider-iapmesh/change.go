@@ -121,7 +121,7 @@ func (c change) request(
 	}
 
 	switch {
-	case now.hasIdentical(c.after): // adopting the resource, or the response to an earlier attempt was lost
+	case now.hasIdentical(c.after): // the resource is being adopted, or an earlier response was lost
 		add(c.after, c.after.Hash[:])
 	case c.takesName():
 		add(c.after, now.hashes[c.after.Ref().String()])

@@ -75,8 +75,8 @@ func (m *mesh) warnOfTakeover(ref resource.Ref, diags *diag.Diagnostics) {
 }
 
 // claimIfUnowned adds an owner to an update if neither the state nor the mesh has one. This covers new
-// imports, and also states written by earlier releases, for which no update may be planned just to add an
-// owner.
+// imports and states written by earlier releases. For those older states, the provider must not plan an
+// update just to add an owner.
 func (m *mesh) claimIfUnowned(c change, now *stored, req *iapmeshv1.ApplyRequest, out *outcome) {
 	ref := c.after.Ref()
 	if c.owner != "" || c.takesName() {

@@ -234,8 +234,8 @@ func (r *configResource) Delete(
 	}
 }
 
-// ImportState accepts the ID NAME, or NAME:KIND/NAME,KIND/NAME to include resources that are managed
-// elsewhere. It runs during the plan, so it does not claim ownership.
+// ImportState accepts an import ID of the form NAME, or NAME:KIND/NAME,KIND/NAME to include resources that
+// are managed elsewhere. It runs during the plan, so it does not claim ownership.
 func (r *configResource) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {

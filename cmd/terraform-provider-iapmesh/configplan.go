@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// successorKey is the private state key under which the plan of a creation stores the new name. Delete sees
-// the key only as part of a replacement.
+// successorKey is the private state key that holds the new name when a creation is planned. Delete sees the
+// key only as part of a replacement.
 const successorKey = "successor"
 
 func loadSuccessor(ctx context.Context, from privateState, diags *diag.Diagnostics) (name string, ok bool) {

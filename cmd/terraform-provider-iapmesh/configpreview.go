@@ -232,7 +232,8 @@ func (v configPreview) showEffects(
 		warnOfPublic(f.public, wider, diags)
 	}
 	v.change.warn(v.p, "Side effects of the change", f.sideEffects, diags)
-	// The unchecked documents may resolve these warnings, for example by adding a route to an unused forbid.
+	// Skip these warnings for a partial dry run. The unchecked documents may resolve them, for example by
+	// adding the route that an unused forbid policy refers to.
 	if !partial {
 		v.change.warn(v.p, "The leader's dry run has warnings", f.warnings, diags)
 	}

@@ -228,8 +228,7 @@ func newJWKSData() datasource.DataSource {
 			return nil, err
 		}
 
-		// Let the mesh's own code select the keys, because not every node may sign assertions for every
-		// application.
+		// Reuse the mesh's key selection, because not every node may sign assertions for every application.
 		view := &state.View{Config: &config.Configuration{}, Keyring: &keyring.Snapshot{}}
 		view.Keyring.SigningKeys = map[string]*keyring.SigningKey{}
 		for _, k := range keys.Keys {

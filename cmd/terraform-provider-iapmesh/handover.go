@@ -137,13 +137,13 @@ func (m *mesh) deleteLeftovers(ctx context.Context, diags *diag.Diagnostics) {
 func (m *mesh) deleteLeftover(ctx context.Context, ref resource.Ref, diags *diag.Diagnostics) (deleted bool) {
 	defer m.run.lock(ref)()
 	r, _ := m.run.releaseOf(ref)
-	if r.deleteLeftover == nil { // a concurrent change has taken or deleted it
+	if r.deleteLeftover == nil { // a concurrent change has reused or deleted the name
 		return false
 	}
 
 	warnings, err := r.deleteLeftover(ctx)
 	switch {
-	case fault.Is(err, fault.Invalid): // it is still in use
+	case fault.Is(err, fault.Invalid): // the resource is still in use
 		return false
 	case err != nil && !fault.Is(err, fault.NotFound):
 		diags.AddWarning("Cannot delete "+ref.String(), err.Error())
@@ -193,9 +193,9 @@ type vacancy struct {
 	followers []follower
 }
 
-// returningFollowers returns the updates that point references back to their old name if this change
-// recreates a resource that was renamed in this run. Inserting n before a in a count list looks like renaming
-// a to n, until the next element takes the name a.
+// returningFollowers handles a change that recreates a resource that was renamed earlier in this run. It
+// returns the updates that point references back to the original name. For example, inserting n before a in a
+// count list looks like renaming a to n, until the next element takes the name a.
 func (c change) returningFollowers(now *stored, run *ledger) (back []follower, err error) {
 	v, vacated := run.vacancyOf(c.after.Ref())
 	if !vacated || !c.takesName() {

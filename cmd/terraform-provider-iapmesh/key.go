@@ -54,7 +54,7 @@ type keyModel struct {
 	Key      types.String        `tfsdk:"key"`
 }
 
-// scope lists the attributes that are immutable for a key and are inherited by its successors.
+// scope lists the attributes of a key that are immutable and that its successors inherit.
 var scope = []string{"name", "grants", "service", "regions", "routes", "source_cidrs", "max_uses",
 	"max_active", "replace_after", "leave_after", "private", "issuer", "claims", "jwks", "issuer_ca"}
 
@@ -366,7 +366,7 @@ func (r *provisioningKey) rotate(
 				"secret that it is read from.")
 		return k, nil
 	case k.State == iapmeshv1.KeyState_KEY_STATE_REVOKED: // a revoked key cannot be rotated
-		if err := r.revoke(ctx, chain); err != nil { // its predecessor may be in its grace period
+		if err := r.revoke(ctx, chain); err != nil { // a predecessor may still be in its grace period
 			return nil, err
 		}
 		return r.issue(ctx, plan, config)

@@ -19,7 +19,8 @@ func warnOfExpiry(k *iapmeshv1.ProvisioningKey, now time.Time, diags *diag.Diagn
 		return
 	}
 
-	// A used-up key is no longer needed, unless it has leave_after: then a departing node frees up a use.
+	// A used-up key is no longer needed, unless it sets leave_after, in which case a departing node frees up a
+	// use.
 	if k.MaxUses > 0 && k.Uses >= k.MaxUses && k.LeaveAfter.AsDuration() == 0 {
 		return
 	}

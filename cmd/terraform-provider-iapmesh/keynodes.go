@@ -168,7 +168,7 @@ func narrowsNetworks(before, after []string) bool {
 	}
 
 	return slices.ContainsFunc(before, func(text string) bool {
-		old, _ := netip.ParsePrefix(text) // no prefix contains an invalid one
+		old, _ := netip.ParsePrefix(text) // an invalid prefix matches nothing below
 		return !slices.ContainsFunc(after, func(text string) bool {
 			p, err := netip.ParsePrefix(text)
 			return err == nil && p.Bits() <= old.Bits() && p.Contains(old.Addr())

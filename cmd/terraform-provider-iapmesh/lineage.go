@@ -99,9 +99,9 @@ func (m *keyModel) follow(k *iapmeshv1.ProvisioningKey, nodes []*iapmeshv1.Node)
 	}
 }
 
-// rotatorText returns the value of the rotator attribute for a node. It is normally the node's name. If
-// another active node has taken that name, it is the node's ID, so that the plan shows that the key must be
-// reassigned to the other node.
+// rotatorText returns the value of the rotator attribute for a node, which is normally the node's name. If
+// another active node has taken that name, it returns the node's ID instead, so that the plan shows that the
+// key must be reassigned to the other node.
 func rotatorText(known, id string, nodes []*iapmeshv1.Node) string {
 	i := slices.IndexFunc(nodes, func(n *iapmeshv1.Node) bool { return n.Id == id })
 	if known == id || i < 0 {

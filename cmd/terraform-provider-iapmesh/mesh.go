@@ -30,13 +30,13 @@ const (
 type mesh struct {
 	ref     string // profile name or path
 	json    string // the profile's contents, used instead of ref if set
-	unknown bool   // Terraform does not know the value of ref yet
+	unknown bool   // true if Terraform does not know the value of ref yet
 
 	plan      previewer
 	run       ledger
 	deletions deletions
 	report    reporter
-	applying  atomic.Bool // this run has begun to make changes
+	applying  atomic.Bool // true once this run has started making changes
 
 	mu      sync.Mutex
 	client  *client.Client // guarded by mu
@@ -73,8 +73,8 @@ func (m *mesh) change(ctx context.Context, do func() error) error {
 	return m.retry(ctx, fault.Invalid, do)
 }
 
-// retry calls do, and calls it again after each other change in this run for as long as it fails with an
-// error of kind refused.
+// retry calls do. As long as do fails with the error kind given by refused, retry calls it again after each
+// other change in this run.
 func (m *mesh) retry(ctx context.Context, refused fault.Kind, do func() error) error {
 	for {
 		next := m.nextChange(false)

@@ -22,14 +22,14 @@ import (
 // ownership is a resource's private state. It is zero in states written by release 0.4.
 type ownership struct {
 	Owner string `json:"owner,omitempty"`
-	// Replaced is set in the plan of a creation. Delete sees it only as the first half of a replacement.
-	// For a tainted resource, Terraform has dropped the owner by then.
+	// Replaced is set when a creation is planned. Delete sees it only as the first half of a replacement. For a
+	// tainted resource, Terraform has dropped the owner by then.
 	Replaced bool `json:"replaced,omitempty"`
 	// Names is set after a rename that left an old name in the mesh. It lists all names, the oldest first.
 	Names []string `json:"names,omitempty"`
-	// HandedOver is set in the plan of a deletion if another address in the same plan adopts the resource.
+	// HandedOver is set when a deletion is planned and another address in the same plan adopts the resource.
 	HandedOver bool `json:"handed_over,omitempty"`
-	// Unclaimed is set by the import of a resource that has no owner, until an apply stores one.
+	// Unclaimed is set when an unowned resource is imported, and stays set until an apply stores an owner.
 	Unclaimed bool `json:"unclaimed,omitempty"`
 }
 

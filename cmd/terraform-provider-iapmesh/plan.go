@@ -39,7 +39,8 @@ func (c *configured) ValidateConfig(
 	}
 	c.warnOfText(config, &resp.Diagnostics)
 
-	// Only warn: without the state, it is unknown whether the mesh already has the resource in this form.
+	// Only warn, because validation has no state and cannot tell whether the mesh already has the resource in
+	// this form.
 	var texts []string
 	for _, mistake := range c.mistakes(config) {
 		texts = append(texts, meshdiag.WithoutLocation(mistake))

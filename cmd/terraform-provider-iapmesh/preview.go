@@ -94,8 +94,8 @@ func (p *previewer) ask(ctx context.Context) (err error) {
 	return nil
 }
 
-// awaitOtherResources gives Terraform time to plan the resources that no reference orders before the current
-// one. It reports whether it waited.
+// awaitOtherResources gives Terraform time to plan other resources, whose order relative to the current one
+// is not fixed by a reference. It reports whether it waited.
 func (p *previewer) awaitOtherResources(ctx context.Context) bool {
 	p.mu.Lock()
 	if p.waitUntil.IsZero() {
@@ -282,8 +282,8 @@ func (p *previewer) unknownDependency(doc resource.Document) (resource.Ref, bool
 	return resource.Ref{}, false
 }
 
-// plannedSoFar returns the planned changes. If another resource takes the old name of a rename, the name and
-// the references to it stay.
+// plannedSoFar returns the changes planned so far. If another resource takes over the old name of a rename,
+// the result neither deletes that name nor updates the references to it.
 func (p *previewer) plannedSoFar() map[resource.Ref]plannedChange {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -124,8 +124,8 @@ func (p *previewer) noteRemaining(ref resource.Ref, diags *diag.Diagnostics) {
 	}
 }
 
-// handsOver reports whether a deleted resource is in use, and another address of the plan adopts it. The
-// deletion must then not fail, because Terraform may start the adoption only after it.
+// handsOver reports whether a deleted resource is in use and is adopted by another address in the plan. The
+// deletion must then not fail, because Terraform may start the adoption only after the deletion.
 func (p *previewer) handsOver(ctx context.Context, ref resource.Ref) bool {
 	if p.load(ctx) != nil || !p.now.isReferenced(ref) {
 		return false

@@ -86,7 +86,8 @@ func withRenamed(doc resource.Document, target resource.Ref, to string) (resourc
 	return resource.NewDocument(clone.Spec, doc.Source)
 }
 
-// renamer finds and replaces the references to one resource. It writes nothing if the name stays the same.
+// renamer finds and replaces the references to one resource. If to equals the current name, it only searches
+// and modifies nothing.
 type renamer struct {
 	target resource.Ref
 	to     string

@@ -154,7 +154,8 @@ func (m *mesh) restore(
 	if unreadable == nil {
 		before.compiled, current = m.compile(ctx, d.before), protection{now, m.compile(ctx, now)}
 	} else {
-		before.config, _ = resource.Compile(d.before.docs, nil) // without it, every forbid counts
+		// On error, config is nil and every forbid is assumed to apply.
+		before.config, _ = resource.Compile(d.before.docs, nil)
 	}
 
 	for _, ref := range sortedRefs(policies) {

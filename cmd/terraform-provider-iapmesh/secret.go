@@ -291,7 +291,7 @@ func (s *secret) delete(ctx context.Context, m secretModel) (err error) {
 	return err
 }
 
-// ImportState accepts the ID NAME, NAME/REGION or NAME/REGION/ROUTES.
+// ImportState accepts an import ID of the form NAME, NAME/REGION or NAME/REGION/ROUTES.
 func (s *secret) ImportState(
 	ctx context.Context, req framework.ImportStateRequest, resp *framework.ImportStateResponse,
 ) {

@@ -195,7 +195,8 @@ func (c compiled) with(
 // widenings returns the routes and addresses that become public, and the messages about wider access.
 func (e effect) widenings(all []*iapmeshv1.Finding) (public, texts []string) {
 	for _, f := range all {
-		route := cmp.Or(meshdiag.Route.Names(f.Objects)...) // for an address, its former route
+		// For an address finding, the route that previously served it.
+		route := cmp.Or(meshdiag.Route.Names(f.Objects)...)
 		switch f.Code {
 		case meshdiag.FindingRoutePublic:
 			public = append(public, "Route/"+route)

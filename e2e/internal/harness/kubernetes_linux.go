@@ -279,7 +279,7 @@ func (k *KubeCluster) Does(script string) string {
 	return out
 }
 
-// Refuses runs a script that must fail with output that contains why.
+// Refuses runs a script, and fails the test unless the script fails and its output contains the string why.
 func (k *KubeCluster) Refuses(script, why string) {
 	k.T.Helper()
 	if out, err := k.Try("exec 2>&1; " + script); err == nil || !strings.Contains(out, why) {

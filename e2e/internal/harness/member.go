@@ -27,8 +27,9 @@ func (n *MixedNode) Dial(ctx context.Context) (net.Conn, error) {
 	return new(net.Dialer).DialContext(ctx, "tcp", n.Proxy)
 }
 
-// Balanced returns a dialer that acts like a TCP load balancer. Starting at first, it connects to the first
-// node that passes /readyz. A connection stays with its node even if the node later becomes unready.
+// Balanced returns a dialer that acts like a TCP load balancer. It tries the nodes in order, starting with
+// first, and connects to the first one that passes /readyz. A connection stays with its node even if the node
+// later becomes unready.
 func (m *MixedMesh) Balanced(first *MixedNode) dialer {
 	at := slices.Index(m.Nodes, first)
 	return func(ctx context.Context) (net.Conn, error) {

@@ -93,7 +93,7 @@ func (term *Terminal) Awaits(prompt string) {
 	})
 }
 
-// Types types text at the terminal.
+// Types simulates the user typing text at the terminal.
 func (term *Terminal) Types(text string) {
 	term.t.Helper()
 	if _, err := term.Keys.WriteString(text); err != nil {

@@ -131,7 +131,7 @@ func (l adminLogin) run(ctx context.Context, c *cli.Context) error {
 		return err
 	}
 
-	selected, _ := profile.Path("") // without a default profile, the hint below applies
+	selected, _ := profile.Path("") // on error, selected is empty and the export hint is printed
 	c.Profile, c.ProfileRef = p, ref
 	zones, err := awaitSession(ctx, c, grant.Revision)
 	if err != nil {

@@ -118,7 +118,8 @@ func (s streams) TakeNote(line string) { fmt.Fprint(s.notes, cli.Printable(line)
 func (s streams) CloseWrite() error { return s.input.Close() }
 
 func (a application) connectStreams(ctx context.Context) error {
-	a.Gateways = strings.Join(scheme.Gateways(), ", ") // safe because no other user can access these streams
+	// Accept every gateway protocol, which is safe because no other local user can access these streams.
+	a.Gateways = strings.Join(scheme.Gateways(), ", ")
 	reader, writer := io.Pipe()
 	go func() { // runs until the process exits: reading standard input cannot be interrupted
 		_, err := io.Copy(writer, a.Stdin)
@@ -153,7 +154,8 @@ func (a application) listen(ctx context.Context, address string, program []strin
 	case a.passwordFile != "" && scheme != resource.SchemePostgres && scheme != resource.SchemeMySQL:
 		return cli.Usagef("--password-file applies only to postgres:// and mysql:// routes, and "+
 			"%s is neither", a.Application)
-	case err != nil: // the mesh may be reachable later; a node then accepts only tcp:// routes
+	// Listen anyway, because the mesh may become reachable later. Nodes then accept only tcp:// routes.
+	case err != nil:
 	case scheme == resource.SchemeSSH:
 		return cli.Usage(cli.Hint(fmt.Errorf("%s is an SSH server and cannot be forwarded to a local port: any "+
 			"user of this computer could log in as you", a.Application), "Configure ssh to run this command instead: iapmesh "+

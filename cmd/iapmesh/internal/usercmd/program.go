@@ -95,7 +95,7 @@ func statusOf(err error) error {
 	return cli.ExitStatus(exit.ExitCode())
 }
 
-// environment returns env with the variables added that a client needs to connect to the port.
+// environment returns env plus the variables that a client needs to connect to the port.
 func (p *localPort) environment(env []string) []string {
 	at := netip.MustParseAddrPort(p.listener.Addr().String())
 	host, port := at.Addr().String(), strconv.Itoa(int(at.Port()))

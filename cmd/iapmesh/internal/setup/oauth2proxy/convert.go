@@ -83,7 +83,8 @@ func (c *converter) provider() (groups []string) {
 	switch c.kind {
 	case "google":
 		preset = resource.Google
-		if c.has("login_url") || c.has("redeem_url") { // not really Google, so never send Google the secret
+		// Custom endpoints mean that the provider is not Google, so Google must not receive the client secret.
+		if c.has("login_url") || c.has("redeem_url") {
 			preset = setup.OtherProvider
 		}
 	case "github":
