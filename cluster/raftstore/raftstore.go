@@ -306,7 +306,7 @@ func checkMeta(path string) error {
 		err = errors.Join(db.View(func(tx *bbolt.Tx) error { size = tx.Size(); return nil }), db.Close())
 	}
 	if err == nil && info.Size() < size {
-		err = fault.New(fault.Invalid, "the disk is almost full: %d of %d bytes are free", info.Size(), size)
+		err = fault.New(fault.Invalid, "the file is truncated to %d of its %d bytes", info.Size(), size)
 	}
 	if err != nil {
 		return fault.New(fault.Invalid, "%s is damaged: %w", path, err)
