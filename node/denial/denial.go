@@ -340,15 +340,16 @@ func (d *Denials) Run(ctx context.Context) error {
 	}
 }
 
-// fresh reports whether this node's view is known to be newer than maxViewAge.
+// fresh reports whether this node's view is known to be less than maxViewAge old.
 func (d *Denials) fresh() bool {
 	age, known := d.Freshness.Age()
 	return known && age < freshView
 }
 
 // drop removes the denials that the mesh has committed, whose signer it has revoked, or that have expired. A
-// denial of sessions always expires on time, because the sessions have expired by then. Other denials expire
-// only while the node is in contact with the mesh, because a partition can outlast a denial's lifetime.
+// non-blocking denial of sessions expires even without contact with the mesh, because the sessions have
+// expired by then. Other denials expire only while the node is in contact with the mesh, because a partition
+// can outlast a denial's lifetime.
 func (d *Denials) drop() {
 	v := d.Source.Followed()
 	d.mu.Lock()
@@ -390,7 +391,7 @@ func (d *Denials) commit(ctx context.Context, denial []byte) error {
 	return err
 }
 
-// submitDue submits the denials that are due to the leader.
+// submitDue sends the leader each denial whose next attempt is due.
 func (d *Denials) handOver(ctx context.Context) {
 	if !d.fresh() {
 		d.yield()

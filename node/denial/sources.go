@@ -21,7 +21,7 @@ const (
 
 func (h *held) key() string { return hex.EncodeToString(h.Signature) }
 
-// saveSources stores the source addresses of the held denials. The caller holds mu.
+// saveSources stores the source addresses of the held denials. The caller must hold mu.
 func (d *Denials) saveSources() {
 	sources := map[string]netip.Addr{}
 	for _, h := range d.held {
@@ -52,7 +52,7 @@ func (d *Denials) writeSources(sources map[string]netip.Addr) error {
 	return identity.WriteFile(path, sealed)
 }
 
-// loadSources restores what saveSources has stored. The caller holds mu.
+// loadSources loads the source addresses that saveSources stored. The caller must hold mu.
 func (d *Denials) loadSources() {
 	sources, err := d.readSources()
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {

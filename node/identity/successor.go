@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// A proxy that has left the mesh under its provisioning key's rule rejoins with a new identity, using the
-// same data directory and seal:
+// A proxy that has left the mesh under its provisioning key's leave_after rule rejoins with a new identity,
+// using the same data directory and seal:
 //
 //	successor/             the new identity, from before it joins until Replace
 //	spool/former/<id>/     a former identity and its audit log, until an aggregator has the log

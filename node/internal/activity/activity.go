@@ -26,9 +26,9 @@ import (
 // storeTimeout limits how long a call or a scrape waits for a record.
 const storeTimeout = 3 * time.Second
 
-// detach returns the context for writing a record. The context outlives the caller, who may disconnect as
-// soon as it has the response. It also omits the call's receipt, because the record is not part of the call's
-// change.
+// detach returns the context for writing a record. The context is independent of the call's context, because
+// the caller may disconnect as soon as it has the response. It also omits the call's receipt, because the
+// record is not part of the call's change.
 func detach() (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.Background(), storeTimeout)
 }

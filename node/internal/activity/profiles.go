@@ -108,8 +108,8 @@ func (p Profiles) Stream(
 	return handler(srv, ss)
 }
 
-// caller returns the caller's credential, and whether the call could lead to a warning. Most calls cannot,
-// so a profile that is renewed regularly causes no commits.
+// caller returns the caller's credential, and whether recording the call could lead to an expiry warning.
+// Most calls cannot, so a profile that is renewed regularly causes no commits.
 func (p Profiles) caller(ctx context.Context, method string) (credential, bool) {
 	who, err := peer.FromContext(ctx)
 	if term, _ := p.Writer.Leading(); term == 0 || err != nil || who.Admin == nil {

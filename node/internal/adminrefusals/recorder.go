@@ -39,7 +39,7 @@ type Config struct {
 	Now       func() time.Time
 }
 
-// Recorder writes the refusals of authenticated callers to the audit log. Run must be started.
+// Recorder writes the refused requests of authenticated callers to the audit log. The caller must start Run.
 type Recorder struct {
 	cfg Config
 
@@ -121,7 +121,7 @@ func (r *Recorder) admit(refusal *audit.Record) bool {
 	return true
 }
 
-// Count counts a refusal that gets no record of its own.
+// Count adds a refusal to a counter instead of writing a separate record for it.
 func (r *Recorder) Count(source netip.Addr, refusal *audit.Record) {
 	c, now := callerOf(refusal), r.cfg.Now()
 	a := attempt{callsource.Text(source), refusal.Detail["action"], refusal.Detail["call"]}

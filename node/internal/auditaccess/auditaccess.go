@@ -69,8 +69,9 @@ type Guard struct {
 // New returns a Guard.
 func New(cfg Config) *Guard { return &Guard{cfg: cfg} }
 
-// RegisterForAdmins serves an aggregator's log and recordings to administrators. Searches are reported
-// through controlNodes, which must not be Config.Leader: that client delays calls while there is no leader.
+// RegisterForAdmins registers the services that serve an aggregator's log and recordings to administrators.
+// Searches are reported through controlNodes, which must not be Config.Leader, because that client delays
+// calls while there is no leader.
 func (g *Guard) RegisterForAdmins(
 	server grpc.ServiceRegistrar, log *collect.Aggregator, controlNodes *leaderclient.Client,
 ) {
@@ -80,7 +81,8 @@ func (g *Guard) RegisterForAdmins(
 		recordingsForOwners{collect.RecordingService{Aggregator: log, Admit: g.admitOwner}, g})
 }
 
-// RegisterForNodes serves an aggregator's log and recordings to the nodes that admit accepts.
+// RegisterForNodes registers the services that serve an aggregator's log and recordings to the nodes that
+// admit accepts.
 func RegisterForNodes(
 	server grpc.ServiceRegistrar, log *collect.Aggregator, admit func(context.Context) error,
 ) {
@@ -162,7 +164,8 @@ func (s recordingsForOwners) ReadRecording(
 	return s.RecordingService.ReadRecording(req, stream)
 }
 
-// auditReading records that an owner reads a recording, either locally or at a control node.
+// auditReading writes an audit record of an owner's access to a recording, either locally or through a
+// control node.
 func (g *Guard) auditReading(ctx context.Context, by control.Administrator, request string) error {
 	r := collect.RecordOfReading(actorOf(by), request, g.cfg.Now())
 	r.SourceIP = callsource.Text(callsource.Of(ctx))
@@ -173,8 +176,8 @@ func (g *Guard) auditReading(ctx context.Context, by control.Administrator, requ
 	return g.reportReading(ctx, by, request)
 }
 
-// reportReading tells a control node who has asked for a recording. The control node checks the role again,
-// and records either a reading or a refusal.
+// reportReading reports to a control node who has requested a recording. The control node checks the role
+// again, and records either the access or a refusal.
 func (g *Guard) reportReading(ctx context.Context, by control.Administrator, request string) error {
 	ctx, cancel := context.WithTimeout(callsource.Forward(ctx, callsource.Of(ctx)), recordReadingWithin)
 	defer cancel()

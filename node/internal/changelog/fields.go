@@ -70,7 +70,8 @@ func (all fields) at(k key, isList bool) field {
 	return f
 }
 
-// add stores a value. It returns the normal form of the value, or of each item if the value is a list.
+// add stores a JSON value under k. It returns the normalized form of the value, or of each item if the value
+// is a list.
 func (all fields) add(k key, raw json.RawMessage) []string {
 	var (
 		object map[string]json.RawMessage
@@ -127,7 +128,8 @@ func (all fields) addList(k key, list []json.RawMessage) (items []string) {
 	return items
 }
 
-// addItem stores an object in a list: its subjects, and its other members once for each subject.
+// addItem stores an object that is a list item. It stores the object's subjects, and then its other members
+// once for each subject.
 func (all fields) addItem(k key, object map[string]json.RawMessage) string {
 	var subjects []subject
 	size := 1
@@ -230,8 +232,8 @@ func restoredAt(k key, last, current, next field) (values []value) {
 		return values
 	}
 
-	// An entry of wholes is a revert only if next brings it back. If next drops it, the writer may have adopted
-	// and then edited it.
+	// A value in wholes counts as reverted only if next brings it back. If next drops it, the writer may have
+	// adopted and then edited it.
 	for whole, was := range last.wholes {
 		if current.wholes[whole] < min(was, next.wholes[whole]) {
 			values = append(values, value{key: k, whole: whole})

@@ -32,7 +32,7 @@ type Proposal struct {
 
 // Comparison is the result of comparing a proposal with what its writer last applied.
 type Comparison struct {
-	// Reverts has a finding for each resource and each later change to it that the proposal reverts.
+	// Reverts has one finding per resource and later change that the proposal reverts.
 	Reverts finding.List
 	// Reapplied lists the unchanged resources whose current version the writer applies for the first time. The
 	// caller must record them, because the writer's next proposal is compared with that version.
@@ -49,7 +49,7 @@ type trail struct {
 	proposed *iapmeshv1.ResourceChange
 	writer   writer
 	later    []write // changes by other writers, newest first
-	found    bool    // the history has a write by this writer just before those changes
+	found    bool    // true if the history has this writer's write just before those changes
 	pruned   *write  // the writer's last write, if it pruned a route
 
 	// inherited is set if the trail ends at a Service's last apply instead of the writer's own, because the
@@ -284,7 +284,8 @@ func (t *trail) reverts(ctx context.Context, s Store, created func() []newResour
 	return t.attribute(ctx, s, current, values)
 }
 
-// attribute returns a finding for each change that was the last to alter one of the restored values.
+// attribute blames each restored value on the last change that altered it, and returns a finding for each
+// such change.
 func (t *trail) attribute(ctx context.Context, s Store, after fields, values []value) (finding.List, error) {
 	var out finding.List
 	for i, w := range t.later {

@@ -81,7 +81,7 @@ type walk struct {
 	current *iapmeshv1.Manifest
 	records iter.Seq[store.Entry] // the past manifests, newest first
 
-	// The configuration that the walk has reached.
+	// These fields describe the configuration that the walk has reached.
 	hashes   hashes
 	digest   []byte // the digest recorded in the history
 	verified bool   // hashes is known to match digest
@@ -148,8 +148,8 @@ func (w *walk) isAhead(entry store.Entry) bool {
 	return !w.revision.IsZero() && entry.Key >= state.PastManifestPath(w.revision)
 }
 
-// back moves to the previous configuration, and returns the change between the two if want selects it. If
-// entry is not the record of the previous configuration, back reports false and does not move.
+// back moves the walk to the previous configuration, and returns the change between the two if want selects
+// it. If entry is not the record of the previous configuration, back reports false and does not move.
 func (w *walk) back(
 	entry store.Entry, want func(*iapmeshv1.ConfigChange) bool,
 ) (_ *iapmeshv1.ConfigChange, ok bool) {

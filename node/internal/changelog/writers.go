@@ -74,7 +74,7 @@ func (w writer) usesFiles() bool {
 	return w.via == confighistory.ViaFile || w.via == confighistory.ViaUpload
 }
 
-// isPerson reports whether the writer signed in with an email address: "ana@example.com (okta/00u1)".
+// isPerson reports whether the writer signed in with an email address, as in "ana@example.com (okta/00u1)".
 func (w writer) isPerson() bool { return strings.Contains(w.by, "@") }
 
 func (w writer) isService() bool {

@@ -54,7 +54,7 @@ func YAML(specs ...resource.Spec) ([]byte, error) {
 	return bytes.Join(docs, []byte("---\n")), nil
 }
 
-// Show writes a resource as YAML, with a placeholder for each private key.
+// Show encodes a resource as YAML, with a placeholder for each private key.
 func Show(d resource.Document) ([]byte, error) {
 	return strictyaml.FromJSON(Readable(d.Ref().Kind, d.JSON))
 }
@@ -76,7 +76,7 @@ func CheckEdited(ref resource.Ref, text []byte) error {
 	return nil
 }
 
-// secretRef finds a resource.SecretRef in canonical JSON.
+// secretRef matches a resource.SecretRef in canonical JSON.
 var secretRef = lazy.MustCompile(`"secret":"([a-z0-9][a-z0-9._-]*)"`) // never modified
 
 // Secrets lists the names of the secrets that a resource refers to.

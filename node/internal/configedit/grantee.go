@@ -67,7 +67,7 @@ func (g grantee) matcher(policies *policy.Set) func(string) bool {
 	}
 }
 
-// check refuses a grantee who could never sign in to the route.
+// check returns an error if the grantee could never sign in to the route.
 func (g grantee) check(config *resource.Configuration, r *resource.Route) error {
 	provider, name, _ := strings.Cut(g.name, "/")
 	switch {

@@ -15,10 +15,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Grant adds an allow rule for a group or a person. accounts are required if the route has accounts.
+// Grant adds an allow rule for a group or a person. accounts is required if the route has accounts.
 //
-// Any matching rule grants access, so a plain rule would bypass what the others require. The new rule gets
-// the strictest mfa, acr and devices of the existing rules. If that is not possible, Grant fails.
+// Any matching rule grants access, so a plain rule would bypass the requirements of the other rules. The new
+// rule therefore gets the strictest mfa, acr and devices of the existing rules. If that is not possible,
+// Grant fails.
 func Grant(
 	config *resource.Configuration, r *resource.Route, name string, accounts []string,
 ) (edited *resource.Route, notes []string, err error) {

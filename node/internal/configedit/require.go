@@ -63,7 +63,7 @@ func Require(
 	return policies, uncoveredRoutes(config, r, path), nil
 }
 
-// checkPath refuses a path for which the policy would have no effect.
+// checkPath returns an error for a path on which the policy would have no effect.
 func checkPath(config *resource.Configuration, r *resource.Route, path string) error {
 	switch {
 	case path == "":
@@ -90,7 +90,7 @@ func checkPath(config *resource.Configuration, r *resource.Route, path string) e
 	return nil
 }
 
-// uncoveredRoutes warns of other routes that serve a part of the path.
+// uncoveredRoutes returns a note for each other route that serves part of the path.
 func uncoveredRoutes(config *resource.Configuration, r *resource.Route, path string) (notes []string) {
 	prefix := cmp.Or(path, strings.TrimSuffix(r.Path, "/")) + "/"
 	for _, other := range config.Routes {
@@ -108,7 +108,7 @@ func shareHost(a, b *resource.Route) bool {
 
 func quote(text string) string { return string(types.String(text).MarshalCedar()) }
 
-// forbidUnless writes a policy in the form that requirement.Route and routetext.Requirement recognize.
+// forbidUnless builds a policy in the form that requirement.Route and routetext.Requirement recognize.
 func forbidUnless(route, path, what, condition string) *resource.Policy {
 	const maxPrefix = 38 // leaves room for the suffixes within the name length limit
 

@@ -26,7 +26,7 @@ const (
 	maxCalls   = 2               // concurrent list calls; end calls have a separate, equal limit
 
 	maxAnswer = 4 << 20 // bytes per proxy, enough for maxPerNode connections
-	maxListed = 10_000  // connections in a list
+	maxListed = 10_000  // maximum connections in a list
 )
 
 // Config configures a Mesh. All fields except Patience are required.
@@ -92,7 +92,8 @@ type answers struct {
 	truncated   bool
 }
 
-// find returns the matching connections of all trusted proxies. It first acquires the semaphore turns.
+// find returns the matching connections of all trusted proxies. It first acquires a slot in turns, which is a
+// semaphore.
 func (m *Mesh) find(
 	ctx context.Context, turns chan struct{}, filter *iapmeshv1.ListConnectionsRequest,
 ) (*answers, error) {

@@ -1,6 +1,6 @@
-// Package crossroute finds the intended ways in which a change to one route affects other routes, so that the
-// preview can announce them. TestRouteChangesAreIsolated, in integration, searches for unannounced effects.
-// The effects of naming a group are left to package stalegroups.
+// Package crossroute detects the expected effects that a change to one route has on other routes, so that the
+// preview can report them. TestRouteChangesAreIsolated, in package integration, searches for unreported
+// effects. Package stalegroups handles the effects of naming a group.
 package crossroute
 
 import (

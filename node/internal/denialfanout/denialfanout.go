@@ -102,7 +102,7 @@ func (f *fanout) report(own *iapmeshv1.DenyResponse, nodes []*keyring.Node) {
 
 func gossips(n *keyring.Node) bool { return n.Addresses.Gossip != "" }
 
-// interleave orders nodes so that regions take turns, with silent nodes last. The order is otherwise random,
+// interleave orders nodes round-robin by region, with unresponsive nodes last. The order is otherwise random,
 // so that a second attempt does not run out of time at the same nodes.
 func interleave(nodes []*keyring.Node) []*keyring.Node {
 	nodes = slices.Clone(nodes)

@@ -30,7 +30,8 @@ import (
 const (
 	// FetchEvery is how often the leader fetches each list.
 	FetchEvery = time.Minute
-	// RetryEvery replaces FetchEvery after a failure, and while a list is missing, incomplete or out of date.
+	// RetryEvery is used instead of FetchEvery after a failure, and while a CRL is missing, incomplete or out
+	// of date.
 	RetryEvery = 15 * time.Second
 	// WarnAfter is how long fetches may fail without a warning, while the stored lists are up to date.
 	WarnAfter = 10 * time.Minute

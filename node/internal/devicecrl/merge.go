@@ -32,8 +32,8 @@ func deltaVersionOf(l *iapmeshv1.DeviceCRL) version {
 	return version{state.Time(l.GetDeltaThisUpdate()), new(big.Int).SetBytes(l.GetDeltaNumber())}
 }
 
-// compare is negative if v is older. The date comes before the number, because a CA that is restored from a
-// backup repeats its numbers.
+// compare returns a negative number if v is older than other. It compares dates before numbers, because a CA
+// that is restored from a backup repeats its numbers.
 func (v version) compare(other version) int {
 	return cmp.Or(v.date.Compare(other.date), v.number.Cmp(other.number))
 }
@@ -43,7 +43,7 @@ func (v version) supersedes(delta version) bool {
 	return v.number.Cmp(delta.number) > 0 && !v.date.Before(delta.date)
 }
 
-// compareAge is negative if a is the older list.
+// compareAge compares two CRLs by age. It returns a negative number if a is older.
 func compareAge(a, b *iapmeshv1.DeviceCRL) int {
 	order := versionOf(a).compare(versionOf(b))
 	if order != 0 || a.DeltaThisUpdate != nil || b.DeltaThisUpdate != nil {

@@ -78,7 +78,7 @@ func sameURLs(a, b *iapmeshv1.DeviceCRLSource) bool {
 	return slices.Equal(a.CrlUrls, b.CrlUrls) && slices.Equal(a.DeltaUrls, b.DeltaUrls)
 }
 
-// sourcesOf returns the stored and the reported addresses in a CA's unexpired certificates.
+// sourcesOf returns the CRL addresses found in a CA's unexpired certificates, both stored and newly reported.
 func sourcesOf(
 	v *state.View, ca string, reported []*sample, now time.Time,
 ) (out []*iapmeshv1.DeviceCRLSource) {

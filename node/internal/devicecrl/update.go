@@ -229,8 +229,8 @@ func sameSerials(a, b *iapmeshv1.DeviceCRL) bool {
 	return slices.EqualFunc(a.Serials, b.Serials, bytes.Equal)
 }
 
-// needsRefresh reports whether a list with unchanged serial numbers is worth a commit. Some CAs sign a list
-// for each request, and each commit goes to every node.
+// needsRefresh reports whether a CRL with unchanged serial numbers should still be committed. Some CAs sign a
+// new CRL for each request, and every commit is replicated to every node.
 func needsRefresh(old, next *iapmeshv1.DeviceCRL, now time.Time) bool {
 	from, until, ends := state.Time(old.ThisUpdate), state.Time(old.NextUpdate), state.Time(next.NextUpdate)
 	halfOver := !now.Before(from.Add(until.Sub(from) / 2))

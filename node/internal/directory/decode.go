@@ -50,7 +50,8 @@ func DecodeEnvelope(value []byte) (Envelope, error) {
 	return out, r.err
 }
 
-// Decoder converts decrypted records to entries. The zero value works. It is not safe for concurrent use.
+// Decoder converts decrypted records to entries. The zero value is ready to use. It is not safe for
+// concurrent use.
 type Decoder struct {
 	wireReader
 	interned map[string]unique.Handle[string]
@@ -228,7 +229,7 @@ func (d *Decoder) setText(target *string, data []byte) {
 	d.text, d.textFields = append(d.text, data...), append(d.textFields, textField{target, len(data)})
 }
 
-// intern is unique.Make with a cache, which is several times faster.
+// intern is like unique.Make, but uses a cache, which is several times faster.
 func (d *Decoder) intern(data []byte) unique.Handle[string] {
 	if h, ok := d.interned[string(data)]; ok {
 		return h

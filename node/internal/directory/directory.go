@@ -39,8 +39,9 @@ const (
 	indexCount
 )
 
-// index defines which entries a set has, and their order: by rank, then by compare, then by ID. Entries of
-// one kind that compare as equal have the same rank. An index that only serves exact lookups ranks by a hash.
+// index defines which entries a set contains, and their order: by rank, then by compare, then by ID. Entries
+// of one kind that compare as equal have the same rank. An index that only serves exact lookups ranks by a
+// hash.
 type index struct {
 	has     func(*Entry) bool
 	rank    func(*Entry) uint64

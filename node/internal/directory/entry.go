@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Kind is what a record describes.
+// Kind is the type of a record.
 type Kind uint8
 
 // The kinds of records.

@@ -151,7 +151,7 @@ func (m *Mirror) Snapshot(ctx context.Context) (*Snapshot, error) {
 	return m.published, nil
 }
 
-// refresh reads some records again, or all if keys is nil.
+// refresh rereads the records with the given keys, or all records if keys is nil.
 func (m *Mirror) refresh(ctx context.Context, keys []string) error {
 	defer func() { // also after an error, so that the next attempt does not decode these records again
 		m.working.insert(m.pending)

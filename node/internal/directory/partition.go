@@ -38,7 +38,7 @@ func (u *Users) Groups() map[string]Set {
 	return u.groups
 }
 
-// Select returns the users who pass a test. The result is cached under the key.
+// Select returns the users for which test returns true. The result is cached under key.
 func (u *Users) Select(key string, test func(*Entry) bool) Set {
 	return u.Cached(key, func() (set Set) {
 		for i, e := range u.All() {
@@ -100,7 +100,7 @@ func (u *Users) Partition() *Partition {
 	return &Partition{class: u.classes, classes: u.origins.classes}
 }
 
-// origin is what all users of a class have in common before a partition is refined.
+// origin holds the attributes that all users of a class share before a partition is refined.
 type origin struct {
 	provider, domain, unverifiedDomain string
 	groupsFormat                       string // decides whether a deny on groups fails closed

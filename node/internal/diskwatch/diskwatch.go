@@ -110,7 +110,7 @@ func (d *Disk) Trouble() error {
 	return nil
 }
 
-// since returns a lower bound on how long the process has run since a write started at tick began.
+// since returns a lower bound on how long the process has been running since the given tick.
 func (d *Disk) since(began int64) time.Duration {
 	return time.Duration(d.watch.looks.Load()-began-1) * lookEvery
 }

@@ -107,7 +107,8 @@ func (h *handlers) showConnections(r *web.Request) (*web.Page, error) {
 	return s, nil
 }
 
-// routesWithConnections returns the options of the route filter.
+// routesWithConnections returns the options for the route filter, which lists the routes that can have
+// connections.
 func routesWithConnections(r *web.Request, chosen string) []ui.Option {
 	all, known := ui.Options(chosen, "", "All routes"), chosen == ""
 	for _, route := range r.View.Config.Routes {

@@ -38,7 +38,8 @@ func listSessions(
 	return resp, err
 }
 
-// searchSessions returns the requested page of sessions or consents. See web.Paginate for parameter.
+// searchSessions returns the requested page of sessions or consents. parameter names the query parameter that
+// holds the offset, as in web.Paginate.
 func searchSessions(
 	r *web.Request, parameter string, consents bool,
 ) (*iapmeshv1.ListSessionsResponse, *ui.Pager, error) {
@@ -53,7 +54,7 @@ func searchSessions(
 	}
 
 	from, pages := r.Pager(parameter, int(resp.Total))
-	if from != int(req.Skip) { // the list has become shorter
+	if from != int(req.Skip) { // the list has shrunk since the link was created
 		req.Skip = uint32(from)
 		resp, err = listSessions(r, req)
 	}
@@ -200,7 +201,7 @@ func endSession(r *web.Request) (string, error) {
 func revocationIsGone(r *web.Request, account string) bool {
 	list, _ := web.Call(r, iapmeshv1.NewRevocationServiceClient,
 		iapmeshv1.RevocationServiceClient.ListRevocations,
-		&iapmeshv1.ListRevocationsRequest{}) // after an error, revoking again is the safe choice
+		&iapmeshv1.ListRevocationsRequest{}) // on error, revoking again is the safe choice
 	return !slices.ContainsFunc(list.GetRevocations(),
 		func(s *iapmeshv1.RevocationStatus) bool { return s.Revocation.Value == account })
 }

@@ -23,8 +23,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A live page requests its own URL as server-sent events. Each event contains the whole page, from which
-// live.js copies the elements that have a data-part attribute. Updates therefore need no templates.
+// A live page requests its own URL as a stream of server-sent events. Each event contains the whole page,
+// from which live.js copies the elements that have a data-part attribute. Updates therefore need no separate
+// templates.
 const (
 	showEvery = time.Second
 	// restFactor limits the load of a slow page: its stream pauses for this multiple of the rendering time.

@@ -78,14 +78,15 @@ func (r *Request) Offset(parameter string) int {
 	return max(int(n), 0)
 }
 
-// Pager is like Paginate for a list of which only the length is known. It returns the first row's index.
+// Pager is like Paginate, for callers that know only the list's length. It returns the index of the page's
+// first row.
 func (r *Request) Pager(parameter string, rows int) (int, *ui.Pager) {
 	if rows <= PageSize {
 		return 0, nil
 	}
 
 	from := r.Offset(parameter)
-	if from >= rows { // the list has become shorter
+	if from >= rows { // the list has shrunk since the link was created
 		from = (rows - 1) / PageSize * PageSize
 	}
 	to := min(from+PageSize, rows)

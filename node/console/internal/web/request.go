@@ -29,7 +29,7 @@ type Request struct {
 	Writer   http.ResponseWriter // nil during a live update
 	View     *state.View         // the snapshot of the mesh from which the page is built
 	Session  *session.Session    // nil on the sign-in pages
-	Token    string              // the signed Session
+	Token    string              // the signed token for Session
 	IsUpdate bool                // the page is being rendered for a live update
 	NoLeader bool                // a call to the leader has failed during this request
 

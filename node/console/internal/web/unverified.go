@@ -8,7 +8,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/ui"
 )
 
-// maxClaimants is how many accounts the note about an unverified address lists.
+// maxClaimants is the maximum number of accounts listed in the note about an unverified email address.
 const maxClaimants = 10
 
 // UnverifiedNote lists the accounts that claim an email address without verification.
@@ -24,9 +24,9 @@ type claimant struct {
 	BlockURL, BlockCommand string // empty if the account is already blocked
 }
 
-// Unverified returns the note for the email address that a request searches for, or has entered in an access
-// form. It returns nil if no account claims the address. Every page shows this note, because a search that
-// finds nothing would otherwise hide a user who still has access.
+// Unverified returns a note about the accounts that claim, without verification, the email address in the
+// request's search or access form. It returns nil if no account claims the address. Every page shows this
+// note, because a search that finds nothing would otherwise hide a user who still has access.
 func Unverified(r *Request) *UnverifiedNote {
 	for _, parameter := range []string{"user", "q"} {
 		sameSearch := func(account string) string { return r.URLWith(parameter, account, "skip", "") }
