@@ -41,7 +41,7 @@ func Temporary(name, path string) bool {
 
 // Discard removes the temporary file, if it is still there.
 func (f *File) Discard() {
-	_ = f.Close() // already closed, or about to be removed
+	_ = f.Close() // the file is already closed, or is about to be removed
 	_ = os.Remove(f.Name())
 }
 

@@ -92,7 +92,7 @@ func isChange(action, by string) bool {
 	case "console.sign_in", "admin.login":
 		return false
 	case "change.in_force", "receipt.complete", "receipt.prune", "webhook.drop", "history.missing":
-		return false // the leader's reports
+		return false // reports written by the leader
 	case "revoke.session":
 		return !isMesh(by) // a proxy reports a user's own sign-out
 	}

@@ -68,8 +68,8 @@ func looksLikeID(text string) bool {
 	return len(text) >= audit.ShortID && strings.Trim(text, "0123456789abcdef") == ""
 }
 
-// addLostKeys appends the IDs of keys with the given name that appear only in the audit log. A restore drops
-// the keys that were issued or rotated after its snapshot from the keyring.
+// addLostKeys appends the IDs of keys with the given name that appear only in the audit log. Such keys exist
+// after a restore, which loses the keys that were issued or rotated after the snapshot was taken.
 func (s *planning) addLostKeys(ctx context.Context, name string, ids []string) (_ []string, complete bool) {
 	current := slices.DeleteFunc(slices.Clone(s.Aggregators),
 		func(a Aggregator) bool { return !isCurrent(a.Node) })

@@ -97,7 +97,8 @@ func IdentityOf(id string, r audit.Record) string {
 	return fmt.Sprintf("%x", sha256.Sum256(r.AppendJSON(nil)))
 }
 
-// maxOnce limits how many records Once remembers. It far exceeds the lag between aggregators.
+// maxOnce limits how many records Once remembers. It is far more than the number of records by which one
+// aggregator lags behind another.
 const maxOnce = 100_000
 
 // Once wraps each so that it skips duplicate records. The result is not safe for concurrent use.

@@ -223,11 +223,11 @@ func FromRecords(records []audit.Record, by Writers) []keyring.Denial {
 }
 
 const (
-	// searchBack is how long before the snapshot the search starts. Revisions then determine which records are
-	// used.
+	// searchBack is how long before the snapshot's time the audit log search starts. Revisions then determine
+	// which of the records are used.
 	searchBack = 24 * time.Hour
-	// auditLogSkew is how long before the snapshot a record is included based on its time alone. Older releases
-	// did not record revisions.
+	// auditLogSkew is the margin before the snapshot's time within which a record is included regardless of its
+	// revision. It is needed because older releases did not record revisions.
 	auditLogSkew = 5 * time.Minute
 )
 

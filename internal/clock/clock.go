@@ -121,7 +121,8 @@ func (c *Clock) Dispute() {
 // Jump returns the size of the unconfirmed jump, which is negative for a backward jump.
 func (r Reading) Jump() time.Duration { return r.Now.Sub(r.Confirmed) - r.Latest.Sub(r.Now) }
 
-// Retracted reports whether the clock has reversed a forward jump to a time that is still in the future.
+// Retracted reports whether the clock jumped forward and then back again, and the time that it had jumped to
+// is still in the future.
 func (r Reading) Retracted() bool { return later(r.retracted, r.Latest) }
 
 // Misdated reports whether t, which should be in the past, is in the future because it was read from this

@@ -16,7 +16,7 @@ import (
 const saveEvery = time.Minute
 
 // Load restores the state that Run saved, and treats the time since then as a jump. If the file is missing or
-// unusable, the clock continues from the time otherwise.
+// unusable, the otherwise argument is used as the last known time.
 func (c *Clock) Load(path string, otherwise time.Time) error {
 	var saved history
 	err := atomicfile.ReadJSON(path, &saved)

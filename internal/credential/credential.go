@@ -26,7 +26,7 @@ type Credential struct {
 	Text string `yaml:"text"`
 }
 
-// Validate checks the credential. Errors refer to the configuration field named field.
+// Validate checks the credential. field is the path of the configuration field to name in errors.
 func (c Credential) Validate(field string) error {
 	if c.Text != "" {
 		return diag.FieldError(field+".text",

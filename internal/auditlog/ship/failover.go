@@ -37,7 +37,7 @@ type failure struct {
 	until   time.Time     // the end of the backoff; zero after recovery
 	tried   int           // the value of failover.tries at the latest failure
 	last    time.Time     // the latest failure or probe
-	onTrial bool          // a probe succeeded, so this aggregator gets the next records
+	onTrial bool          // a probe succeeded, so this aggregator is tried next
 }
 
 // pick selects the aggregator to use. It prefers an aggregator that has just passed a probe, then the first

@@ -13,7 +13,8 @@ import (
 const (
 	// recheckAfter is the interval between probes of a failing aggregator.
 	recheckAfter = 30 * time.Second
-	// recheckTick is short enough for an idle node to return to a restarted aggregator within reportAfter.
+	// recheckTick is how often to check whether a probe is due. It is short enough for an idle node to return
+	// to a restarted aggregator within reportAfter.
 	recheckTick = 2 * time.Second
 )
 

@@ -73,8 +73,8 @@ func (b *Bookmarks) Write(path string) error {
 	return atomicfile.WriteJSON(path, b)
 }
 
-// begin loads into v the bookmarks of the node given by only, or of all nodes if only is empty. It returns
-// the positions from which to fetch, or none if whole is set.
+// begin loads bookmarks into v: those of the node whose ID is only, or those of all nodes if only is empty.
+// It returns the positions from which to fetch, or none if whole is set.
 func (b *Bookmarks) begin(v *audit.Verifier, only string, whole bool) ([]*iapmeshv1.FetchStart, error) {
 	if b == nil {
 		return nil, nil
@@ -133,7 +133,7 @@ func (b *Bookmarks) advance(p *Proof, reached []audit.Bookmark, complete bool, n
 
 	nodes := map[string]NodeMarks{}
 	maps.Copy(nodes, b.Nodes)
-	for id := range continued { // has a key for every node in the proof
+	for id := range continued { // continued has a key for every node in the proof
 		switch marks := nodes[id]; {
 		case failed[id]:
 			marks.Failed = true

@@ -50,8 +50,8 @@ func contradictsCrash(f audit.Finding, end *iapmeshv1.AuditLogEnd) bool {
 	return atEnd && f.Absent() && !f.OnlyReported
 }
 
-// missingEndOf returns a MissingEnd for a node, and false if the node's open losses are not all at the end of
-// its log.
+// missingEndOf returns the MissingEnd for a node. It returns false unless all of the node's open losses are
+// at the end of its log.
 func missingEndOf(n *iapmeshv1.Node, runs []audit.RunReport, losses []audit.Loss) (MissingEnd, bool) {
 	end := n.AuditLogEnd
 	out := MissingEnd{Node: n.Id, Name: n.Name, Since: n.EnrolledAt.AsTime(), Until: n.StateSince.AsTime()}

@@ -110,7 +110,7 @@ type Progress struct {
 	// Aggregator is the ID of the aggregator whose searches are being checked, in the last phase of a full
 	// check.
 	Aggregator string
-	Sample     bool // Done and Of count sampled records instead of index files
+	Sample     bool // if true, Done and Of count sampled records instead of index files
 	Done, Of   uint64
 }
 
@@ -160,7 +160,7 @@ func (c *Check) Prove(ctx context.Context) *Proof {
 	p.judge(nodes)
 	switch {
 	case !slices.Contains(errs, nil):
-		p.Losses, p.Acceptances = nil, nil // unknown without a response
+		p.Losses, p.Acceptances = nil, nil // losses are unknown if no aggregator responded
 		p.Err = fmt.Errorf("no aggregator responded: %w", errors.Join(errs...))
 		p.Advice = "Check that the aggregators are running and reachable. Nodes keep their records until then."
 	case p.Err == nil && only == "" && errors.Join(errs...) != nil:
@@ -232,8 +232,8 @@ func (c *Check) omitsAggregator() bool {
 	})
 }
 
-// fetchAndVerify verifies the responses of all aggregators as one log. errs[i] says why the response of
-// Aggregators[i] is incomplete. If whole is set, reading starts at the beginning instead of the bookmarks.
+// fetchAndVerify verifies the responses of all aggregators as one log. errs[i] explains why the response of
+// Aggregators[i] is incomplete. If whole is set, reading starts at the beginning instead of at the bookmarks.
 func (c *Check) fetchAndVerify(
 	ctx context.Context, only string, whole bool,
 ) (report audit.Report, errs []error, err error) {
@@ -285,7 +285,7 @@ func (c *Check) fetchAndVerify(
 	return report, errs, nil
 }
 
-// newVerifier returns a verifier that looks for forgotten nodes when it meets an unknown one.
+// newVerifier returns a verifier that searches for forgotten nodes when it encounters an unknown node.
 func (c *Check) newVerifier(ctx context.Context) *audit.Verifier {
 	v := &audit.Verifier{Aggregators: map[string]ed25519.PublicKey{}, Writer: c.roster.writer}
 	for _, a := range c.Aggregators {

@@ -138,7 +138,7 @@ func (c *Check) searchSample(ctx context.Context, p *Proof, i int, result *Searc
 
 		found, err := searchFinds(ctx, a.Client, req, s.id)
 		if err == nil && !found {
-			var still bool // retention may have deleted it meanwhile
+			var still bool // retention may have deleted the record in the meantime
 			still, err = isRetained(ctx, a.Client, p, s.id)
 			if still {
 				result.Hidden = append(result.Hidden, s.id.String())
@@ -194,7 +194,7 @@ func searchFor(p *Proof, s sampled) *iapmeshv1.QueryRequest {
 		req.Kind = "event"
 		if slices.ContainsFunc(p.Runs[at].Findings,
 			func(f audit.Finding) bool { return f.Kind == audit.FindingForged }) {
-			return nil // a search may show it as forged instead
+			return nil // a search may return the event as a forged record instead
 		}
 	}
 	return req

@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// maxSearched is how many recordings one page scans when filtering by server, which only their decision
-	// records name.
+	// maxSearched is how many recordings to scan for one page when filtering by server. Scanning is necessary
+	// because only decision records name the server.
 	maxSearched = 2000
 	maxRelated  = 5000 // maximum decisions, and maximum outcomes, to read for one page
 	// maxLookups limits the individual lookups per page for decisions that the bulk query did not return.

@@ -231,7 +231,8 @@ func (s *storage) RevokeToken(_ context.Context, id, subject, clientID string) *
 }
 
 func (s *storage) TerminateSession(_ context.Context, subject, _ string) error {
-	if subject != "" { // without an id_token_hint, only the browser's session is known, and it has ended
+	// Without an id_token_hint, only the browser's own session is known, and that session has already ended.
+	if subject != "" {
 		s.endSessions(subject)
 	}
 	return nil

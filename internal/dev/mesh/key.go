@@ -16,9 +16,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepBootstrapKey ensures that the printed command for adding a node works. In a mesh that is restarted
-// after several days, the bootstrap key may have expired or been rotated, so it issues a new key, as `iapmesh
-// key issue` does.
+// keepBootstrapKey ensures that the printed command for adding a node works. If the bootstrap key has expired
+// or been rotated, as in a mesh that is restarted after several days, it issues a new key like `iapmesh key
+// issue`.
 func (m *Mesh) keepBootstrapKey(ctx context.Context) error {
 	text, err := os.ReadFile(m.path(keyFile))
 	if err != nil {

@@ -176,7 +176,8 @@ func (m *Mesh) configure(ctx context.Context) error {
 		func(ctx context.Context) error { return m.received(ctx, applied.GetRollout().GetRevision()) })
 }
 
-// leader returns a connection that retries each call using write. what describes the call in errors.
+// leader returns a connection that sends each call through m.write, which retries it. what describes the call
+// in errors.
 func (m *Mesh) leader(what string) rpc.Conn {
 	return func(ctx context.Context, call rpc.Func) error { return m.write(ctx, what, call) }
 }

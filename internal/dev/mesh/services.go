@@ -130,7 +130,7 @@ func (s *services) serve(port int, h http.Handler, secure *tls.Config, logger *s
 
 func (s *services) stop() {
 	for _, server := range s.servers {
-		_ = server.Close() // also closes WebSockets and event streams, as the process is exiting
+		_ = server.Close() // do not wait for WebSockets or event streams: the process is exiting
 	}
 	s.running.Wait()
 }
