@@ -65,7 +65,7 @@ func markdownReference(root *cobra.Command) string {
 		for _, cmd := range section.Resolve(root) {
 			block("### "+cmd.CommandPath(), cmd.UseLine())
 			for paragraph := range strings.SplitSeq(description(cmd), "\n\n") {
-				if strings.Contains("\n"+paragraph, "\n  ") { // a list or a command, aligned with spaces
+				if strings.Contains("\n"+paragraph, "\n  ") { // a preformatted list or command, aligned with spaces
 					block("", paragraph)
 				} else {
 					b.WriteString(escape.Replace(paragraph) + "\n\n")

@@ -31,7 +31,7 @@ func addNounFirstSpellings(root, spare *cobra.Command) {
 			root.AddCommand(group)
 		}
 
-		if current[group] == nil { // "admin" also has commands of its own
+		if current[group] == nil { // "admin" also has subcommands of its own
 			for _, own := range group.Commands() {
 				current[group] = append(current[group], noun+" "+own.Name())
 			}

@@ -24,8 +24,10 @@ import (
 )
 
 const (
-	debounce = time.Second      // lets Helm create a Service and its Ingress before either is examined
-	resync   = 30 * time.Second // finds changes in the mesh, such as a manual edit or a restore
+	debounce = time.Second // debounce lets Helm create a Service and its Ingress before either is examined.
+	// resync is the interval of periodic syncs, which detect changes in the mesh, such as a manual edit or a
+	// restore.
+	resync = 30 * time.Second
 
 	// slowRollout is how long a rollout may take before the sync fails. It exceeds the time that the leader
 	// waits for an unresponsive node.
@@ -64,7 +66,7 @@ type Config struct {
 	PublishService string // namespace/name of the proxies' Service
 }
 
-// Controller publishes Ingresses while [Controller.Run] runs.
+// Controller publishes Ingresses while [Controller.Run] is running.
 type Controller struct {
 	config     Config
 	metrics    *metrics
@@ -160,7 +162,8 @@ func (c *Controller) sync(ctx context.Context) error {
 	return err
 }
 
-// publish stores the cluster's routes, and succeeds once they are in force and reported.
+// publish applies the cluster's routes to the mesh. It returns nil once they are in force and the results
+// have been reported.
 func (c *Controller) publish(ctx context.Context, cluster translate.Cluster) error {
 	results, err := c.reconciler.reconcile(ctx, cluster)
 	if err != nil {
@@ -191,7 +194,8 @@ func (c *Controller) noteConflict(results []translate.Result) {
 	c.conflict.Store(nil)
 }
 
-// checkRollout treats an incomplete rollout as a failure only when it has taken too long.
+// checkRollout returns nil if the rollout is complete. Otherwise it returns errInProgress, or a failure once
+// the rollout has taken longer than slowRollout.
 func (c *Controller) checkRollout(rollout *iapmeshv1.Rollout) error {
 	switch {
 	case rollout.Complete:

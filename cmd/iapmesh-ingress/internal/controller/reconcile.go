@@ -36,7 +36,7 @@ type reconciler struct {
 
 	refused      map[translate.ChangeID]error
 	refusedUntil time.Time
-	others       [32]byte // the digest of the other resources, on which the refusals depend
+	others       [32]byte // digest of the unmanaged resources, on which the refusals depend
 	routes       int      // the number of routes in the last round
 }
 
@@ -75,7 +75,7 @@ func (r *reconciler) reconcile(ctx context.Context, cluster translate.Cluster) (
 // considered only at the start of a sync, so that a busy mesh cannot prevent a refused Ingress from failing
 // closed.
 func (r *reconciler) expireRefusals(config *resource.Configuration, newSync bool) {
-	expired := len(config.Routes) < r.routes // a quota may have room again
+	expired := len(config.Routes) < r.routes // deleting routes may have freed up quota
 	r.routes = len(config.Routes)
 
 	if newSync {
@@ -88,8 +88,8 @@ func (r *reconciler) expireRefusals(config *resource.Configuration, newSync bool
 	}
 }
 
-// bisect tries all changes together. If they are refused, it tries each half in turn, until it has found and
-// recorded the changes at fault. It stops at any error other than a refusal.
+// bisect tries all changes together. If they are refused, it recursively tries each half until it has found
+// and recorded the offending changes. It stops at any error other than a refusal.
 func (r *reconciler) bisect(changes []*translate.Change, try func([]*translate.Change) error) error {
 	if len(changes) == 0 {
 		return nil

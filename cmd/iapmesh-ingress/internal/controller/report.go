@@ -32,15 +32,15 @@ type address = networkingv1.IngressLoadBalancerIngress
 type reporter struct {
 	Config
 	reports   map[string]*report // by namespace/name
-	leftovers map[string]bool    // the deleted Ingresses whose remaining routes were logged
+	leftovers map[string]bool    // deleted Ingresses whose remaining routes have been logged
 }
 
 // report is the reporter's state for one Ingress.
 type report struct {
 	ingress  *networkingv1.Ingress // the latest version
 	visited  time.Time             // when the Ingress was last visited or first seen
-	outdated bool                  // the Ingress or its routes have changed since the last report
-	compared bool                  // the last report was based on the stored routes
+	outdated bool                  // whether the Ingress or its routes changed since the last report
+	compared bool                  // whether the last report was based on the stored routes
 	findings []*iapmeshv1.Finding  // from the last commit
 	warning  event                 // the last Warning; zero if the Ingress is in force
 	ignored  []event               // the last Warnings about parts that have no effect
@@ -54,7 +54,8 @@ func (r *reporter) track(ingresses []*networkingv1.Ingress) {
 	for _, ing := range ingresses {
 		rep := r.reports[translate.Key(ing)]
 		if rep == nil || rep.ingress.UID != ing.UID {
-			// At startup, an earlier process may already have reported the Ingress.
+			// At startup, do not mark the report as outdated, because an earlier process may already have reported
+			// the Ingress.
 			rep = &report{outdated: r.reports != nil, visited: time.Now()}
 		} else if rep.ingress.Generation != ing.Generation ||
 			!maps.Equal(rep.ingress.Annotations, ing.Annotations) {
@@ -157,7 +158,8 @@ func (r *reporter) reportIgnored(ctx context.Context, rep *report, version strin
 // unchanged, because their routes may still be serving traffic.
 func (r *reporter) reportFailure(ctx context.Context, err error) {
 	_ = r.forEach(ctx, func(_ string, rep *report) error { // the failed sync is retried anyway
-		// An Ingress that was never compared may have been edited while the controller was down.
+		// Skip Ingresses known to be current. An Ingress that was never compared may have been edited while the
+		// controller was down.
 		if rep.compared && !rep.outdated {
 			return nil
 		}

@@ -33,7 +33,7 @@ type Config struct {
 	ServiceAccount types.NamespacedName // the controller's own service account
 }
 
-// Client caches a cluster's Ingresses and Services while [Client.Run] runs.
+// Client caches a cluster's Ingresses and Services while [Client.Run] is running.
 type Client struct {
 	config              Config
 	core, networking    rest.Interface
@@ -70,7 +70,7 @@ func restClient(base *rest.Config, path string, version schema.GroupVersion) (re
 	config.APIPath, config.GroupVersion = path, &version
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.ContentType = runtime.ContentTypeProtobuf
-	config.QPS = -1 // the controller sends one request at a time
+	config.QPS = -1 // no rate limit: the controller sends one request at a time
 
 	client, err := rest.RESTClientFor(config)
 	if err != nil {

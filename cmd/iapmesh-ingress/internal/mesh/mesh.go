@@ -61,7 +61,7 @@ func New(config Config) *Client { return &Client{config: config} }
 // State is a mesh's configuration as an editor sees it.
 type State struct {
 	Config *resource.Configuration
-	Hashes map[string][]byte // by kind/name, for ApplyRequest.base
+	Hashes map[string][]byte // resource hashes by kind/name, for ApplyRequest.base
 	Zones  []string          // the zones that the Service may edit
 
 	// OtherWriters maps the name of an Ingress's route to the Service that last applied it. It includes only
@@ -69,7 +69,8 @@ type State struct {
 	OtherWriters map[string]string
 }
 
-// Read returns the current configuration. It fails if the Service is an owner, or edits no zone.
+// Read returns the current configuration. It fails if the Service is an owner or is not an editor of any
+// zone.
 func (c *Client) Read(ctx context.Context) (State, error) {
 	if err := c.ensureSession(ctx); err != nil {
 		return State{}, err
@@ -172,7 +173,7 @@ func (c *Client) Apply(ctx context.Context, req *iapmeshv1.ApplyRequest) ([]*iap
 			return nil, &RefusedError{err}
 		}
 		c.noteFailure(err)
-		c.rollout = nil // the change may have been committed, and only its response lost
+		c.rollout = nil // The change may have been committed even though the response was lost.
 		return nil, fmt.Errorf("apply routes: %w", err)
 	}
 

@@ -35,12 +35,12 @@ type history interface {
 //
 // GetResources cannot supply this information, because with_writers covers only changes applied from files.
 type writers struct {
-	services map[string]string // by route; "" if the history names no Service
+	services map[string]string // Service by route name; "" if the history names no Service
 	upTo     revision.Revision // the newest change that services reflects
 }
 
-// others returns, by route, the Service that last applied a route, if that Service is not self and is still
-// an editor of the route's zone. It reads no history unless one of the zones has such an editor.
+// others maps each route to the Service that last applied it, if that Service is not self and is still an
+// editor of the route's zone. It reads the history only if one of the zones has such an editor.
 func (w *writers) others(
 	ctx context.Context, h history, state State, self string,
 ) (map[string]string, error) {

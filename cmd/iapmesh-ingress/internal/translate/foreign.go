@@ -42,7 +42,7 @@ var (
 		`middleware|plugin|snippet|filter|override$|config(-|$)|^cr-|extension`,
 	}, "|"))
 
-	// harmlessName matches the names that controllerRestriction would otherwise mistake for a restriction.
+	// harmlessName matches harmless annotation names that controllerRestriction would otherwise flag.
 	harmlessName = lazy.MustCompile(`cors|allow-(http|websockets|spdy|upgrades|public)|health|redirect|` +
 		`(ssl|negotiation|referrer|content-security|lb|balancing|retry)-policy|hostname-extension|` +
 		`(upstream-|servers)scheme|auth-realm|frame-deny|manage-backend-security|security-group-policy`)
@@ -83,7 +83,7 @@ func restrictionsIn(annotations map[string]string) (keys []string) {
 	return keys
 }
 
-// mayRestrict reports whether some value of an annotation makes another controller restrict access.
+// mayRestrict reports whether an annotation with the given key can make another controller restrict access.
 func mayRestrict(key string) bool {
 	domain, name := splitKey(key)
 	switch {

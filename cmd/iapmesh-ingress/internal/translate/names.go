@@ -17,7 +17,7 @@ const (
 	infix = ".k8s."
 
 	regionDigits  = 5
-	ingressDigits = 12 // enough that a tenant cannot find a name that collides with another Ingress
+	ingressDigits = 12 // long enough that a tenant cannot find a colliding Ingress name
 	addressDigits = 6
 	idDigits      = regionDigits + ingressDigits + addressDigits
 
@@ -42,7 +42,8 @@ func ownerOfRoute(region string, r *resource.Route) owner {
 	return owner(id[:regionDigits+ingressDigits])
 }
 
-// routeName names a route after its zone, host and path. The zone's name is at most maxZoneName bytes long.
+// routeName returns a route's name, derived from its zone, host and path. The zone's name must be at most
+// maxZoneName bytes long.
 func (o owner) routeName(ingress string, r *resource.Route) string {
 	prefix := r.Zone + infix + ingress
 	prefix = strings.TrimRight(prefix[:min(len(prefix), names.Max-idDigits-1)], ".-")

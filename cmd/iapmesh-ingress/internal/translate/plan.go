@@ -48,7 +48,7 @@ type Result struct {
 	Key     string
 	Ingress *networkingv1.Ingress // nil if the Ingress is gone but its routes remain
 	Stored  []resource.Document   // the Ingress's current routes
-	Change  *Change               // nil if nothing needs to be done, or nothing can be done
+	Change  *Change               // nil if no change is needed or possible
 
 	// Problem is the reason why the Ingress cannot be published, or why a deleted Ingress still has routes.
 	Problem error
@@ -66,7 +66,7 @@ type Change struct {
 	Key    string
 	Set    []resource.Document
 	Delete []resource.Ref
-	Closes bool // the change fails closed instead of publishing the requested routes
+	Closes bool // whether the change fails closed instead of publishing the routes
 }
 
 // ChangeID identifies the routes that an Ingress would have after a change.
@@ -260,7 +260,8 @@ func awaitHandovers(results []Result) {
 	}
 }
 
-// failClosed returns the change to the first fallback that the mesh has not refused.
+// failClosed returns a change that switches to the first set of fallback routes that the mesh has not
+// refused.
 func (p *planner) failClosed(o owner, fallbacks ...[]resource.Document) *Change {
 	for _, routes := range fallbacks {
 		if change, err := p.changeTo(o, routes); err == nil {
@@ -273,8 +274,9 @@ func (p *planner) failClosed(o owner, fallbacks ...[]resource.Document) *Change 
 	return nil
 }
 
-// changeTo returns the change that leaves an Ingress with exactly these routes, or the reason why the mesh
-// has refused it. Both are nil if the Ingress already has the routes.
+// changeTo returns the change that leaves an Ingress with exactly the given routes. If the mesh has refused
+// that change, it returns the refusal as an error. Both results are nil if the Ingress already has the
+// routes.
 func (p *planner) changeTo(o owner, routes []resource.Document) (*Change, error) {
 	change := &Change{ID: ChangeID{o, digest(routes)}, Key: p.keyOf(o)}
 

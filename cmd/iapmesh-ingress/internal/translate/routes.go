@@ -25,7 +25,7 @@ import (
 // could otherwise exhaust the controller's memory.
 const maxIngressBytes = 256 << 10
 
-// routesOf returns one route for each host and path of an Ingress, or the first problem.
+// routesOf returns one route for each host and path of an Ingress. It stops at the first error.
 func (in *Input) routesOf(
 	ing *networkingv1.Ingress, template resource.Route,
 ) (routes []resource.Document, err error) {
@@ -166,7 +166,7 @@ func (in *Input) routeOf(
 		return doc, err
 	}
 	if stored := in.Config.Document(doc.Ref()); stored.Hash == doc.Hash {
-		return stored, nil // the leader has already compiled its rules, which is the expensive check
+		return stored, nil // Skip the expensive check, because the leader has already compiled these rules.
 	}
 	return doc, doc.Check()
 }
@@ -235,7 +235,7 @@ func resolvePort(
 	return "http", number, nil
 }
 
-// Describe returns the problems in an error as one line, without the generated names of routes.
+// Describe formats the problems in an error as a single line, omitting the generated route names.
 func Describe(err error) string {
 	var problems []string
 	for _, problem := range fault.List(err) {

@@ -38,7 +38,7 @@ func withoutSolverPaths(ing *networkingv1.Ingress) (_ *networkingv1.Ingress, fou
 		rules = append(rules, rule)
 	}
 
-	trimmed := *ing // the original belongs to the cache
+	trimmed := *ing // copy, because the original belongs to the informer cache
 	trimmed.Spec.Rules = rules
 	return &trimmed, found
 }

@@ -130,7 +130,7 @@ func blockedUser(
 		}
 		lines = nil
 	})
-	for _, line := range lines { // not printed yet with -o json, or if --wait failed
+	for _, line := range lines { // Print any lines that were skipped because of -o json or a failed --wait.
 		c.Note("%s", line)
 	}
 

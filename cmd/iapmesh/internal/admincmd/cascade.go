@@ -29,7 +29,8 @@ func awaitCascade(
 		}
 
 		key, lookupErr := c.GetKey(ctx, req.Key)
-		// The leader has received the request, and may only be too busy to list the key's nodes in time.
+		// Retry the lookup once. The leader has received the request, and may just be too busy to list the key's
+		// nodes in time.
 		if fault.Is(lookupErr, fault.Unavailable) && profile.OutcomeUnknown(err) &&
 			fault.CodeOf(lookupErr) != diag.ErrorNoLeader && ctx.Err() == nil {
 			key, lookupErr = c.GetKey(ctx, req.Key)

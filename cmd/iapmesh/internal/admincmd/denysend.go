@@ -35,10 +35,13 @@ var plainAddress = lazy.MustCompile(`^[\w.:%\[\]-]+$`)
 // denialReach describes how far a signed denial has propagated. It is empty if no node has forwarded the
 // denial.
 type denialReach struct {
-	ReachedRegions   []string        `json:"reached_regions,omitempty"`   // at least one node has the denial
-	UnreachedRegions []string        `json:"unreached_regions,omitempty"` // no node is known to have the denial
-	UnreachedNodes   []unreachedNode `json:"unreached_nodes,omitempty"`   // in reached and unreached regions
-	Remedy           string          `json:"remedy,omitempty"`
+	// Regions in which at least one node has the denial.
+	ReachedRegions []string `json:"reached_regions,omitempty"`
+	// Regions in which no node is known to have the denial.
+	UnreachedRegions []string `json:"unreached_regions,omitempty"`
+	// Nodes that lack the denial, in any region.
+	UnreachedNodes []unreachedNode `json:"unreached_nodes,omitempty"`
+	Remedy         string          `json:"remedy,omitempty"`
 }
 
 type unreachedNode struct {
@@ -53,7 +56,7 @@ type unreachedNode struct {
 type denialSender struct {
 	client   *profile.Client
 	denials  [][]byte
-	anywhere bool // the addresses come from --address, so any node may respond
+	anywhere bool // whether the addresses come from --address, so any node may respond
 }
 
 // denialTarget is a node to call. Its ID and region are empty if only the address is known.
@@ -106,7 +109,8 @@ func (s denialSender) sendTo(ctx context.Context, target denialTarget) (*iapmesh
 }
 
 // reachRemaining combines the responses from the addresses already tried, and then directly calls the nodes
-// that were missed. This reaches 0.5 nodes, and nodes across a partition that does not affect the CLI.
+// that were missed. This reaches nodes that run release 0.5, and nodes across a partition that does not
+// affect the CLI.
 func (s denialSender) reachRemaining(
 	ctx context.Context, answers []*iapmeshv1.DenyResponse, tried []string,
 ) denialReach {
@@ -189,7 +193,7 @@ func (c *denialCoverage) add(answer *iapmeshv1.DenyResponse, regions []string) {
 
 func (c *denialCoverage) reach() denialReach {
 	out := denialReach{ReachedRegions: slices.Sorted(maps.Keys(c.reached)), UnreachedNodes: c.missing}
-	// Within a region, the responses list the most urgent nodes first.
+	// Use a stable sort, because the responses list each region's most urgent nodes first.
 	slices.SortStableFunc(out.UnreachedNodes,
 		func(a, b unreachedNode) int { return strings.Compare(a.Region, b.Region) })
 

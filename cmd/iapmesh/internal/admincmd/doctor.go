@@ -247,7 +247,8 @@ func sameProblem(c *iapmeshv1.Check, w *iapmeshv1.Warning) bool {
 	if c.Result != iapmeshv1.CheckResult_CHECK_RESULT_FINDING {
 		return false
 	}
-	if c.Cause == health.Clip(w.Text) { // a resource can have several findings with one code
+	// Compare the text, because a resource can have several findings with the same code.
+	if c.Cause == health.Clip(w.Text) {
 		return true
 	}
 

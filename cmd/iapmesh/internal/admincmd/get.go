@@ -15,16 +15,17 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ObjectType is a type of object that get and describe show.
+// ObjectType describes a type of object that the get and describe commands can show.
 type ObjectType struct {
-	Names []string // accepted spellings; get lists the first one
+	Names []string // accepted spellings; the first appears in the list of types
 	about string
 	list  lister
-	// Describe returns a detailed view of one object. If nil, describe shows only the object's columns.
+	// Describe returns a detailed view of one object. If nil, the describe command shows only the object's
+	// columns.
 	Describe func(ctx context.Context, c *cli.Context, name string) (answer any, table func(*cli.Table), err error)
 }
 
-// ObjectTypes returns all object types, in the order in which get lists them.
+// ObjectTypes returns all object types, in the order in which "iapmesh get" lists them.
 func ObjectTypes() []ObjectType {
 	types := []ObjectType{
 		{[]string{"nodes", "node"}, "the nodes of the mesh",
@@ -102,7 +103,7 @@ func findType(name string) (*ObjectType, error) {
 	return nil, cli.Usagef("unknown type %.40q: run \"iapmesh get\" to list the types", name)
 }
 
-// typesTable prints the list of object types, which get shows when run without arguments.
+// typesTable prints the list of object types, which "iapmesh get" shows when run without arguments.
 func typesTable(t *cli.Table, get *cobra.Command) {
 	t.Head("TYPE", "WHAT IT SHOWS")
 	for _, o := range ObjectTypes() {

@@ -174,7 +174,8 @@ func issueKey(
 	}
 
 	resp, err := cli.Unary(ctx, c, iapmeshv1.KeyServiceClient.IssueKey, req)
-	fields := diag.Field.Names(fault.InfoOf(err).Objects) // an older leader requires fields that we left empty
+	// An older leader requires fields that the request leaves empty.
+	fields := diag.Field.Names(fault.InfoOf(err).Objects)
 	if req.TokenRule != nil && fault.Is(err, fault.Invalid) && slices.Contains(fields, "public_key") {
 		return nil, fault.New(fault.Denied, "the leader's version does not support --issuer: upgrade "+
 			"all nodes first")
@@ -202,7 +203,7 @@ func issueKey(
 // keySource specifies whether this command generates a new key or registers a key generated elsewhere.
 type keySource struct {
 	out, public  string
-	demandsToken bool // the key's record is certain to have a token rule
+	demandsToken bool // whether the key's record is certain to have a token rule
 }
 
 func (k *keySource) register(cmd *cobra.Command) {
@@ -217,7 +218,8 @@ func (k *keySource) register(cmd *cobra.Command) {
 func registerKey(
 	c *cli.Context, cmd *cobra.Command, source keySource, register func(publicKey []byte) (cli.ChangeResponse, error), about func(*cli.Table),
 ) error {
-	if cmd.Flags().Changed("public-key") { // even if empty by mistake, so that no key is generated locally
+	// Take this path even if the flag is empty by mistake, so that no key is generated locally.
+	if cmd.Flags().Changed("public-key") {
 		if source.out != "" {
 			return cli.Usagef("--key-out cannot be combined with --public-key: the private key stays where it " +
 				"was generated")
@@ -268,7 +270,8 @@ func nameTaken(err error, name string) error {
 		"key %s\nTo issue an additional key, choose a different name: --name NAME", name, name)
 }
 
-// newKey generates a key for the mesh with the given CA pin, and writes it to the file out, if set.
+// newKey generates a key for the mesh with the given CA pin. If out is not empty, it writes the key to that
+// file.
 func newKey(pin [32]byte, out string) (keyring.ProvisioningSecret, *cli.SecretFile, error) {
 	return (&keySource{out: out}).newKey(pin)
 }

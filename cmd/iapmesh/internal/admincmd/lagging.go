@@ -15,7 +15,8 @@ import (
 const (
 	// maxLagging limits how many lagging nodes the advice lists, and how many of their addresses it includes.
 	maxLagging = 20
-	// maxRepeatedReason is the longest reason, in bytes, that is sure to fit in a signed revocation.
+	// maxRepeatedReason is the maximum length, in bytes, of a reason that is guaranteed to fit in a signed
+	// revocation.
 	maxRepeatedReason = 200
 )
 
@@ -101,8 +102,9 @@ func omittedLagging(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (ids []strin
 	return ids
 }
 
-// laggingNodes returns the names of the nodes that are behind, and the mesh addresses of a few in each region.
-// Nodes that are known to be running come first, and nodes that have shut down are left out. status may be nil.
+// laggingNodes returns the names of the lagging nodes, and the mesh addresses of a few nodes in each region.
+// Nodes that are known to be running come first, and nodes that have shut down are omitted. status may be
+// nil.
 func laggingNodes(r *iapmeshv1.Rollout, status *iapmeshv1.Status) (names, addresses []string) {
 	byID := map[string]*iapmeshv1.NodeStatus{}
 	var lagging []*iapmeshv1.NodeBehind
@@ -160,8 +162,8 @@ func revokeCommandLine(req *iapmeshv1.RevokeRequest, resp *iapmeshv1.RevokeRespo
 	return words
 }
 
-// blockedAddressFlags returns flags that block no more than the committed block does. No flag can exempt
-// other accounts, so an address that has exemptions is left out.
+// blockedAddressFlags returns flags that do not block more than the committed block does. An address with
+// exempt accounts is omitted, because no flag can express the exemptions.
 func blockedAddressFlags(addresses []*iapmeshv1.BlockedAddress) []string {
 	for _, a := range addresses {
 		switch {

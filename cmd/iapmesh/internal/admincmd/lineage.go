@@ -88,8 +88,8 @@ func timeSpan(since, until string, now time.Time) (from, to time.Time, err error
 	return from, to, nil
 }
 
-// keyUse is the activity under the keys of a lineage during a time range, and how complete the underlying
-// audit logs are.
+// keyUse holds the activity under a lineage's keys during a time range, and the completeness of the
+// underlying audit logs.
 type keyUse struct {
 	lineage  *iapmeshv1.Lineage
 	activity map[string]*iapmeshv1.KeyActivity // by key ID
@@ -253,7 +253,7 @@ type logBehind struct {
 const logDelay = 90 * time.Second
 
 // verifyLogs checks whether each proxy's stored log covers the period in which the proxy could make
-// decisions. For a node that left or was evicted, that period ends when the node lost its trust.
+// decisions. For a node that left or was evicted, that period ends when it stopped being trusted.
 func verifyLogs(nodes []*iapmeshv1.Node, newest map[string]time.Time, from, to time.Time) logsVerified {
 	out := logsVerified{Until: to}
 	for _, n := range nodes {

@@ -39,11 +39,11 @@ type listing struct {
 }
 
 type item struct {
-	names  []string // names that get matches against; -o name prints the first
+	names  []string // names that "get" matches against; -o name prints the first
 	answer any
 	cells  []any
 	yaml   string
-	gone   bool // listed with --all only
+	gone   bool // listed only with --all
 }
 
 // listFilter holds the selection given to "get" or "describe". For paginated types, the server applies the

@@ -35,7 +35,8 @@ func lockoutAdvice(
 	if len(found.GetResources()) == 0 {
 		return nil, false
 	}
-	l.Provider, _ = decodeProvider(name, found.Resources[0].Spec) // without a provider, there is no remedy
+	// Errors are ignored: without a provider, no remedy is suggested.
+	l.Provider, _ = decodeProvider(name, found.Resources[0].Spec)
 
 	known, _ := cli.Unary(ctx, c, iapmeshv1.AccessServiceClient.ListAccess,
 		&iapmeshv1.ListAccessRequest{User: account, OnlyUsers: true})

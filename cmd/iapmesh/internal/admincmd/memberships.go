@@ -60,8 +60,8 @@ func membershipState(r *iapmeshv1.AccessRequest, resp *iapmeshv1.ListMemberships
 	return cli.Cell{Text: cli.EnumText(r.State)}
 }
 
-// deleteMembership ends a membership or withdraws a request. id is the full ID, or the short form that get
-// prints.
+// deleteMembership ends a membership or withdraws a request. id is the full ID, or the short form that
+// "iapmesh get" prints.
 func deleteMembership(ctx context.Context, c *cli.Context, id, reason string) error {
 	list, err := cli.Unary(ctx, c, iapmeshv1.MembershipServiceClient.ListMemberships, nil)
 	if err != nil {

@@ -20,7 +20,8 @@ func NodeCommands(c *cli.Context) []*cobra.Command {
 	}
 }
 
-// changeNode calls a method that changes a node, and prints the node's new state, which is described by now.
+// changeNode calls a method that changes a node, and prints the result. The parameter now is a phrase for the
+// node's new state, such as "is removed".
 func changeNode[Req any, Resp interface {
 	cli.ChangeResponse
 	GetNode() *iapmeshv1.Node

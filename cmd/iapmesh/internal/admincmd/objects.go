@@ -239,7 +239,7 @@ func lostChangesListing(l *listing, resp *iapmeshv1.GetLostCommitsResponse) {
 	}
 }
 
-// listedResource is a configuration resource in the output of get.
+// listedResource is a configuration resource in the output of "iapmesh get".
 type fetched struct {
 	Kind   string          `json:"kind"`
 	Name   string          `json:"name"`

@@ -31,7 +31,7 @@ func listSessions(consents bool) lister {
 	}
 }
 
-// sessionPages returns the first page, or all pages as one response.
+// sessionPages fetches the first page of sessions or, if whole is true, all pages merged into one response.
 func sessionPages(
 	ctx context.Context, c *cli.Context, req *iapmeshv1.ListSessionsRequest, whole bool,
 ) (*iapmeshv1.ListSessionsResponse, error) {

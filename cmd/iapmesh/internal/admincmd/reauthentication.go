@@ -36,7 +36,7 @@ func nextSignIn(ctx context.Context, c *cli.Context, account string) (lines []st
 	text, certain := nextSignInText(account, obstacle)
 
 	advice, lockedOut := lockoutAdvice(ctx, c, account, list)
-	if lockedOut && certain { // the text would say that the user can sign in
+	if lockedOut && certain { // omit text, which would wrongly say that the user can sign in
 		return advice, false
 	}
 	return append([]string{text}, advice...), certain && len(advice) == 0
@@ -131,7 +131,7 @@ func changedUser(ctx context.Context, c *cli.Context, resp cli.ChangeResponse, a
 		}
 		printed = true
 	})
-	if !certain && !printed { // not printed yet with -o json, or if --wait failed
+	if !certain && !printed { // Print the lines if they were skipped because of -o json or a failed --wait.
 		noteLines(c, lines)
 	}
 	return err

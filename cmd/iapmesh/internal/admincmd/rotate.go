@@ -27,7 +27,7 @@ deploy the new CA file to your servers. To rotate a provisioning key regularly, 
 	return cmd
 }
 
-// force adds --force, which skips the steps that make a rotation safe.
+// force adds the --force flag to cmd. The flag skips the steps that make a rotation safe.
 func force(cmd *cobra.Command, into *bool) *cobra.Command {
 	cmd.Flags().BoolVar(into, "force", false,
 		"activate the new key before all nodes have it; use only if the old key is compromised")

@@ -16,7 +16,7 @@ func routeColumns() []string {
 	return []string{"NAME", "HOSTS", "UPSTREAMS", "HEALTH", "ACCESS", "+SOURCE", "+HASH"}
 }
 
-// fetchRoutes returns the routes by name.
+// fetchRoutes returns the mesh's routes, keyed by name.
 func fetchRoutes(ctx context.Context, c *cli.Context) (map[string]access.Route, error) {
 	routes, err := (&access.Mesh{API: c.LeaderConn()}).Routes(ctx)
 	if err != nil {

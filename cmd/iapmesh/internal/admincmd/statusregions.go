@@ -15,7 +15,7 @@ import (
 // maxNodesInSummary is how many nodes the status of a large mesh lists above the table of regions.
 const maxNodesInSummary = 20
 
-// statusFlags holds the flags that select which nodes status shows.
+// statusFlags holds the flags that select which nodes the status command shows.
 type statusFlags struct {
 	nodes  bool
 	region string

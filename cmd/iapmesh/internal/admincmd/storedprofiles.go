@@ -99,7 +99,7 @@ func noteIssuedProfiles(ctx context.Context, c *cli.Context, id string) {
 type issuerTree struct {
 	revoked  *keyring.Admin
 	profiles []*keyring.Admin
-	issuers  map[string]string // by profile ID: the actor in the audit log, such as admin/ana
+	issuers  map[string]string // issuer by profile ID, as in the audit log, such as admin/ana
 }
 
 // readIssuers fills in t.issuers from the audit log. On error, it keeps the entries found so far.
@@ -153,7 +153,8 @@ func (t *issuerTree) descends(p *keyring.Admin) (descends, known bool) {
 	return false, false
 }
 
-// holderOf returns the profile that had a name at a given time, or nil. Names are reused after a revocation.
+// holderOf returns the profile that had the given name at the given time, or nil. Names can be reused after a
+// revocation.
 func (t *issuerTree) holderOf(name string, at time.Time) (holder *keyring.Admin) {
 	for _, p := range t.profiles {
 		if p.Name == name && !p.CreatedAt.After(at) && (holder == nil || p.CreatedAt.After(holder.CreatedAt)) {

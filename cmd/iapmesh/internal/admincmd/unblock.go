@@ -40,7 +40,7 @@ PROVIDER/SUBJECT, and a device as AUTHORITY/ID.`,
 				return unblock(cmd.Context(), c, kind, args[1])
 			}
 
-			// PROVIDER/SUBJECT has the form TYPE/NAME, so cli.SplitTypeName has split it.
+			// Rejoin the arguments, because cli.SplitTypeName splits PROVIDER/SUBJECT as if it were TYPE/NAME.
 			return unblock(cmd.Context(), c, "", strings.Join(args, "/"))
 		},
 	}, nil)
@@ -55,7 +55,7 @@ func unblock(ctx context.Context, c *cli.Context, kind, name string) error {
 
 	found := matchingBlocks(blocks, kind, name)
 	if len(found) == 0 && strings.Contains(name, "@") && !strings.Contains(name, "/") {
-		// A block with --account-only does not store the email address.
+		// Look up the accounts, because a block with --account-only does not store the email address.
 		accounts, err := knownAccounts(ctx, c, name)
 		if err != nil {
 			return err
@@ -108,8 +108,8 @@ func listBlocks(ctx context.Context, c *cli.Context) ([]*iapmeshv1.Revocation, e
 	return blocks, nil
 }
 
-// matchingBlocks returns the blocks with exactly this name, or else those that cover it as an email address or
-// as another spelling of a serial number.
+// matchingBlocks returns the blocks with exactly the given name. If there are none, it returns the blocks
+// that match the name as an email address or as another spelling of a serial number.
 func matchingBlocks(blocks []*iapmeshv1.Revocation, kind, name string) []*iapmeshv1.Revocation {
 	var exact, covering []*iapmeshv1.Revocation
 	serial := identity.SerialName(name)

@@ -27,8 +27,8 @@ func vanishedNodes(losses []audit.Loss) map[string]bool {
 	return nodes
 }
 
-// endLines prints the logs that may continue past their verified end. Logs whose unknown end does not fail
-// verification come last, and share one line if there are two or more.
+// endLines prints the logs that may continue past their verified end. Logs whose unknown end does not cause
+// verification to fail come last, and share one line if there are several.
 func endLines(t *cli.Table, ends []verify.OpenEnd) {
 	var kinds []verify.OpenEnd
 	byKind := map[verify.OpenEnd][]verify.OpenEnd{}
@@ -73,7 +73,8 @@ func missingEndLines(t *cli.Table, ends []verify.MissingEnd) {
 	}
 }
 
-// unexpectedLosses returns the unaccepted losses, excluding unknown ends that do not fail verification.
+// unexpectedLosses returns the unaccepted losses, excluding unknown ends that do not cause verification to
+// fail.
 func unexpectedLosses(p *verify.Proof) []audit.Loss {
 	byRule := map[string]bool{}
 	for _, end := range p.OpenEnds {

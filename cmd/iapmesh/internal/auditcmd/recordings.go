@@ -102,7 +102,7 @@ func listRecordings(ctx context.Context, c *cli.Context, f recordings.Filter) er
 	return warnOfSilentProxies(c, status, "")
 }
 
-// noRecordingText explains an empty page, which may cover only a part of the audit log.
+// noRecordingText returns the message for an empty page, which may cover only part of the audit log.
 func noRecordingText(page *recordings.Page) string {
 	if !page.Older.IsZero() || len(page.Missing) > 0 {
 		return "No matching recordings were found, but only part of the audit log was searched."

@@ -9,9 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warnOfSilentProxies warns about proxies whose newest records may not have reached an aggregator. only is
-// the ID of the single node that was searched, or empty for all nodes. Silent proxies are not an error,
-// because a proxy can be offline for weeks.
+// warnOfSilentProxies warns about proxies whose newest records may not have reached an aggregator. If the
+// search was limited to one node, only is that node's ID; otherwise it is empty. Silent proxies are not an
+// error, because a proxy can be offline for weeks.
 func warnOfSilentProxies(c *cli.Context, status *iapmeshv1.Status, only string) error {
 	var names []string
 	for _, n := range status.Nodes {
