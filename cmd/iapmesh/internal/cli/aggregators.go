@@ -110,9 +110,9 @@ func PickAggregators(s *iapmeshv1.Status, ref string) ([]*iapmeshv1.Node, error)
 	return out, nil
 }
 
-// AskAggregators queries the aggregators concurrently and calls each once per distinct record. When
+// AskAggregators queries the aggregators concurrently and invokes the callback once per distinct record. When
 // following, or when there is only one aggregator, records are delivered as they arrive. Otherwise they are
-// delivered in time order. If req requests coverage, coverage messages are also passed to each as they
+// delivered in time order. If req requests coverage, the callback also receives coverage messages as they
 // arrive.
 func (c *Context) AskAggregators(
 	ctx context.Context, nodes []*iapmeshv1.Node, req *iapmeshv1.QueryRequest,

@@ -112,7 +112,7 @@ func Unary[S, Req, Resp any](
 	}
 }
 
-// UnaryOnce is [Unary] without the handling of outdated proxies.
+// UnaryOnce is like [Unary], but does not handle outdated proxies.
 func UnaryOnce[S, Req, Resp any](
 	ctx context.Context, c *Context,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,
@@ -129,8 +129,8 @@ func UnaryOnce[S, Req, Resp any](
 	return profile.Unary(ctx, client, method, req)
 }
 
-// Stream opens a stream to the leader and calls each for every message until the stream ends. It reopens the
-// stream when the leader changes.
+// Stream opens a stream to the leader and invokes the callback for every message until the stream ends. It
+// reopens the stream when the leader changes.
 func Stream[S, Req, Resp any](
 	ctx context.Context, c *Context, method func(S, context.Context,
 		*Req, ...grpc.CallOption) (grpc.ServerStreamingClient[Resp], error), req *Req, each func(*Resp) error,
@@ -169,7 +169,8 @@ type WaitNotice struct {
 	last error
 }
 
-// Await starts printing waiting notices until the caller calls Stop. what names the thing being waited for.
+// Await starts printing waiting notices until the caller calls Stop. The argument names what is being waited
+// for, such as "the mesh".
 func (c *Context) Await(what string) *WaitNotice {
 	w := &WaitNotice{c: c, what: what, cancel: make(chan struct{}), ended: make(chan struct{})}
 	go w.run()
@@ -202,7 +203,7 @@ func (w *WaitNotice) SetCause(err error) {
 	w.last = err
 }
 
-// Stop ends the notices. It may be called more than once.
+// Stop stops the notices. It may be called more than once.
 func (w *WaitNotice) Stop() {
 	w.once.Do(func() { close(w.cancel) })
 	<-w.ended

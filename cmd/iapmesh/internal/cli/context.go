@@ -20,7 +20,7 @@ type Context struct {
 	Stdin          io.Reader
 	Stdout, Stderr io.Writer
 
-	noting sync.Mutex // held by Note, which a WaitNotice calls from its own goroutine
+	noting sync.Mutex // serializes Note, which a WaitNotice calls from its own goroutine
 
 	Args []string // the command line, without the program's name
 

@@ -51,7 +51,7 @@ func HintOf(err error) string {
 	return h.hint
 }
 
-// HintNotFound tells the user how to list the objects of a type, if err is of kind NotFound.
+// HintNotFound adds a hint on how to list the objects of a type, if err is a NotFound error.
 func HintNotFound(types string, err error) error {
 	if fault.Is(err, fault.NotFound) && !profile.OutcomeUnknown(err) {
 		return Hint(err, "To list them, run: iapmesh get %s", types)

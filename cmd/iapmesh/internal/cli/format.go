@@ -95,7 +95,7 @@ func UsesText(k *iapmeshv1.ProvisioningKey) string {
 	return fmt.Sprintf("%d/%d", k.Uses, k.MaxUses)
 }
 
-// AdminState returns "active", "expired" or "revoked".
+// AdminState returns an administrator's state for display: "active", "expired" or "revoked".
 func AdminState(a *iapmeshv1.Admin, now time.Time) string {
 	switch {
 	case a.RevokedAt != nil:

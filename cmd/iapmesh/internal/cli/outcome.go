@@ -59,7 +59,7 @@ func (c *Context) reportOutcome(interrupted bool) {
 	}
 }
 
-// CommandThatShows returns the command that shows whether a change was applied.
+// CommandThatShows returns a command that the user can run to check whether a change was applied.
 func CommandThatShows(change profile.Change) string {
 	if r, ok := change.Request.(*iapmeshv1.RevokeRequest); ok {
 		switch r.Target {

@@ -17,8 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/strictyaml"
 )
 
-// Print writes a result in the format selected by -o. answer is an API message or any value that encodes as
-// JSON. For table output, Print calls table instead.
+// Print writes a result in the format selected by -o. The result is an API message or any value that encodes
+// as JSON. For table output, Print calls the table function instead.
 func (c *Context) Print(answer any, table func(*Table)) error {
 	if c.Output == "table" {
 		t := c.StdoutTable()
@@ -203,7 +203,7 @@ func (t *Table) Row(columns ...any) {
 	t.rows = append(t.rows, row)
 }
 
-// Fields adds a row for each name and value in pairs, skipping empty values.
+// Fields adds a row for each name-value pair, skipping pairs with an empty value.
 func (t *Table) Fields(pairs ...any) {
 	for pair := range slices.Chunk(pairs, 2) {
 		if pair[1] != "" && pair[1] != (Cell{}) {

@@ -22,7 +22,7 @@ type PendingKey struct {
 	CSR []byte
 
 	file   string
-	reused bool // an earlier command may have registered the key
+	reused bool // whether an earlier command may have registered the key
 }
 
 // NewPendingKey generates the key for an administrator's profile at path, or reads the key that an earlier
@@ -51,7 +51,8 @@ func NewPendingKey(path, name string) (*PendingKey, error) {
 }
 
 func (k *PendingKey) read(info fs.FileInfo) error {
-	// In a shared directory, another user could otherwise choose the new administrator's key.
+	// Require a private file. In a shared directory, another user could otherwise choose the new
+	// administrator's key.
 	uid, _, hasOwner := system.Owner(info)
 	if !info.Mode().IsRegular() || hasOwner && uid != os.Geteuid() || credential.OpenToOthers(k.file, info) {
 		return fault.New(fault.Invalid, "%s is not a private file of yours: delete it, or choose a different "+
@@ -69,7 +70,7 @@ func (k *PendingKey) read(info fs.FileInfo) error {
 	return nil
 }
 
-// Remove deletes the file once the profile holds the key.
+// Remove deletes the key file. Call it once the profile holds the key.
 func (k *PendingKey) Remove() { _ = os.Remove(k.file) }
 
 // Failed returns err with advice added. It deletes the key file only if the mesh has certainly not registered

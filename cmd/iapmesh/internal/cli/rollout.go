@@ -25,8 +25,8 @@ type ChangeResponse interface {
 	GetRollout() *iapmeshv1.Rollout
 }
 
-// Change sends a change to the leader, waits for its rollout, and prints the response. about prints the
-// description of the change.
+// Change sends a change to the leader, waits for its rollout, and prints the response. It calls about to
+// print the description of the change.
 func Change[S, Req any, Resp ChangeResponse](
 	ctx context.Context, c *Context,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req, about func(*Table, Resp),
@@ -54,11 +54,11 @@ func (c *Context) PrintChange(ctx context.Context, resp ChangeResponse, about fu
 		}
 		advice = nil
 	})
-	c.noteLines(advice) // not printed yet with -o json or yaml
+	c.noteLines(advice) // Print the advice if it was skipped because of -o json or yaml.
 	return err
 }
 
-// lagAdvice calls AdviseOnLag the first time that nodes are behind.
+// lagAdvice returns the result of AdviseOnLag the first time that nodes are behind, and nil otherwise.
 func (c *Context) lagAdvice(ctx context.Context, r *iapmeshv1.Rollout) []string {
 	advise := c.AdviseOnLag
 	if advise == nil || len(r.GetBehind()) == 0 || ctx.Err() != nil {

@@ -35,10 +35,10 @@ func (p RotationProgress) allLines() []string {
 const (
 	minPollInterval = 500 * time.Millisecond
 	maxPollInterval = 10 * time.Second
-	// pollBytes is how much a command may download in each minPollInterval. Larger responses are polled less
+	// pollBytes is how many bytes a command may download per minPollInterval. Larger responses are polled less
 	// often.
 	pollBytes = 64 << 10
-	// pollRest is the interval between large polls, as a multiple of the time that the last poll took.
+	// pollRest is the minimum interval between large polls, as a multiple of the last poll's duration.
 	pollRest = 5
 	// maxFailedPolls is how many polls in a row may fail unexpectedly before the command gives up.
 	maxFailedPolls = 3
@@ -56,8 +56,8 @@ func pollInterval(size int, took time.Duration) time.Duration {
 }
 
 // FollowRotation polls a rotation until it is done, and prints the result. With --wait, it shows each new
-// summary, and fails if the rotation takes too long. Without --wait, it stops after two seconds. see is the
-// command that it suggests for checking progress.
+// summary, and fails if the rotation takes too long. Without --wait, it stops after two seconds. The see
+// argument is the command to suggest for checking progress.
 func (c *Context) FollowRotation(
 	ctx context.Context, resp proto.Message, see string, poll func(context.Context) (RotationProgress, error),
 ) error {

@@ -82,8 +82,8 @@ func (c *Context) ReadKey(path string) (keyring.ProvisioningSecret, error) {
 	return key, nil
 }
 
-// PrintNewKey prints the result of issuing a key. In a table format, only the secret goes to standard
-// output, and the rest goes to standard error.
+// PrintNewKey prints the result of issuing a key. With table output, only the secret goes to standard output,
+// and the rest goes to standard error.
 func (c *Context) PrintNewKey(
 	secret keyring.ProvisioningSecret, file *SecretFile, answer any, about func(*Table),
 ) error {
@@ -124,8 +124,8 @@ func ShowKey(t *Table, what string, k *iapmeshv1.ProvisioningKey) {
 	}
 }
 
-// KeyLines returns output lines that describe a key. what is a prefix that states what happened to the key,
-// such as "issued".
+// KeyLines returns output lines that describe a key. The what argument is a prefix that states what happened
+// to the key, such as "issued".
 func KeyLines(what string, k *iapmeshv1.ProvisioningKey) []string {
 	lines := []string{fmt.Sprintf("%s key %s (%s): %s, until %s", what, k.Id, k.Name, scopeText(k),
 		k.ExpiresAt.AsTime().Format("2006-01-02 15:04 MST"))}

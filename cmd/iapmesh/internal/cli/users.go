@@ -52,7 +52,8 @@ const claimsTimeout = 5 * time.Second
 // intended user, and "not found" would then hide a user who still has access.
 func (c *Context) NoteUnverified(ctx context.Context, cmd *cobra.Command, result error) {
 	if c.Client != nil && ctx.Err() == nil && !streams(cmd) && !errors.As(result, new(usageError)) {
-		// A block can record an unverified address, so lifting it by that address does act on the account.
+		// Unblocking by an unverified address does affect the account, because a block can record such an
+		// address.
 		words := strings.Fields(compat.VerbFirst(cmd.CommandPath()))
 		lifted := result == nil && (slices.Contains(words, "unblock") || slices.Contains(words, "delete"))
 		c.noteClaims(ctx, cmd, lifted)

@@ -254,7 +254,7 @@ func answerCell(a iapmeshv1.AccessAnswer) cli.Cell {
 // maxAccessPage is the largest ListAccessRequest.limit.
 const maxAccessPage = 10_000
 
-// accessPages calls ListAccess until each list has req.Limit users, or ends.
+// accessPages calls ListAccess repeatedly until each list in the response is complete or has req.Limit users.
 func accessPages(ctx context.Context, c *cli.Context, req *iapmeshv1.ListAccessRequest) (*iapmeshv1.ListAccessResponse, error) {
 	limit := uint64(req.Limit)
 	req = proto.CloneOf(req)

@@ -185,7 +185,7 @@ type applyRun struct {
 	req          *iapmeshv1.ApplyRequest
 	pruned       []*iapmeshv1.Resource // the resources that --prune or --prune-applied deletes
 	kept         []keptResource        // resources missing from the files but managed by other writers
-	keepsForbids bool                  // a missing Policy is kept because it protects a kept route
+	keepsForbids bool                  // whether a missing Policy is kept because it protects a kept route
 	requirements []string              // other writers' policies that are deleted with their routes
 	zones        []string              // the caller's zones, if the caller prunes as an editor
 	warned       map[string]bool       // the warnings already shown

@@ -52,7 +52,7 @@ func (a *applyRun) reportDryRun(ctx context.Context, c *cli.Context, resp *iapme
 	return a.requireProof(resp.Findings, nil)
 }
 
-// checkOtherWriters fails if the dry run discards a change by another writer that the flags protect.
+// checkOtherWriters fails if the dry run would discard another writer's change that the flags protect.
 func (a *applyRun) checkOtherWriters(ctx context.Context, c *cli.Context, dryRun *iapmeshv1.ApplyResponse) error {
 	if err := a.checkRequirements(dryRun); err != nil {
 		return err

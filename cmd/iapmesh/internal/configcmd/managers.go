@@ -17,13 +17,14 @@ import (
 // maxListed is the number of kept resources above which pruning prints counts instead of names.
 const maxListed = 5
 
-// storedConfig is the configuration in force, and who manages its resources.
+// storedConfig holds the current configuration and records who manages its resources.
 type storedConfig struct {
 	resources []*iapmeshv1.Resource
 	owned     map[string]bool            // by kind/name: whether the manifest records an owner
 	writers   *iapmeshv1.ResourceWriters // nil if the leader does not track them
 
-	// compiled returns a configuration without routes if this version cannot compile the resources.
+	// compiled returns the compiled configuration, or an empty one if this version cannot compile the
+	// resources.
 	compiled func() *resource.Configuration
 }
 
@@ -48,7 +49,7 @@ func newStoredConfig(inForce *iapmeshv1.GetResourcesResponse) *storedConfig {
 	return s
 }
 
-// provenance returns the write history of a resource, or nil if the leader does not report it.
+// provenance returns the record of who has written a resource, or nil if the leader does not report it.
 func (s *storedConfig) provenance(r *iapmeshv1.Resource) *iapmeshv1.ResourceProvenance {
 	return s.writers.GetProvenance()[refOf(r)]
 }
@@ -70,7 +71,7 @@ func (s *storedConfig) manager(r *iapmeshv1.Resource) string {
 type keptResource struct {
 	ref        string
 	reason     string // completes the phrase "because it is"
-	handedOver bool   // the resource was once applied from these files
+	handedOver bool   // whether the resource was once applied from these files
 }
 
 // keepFor records that a resource is kept because another manager owns it.

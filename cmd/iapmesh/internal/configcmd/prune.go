@@ -50,7 +50,7 @@ func (a *applyRun) pruneFlag() string {
 	return "--prune"
 }
 
-// checkSkipped refuses to prune if a directory has resources that were not read.
+// checkSkipped refuses to prune if a directory contains resources that were skipped.
 func (a *applyRun) checkSkipped(skipped []string) error {
 	for _, path := range skipped {
 		given := slices.ContainsFunc(a.files, func(file string) bool { return linkTarget(file) == linkTarget(path) })
@@ -116,7 +116,7 @@ func (a *applyRun) addPruned(
 	return nil
 }
 
-// mentioned returns the resources that the request applies or deletes.
+// mentioned returns the set of resources that the request applies or deletes.
 func (a *applyRun) mentioned() map[string]bool {
 	refs := map[string]bool{}
 	for _, r := range a.req.Resources {

@@ -67,7 +67,7 @@ func (a *applyRun) selectApplied(
 // applier returns the name of the writer whose files are being applied.
 func (a *applyRun) applier(c *cli.Context) string { return cmp.Or(a.appliedBy, c.Profile.Name) }
 
-// noteOthersWork reports the pruned resources that someone else has written.
+// noteOthersWork prints a note for each pruned resource that someone else has written.
 func (a *applyRun) noteOthersWork(
 	ctx context.Context, c *cli.Context, writers *iapmeshv1.ResourceWriters,
 ) error {
@@ -81,7 +81,8 @@ func (a *applyRun) noteOthersWork(
 	return nil
 }
 
-// requirementRoute returns the route of an MFA or device requirement from the console, or "".
+// requirementRoute returns the route that r protects if r is an MFA or device requirement created in the
+// console, or "" otherwise.
 func requirementRoute(r *iapmeshv1.Resource) string { return requirement.Route(cedarOf(r)) }
 
 // noteOtherAuthor prints a note if a resource that a Service manages was last changed by someone else.

@@ -21,8 +21,8 @@ var (
 		`@\s*id\s*\(\s*"([^"]*)"\s*\)\s*(?:@\s*\w+\s*(?:\(\s*` + cedarString + `\s*\)\s*)?)*(permit|forbid)`)
 )
 
-// referencesOf returns a function that reports whether from may refer to a given resource. References that
-// are plain strings are matched only by name, which errs on the side of keeping a resource.
+// referencesOf returns a function that reports whether the given resource may refer to another resource.
+// References that are plain strings are matched only by name, which errs on the side of keeping a resource.
 func referencesOf(from *iapmeshv1.Resource) func(*iapmeshv1.Resource) bool {
 	text, isPolicy := string(from.Spec), from.Kind == "Policy"
 	if isPolicy {

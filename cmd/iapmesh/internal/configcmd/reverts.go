@@ -20,7 +20,7 @@ import (
 // that the apply replaces the versions that the dry run saw.
 type revertCheck struct {
 	refuse  bool
-	allowed []string // revisions
+	allowed []string // the revisions that may be reverted
 }
 
 func (r *revertCheck) addFlags(cmd *cobra.Command) {
@@ -60,7 +60,8 @@ func (r *revertCheck) check(ctx context.Context, c *cli.Context, findings findin
 	if len(revisions) == 0 {
 		r.noteInherited(c, findings)
 
-		// During an upgrade, an older control node may have become the leader and answered the dry run.
+		// Check for support again, because during an upgrade an older control node may have become the leader and
+		// handled the dry run.
 		_, err := getWithWriters(ctx, c, "Settings", true)
 		return err
 	}

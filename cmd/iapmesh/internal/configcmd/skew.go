@@ -17,7 +17,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// isUnreadable reports whether a stored resource is too new for this version's files to express it.
+// isUnreadable reports whether a stored resource is too new for this version to decode.
 func isUnreadable(r *iapmeshv1.Resource) bool {
 	_, gap := skew.Decode(r)
 	return gap != nil
@@ -53,7 +53,8 @@ func guardUnreadable(ctx context.Context, c *cli.Context, req *iapmeshv1.ApplyRe
 		"Nothing was applied. %s To apply only the other resources, remove this one from the files.", skew.Advice)
 }
 
-// replacedGaps returns the unreadable stored resources that would change.
+// replacedGaps returns the gaps (unknown fields or values) of the stored resources that the request would
+// change.
 func replacedGaps(ctx context.Context, c *cli.Context, resources []*iapmeshv1.Resource) (gaps skew.Gaps, err error) {
 	query := new(iapmeshv1.GetResourcesRequest)
 	if len(resources) == 1 {
@@ -85,7 +86,7 @@ func (in *resourceFiles) warnOfGap(c *cli.Context, gap *skew.Gap, text string) *
 	return f
 }
 
-// storedResources returns the configuration in force.
+// storedResources is a function that fetches the mesh's current configuration.
 type storedResources func() (*iapmeshv1.GetResourcesResponse, error)
 
 // parse is like resource.Parse, but also accepts the export of a newer mesh if stored is not nil. An

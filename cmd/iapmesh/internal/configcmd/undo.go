@@ -93,7 +93,7 @@ func (u *undoRun) plan(ctx context.Context, c *cli.Context) (*confighistory.Undo
 	return undo, cli.Hint(err, "Nothing was applied. To review the change, run: iapmesh history %s", u.revision)
 }
 
-// preview has the leader check the undo, and shows the diff and who gains or loses access.
+// preview has the leader validate the undo in a dry run, and prints the diff and who gains or loses access.
 func (u *undoRun) preview(
 	ctx context.Context, c *cli.Context, undo *confighistory.Undo,
 ) (*iapmeshv1.ApplyResponse, *access.Preview, error) {

@@ -16,7 +16,7 @@ import (
 // validation is the output of "iapmesh validate".
 type validation struct {
 	Resources int `json:"resources"`
-	// Complete is false if the files have no Settings, so that each resource was only checked by itself.
+	// Complete is false if the files have no Settings, in which case each resource was checked in isolation.
 	Complete bool         `json:"complete"`
 	Warnings []string     `json:"warnings,omitempty"`
 	Findings finding.List `json:"findings,omitempty"`

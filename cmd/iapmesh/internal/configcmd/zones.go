@@ -63,8 +63,9 @@ func ownSession(ctx context.Context, c *cli.Context) (*iapmeshv1.AdminSession, e
 	return nil, err
 }
 
-// pruneScope returns the stored resources that pruning considers. For an editor, these are the routes of the
-// editor's zones. --prune leaves out the routes of zones that are delegated before or after the change.
+// pruneScope returns the stored resources that are candidates for pruning. For an editor, these are the
+// routes of the editor's zones. --prune excludes the routes of zones that are delegated before or after the
+// change.
 func (a *applyRun) pruneScope(c *cli.Context, stored *storedConfig) (scope []*iapmeshv1.Resource) {
 	delegated := map[string]bool{}
 	for _, r := range slices.Concat(stored.resources, a.req.Resources) {

@@ -114,7 +114,7 @@ func recoverOwnerToStdout(
 	return t.Flush(c.Stderr)
 }
 
-// recoverOwner creates the owner. The profile that it returns lacks the private key.
+// recoverOwner creates the new owner. The returned profile does not include the private key.
 func recoverOwner(
 	ctx context.Context, c *cli.Context, config node.Config, req *iapmeshv1.RecoverOwnerRequest,
 ) (*profile.Profile, *iapmeshv1.Admin, error) {

@@ -197,7 +197,7 @@ type checkedConfig struct {
 	config   node.Config
 	problems []string
 	fields   []string // the fields that the problems refer to
-	pending  bool     // a later step must supply something; see runPreflight
+	pending  bool     // whether a later step must supply something; see runPreflight
 }
 
 // runCheck reads and checks a node.yaml. It returns an error only if the file cannot be read.

@@ -63,8 +63,8 @@ func providerWarnings(ctx context.Context, c *cli.Context, file string, urls []s
 	return warnings
 }
 
-// rehearse runs the checks of "restore snapshot --new-mesh". A missing or unsuitable profile is not an error,
-// because another profile or --new-owner can still restore the snapshot.
+// rehearse runs the checks of "restore snapshot --new-mesh" without restoring anything. A missing or
+// unsuitable profile is not an error, because another profile or --new-owner can still restore the snapshot.
 func (out *checkedSnapshot) rehearse(c *cli.Context, s *snapshotfile.Snapshot) error {
 	p, err := c.LoadProfile()
 	if err != nil {

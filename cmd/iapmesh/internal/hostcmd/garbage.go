@@ -33,7 +33,7 @@ func adjustGC(ctx context.Context, controlNode bool) {
 		{Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"}}
 	metrics.Read(samples)
 	before, recent, percent := samples[0].Value.Uint64(), uint64(0), defaultGOGC
-	idle := 0 // seconds
+	idle := 0 // consecutive idle seconds
 	for range wait.Ticks(ctx, time.Second) {
 		metrics.Read(samples)
 		allocated, base := samples[0].Value.Uint64(), uint64(0)

@@ -183,7 +183,7 @@ func (k *kubernetesInit) create(ctx context.Context, c *cli.Context) error {
 		return err
 	}
 
-	// If this file stays empty, the next attempt knows that the keys were lost.
+	// Write an empty file first. If it stays empty, the next attempt knows that the keys were lost.
 	if err := atomicfile.Write(k.handoverFile(), nil, 0o600); err != nil {
 		return err
 	}

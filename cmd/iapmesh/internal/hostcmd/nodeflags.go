@@ -27,7 +27,7 @@ const tokenFileVariable = "IAPMESH_JOIN_TOKEN_FILE"
 // nodeFlags holds the flags that correspond to node.yaml fields. Flags that are set override the file.
 type nodeFlags struct {
 	file  string
-	joins bool // also register the flags for joining a mesh
+	joins bool // whether to also register the flags for joining a mesh
 	flags *pflag.FlagSet
 }
 
@@ -92,8 +92,8 @@ func (n *nodeFlags) config(cli *cli.Context) (node.Config, error) {
 	return n.override(c)
 }
 
-// reloader returns a function that reads the file again, as a restart would. It returns nil if there is no
-// file, or if it is a pipe, which can be read only once.
+// reloader returns a function that rereads the configuration file, as a restart would. It returns nil if
+// there is no file, or if the file is a pipe, which can be read only once.
 func (n *nodeFlags) reloader() func() (node.Config, error) {
 	if !isRereadable(n.file) {
 		return nil

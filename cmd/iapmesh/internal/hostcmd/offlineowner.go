@@ -41,7 +41,7 @@ type offlineOwner struct {
 	ref      string         // where the profile is saved
 	created  *keyring.Admin // nil for an existing owner
 	key      ed25519.PrivateKey
-	rejected bool // an aggregator has rejected the selected profile
+	rejected bool // whether an aggregator has rejected the selected profile
 }
 
 // owner loads the selected profile, or generates the key of a new owner.

@@ -74,7 +74,8 @@ exits with status 1; restart it to retry the upload.`,
 	return cmd
 }
 
-// mentionMeshFile explains that a restart does not load the mesh.yaml that setup writes next to node.yaml.
+// mentionMeshFile logs a reminder that a restart does not load the mesh.yaml that setup writes next to
+// node.yaml.
 func mentionMeshFile(logger *slog.Logger, nodeFile string) {
 	if nodeFile == "" || nodeFile == "-" {
 		return

@@ -293,7 +293,7 @@ func startCommand(p *setup.Plan, owner string) string {
 			return startService
 		}
 	}
-	if owner != "" { // run as root, the node would write files that their owner cannot read
+	if owner != "" { // If the node ran as root, it would write files that the directory's owner cannot read.
 		return "runuser -u " + owner + " -- iapmesh run --config " + cli.ShellWord(p.NodeFile())
 	}
 	return "iapmesh run --config " + cli.ShellWord(p.NodeFile())

@@ -31,7 +31,7 @@ func SnapshotCommands(c *cli.Context) []*cobra.Command {
 	}
 }
 
-// providerURLs registers --seal.
+// providerURLs registers the --seal flag, which takes key provider URLs.
 func providerURLs(cmd *cobra.Command, into *[]string, usage string) {
 	cmd.Flags().StringArrayVar(into, "seal", nil, usage)
 }

@@ -81,8 +81,8 @@ func (f Files) Add(additions ...[]byte) error {
 	return replace(path, text)
 }
 
-// dropDefinedIn removes from additions the entries that the file later already defines. path is the file that
-// they would be added to.
+// dropDefinedIn removes the entries that a lower-precedence file already defines from additions. path is the
+// file that they would be added to.
 func leaveTo(later, path string, additions []*yaml.Node) error {
 	info, err := os.Stat(later)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -21,7 +21,7 @@ import (
 
 const loginWait = time.Minute
 
-// Port is a tunnel.Guard. The password must not be empty.
+// Port implements tunnel.Guard. The password must not be empty.
 type Port struct{ Password string }
 
 // Credentials implements tunnel.Guard.
@@ -117,7 +117,8 @@ func (c *conn) check(g *mysqlwire.Greeting) (*mysqlwire.Login, error) {
 		return nil, err
 	}
 
-	// A client that prefers another method sends no proof at first.
+	// Switch methods if needed, because a client that prefers another authentication method sends no proof at
+	// first.
 	if login.Capabilities&mysqlwire.PluginAuth != 0 && (!mysqlwire.Knows(login.Method) ||
 		login.Method != g.Method && len(login.Proof) == 0) {
 		if !mysqlwire.Knows(login.Method) {

@@ -76,10 +76,10 @@ type Conn struct {
 	conn net.Conn
 	port *Port
 
-	answered bool   // the server has sent something
+	answered bool   // whether the server has sent any data
 	greeting []byte // buffers a partial server message until the cancel key arrives
 	key      string
-	keyless  bool // the server will not send a cancel key
+	keyless  bool // whether the server will never send a cancel key
 }
 
 func (c *Conn) logIn() error {

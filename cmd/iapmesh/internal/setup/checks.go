@@ -183,7 +183,7 @@ func (p *Plan) reach(ctx context.Context, upstream string) (string, error) {
 	return "the application accepts connections", nil
 }
 
-// isOwnAddress reports whether an upstream names the HTTPS listener of the new node.
+// isOwnAddress reports whether an upstream URL points to the new node's own HTTPS listener.
 func (p *Plan) isOwnAddress(u *url.URL) bool {
 	if u.Scheme != "https" || cmp.Or(u.Port(), "443") != p.port() {
 		return false

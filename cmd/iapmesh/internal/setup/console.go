@@ -24,8 +24,8 @@ const (
 	alternateConsolePort = "9443" // used if the proxy listens on the default port
 )
 
-// consoleOffer is a notice instead of a question, because scripts type a fixed list of answers into a
-// terminal, and would hang at an additional prompt.
+// consoleOffer is printed as a notice rather than asked as a question, because scripts type a fixed list of
+// answers into a terminal and would hang at an additional prompt.
 const consoleOffer = "To also set up the web console and its first administrator, press Ctrl-C and rerun " +
 	"with --console."
 
@@ -60,7 +60,7 @@ func (c *Console) URL() string {
 	return "https://" + c.authority() + "/"
 }
 
-// admins parses Admin. Unlike an access rule, it cannot name a whole domain or everyone.
+// admins parses c.Admin. Unlike an access rule, the list cannot include a whole domain or everyone.
 func (c *Console) admins() (*Access, error) {
 	a, err := parseAllow(c.Admin)
 	if err != nil || a.Everyone || len(a.Domains) > 0 {
@@ -130,7 +130,8 @@ func (in *joinInterview) askConsole(ctx context.Context) error {
 	return in.ask(ctx, in.consoleKeyQuestion())
 }
 
-// checkConsoleListener checks the console's address, which defaults to another port on the proxy's address.
+// checkConsoleListener checks the console's listen address, which defaults to the proxy's host with a
+// different port.
 func (in *Interview) checkConsoleListener(ctx context.Context) error {
 	p, c := in.plan, &in.plan.Console
 	if !c.Enabled {

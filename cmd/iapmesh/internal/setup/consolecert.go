@@ -19,13 +19,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// SelfSigned, as Console.CertFile, makes setup generate the certificate. The console cannot use the mesh's
-// ACME certificates, because every proxy has their keys (docs/decisions/0048).
+// SelfSigned is a value for Console.CertFile that makes setup generate the certificate. The console cannot
+// use the mesh's ACME certificates, because every proxy has their keys (docs/decisions/0048).
 const SelfSigned = "self-signed"
 
 const selfSignedYears = 2
 
-// ConsoleCertificate returns the files that the node reads for the console.
+// ConsoleCertificate returns the paths from which the node reads the console's certificate and key.
 func (p *Plan) ConsoleCertificate() (cert, key string) {
 	return filepath.Join(p.ConfigDir, "console.crt"), filepath.Join(p.ConfigDir, "console.key")
 }
@@ -42,7 +42,7 @@ func (p *Plan) proxyCertificate() *x509.Certificate {
 	return chain[0]
 }
 
-// proxiesCover reports whether the certificate that every proxy gets is valid for a host.
+// proxiesCover reports whether the certificate that all proxies share is valid for host.
 func (p *Plan) proxiesCover(host string) bool {
 	leaf := p.proxyCertificate()
 	return leaf != nil && leaf.VerifyHostname(host) == nil
@@ -122,7 +122,8 @@ func (p *Plan) consoleFiles(o owner) ([]file, error) {
 	}, nil
 }
 
-// selfSign returns a certificate and its key in DER. It is not a CA, so trusting it affects only this host.
+// selfSign returns a self-signed certificate and its key in DER format. The certificate is not a CA, so
+// trusting it affects only this host.
 func selfSign(host string) (cert, key []byte, err error) {
 	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

@@ -177,7 +177,7 @@ func undo(journalFile string) error {
 	return os.Remove(journalFile)
 }
 
-// remove deletes the files that install has written, and puts the sample back.
+// remove deletes the files that install has written, and restores the sample node.yaml.
 func (j *journal) remove() error {
 	var errs []error
 	for _, f := range j.Files {

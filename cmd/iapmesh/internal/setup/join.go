@@ -22,7 +22,7 @@ import (
 const (
 	DefaultListenMesh   = "0.0.0.0:7443"
 	DefaultListenGossip = "0.0.0.0:7946"
-	NoAddress           = "none" // as Joining.Address: the node is a proxy that dials out
+	NoAddress           = "none" // a value for Joining.Address that makes the node a dial-out proxy
 )
 
 // Joining specifies how a node joins an existing mesh. [Interview.CompleteJoin] fills in the empty fields.

@@ -47,7 +47,7 @@ type Opened struct {
 	Warnings []string
 }
 
-// Open changes the addresses in node.yaml, and leaves the rest of the file byte for byte. The node must be
+// Open changes the addresses in node.yaml, and preserves the rest of the file byte for byte. The node must be
 // restarted afterward.
 func (in *Interview) Open(ctx context.Context, o Opening) (*Opened, error) {
 	in.warnings, in.listeners = nil, nil

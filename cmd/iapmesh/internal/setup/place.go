@@ -157,7 +157,8 @@ func (p *Plan) checkOwnerReaches() error {
 	return cmp.Or(o.checkReach(p.ConfigDir), o.checkReach(filepath.Dir(p.DataDir)))
 }
 
-// checkFree returns Conflict if node.yaml or the file other already exists. other may be empty.
+// checkFree returns Conflict if node.yaml or the given additional file already exists. The additional path
+// may be empty.
 func (p *Plan) checkFree(other string) error {
 	config := []string{other, p.NodeFile()}
 	if isSample(p.NodeFile()) {

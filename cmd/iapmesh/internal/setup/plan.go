@@ -19,9 +19,9 @@ import (
 
 // Special answer values, and the defaults of the Linux package.
 const (
-	OtherProvider = "oidc"     // as Plan.Provider: a provider without a preset
-	ACME          = "acme"     // as Plan.CertFile: the mesh obtains certificates
-	Everyone      = "everyone" // as Plan.Allow: anyone who can sign in
+	OtherProvider = "oidc"     // Plan.Provider value for a provider without a preset
+	ACME          = "acme"     // Plan.CertFile value that makes the mesh obtain certificates
+	Everyone      = "everyone" // Plan.Allow value that admits anyone who can sign in
 
 	DefaultConfigDir   = "/etc/iapmesh"
 	DefaultDataDir     = "/var/lib/iapmesh"

@@ -290,7 +290,7 @@ func (p *Plan) Compile() (c *resource.Configuration, warnings []string, err erro
 		return c, warnings, nil
 	}
 
-	var texts []string // the file does not exist, so locations in it mean nothing to the user
+	var texts []string // Omit locations, which mean nothing to the user because the file does not exist yet.
 	for _, problem := range fault.List(err) {
 		texts = append(texts, diag.WithoutLocation(problem))
 	}

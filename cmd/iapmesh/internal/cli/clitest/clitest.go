@@ -23,7 +23,8 @@ func Render(t *testing.T, draw func(*cli.Table)) string {
 	return out.String()
 }
 
-// NewContext returns the context of a command that uses a profile, reads stdin and logs its output.
+// NewContext returns a command context that uses profile p, reads the given stdin and writes its output to
+// the test log.
 func NewContext(t *testing.T, p *profile.Profile, stdin string) *cli.Context {
 	t.Helper()
 	path, err := p.Save(filepath.Join(t.TempDir(), "admin.json"))
