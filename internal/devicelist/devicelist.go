@@ -19,7 +19,7 @@ type Device struct {
 	Users      []string  `json:"users,omitempty"`
 	Sessions   int       `json:"sessions"`
 	SignedInAt time.Time `json:"signed_in_at,omitzero"`
-	Serial     string    `json:"serial,omitempty"` // of the certificate at the last sign-in
+	Serial     string    `json:"serial,omitempty"` // serial number of the certificate used at the last sign-in
 }
 
 // Index collects devices. Add all sign-ins before the blocks.
@@ -32,7 +32,8 @@ type entry struct {
 	Device
 	key string // the name in lower case, because device IDs are case-insensitive
 
-	first  account         // most devices have only one user, and need neither of the next fields
+	// first is the device's first user. Most devices have only one user, and do not need the next two fields.
+	first  account
 	others []account       // may contain duplicates
 	listed map[string]bool // the elements of Users
 }
@@ -75,7 +76,7 @@ type SignIn struct {
 	Device         *iapmeshv1.Device // nil if the device is not managed
 	Subject, Email string
 	At             time.Time
-	Current        bool // it counts as a session
+	Current        bool // true for a current session
 }
 
 // AddSessions records users' current sessions.
@@ -102,7 +103,8 @@ func (x *Index) AddSignIn(s SignIn) {
 	}
 }
 
-// UsedBy returns the devices on which the user with this account ID or email address signed in, by name.
+// UsedBy returns the devices on which the user with this account ID or email address signed in, sorted by
+// name.
 func (x *Index) UsedBy(user string) []*Device {
 	matches := func(a account) bool { return a.subject == user || strings.EqualFold(a.email, user) }
 
@@ -138,7 +140,7 @@ func (x *Index) Find(name string) *Device {
 	return nil
 }
 
-// Sorted returns all devices by name. The result is never nil.
+// Sorted returns all devices, sorted by name. The result is never nil.
 func (x *Index) Sorted() []*Device { return sortByName(x.entries) }
 
 func sortByName(entries []*entry) []*Device {

@@ -34,7 +34,7 @@ type FieldProblem struct {
 func (p *FieldProblem) Error() string { return p.Path + p.Detail.Error() }
 func (p *FieldProblem) Unwrap() error { return p.Detail }
 
-// located is the result of [At].
+// located is an error with a location prefix, as returned by [At].
 type located struct {
 	error
 	location string
@@ -44,10 +44,10 @@ func (l *located) Error() string           { return l.location + ": " + l.error.
 func (l *located) Unwrap() error           { return l.error }
 func (l *located) WithoutLocation() string { return WithoutLocation(l.error) }
 
-// At puts a location, such as "mesh.yaml:3" or "Route/wiki", before the text of err.
+// At prefixes the message of err with a location, such as "mesh.yaml:3" or "Route/wiki".
 func At(location string, err error) error { return &located{err, location} }
 
-// WithoutLocation returns the text of one problem from [fault.List], without its locations.
+// WithoutLocation returns the message of one error from [fault.List], without its location prefixes.
 func WithoutLocation(problem error) string {
 	var l interface{ WithoutLocation() string }
 	if errors.As(problem, &l) {
@@ -56,7 +56,7 @@ func WithoutLocation(problem error) string {
 	return problem.Error()
 }
 
-// InField puts a field's path before the text of err, and adds the field to its objects.
+// InField prefixes the message of err with a field's path, and adds the field to the error's objects.
 func InField(path string, err error) error {
 	return fault.About(fmt.Errorf("%s: %w", path, err), Field.Ref(path))
 }

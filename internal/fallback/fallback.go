@@ -1,4 +1,4 @@
-// Package fallback fills the optional fields that most Config structs have.
+// Package fallback sets defaults for the optional fields that most Config structs have.
 package fallback
 
 import (
@@ -6,21 +6,21 @@ import (
 	"time"
 )
 
-// Logger replaces nil by a logger that discards everything.
+// Logger sets *l to a logger that discards all output, if *l is nil.
 func Logger(l **slog.Logger) {
 	if *l == nil {
 		*l = slog.New(slog.DiscardHandler)
 	}
 }
 
-// Clock replaces nil by time.Now.
+// Clock sets *now to time.Now if it is nil.
 func Clock(now *func() time.Time) {
 	if *now == nil {
 		*now = time.Now
 	}
 }
 
-// Positive replaces zero or less by a default.
+// Positive sets *v to otherwise if *v is zero or negative.
 func Positive[T ~int | ~int64](v *T, otherwise T) {
 	if *v <= 0 {
 		*v = otherwise

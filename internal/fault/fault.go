@@ -1,5 +1,6 @@
-// Package fault holds the closed set of error kinds that iapmesh knows, and maps them, once, to gRPC codes
-// and to HTTP statuses. An error that crosses a boundary carries a kind; one that carries none is Internal.
+// Package fault defines iapmesh's fixed set of error kinds, and is the only place that maps them to gRPC
+// codes and HTTP statuses. An error that crosses an API boundary carries a kind. An error without a kind is
+// treated as Internal.
 package fault
 
 import (
@@ -8,22 +9,23 @@ import (
 	"fmt"
 )
 
-// Kind says what a caller can do about an error.
+// Kind classifies an error by how the caller should handle it.
 type Kind uint8
 
-// The kinds. Internal is the zero value, so that a forgotten kind is never mistaken for a milder one.
+// The error kinds. Internal is the zero value, so that a missing kind is never mistaken for a less severe
+// one.
 const (
-	Internal        Kind = iota // a defect of ours, or of what we stand on
-	Invalid                     // the request is wrong, and will be wrong again
-	Unauthenticated             // who asks is not proved
-	Denied                      // who asks is known, and may not
-	NotFound                    // what is asked for is not there
-	Conflict                    // somebody else changed it first: read again, decide again
-	Exhausted                   // a limit is reached
-	Unavailable                 // not now: try again, perhaps elsewhere
+	Internal        Kind = iota // a bug in iapmesh or in one of its dependencies
+	Invalid                     // the request is invalid, so retrying will not help
+	Unauthenticated             // the caller's identity could not be verified
+	Denied                      // the caller is authenticated but not authorized
+	NotFound                    // the requested object does not exist
+	Conflict                    // the object changed concurrently; reread it and retry
+	Exhausted                   // a limit has been reached
+	Unavailable                 // a temporary failure; retry later or on another node
 )
 
-// Kinds lists every kind.
+// Kinds returns all error kinds.
 func Kinds() []Kind {
 	return []Kind{Internal, Invalid, Unauthenticated, Denied, NotFound, Conflict, Exhausted, Unavailable}
 }
@@ -50,7 +52,7 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind(%d)", uint8(k))
 }
 
-// Error is an error of a kind. Its text is meant for the caller: it names no secret.
+// Error is an error with a [Kind]. Its message is shown to the caller, so it must not contain secrets.
 type Error struct {
 	Kind Kind
 	Err  error
@@ -59,12 +61,12 @@ type Error struct {
 func (e *Error) Error() string { return e.Err.Error() }
 func (e *Error) Unwrap() error { return e.Err }
 
-// New makes an error of a kind; format and args as in fmt.Errorf, %w included.
+// New returns an error of the given kind. It formats the message like fmt.Errorf, including %w.
 func New(kind Kind, format string, args ...any) error {
 	return &Error{Kind: kind, Err: fmt.Errorf(format, args...)}
 }
 
-// Wrap gives err a kind, whatever kind it had. A nil err stays nil.
+// Wrap returns err with the given kind, which overrides any existing kind. It returns nil if err is nil.
 func Wrap(kind Kind, err error) error {
 	if err == nil {
 		return nil
@@ -72,8 +74,8 @@ func Wrap(kind Kind, err error) error {
 	return &Error{Kind: kind, Err: err}
 }
 
-// KindOf returns the outermost kind in err's chain. An error without a kind is Internal, except a context's:
-// Unavailable.
+// KindOf returns the outermost kind in err's chain. If there is none, it returns Unavailable for a context
+// error and Internal for any other error.
 func KindOf(err error) Kind {
 	var e *Error
 	switch {
@@ -85,7 +87,7 @@ func KindOf(err error) Kind {
 	return Internal
 }
 
-// List takes apart what errors.Join joined; nil if there is no error.
+// List flattens the result of errors.Join into its individual errors. It returns nil if err is nil.
 func List(err error) []error {
 	if err == nil {
 		return nil
@@ -101,5 +103,5 @@ func List(err error) []error {
 	return out
 }
 
-// Is reports whether err is of the kind. No kind matches a nil error.
+// Is reports whether err has the given kind. It returns false if err is nil.
 func Is(err error, kind Kind) bool { return err != nil && KindOf(err) == kind }

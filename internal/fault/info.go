@@ -23,7 +23,7 @@ type described struct {
 
 func (d *described) Unwrap() error { return d.error }
 
-// WithCode gives err a specific code, and adds the objects that it concerns. A nil err stays nil.
+// WithCode attaches a specific code and the affected objects to err. It returns nil if err is nil.
 func WithCode(err error, code string, objects ...string) error {
 	if err == nil {
 		return nil
@@ -31,7 +31,7 @@ func WithCode(err error, code string, objects ...string) error {
 	return &described{err, Info{Code: code, Objects: objects}}
 }
 
-// About adds the objects that err concerns, and keeps its code. A nil err stays nil.
+// About attaches the affected objects to err without changing its code. It returns nil if err is nil.
 func About(err error, objects ...string) error { return WithCode(err, "", objects...) }
 
 // DefaultCode returns the code for errors of this kind that have no specific code, such as "not_found".

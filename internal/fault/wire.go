@@ -57,7 +57,7 @@ func (k Kind) HTTPStatus() int {
 	return http.StatusInternalServerError
 }
 
-// FromCode is the inverse of Code; what gRPC alone knows is folded into the nearest kind.
+// FromCode is the inverse of [Kind.Code]. A gRPC code without an exact equivalent maps to the closest kind.
 func FromCode(c codes.Code) Kind {
 	switch c {
 	case codes.InvalidArgument, codes.OutOfRange, codes.FailedPrecondition:
@@ -78,7 +78,7 @@ func FromCode(c codes.Code) Kind {
 	return Internal
 }
 
-// ToStatus turns an error into a gRPC status error with its kind, text and [Info]. A status error passes
+// ToStatus converts err to a gRPC status error with its kind, message and [Info]. A status error is returned
 // unchanged.
 func ToStatus(err error) error {
 	if err == nil || isStatus(err) {
@@ -158,7 +158,8 @@ func decodeInfo(s *status.Status) Info {
 	return info
 }
 
-// FromStatus turns a gRPC status error back into an error of a kind, with the server's text and [Info].
+// FromStatus converts a gRPC status error back to an error with a kind, and with the server's message and
+// [Info].
 func FromStatus(err error) error {
 	if err == nil {
 		return nil
@@ -170,7 +171,7 @@ func FromStatus(err error) error {
 	return &described{New(FromCode(s.Code()), "%s", s.Message()), decodeInfo(s)}
 }
 
-// UnaryServer is the interceptor that gives every unary answer its code.
+// UnaryServer is a unary server interceptor that converts errors with [ToStatus].
 func UnaryServer(
 	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
@@ -178,7 +179,7 @@ func UnaryServer(
 	return resp, ToStatus(err)
 }
 
-// StreamServer is the same for streams.
+// StreamServer is a stream server interceptor that converts errors with [ToStatus].
 func StreamServer(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	return ToStatus(handler(srv, ss))
 }

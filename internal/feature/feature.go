@@ -1,11 +1,12 @@
-// Package feature lists what each release has added to the replicated state, so that no node gets what it
-// cannot understand. Nodes report the names of their features. The leader (node/control/txn) finds the
-// features that a commit begins to use, and refuses the commit while a trusted node lacks one.
+// Package feature lists what each release has added to the replicated state, so that no node receives state
+// that it cannot understand. Nodes report the names of the features that they support. The leader
+// (node/control/txn) determines which features a commit would use for the first time, and rejects the commit
+// while any trusted node lacks one of them.
 //
-// Invariants. What 0.2 knows is no feature. A feature that was used once stays in use. The package does no
-// I/O. See docs/decisions/0051-one-feature-gate.md.
+// Release 0.2 is the baseline, so nothing that it supports is a feature. Once a feature has been used, it
+// stays in use. The package does no I/O. See docs/decisions/0051-one-feature-gate.md.
 //
-// Release 0.2 predates the gate, so quarantine and the version of node.json keep it out.
+// Release 0.2 predates the gate, so it is excluded by quarantine and by the version of node.json instead.
 package feature
 
 import (
@@ -21,54 +22,57 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// Format is the newest layout of the state and of a data directory that this program reads. 0.1 wrote format
-// 1 and 0.2 format 2, without saying so. Format 3 is format 2 with features in use, which it names.
+// Format is the newest format of the state and the data directory that this binary can read. Release 0.1
+// wrote format 1 and release 0.2 wrote format 2, but neither recorded the number. Format 3 is format 2 plus a
+// list of the features in use.
 const Format = 3
 
-// Feature is something that nodes of an older release do not understand, and what switches it on.
+// Feature describes a capability that nodes of an older release lack, and the changes that enable it.
 type Feature struct {
 	Name  string // lower-case letters, digits and dashes
-	Since string // the first release that has it, such as "0.3"
+	Since string // the first release that supports the feature, such as "0.3"
 
-	// Resources are new kinds and fields of mesh.yaml: "Database", "Route.allow.tools".
+	// Resources lists new kinds and fields of mesh.yaml, such as "Database" or "Route.allow.tools".
 	Resources []string
-	// Values are new values of older fields of mesh.yaml, as a regular expression for each field:
-	// "Route.upstreams.url": "^ssh://". A new word of the Cedar schema is a value of "Policy.cedar".
+	// Values maps existing fields of mesh.yaml to a regular expression that matches their new values, such as
+	// "Route.upstreams.url": "^ssh://". A new name in the Cedar schema is treated as a value of "Policy.cedar".
 	Values map[string]string
-	// UsedBy reports whether a resource uses the feature, where Resources and Values cannot say it: for a
-	// limit that was raised. It may be nil.
+	// UsedBy reports whether a resource uses the feature, for cases that Resources and Values cannot express,
+	// such as a raised limit. It may be nil.
 	UsedBy func(kind string, spec []byte) bool
-	// Records are new fields and enum values of the state's messages: "Node.dial_out", "ROLE_RECORDER".
+	// Records lists new fields and enum values in the state's protobuf messages, such as "Node.dial_out" or
+	// "ROLE_RECORDER".
 	Records []string
-	// Keys are new prefixes of the state. A kind of revocation is one: "revocation/email/".
+	// Keys lists new key prefixes in the state. Each kind of revocation has its own prefix, such as
+	// "revocation/email/".
 	Keys []string
-	// Optional are new Records and Keys that switch nothing on, because an older node decides correctly
-	// without them, and a leader of 0.2 may erase them.
+	// Optional lists new Records and Keys that do not enable the feature, because an older node makes correct
+	// decisions without them and a 0.2 leader may erase them.
 	Optional []string
-	// Explicit says that nothing in the state switches it on. A new mesh begins with it, and an owner enables
-	// it in an older one.
+	// Explicit indicates that no change to the state enables the feature automatically. It is enabled in a new
+	// mesh, and an owner must enable it in an existing mesh.
 	Explicit bool
 }
 
-// Table is the features of one program.
+// Table lists the features that a binary supports.
 type Table []Feature
 
-// Names lists the features, sorted.
+// Names returns the sorted names of all features.
 func (t Table) Names() []string {
 	return t.where(func(Feature) bool { return true })
 }
 
-// Of lists the features that a release has, sorted.
+// Of returns the sorted names of the features that a release supports.
 func (t Table) Of(release string) []string {
 	return t.where(func(f Feature) bool { return semver.Compare("v"+f.Since, "v"+release) <= 0 })
 }
 
-// Explicit lists the features that an owner enables, sorted.
+// Explicit returns the sorted names of the features that an owner must enable explicitly.
 func (t Table) Explicit() []string {
 	return t.where(func(f Feature) bool { return f.Explicit })
 }
 
-// CheckExplicit returns an error of kind Invalid unless the name is that of a feature that an owner enables.
+// CheckExplicit returns an Invalid error unless name is a feature that an owner can enable explicitly.
 func (t Table) CheckExplicit(name string) error {
 	if !slices.Contains(t.Explicit(), name) {
 		return fault.New(fault.Invalid, "feature %.50q: expected %s. Other features are enabled automatically "+
@@ -154,7 +158,7 @@ func (d *document) parse() {
 	}
 }
 
-// elements returns those of a list, or the value itself if it is no list.
+// elements returns the elements of a JSON array, or the value itself if it is not an array.
 func elements(value json.RawMessage) []json.RawMessage {
 	var list []json.RawMessage
 	if json.Unmarshal(value, &list) != nil {
@@ -168,7 +172,7 @@ func anyMatches(values []json.RawMessage, pattern *regexp.Regexp) bool {
 		for _, element := range elements(value) {
 			var text string
 			if json.Unmarshal(element, &text) != nil {
-				text = string(element) // a number or an object matches as it is written
+				text = string(element) // match numbers and objects by their JSON encoding
 			}
 			if pattern.MatchString(text) {
 				return true
@@ -178,7 +182,7 @@ func anyMatches(values []json.RawMessage, pattern *regexp.Regexp) bool {
 	return false
 }
 
-// OfRecord lists the features that a record of the state uses. m is nil if only its key is known.
+// OfRecord returns the features that a state record uses. m is nil if only the record's key is known.
 func (t Table) OfRecord(key string, m protoreflect.Message) []string {
 	set := map[string]bool{}
 	if m != nil {
@@ -199,6 +203,7 @@ func collect(m protoreflect.Message, set map[string]bool) {
 			set[string(enum.Values().ByNumber(v.Enum()).Name())] = true
 		}
 	}
+
 	for field, v := range m.Range {
 		set[string(m.Descriptor().Name())+"."+string(field.Name())] = true
 		switch {
@@ -216,18 +221,18 @@ func collect(m protoreflect.Message, set map[string]bool) {
 	}
 }
 
-// Missing lists those of wanted that are not in have.
+// Missing returns the names in wanted that are not in have.
 func Missing(wanted, have []string) []string {
 	return slices.DeleteFunc(slices.Clone(wanted), func(name string) bool { return slices.Contains(have, name) })
 }
 
-// Union lists the names of all lists, sorted, each once.
+// Union returns the names in all lists, sorted and without duplicates.
 func Union(lists ...[]string) []string {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(lists...))))
 }
 
-// Text names features in a sentence: "feature a", "features a, b". It leaves out Gate if there are others,
-// because nobody asks for that one.
+// Text formats feature names for a message, as in "feature a" or "features a, b". It omits Gate if there are
+// other names, because users never request Gate directly.
 func Text(names []string) string {
 	if asked := Missing(names, []string{Gate}); len(asked) > 0 {
 		names = asked
@@ -238,12 +243,13 @@ func Text(names []string) string {
 	return "features " + strings.Join(names, ", ")
 }
 
-// maxReported bounds the features of a node, which its record holds.
+// maxReported limits how many features a node may report, because they are stored in its node record.
 const maxReported = 128
 
 var nameRule = lazy.MustCompile(`^[a-z][a-z0-9-]{0,39}$`)
 
-// Validate checks the features that a node reports. They may be of a newer release.
+// Validate checks the number and syntax of the feature names that a node reports. It accepts unknown names,
+// because the node may run a newer release.
 func Validate(names []string) error {
 	if len(names) > maxReported {
 		return fault.New(fault.Invalid, "features: too many (%d; the limit is %d)", len(names), maxReported)

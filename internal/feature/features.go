@@ -1,15 +1,16 @@
 package feature
 
-// Gate is the feature of the gate itself: a node reports its features, and refuses to decide by a state that
-// it does not understand. It is in use as soon as any other feature is.
+// Gate is the feature gate itself: a node reports its features, and refuses to make decisions from a state
+// that it does not understand. Gate is in use as soon as any other feature is.
 const Gate = "feature-gate"
 
-// Reauthentication is that a node asks a revoked user for their credentials. Nothing switches it on, because
-// no revocation may be refused: the command that revokes a user warns of the nodes that lack it.
+// Reauthentication means that a node requires a revoked user to enter their credentials again. It is not
+// gated, because a revocation must never be rejected. Instead, the command that revokes a user warns about
+// the nodes that lack the feature.
 const Reauthentication = "reauthentication"
 
-// AddedRole is that a node starts with the role aggregator although it joined without. Nothing switches it
-// on: only the node that gets the role needs it.
+// AddedRole means that a node can start with the aggregator role even if it joined without that role. It is
+// not gated, because only the node that gains the role needs it.
 const AddedRole = "added-role"
 
 // StrictGroupsDigest means that a node accepts sessions with policy.Set.StrictGroupsDigest. Older nodes treat
@@ -23,64 +24,67 @@ const PartialGroups = "partial-groups"
 // ZoneEditors means that teams can edit the routes of a delegated zone.
 const ZoneEditors = "zone-editors"
 
-// AuditStore is that aggregators keep the audit log in packs with an index, and copy it from each other. No
-// field switches it on: a new mesh begins with it, and in an older one an owner enables it.
+// AuditStore means that aggregators store the audit log in indexed packs, and replicate it from each other.
+// It is enabled in a new mesh, and an owner must enable it explicitly in an existing mesh.
 const AuditStore = "audit-store"
 
-// FormerNodes is that only control nodes and aggregators keep the records of proxies that left long ago. A
-// new mesh begins with it, and in an older one an owner enables it.
+// FormerNodes means that only control nodes and aggregators keep the records of proxies that left long ago.
+// It is enabled in a new mesh, and an owner must enable it explicitly in an existing mesh.
 const FormerNodes = "former-nodes"
 
-// ManySecrets is that a mesh has more secrets than one commit can encrypt again. The administrator who sets
-// the 65th switches it on. The earlier keys of a recipient group switch nothing on, because a revocation
-// writes them: without the feature they are only for the files of ACME (docs/decisions/0002).
+// ManySecrets means that a mesh can have more secrets than a single commit can re-encrypt. Setting the 65th
+// secret enables it. Storing a recipient group's earlier keys does not enable it, because revocations write
+// those keys. Without the feature, the earlier keys are used only for ACME files (docs/decisions/0002).
 const ManySecrets = "many-secrets"
 
-// RegionSecrets is that a secret is only for the proxies of one region. The administrator who sets the first
-// one switches it on.
+// RegionSecrets means that a secret can be restricted to the proxies of one region. Setting the first such
+// secret enables it.
 const RegionSecrets = "region-secrets"
 
-// DepartureGrace is that a proxy decrypts with earlier hand-off secrets. Nothing switches it on: while a node
-// lacks it, a new secret encrypts at once (docs/decisions/0077).
+// DepartureGrace means that a proxy can decrypt with earlier hand-off secrets. It is not gated. While any
+// node lacks it, a new secret is used for encryption immediately (docs/decisions/0077).
 const DepartureGrace = "departure-grace"
 
-// MemberKeys is that the key of a recipient group, encrypted for a member, is stored apart from the group's
-// record (docs/decisions/0002). The leader writes such records only once it is enabled. They pass no gate of
-// their own, because a revocation writes them.
+// MemberKeys means that each member's encrypted copy of a recipient group's key is stored separately from the
+// group's record (docs/decisions/0002). The leader writes these copies only after the feature is enabled. The
+// writes themselves are not gated, because revocations perform them.
 const MemberKeys = "member-keys"
 
-// AuditLogEnd is that a node says how far its audit log reaches. Nothing switches it on: a verification says
-// of the nodes that lack it that their ends are unknown.
+// AuditLogEnd means that a node reports where its audit log ends. It is not gated. For nodes that lack it,
+// audit verification reports that the end of the log is unknown.
 const AuditLogEnd = "audit-log-end"
 
-// AuditFacts means that a node's audit searches use package auditfacts and report their coverage. Nothing
-// switches it on: a search warns about the nodes that lack it.
+// AuditFacts means that a node's audit searches use package auditfacts and report their coverage. It is not
+// gated. A search warns about the nodes that lack it.
 const AuditFacts = "audit-facts"
 
-// BlockAddress is that a block also holds for the user's e-mail address. Nothing switches it on, because no
-// block may be refused: the command names the nodes that lack it.
+// BlockAddress means that a block also applies to the user's email address. It is not gated, because a block
+// must never be rejected. Instead, the command lists the nodes that lack the feature.
 const BlockAddress = "block-address"
 
-// Consents is that a node refuses the access tokens of an MCP client whose consent has ended. Nothing
-// switches it on, because no revocation may be refused: the command names the nodes that lack it.
+// Consents means that a node rejects the access tokens of an MCP client whose consent has ended. It is not
+// gated, because a revocation must never be rejected. Instead, the command lists the nodes that lack the
+// feature.
 const Consents = "mcp-consents"
 
-// NameIDDefaults is that a node asks the SAML providers that 0.2 has stored as 0.2 did. Nothing switches it
-// on: the leader writes its record during the upgrade.
+// NameIDDefaults means that a node keeps release 0.2's NameID request for the SAML providers that 0.2 stored.
+// It is not gated, because the leader writes the feature's record during the upgrade.
 const NameIDDefaults = "name-id-defaults"
 
-// Entrance is that proxies with dial_out reach all nodes over the port for users. Settings switch it on.
+// Entrance means that proxies with dial_out reach all nodes through the user-facing HTTPS port. Setting
+// Settings.entrance enables it.
 const Entrance = "entrance"
 
-// Relay is that a node reaches proxies behind NAT through other proxies, and relays for others. Nothing
-// switches it on: such a proxy connects to each node that lacks it (docs/decisions/0064).
+// Relay means that a node can reach proxies behind NAT through other proxies, and can relay for other nodes.
+// It is not gated. A proxy behind NAT connects directly to each node that lacks it (docs/decisions/0064).
 const Relay = "relay"
 
-// LongAbsence is that a private proxy may be off for as long as its key says, and then serves only with the
-// present state. The administrator who issues the first such key switches it on.
+// LongAbsence means that a private proxy may stay offline for as long as its provisioning key allows, and
+// then serves only after catching up with the current state. Issuing the first such key enables it.
 const LongAbsence = "long-absence"
 
-// StepUp is that rules can demand a class of authentication, and that a sign-in asks for what a rule demands.
+// StepUp means that rules can require an authentication context class (ACR), and that a sign-in requests the
+// class that a rule requires.
 const StepUp = "step-up"
 
 // MCPEndpoints limits the tool rules of a new MCP route without a path to the conventional endpoints. Older
@@ -91,20 +95,21 @@ const MCPEndpoints = "mcp-endpoints"
 // Older nodes reject a configuration in which any route sets such a header, so the first one enables it.
 const AppHeaders = "app-headers"
 
-// Devices is that sessions carry a managed device, which rules can demand and administrators can revoke.
+// Devices means that a session can identify a managed device, which rules can require and administrators can
+// revoke.
 const Devices = "devices"
 
-// ShorterGrants is that an approver can grant less time than was asked for. The leader allows that only while
-// all nodes have it. Nothing switches it on, because an approver must not end the way back: an older node
-// ends such a membership on time.
+// ShorterGrants means that an approver can grant less time than was requested. The leader allows this only
+// while all nodes support the feature. A shorter grant does not enable the feature, because an approver must
+// not be able to prevent a rollback. An older node still expires such a membership on time.
 const ShorterGrants = "shorter-grants"
 
-// OfflineSignIns means that a leader lists the sign-ins that it ends. Nothing switches it on: proxies renew
-// expired tokens without a leader only while every control node has it (docs/decisions/0099).
+// OfflineSignIns means that the leader records the sign-ins that it terminates. It is not gated. Proxies
+// renew expired tokens without a leader only while every control node supports it (docs/decisions/0099).
 const OfflineSignIns = "offline-sign-ins"
 
-// All returns the features of this program. To add one, add a row: docs/adding-a-feature.md. A released row
-// never changes, because nodes report only its name.
+// All returns the features that this binary supports. See docs/adding-a-feature.md for how to add one. A
+// released entry must never change, because nodes report only its name.
 func All() Table {
 	return Table{
 		{Name: Gate, Since: "0.3", Keys: []string{"meta/format"}, Optional: []string{"Node.features"},

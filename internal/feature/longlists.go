@@ -2,11 +2,12 @@ package feature
 
 import "encoding/json"
 
-// What release 0.2 can read.
+// The size limits of release 0.2.
 const (
 	oldRouteBytes = 256 << 10
-	oldRuleBytes  = 64 << 10 // of all lists of a rule, with 4 bytes more for each value
-	// A condition had at most 4,096 terms: one for each address, and 7 or 8 others.
+	oldRuleBytes  = 64 << 10 // total for a rule's lists, plus 4 bytes per value
+	// Release 0.2 limits a condition to 4,096 terms. Each email address takes one, and the rest of the rule
+	// takes 7 or 8.
 	oldAllowEmails = 4089
 	oldDenyEmails  = 4088
 )
@@ -19,11 +20,14 @@ func hasLongLists(kind string, spec []byte) bool {
 	if len(spec) > oldRouteBytes {
 		return true
 	}
-	type rule struct{ Emails, Methods, Paths, IPs, Hours []string } // emails excludes other lists of users
+
+	// A rule with emails cannot have other lists of users.
+	type rule struct{ Emails, Methods, Paths, IPs, Hours []string }
 	var route struct{ Allow, Deny []rule }
 	if json.Unmarshal(spec, &route) != nil {
 		return false
 	}
+
 	tooLong := func(rules []rule, emails int) bool {
 		for _, r := range rules {
 			size := 0

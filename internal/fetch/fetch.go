@@ -1,6 +1,7 @@
-// Package fetch gets documents over HTTPS from identity providers and from the platforms of services. They
-// may be slow, broken or hostile: every answer has a limit in size and time, and redirects are not followed,
-// because the configuration and discovery documents say where a document is.
+// Package fetch downloads documents over HTTPS from identity providers and from the platforms that services
+// run on. These servers may be slow, broken or hostile, so every response has a size limit and a timeout.
+// Redirects are not followed, because the configuration and discovery documents give each document's
+// location.
 package fetch
 
 import (
@@ -24,8 +25,8 @@ const (
 	timeout   = 15 * time.Second
 )
 
-// NewClient makes a client that trusts the CAs of a PEM text; if it is empty, those of the system. patience
-// is by how much a server may take longer than usual.
+// NewClient returns a client that trusts the PEM-encoded CAs in ca, or the system roots if ca is empty. The
+// patience argument is added to the default dial, handshake and response timeouts.
 func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if ca != "" {
@@ -34,6 +35,7 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 			return nil, fault.New(fault.Invalid, "ca: no PEM certificate found")
 		}
 	}
+
 	return &http.Client{
 		Timeout: timeout + patience,
 		CheckRedirect: func(*http.Request, []*http.Request) error {
@@ -53,16 +55,16 @@ func NewClient(ca string, patience time.Duration) (*http.Client, error) {
 	}, nil
 }
 
-// ForBackground returns a copy of a client of NewClient for many concurrent requests that no user waits for.
-// The copy has its own connections, and waits for each response until the timeout.
+// ForBackground returns a copy of a [NewClient] client, tuned for many concurrent background requests. The
+// copy has its own connection pool, and waits up to timeout for each response.
 func ForBackground(client *http.Client, timeout time.Duration) *http.Client {
 	transport := client.Transport.(capped).Clone()
 	transport.ResponseHeaderTimeout = timeout
-	transport.MaxIdleConnsPerHost = 512 // as many calls as the leader makes at once
+	transport.MaxIdleConnsPerHost = 512 // matches the leader's number of concurrent calls
 	return &http.Client{Timeout: timeout, CheckRedirect: client.CheckRedirect, Transport: capped{transport}}
 }
 
-// capped bounds answers: most libraries read all there is.
+// capped limits the size of response bodies, because most libraries read them without a limit.
 type capped struct{ *http.Transport }
 
 func (c capped) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -87,7 +89,7 @@ func (b *cappedBody) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Get fetches a document with a client of NewClient. Its errors are Unavailable.
+// Get fetches a document using a client from [NewClient]. All errors have kind Unavailable.
 func Get(ctx context.Context, client *http.Client, at string) ([]byte, error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, at, http.NoBody)
 	if err != nil {
@@ -108,7 +110,7 @@ func Get(ctx context.Context, client *http.Client, at string) ([]byte, error) {
 	return body, nil
 }
 
-// JSON fetches and decodes a JSON document. Its errors are Unavailable.
+// JSON fetches and decodes a JSON document. All errors have kind Unavailable.
 func JSON(ctx context.Context, client *http.Client, at string, into any) error {
 	body, err := Get(ctx, client, at)
 	if err != nil {
@@ -120,7 +122,7 @@ func JSON(ctx context.Context, client *http.Client, at string, into any) error {
 	return nil
 }
 
-// HTTPS parses an https URL without a user; nil for any other text.
+// HTTPS parses s as an https URL without userinfo. It returns nil if s is anything else.
 func HTTPS(s string) *url.URL {
 	u, err := url.Parse(s)
 	if err != nil || u.Scheme != "https" || u.Host == "" || u.User != nil {
@@ -129,7 +131,7 @@ func HTTPS(s string) *url.URL {
 	return u
 }
 
-// WithoutAddress strips the request's URL off an error: it may carry a code.
+// WithoutAddress removes the request URL from an error, because the URL may contain an authorization code.
 func WithoutAddress(err error) error {
 	if failed, ok := errors.AsType[*url.Error](err); ok {
 		return failed.Err

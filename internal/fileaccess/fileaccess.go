@@ -1,6 +1,7 @@
-// Package fileaccess finds files that the user of a node cannot open, such as those that a command leaves
-// behind when root runs it. It goes by owners and modes, so root can ask on behalf of another user. It sees
-// ACLs only for the user of this process, so its results are warnings and never a reason to refuse a start.
+// Package fileaccess finds files that the user running a node cannot open, such as files left behind by a
+// command run as root. It checks owners and modes, so root can run the check on behalf of another user. It
+// takes ACLs into account only for the current user, so its results are warnings and must never prevent a
+// node from starting.
 package fileaccess
 
 import (
@@ -16,7 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/phrase"
 )
 
-// entryBudget is how many entries of a data directory one inspection looks at, the shallow ones first. An
+// entryBudget limits how many data directory entries one check inspects, in breadth-first order. An
 // aggregator may have millions of files.
 const entryBudget = 4096
 
@@ -32,18 +33,19 @@ type User struct {
 	UID  int
 	GIDs []int
 
-	// kernelAllows is access(2). It is nil unless this process runs as the user.
+	// kernelAllows calls access(2). It is nil unless this process runs as the user.
 	kernelAllows func(path string, want fs.FileMode) bool
 }
 
-// NodeUser returns the user who runs the node of a data directory: the user of this process or, for root, the
-// owner of the directory. It returns false if that is root, or if the system has no numeric users.
+// NodeUser returns the user that runs the node for dataDir. This is the current user, or the directory's
+// owner if the current user is root. It returns false if the result would be root, or if the system has no
+// numeric user IDs.
 func NodeUser(dataDir string) (User, bool) {
 	if os.Geteuid() == 0 {
 		return OwnerForRoot(dataDir)
 	}
 
-	groups, _ := os.Getgroups() // without them, only the primary group counts
+	groups, _ := os.Getgroups() // on error, use only the primary group
 	self := User{UID: os.Geteuid(), GIDs: append(groups, os.Getegid()), kernelAllows: kernelAllows}
 	return self, self.UID > 0
 }
@@ -64,7 +66,7 @@ func OwnerForRoot(dir string) (User, bool) {
 	if err != nil {
 		return owner, true
 	}
-	groups, _ := account.GroupIds() // without them, only the group of the directory counts
+	groups, _ := account.GroupIds() // on error, use only the directory's group
 	for _, text := range groups {
 		id, err := strconv.Atoi(text)
 		if err == nil {
@@ -74,7 +76,7 @@ func OwnerForRoot(dir string) (User, bool) {
 	return owner, true
 }
 
-// Name is the user's name, or the number if there is no account.
+// Name returns the user's name, or the numeric UID if the user has no account.
 func (u User) Name() string {
 	id := strconv.Itoa(u.UID)
 	account, err := user.LookupId(id)
@@ -163,8 +165,9 @@ func (u User) blockedIn(root string) (blocked []string) {
 	return blocked
 }
 
-// mayUse reports whether the node can do with an entry what it needs to. It replaces the files at the top of
-// its directory by renaming, and opens those below for writing, unless it has made them read-only itself.
+// mayUse reports whether the user has the permissions that a node needs for a directory entry. A node
+// replaces top-level files by renaming, so it only needs to read them. It opens files in subdirectories for
+// writing, unless it made them read-only itself.
 func (u User) mayUse(path string, entry fs.FileInfo, atTop bool) bool {
 	uid, _, _ := system.Owner(entry)
 	switch {
@@ -178,7 +181,8 @@ func (u User) mayUse(path string, entry fs.FileInfo, atTop bool) bool {
 	return u.may(path, entry, read|write)
 }
 
-// list returns up to limit entries. A running node creates and deletes files meanwhile, so errors are normal.
+// list returns up to limit entries of dir. It ignores errors, because a running node creates and deletes
+// files concurrently.
 func list(dir string, limit int) []fs.FileInfo {
 	f, err := os.Open(dir)
 	if err != nil {

@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// kernelAllows reports whether this process has these permissions. A file that has just been deleted is no
-// obstacle either.
+// kernelAllows reports whether this process has the given permissions on path. It also returns true if the
+// file has just been deleted.
 func kernelAllows(path string, want fs.FileMode) bool {
 	err := syscall.Access(path, uint32(want))
 	return err == nil || errors.Is(err, fs.ErrNotExist)

@@ -2,5 +2,5 @@ package fileaccess
 
 import "io/fs"
 
-// kernelAllows is never asked on Windows, where files have no numeric owner.
+// kernelAllows is never called on Windows, where files have no numeric owner.
 func kernelAllows(string, fs.FileMode) bool { return true }

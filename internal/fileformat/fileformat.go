@@ -1,7 +1,7 @@
-// Package fileformat tells a file that a newer iapmesh wrote from one that is damaged. A reader may repair
-// or replace a damaged file. It must leave a newer one as it is, and stop.
+// Package fileformat distinguishes a file written by a newer iapmesh from a corrupt file. A reader may repair
+// or replace a corrupt file, but it must leave a newer file untouched and stop.
 //
-// A JSON file tells its format in the field "version". A file without this field has format 1.
+// A JSON file declares its format in the "version" field. A file without this field has format 1.
 package fileformat
 
 import (
@@ -14,10 +14,10 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ErrNewer is in every error of this package.
+// ErrNewer is wrapped by every error that this package returns.
 var ErrNewer = errors.New("written by a newer iapmesh")
 
-// Check fails if version is above newest, the highest format that the caller reads.
+// Check returns an error if version is greater than newest, the highest format that the caller can read.
 func Check(version, newest uint64) error {
 	if version <= newest {
 		return nil
@@ -26,8 +26,9 @@ func Check(version, newest uint64) error {
 		ErrNewer, version, newest)
 }
 
-// CheckJSON is Check for the field "version". Call it before you decode the other fields: a newer format may
-// give them other types. It leaves other problems of the data to the caller's decoder.
+// CheckJSON calls [Check] on the "version" field of data. Call it before decoding the other fields, because a
+// newer format may change their types. It leaves any other problem in data for the caller's decoder to
+// report.
 func CheckJSON(data []byte, newest uint64) error {
 	var head struct {
 		Version uint64 `json:"version"`
@@ -38,11 +39,11 @@ func CheckJSON(data []byte, newest uint64) error {
 	return Check(head.Version, newest)
 }
 
-// maxFile is more than any of the JSON files has.
+// maxFile is a read limit, in bytes, that exceeds the size of any of the JSON files.
 const maxFile = 4 << 20
 
-// CheckFile is CheckJSON for a file that is about to be used or replaced. A file that is missing or cannot be
-// read passes.
+// CheckFile calls [CheckJSON] on a file that is about to be used or replaced. It returns nil if the file is
+// missing or unreadable.
 func CheckFile(path string, newest uint64) error {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		return nil //nolint:nilerr // the caller reports it, if it needs the file
@@ -52,7 +53,7 @@ func CheckFile(path string, newest uint64) error {
 		return nil //nolint:nilerr // as above
 	}
 	defer f.Close()
-	data, _ := io.ReadAll(io.LimitReader(f, maxFile)) // a part of a file is no JSON
+	data, _ := io.ReadAll(io.LimitReader(f, maxFile)) // truncated data is invalid JSON, so it passes
 	if err := CheckJSON(data, newest); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}

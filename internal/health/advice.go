@@ -6,15 +6,16 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Advice is what belongs to a kind of warning.
+// Advice describes a kind of warning and how to resolve it.
 type Advice struct {
-	Title   string // %s in it is the node, key, route, region, host or provider
-	Meaning string // for users
+	Title   string // %s is replaced by the node, key, route, region, host or provider
+	Meaning string // the impact on users
 	Do      string
-	Urgent  bool // users are refused or will be soon, or a node may be stolen
+	Urgent  bool // users are being denied or soon will be, or a node may be stolen
 }
 
-// AdviceFor returns the advice for a kind of warning, also for one that only a newer leader knows.
+// AdviceFor returns the advice for a kind of warning. It returns generic advice for a kind that only a newer
+// leader knows.
 func AdviceFor(kind iapmeshv1.WarningKind) Advice {
 	if a, known := advice[kind]; known {
 		return a
@@ -22,7 +23,7 @@ func AdviceFor(kind iapmeshv1.WarningKind) Advice {
 	return Advice{Title: "Warning from the leader", Do: "use a newer version of iapmesh to see the details."}
 }
 
-// CutOffRemedy says what to do about nodes that are running, but do not report to the leader.
+// CutOffRemedy is the remedy for nodes that are running but not reporting to the leader.
 const CutOffRemedy = "check the firewall, routes and MTU between the cut-off nodes and the control nodes' " +
 	"mesh ports. Until then, repeat each revocation with --address, or stop those nodes"
 
@@ -55,8 +56,8 @@ func AdviceAbout(w *iapmeshv1.Warning) Advice {
 	return a
 }
 
-// advice has a row for each kind of warning.
-var advice = map[iapmeshv1.WarningKind]Advice{ // never written
+// advice holds the advice for each kind of warning.
+var advice = map[iapmeshv1.WarningKind]Advice{ // read-only
 	iapmeshv1.WarningKind_WARNING_KIND_RESTORATION: {"The mesh was restored from a snapshot",
 		"No users are served until the restore is confirmed.",
 		"review the list of what the restore would allow again, then confirm it.", true},

@@ -9,10 +9,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Area is a part of a user's way that doctor checks.
+// Area is a category of doctor's checks, such as DNS or certificates.
 type Area string
 
-// The areas.
+// The areas that doctor checks.
 const (
 	AreaWarnings     Area = "warnings"
 	AreaQuorum       Area = "quorum"
@@ -28,13 +28,13 @@ const (
 	AreaProfiles     Area = "profiles"
 )
 
-// Areas lists them in the order in which they are shown.
+// Areas returns all areas in display order.
 func Areas() []Area {
 	return []Area{AreaWarnings, AreaQuorum, AreaNodes, AreaVersions, AreaClocks, AreaDNS, AreaCertificates,
 		AreaProviders, AreaUpstreams, AreaAggregators, AreaKeys, AreaProfiles}
 }
 
-// Topic says what a check examines. Every check has one, so every check has a code.
+// Topic identifies what a check examines. Every check requires a Topic, which ensures that it has a code.
 type Topic struct {
 	code, label string
 	objects     []string
@@ -43,17 +43,17 @@ type Topic struct {
 // About returns a topic. The label is for people and may be shortened, but the objects must be complete.
 func About(code, label string, objects ...string) Topic { return Topic{code, label, objects} }
 
-// OK is a check that has proved what it says.
+// OK returns a passed check. The formatted text states what was verified.
 func (a Area) OK(t Topic, format string, args ...any) *iapmeshv1.Check {
 	return a.check(iapmeshv1.CheckResult_CHECK_RESULT_OK, t, fmt.Sprintf(format, args...), "")
 }
 
-// Finding is a check that has found a fault.
+// Finding returns a check that found a problem.
 func (a Area) Finding(t Topic, cause, remedy string) *iapmeshv1.Check {
 	return a.check(iapmeshv1.CheckResult_CHECK_RESULT_FINDING, t, cause, remedy)
 }
 
-// NotChecked is a check without a result. The remedy says how to get one.
+// NotChecked returns a check that could not be completed. The remedy explains how to complete it.
 func (a Area) NotChecked(t Topic, cause, remedy string) *iapmeshv1.Check {
 	return a.check(iapmeshv1.CheckResult_CHECK_RESULT_NOT_CHECKED, t, cause, remedy)
 }
@@ -65,7 +65,8 @@ func (a Area) check(result iapmeshv1.CheckResult, t Topic, cause, remedy string)
 
 const maxText = 600 // bytes
 
-// Clip shortens a text that others may have written, and makes it valid UTF-8, so that it can be sent.
+// Clip truncates untrusted text to maxText bytes and replaces invalid UTF-8, so that the text can be sent in
+// a message.
 func Clip(text string) string {
 	if len(text) > maxText {
 		text = strings.ToValidUTF8(text[:maxText-len("…")], "?") + "…"
@@ -73,7 +74,7 @@ func Clip(text string) string {
 	return strings.ToValidUTF8(text, "?")
 }
 
-// profileNotice is how long before its end a profile is a finding.
+// profileNotice is how long before a profile expires that doctor starts reporting it as a finding.
 const profileNotice = 14 * 24 * time.Hour
 
 // CheckProfile checks when the profile of an administrator expires.

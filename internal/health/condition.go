@@ -2,15 +2,15 @@ package health
 
 import iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 
-// Condition is how a node is doing, as the CLI and the console report it.
+// Condition is a node's health, as reported by the CLI and the console.
 type Condition int
 
 // The conditions of a node. The first one that applies wins.
 const (
-	Inactive    Condition = iota // it is joining, quarantined or no longer a member
-	Silent                       // it does not report to the leader
-	Unreachable                  // it reports, but the leader cannot connect to it
-	Behind                       // it lacks recent changes
+	Inactive    Condition = iota // joining, quarantined or no longer a member
+	Silent                       // not reporting to the leader
+	Unreachable                  // reporting, but the leader cannot connect to the node
+	Behind                       // missing recent changes
 	UpToDate
 )
 

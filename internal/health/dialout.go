@@ -7,10 +7,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// MaxLinks is how many nodes the report of a proxy that dials out names.
+// MaxLinks is the maximum number of nodes listed in a dial-out proxy's report.
 const MaxLinks = 32
 
-// Connected says to how many nodes a proxy that dials out has connections.
+// Connected describes a dial-out proxy's connections, as in "connected to 2 of 3 nodes".
 func Connected(r *iapmeshv1.DialOutReport) string {
 	return fmt.Sprintf("connected to %d of %s", r.GetConnected(), phrase.Count(r.GetWanted(), "node"))
 }

@@ -9,13 +9,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// JoinKeyWarnings are about the keys that a new disk or an added machine would join with, in the last quarter
-// of their lives and after. They end when a key is rotated or revoked, or has no node any more.
+// JoinKeyWarnings returns a warning for each reusable join key that has expired or is in the last quarter of
+// its lifetime. New machines, and machines with a new disk, need such a key to join. The warning clears when
+// the key is rotated or revoked, or has no nodes left.
 func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warning) {
 	bound := map[string][]string{}
 	for _, n := range s.TrustedNodes() {
 		bound[n.BoundKey] = append(bound[n.BoundKey], n.Name)
 	}
+
 	for id, nodes := range bound {
 		k := s.Keys[id]
 		if k == nil || !isForLaterJoins(k) || k.ExpiresAt.Sub(now) >= k.ExpiresAt.Sub(k.NotBefore)/4 {
@@ -32,8 +34,9 @@ func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warni
 	return out
 }
 
-// isForLaterJoins reports whether only time stops a key. One with a schedule has a warning of its own, and
-// the one that a mesh begins with is meant to end after a day.
+// isForLaterJoins reports whether k is meant for future joins, and only expiry would prevent them. It
+// excludes keys with a rotation schedule, which have their own warning, and the bootstrap key, which is meant
+// to expire after a day.
 func isForLaterJoins(k *keyring.Key) bool {
 	first := keyring.BootstrapRequest(nil, "", k.NotBefore)
 	oneOff := k.Name == first.Name && k.MaxUses == *first.MaxUses &&
@@ -42,7 +45,8 @@ func isForLaterJoins(k *keyring.Key) bool {
 		(k.MaxUses == 0 || k.Uses < k.MaxUses)
 }
 
-// OwnerWarnings is about the owner whose profile lasts longest, in the last quarter of its life and after.
+// OwnerWarnings returns a warning if even the owner profile that expires last has expired or is in the last
+// quarter of its lifetime.
 func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 	var last *keyring.Admin
 	for _, a := range s.Admins {
@@ -54,6 +58,7 @@ func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 	if last == nil || last.ExpiresAt.Sub(now) >= keyring.AdminLife/4 {
 		return nil
 	}
+
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_OWNER_PROFILE, Subject: last.Name,
 		Command: "iapmesh admin renew",
 		Text: fmt.Sprintf("the profile of owner %s %s, and no other owner's profile is valid for longer", last.Name,

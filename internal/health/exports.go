@@ -6,7 +6,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What an aggregator's report may hold about its audit exports.
+// Limits on the audit exports listed in an aggregator's report.
 const (
 	maxExports     = 32
 	maxExportError = 300 // bytes

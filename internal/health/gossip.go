@@ -2,12 +2,13 @@ package health
 
 import "github.com/iapmesh/iapmesh/keyring"
 
-// MaxGossipGaps is how many nodes a report names as missing from gossip. They are the missing nodes with the
-// newest certificates. The leader relies on this limit and this order, which are the same since release 0.4.
+// MaxGossipGaps is the maximum number of nodes that a report lists as missing from gossip. The report lists
+// the missing nodes with the newest certificates. The leader relies on this limit and order, which have not
+// changed since release 0.4.
 const MaxGossipGaps = 8
 
-// Gossips reports whether two nodes should reach each other by gossip: those of one region do, and control
-// nodes. Proxies that dial out or are private take no part in it.
+// Gossips reports whether two nodes should gossip with each other, which is the case if they are in the same
+// region or are both control nodes. Dial-out and private proxies do not gossip.
 func Gossips(a, b *keyring.Node) bool {
 	takesPart := func(n *keyring.Node) bool {
 		return n != nil && n.State == keyring.NodeActive && !n.Private && !n.Addresses.DialOut

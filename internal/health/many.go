@@ -14,18 +14,19 @@ const (
 	// ManyNodes is the largest mesh whose status lists each node, and whose complete status has each
 	// node's warnings. Nodes that have left or were revoked do not count.
 	ManyNodes = 50
-	// MaxOfKind is how many warnings or checks of one kind stand by themselves, where more become one.
+	// MaxOfKind is the maximum number of warnings or checks of one kind that are listed individually. Above it,
+	// they are merged into one.
 	MaxOfKind = 5
 )
 
-// The subjects of a warning that stands for many. No name has a space.
+// The subjects of merged warnings. They cannot collide with a name, because names contain no spaces.
 const (
 	SubjectManyNodes   = "many nodes"
 	SubjectManyRegions = "many regions"
 )
 
-// MergeNodeWarnings replaces many warnings with one code about nodes by one. regionOf is the region of a
-// warning's node; empty if the warning must stand by itself.
+// MergeNodeWarnings merges node warnings that share a code into a single warning, if there are more than
+// MaxOfKind. regionOf returns the region of a warning's node, or "" if the warning must not be merged.
 func MergeNodeWarnings(
 	all []*iapmeshv1.Warning, regionOf func(*iapmeshv1.Warning) string,
 ) []*iapmeshv1.Warning {
@@ -49,7 +50,8 @@ func MergeNodeWarnings(
 	})
 }
 
-// MergeRegionWarnings is the same for those of the warnings that are about a region.
+// MergeRegionWarnings is like [MergeNodeWarnings], but merges region warnings, which the about function
+// selects.
 func MergeRegionWarnings(all []*iapmeshv1.Warning, about func(*iapmeshv1.Warning) bool) []*iapmeshv1.Warning {
 	return merge(all, about, SubjectManyRegions, func(same []*iapmeshv1.Warning) string {
 		regions := make([]string, len(same))
@@ -99,7 +101,8 @@ func merge(
 	return out
 }
 
-// RegionRank orders regions: first those that serve nobody, then those with a node that does not work.
+// RegionRank returns a sort key for a region. Regions with no serving proxy come first, followed by regions
+// with a node that is down.
 func RegionRank(r *iapmeshv1.RegionStatus) int {
 	switch {
 	case r.Proxies > 0 && r.Serving == 0:

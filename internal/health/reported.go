@@ -7,7 +7,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What a node's report may hold of its own warnings.
+// Limits on the warnings that a node includes in its report.
 const (
 	MaxReported       = 32 // warnings of all kinds
 	maxReportedOfKind = 16

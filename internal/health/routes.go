@@ -6,11 +6,12 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RouteWarning says that some routes, at least one, cannot be served. The first is its subject.
+// RouteWarning returns a warning that routes cannot be served. routes must not be empty, and its first
+// element becomes the subject.
 func RouteWarning(routes []string, cause string) *iapmeshv1.Warning {
 	return &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_ROUTE, Subject: routes[0],
 		Objects: diag.Route.Refs(routes...), Text: Routes(routes) + " cannot be served: " + cause}
 }
 
-// Routes writes "route wiki" and "routes a, b, c and 2 more".
+// Routes formats route names for a message, as in "route wiki" or "routes a, b, c and 2 more".
 func Routes(names []string) string { return phrase.Noun(len(names), "route") + " " + Some(names) }

@@ -6,8 +6,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// SignInsThatEnd says who must sign in again when nodes are revoked or quarantined; empty: none of them is a
-// proxy. node/signins decides it.
+// SignInsThatEnd returns a message that explains which users must sign in again after nodes are revoked or
+// quarantined. It returns "" if none of the nodes is a proxy. Package node/signins implements the behavior.
 func SignInsThatEnd(changes ...*iapmeshv1.NodeChange) (text string) {
 	const skew = " This includes sign-ins up to a minute after the change."
 	where := "this proxy"

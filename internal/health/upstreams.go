@@ -10,12 +10,13 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// MaxUpstreams is how many upstreams a node names in one report.
+// MaxUpstreams is the maximum number of upstreams that a node lists in one report.
 const MaxUpstreams = 4096
 
 const hashSize = 4 // bytes
 
-// Upstreams is a set of upstreams. It holds short hashes, because every proxy reports one each second.
+// Upstreams is a set of upstreams. It stores short hashes, because every proxy reports such a set every
+// second.
 type Upstreams map[[hashSize]byte]bool
 
 func hashOf(route, url string) [hashSize]byte {
@@ -23,13 +24,13 @@ func hashOf(route, url string) [hashSize]byte {
 	return [hashSize]byte(sum[:])
 }
 
-// Add adds an upstream of a route. Its URL has no slash at the end.
+// Add adds a route's upstream to the set. The URL must not have a trailing slash.
 func (u Upstreams) Add(route, url string) { u[hashOf(route, url)] = true }
 
 // Has reports whether an upstream was added.
 func (u Upstreams) Has(route, url string) bool { return u[hashOf(route, url)] }
 
-// Bytes is the set as reports and the status carry it.
+// Bytes encodes the set for node reports and the mesh status.
 func (u Upstreams) Bytes() []byte {
 	out := make([]byte, 0, hashSize*len(u))
 	for _, h := range slices.SortedFunc(maps.Keys(u), func(a, b [hashSize]byte) int {
@@ -40,7 +41,7 @@ func (u Upstreams) Bytes() []byte {
 	return out
 }
 
-// Merge adds what Bytes has returned, and returns u.
+// Merge adds the upstreams encoded by [Upstreams.Bytes] to u, and returns u.
 func (u Upstreams) Merge(encoded []byte) Upstreams {
 	for ; len(encoded) >= hashSize; encoded = encoded[hashSize:] {
 		u[[hashSize]byte(encoded)] = true

@@ -1,6 +1,6 @@
-// Package health has what status, doctor, the console and the alerts must agree on: which nodes and regions
-// count as down, how urgent each kind of warning is and what to do about it, and which upstreams are known to
-// answer. It does no I/O. The leader collects the other warnings (node/control/rollout).
+// Package health holds the definitions that status, doctor, the console and alerts share: which nodes and
+// regions count as down, the urgency and remedy of each kind of warning, and which upstreams are known to
+// respond. It does no I/O. The leader collects the other warnings (node/control/rollout).
 package health
 
 import (
@@ -30,8 +30,8 @@ func Complete(s *iapmeshv1.Status) {
 	}
 }
 
-// AddOutages adds the warnings about nodes, regions and members of etcd that do not work, and sorts all.
-// A new leader has yet to hear from the nodes, so their silence says nothing.
+// AddOutages adds warnings for failed nodes, regions and etcd members to s, and sorts all warnings. If
+// newLeader is true, nodes have not had time to report yet, so a missing report is not treated as an outage.
 func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 	existing := len(s.Warnings)
 	restored, hasProblem := false, map[string]bool{} // a restore quarantines nodes
@@ -41,11 +41,14 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 			hasProblem[w.Subject] = true
 		}
 	}
+
 	lost, serving := map[string][]string{}, map[string]bool{} // proxies, by region
 	cutOff := map[string][]string{}                           // the lost proxies that are running
-	for _, r := range s.Regions {                             // a summary does not list the proxies that work
+	// A summary status omits healthy proxies from Nodes.
+	for _, r := range s.Regions {
 		serving[r.Name] = r.Serving > 0
 	}
+
 	for _, n := range s.Nodes {
 		w := nodeWarning(n, s.At.AsTime(), newLeader)
 		quarantined := w.GetKind() == iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED
@@ -58,6 +61,7 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 		if w != nil && (!quarantined || !hasProblem[n.Node.Id]) {
 			s.Warnings = append(s.Warnings, w)
 		}
+
 		switch region := n.Node.Region; {
 		case !slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY):
 		case w != nil && !Answers(n):
@@ -69,11 +73,13 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 			serving[region] = true
 		}
 	}
+
 	for _, region := range slices.Sorted(maps.Keys(lost)) {
 		if !serving[region] {
 			s.Warnings = append(s.Warnings, regionWarning(region, lost[region], cutOff[region]))
 		}
 	}
+
 	if e := s.Engine; e.GetName() == "etcd" && len(e.Problems) > 0 {
 		s.Warnings = append(s.Warnings, &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_ETCD,
 			Text: "etcd: " + strings.Join(e.Problems, "; ")})
@@ -85,7 +91,7 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 	Sort(s.Warnings)
 }
 
-// regionWarning is about a region in which no proxy reports. The cutOff proxies are among the lost proxies.
+// regionWarning returns the warning for a region in which no proxy is reporting. cutOff is a subset of lost.
 func regionWarning(region string, lost, cutOff []string) *iapmeshv1.Warning {
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_REGION_DOWN, Subject: region,
 		Text: fmt.Sprintf("region %s is down or unreachable: none of its proxies is working (%s)", region,
@@ -98,12 +104,13 @@ func regionWarning(region string, lost, cutOff []string) *iapmeshv1.Warning {
 	return w
 }
 
-// mayServe reports whether a quarantined node is a proxy that has not said that it stopped.
+// mayServe reports whether a node is a proxy that has not confirmed that it stopped serving.
 func mayServe(n *iapmeshv1.NodeStatus) bool {
 	return !n.Stopped && slices.Contains(n.Node.Roles, iapmeshv1.Role_ROLE_PROXY)
 }
 
-// nodeWarning is nil if the node works, is gone, or has had no time to report.
+// nodeWarning returns the warning for a node. It returns nil if the node is healthy, has left, or has not had
+// time to report.
 func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmeshv1.Warning {
 	n := s.Node
 	w := &iapmeshv1.Warning{Kind: iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, Subject: n.Id,
@@ -136,6 +143,7 @@ func nodeWarning(s *iapmeshv1.NodeStatus, now time.Time, newLeader bool) *iapmes
 		w.Since = s.ReportedAt
 		w.Text += "is down: " + silence(s)
 	}
+
 	if s.Leaving != "" {
 		w.Text += "; " + s.Leaving
 	}
@@ -149,8 +157,8 @@ func silence(s *iapmeshv1.NodeStatus) string {
 	return "it has not reported since " + s.ReportedAt.AsTime().UTC().Format(time.RFC3339)
 }
 
-// Sort puts the urgent warnings first. Those of one kind are sorted by age, but dead nodes by name: they
-// often stop together.
+// Sort orders warnings by urgency, then kind, then age. Warnings about unavailable nodes are ordered by name
+// instead of age, because nodes often fail together.
 func Sort(warnings []*iapmeshv1.Warning) {
 	rank := func(w *iapmeshv1.Warning) int {
 		if AdviceFor(w.Kind).Urgent {
@@ -163,7 +171,7 @@ func Sort(warnings []*iapmeshv1.Warning) {
 		switch a.Kind {
 		case iapmeshv1.WarningKind_WARNING_KIND_NODE_DOWN, iapmeshv1.WarningKind_WARNING_KIND_NODE_QUARANTINED,
 			iapmeshv1.WarningKind_WARNING_KIND_NODE_SILENT:
-			byName = cmp.Compare(a.Text, b.Text) // it begins with the name
+			byName = cmp.Compare(a.Text, b.Text) // the text starts with the node's name
 		}
 		return cmp.Or(cmp.Compare(rank(a), rank(b)), cmp.Compare(a.Kind, b.Kind), byName, compareSince(a, b),
 			cmp.Compare(a.Subject, b.Subject), cmp.Compare(a.Text, b.Text))
@@ -174,8 +182,8 @@ func compareSince(a, b *iapmeshv1.Warning) int {
 	return a.GetSince().AsTime().Compare(b.GetSince().AsTime())
 }
 
-// KindName is a kind as metrics and docs write it: node_down.
+// KindName returns the name of a kind as used in metrics and docs, such as "node_down".
 func KindName(kind iapmeshv1.WarningKind) string { return warn.DefaultCode(kind) }
 
-// Some lists the first three names, and counts the others.
+// Some formats the first three names, followed by a count of the rest.
 func Some(names []string) string { return phrase.Some(names, 3) }

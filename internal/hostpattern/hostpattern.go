@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/spelling"
 )
 
-// The last label of a name begins with a letter, because some resolvers read 127.1 and 0x7f000001 as
-// addresses. Names are ASCII, because IDNA gives other names several spellings.
+// The last label of a name must start with a letter, because some resolvers read 127.1 and 0x7f000001 as
+// addresses. Names must be ASCII, because IDNA gives other names several spellings.
 var (
 	plainName   = lazy.MustCompile(`^([a-z0-9_-]+\.)*[a-z][a-z0-9_-]*$`)
 	namePattern = lazy.MustCompile(`^(([a-z0-9_-]+\*?|\*)\.)*[a-z][a-z0-9_-]*\*?$`)
@@ -21,13 +21,13 @@ var (
 // Normalize returns a host name in lower case, without a trailing dot.
 func Normalize(host string) string { return strings.TrimSuffix(spelling.Lower(host), ".") }
 
-// Covers reports whether a list of route hosts includes every name that host stands for. As in a Route,
-// *.example.com stands for exactly one more label.
+// Covers reports whether a list of route hosts includes every name that host matches. As in a Route, the
+// wildcard in *.example.com matches exactly one label.
 func Covers(hosts []string, host string) bool {
 	return slices.ContainsFunc(hosts, func(listed string) bool { return covers(listed, host) })
 }
 
-// Overlaps reports whether a list of route hosts includes any name that host stands for.
+// Overlaps reports whether a list of route hosts includes any name that host matches.
 func Overlaps(hosts []string, host string) bool {
 	return slices.ContainsFunc(hosts,
 		func(listed string) bool { return covers(listed, host) || covers(host, listed) })
@@ -50,8 +50,8 @@ func ValidUpstream(pattern string) bool {
 	return namePattern.MatchString(Normalize(pattern))
 }
 
-// MatchUpstream reports whether a valid pattern admits the host of an upstream's URL. Networks admit only
-// addresses, and names admit only names.
+// MatchUpstream reports whether a valid pattern matches the host of an upstream URL. A network pattern
+// matches only IP addresses, and a name pattern matches only names.
 func MatchUpstream(pattern, host string) bool {
 	if network, ok := parseNetwork(pattern); ok {
 		address, err := netip.ParseAddr(host)

@@ -14,17 +14,19 @@ const (
 	maxAuthority = 128
 )
 
-// Device is a managed device whose certificate a browser has shown. It is shared: read, never change.
+// Device is a managed device whose client certificate a browser presented. It is shared and must not be
+// modified.
 type Device struct {
 	Authority string `json:"authority"` // the name of the DeviceAuthority
-	ID        string `json:"id"`        // the part of the certificate that the authority names
+	ID        string `json:"id"`        // the certificate field that the DeviceAuthority selects
 	CA        string `json:"ca"`        // SHA-256 of the issuer's public key, in hexadecimal
-	Serial    string `json:"serial"`    // of the certificate, in hexadecimal without leading zeros
+	Serial    string `json:"serial"`    // certificate serial number, in hex without leading zeros
 	// Until is when the certificate or its CA expires. No session with this device lasts longer.
 	Until time.Time `json:"until"`
 }
 
-// Name is how administrators name the device: laptops/C02XK1. It is empty for nil.
+// Name returns the name that administrators use for the device, such as "laptops/C02XK1". It returns "" if d
+// is nil.
 func (d *Device) Name() string {
 	if d == nil {
 		return ""
@@ -32,11 +34,13 @@ func (d *Device) Name() string {
 	return d.Authority + "/" + d.ID
 }
 
-// Validate refuses a device that later code could misread. Nil is valid.
+// Validate returns an error if a field is missing, too long or contains control characters. A nil Device is
+// valid.
 func (d *Device) Validate() error {
 	if d == nil {
 		return nil
 	}
+
 	for _, f := range []struct {
 		name, value string
 		max         int
@@ -49,14 +53,15 @@ func (d *Device) Validate() error {
 				f.name, f.max)
 		}
 	}
+
 	if d.Until.IsZero() {
 		return fault.New(fault.Invalid, "device %.80q: its check has no end", d.Name())
 	}
 	return nil
 }
 
-// SignInDetail is what an audit record says of the class of the authentication and of the device; nil if
-// there is neither.
+// SignInDetail returns the audit record details for the identity's ACR and device. It returns nil if the
+// identity has neither.
 func (i Identity) SignInDetail() map[string]string {
 	if len(i.ACR) == 0 && i.Device == nil {
 		return nil
@@ -71,7 +76,8 @@ func (i Identity) SignInDetail() map[string]string {
 	return detail
 }
 
-// ReadSignInDetail is its inverse. The device has only what records keep: authority, id and serial number.
+// ReadSignInDetail is the inverse of [Identity.SignInDetail]. It restores only the device fields that audit
+// records keep: the authority, ID and serial number.
 func (i *Identity) ReadSignInDetail(detail map[string]string) {
 	if classes := detail["acr"]; classes != "" {
 		i.ACR = strings.Fields(classes)

@@ -6,7 +6,7 @@ import "errors"
 const (
 	GroupsNotSent     = "not_sent"    // many providers omit the claim for a user who is in no group
 	GroupsNeedScope   = "scope"       // not sent, and the provider offers a groups scope that was not requested
-	GroupsTooMany     = "too_many"    // for the provider's token or API, or for a session
+	GroupsTooMany     = "too_many"    // too many for the provider's token or API, or for a session
 	GroupsUnavailable = "unavailable" // an outage, and the only cause that a retry can fix
 	GroupsUnreadable  = "unreadable"  // the claim is malformed, or the provider refused the lookup
 	GroupsMisnamed    = "misnamed"    // a policy names a group in a form that cannot be compared

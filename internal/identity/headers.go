@@ -2,14 +2,14 @@ package identity
 
 import "strings"
 
-// believed says which headers a product sets or reads to tell who is calling, from where, or for which URL
-// and method. Applications believe them, so no client may send them. Names are folded (FoldHeader); one that
-// ends in * stands for all that begin so. A name belongs here only if a proxy sets it: credentials that
-// clients send by themselves, such as X-Auth-Token, must arrive.
-var believed = []struct{ product, names string }{ // never written
+// identityHeaders lists, by product, the headers that convey a request's caller, origin, URL or method.
+// Applications trust these headers, so clients must not be able to send them. Names are normalized with
+// FoldHeader, and a trailing * matches any suffix. Add a name only if a proxy sets it: credentials that
+// clients send themselves, such as X-Auth-Token, must reach the application.
+var believed = []struct{ product, names string }{ // read-only
 	{"iapmesh", "x-iapmesh-*"},
 
-	// Who is calling: proxies and gateways that sign users in.
+	// The caller's identity, set by authenticating proxies and gateways.
 	{"CGI's REMOTE_USER as a header; Authelia, Kubernetes' aggregated APIs",
 		"remote-* http-remote-* x-remote-*"},
 	{"oauth2-proxy and nginx's auth_request", "x-auth-request-*"},
@@ -61,7 +61,7 @@ var believed = []struct{ product, names string }{ // never written
 		"x-user x-user-id x-user-email x-user-name x-user-groups x-user-roles x-user-role " +
 			"x-userid x-useremail x-username x-email x-groups x-roles"},
 
-	// The certificate by which a client proved who it is.
+	// The client certificate that authenticated the caller.
 	{"RFC 9440", "client-cert client-cert-chain"},
 	{"nginx, Apache, HAProxy", "ssl-client-* x-ssl-client* x-ssl-cert"},
 	{"Puppet Server, Google's load balancers", "x-client-cert* x-client-dn x-client-verify"},
@@ -70,7 +70,7 @@ var believed = []struct{ product, names string }{ // never written
 	{"Azure App Service, IIS Application Request Routing", "x-arr-clientcert x-arr-ssl"},
 	{"Cloudflare", "cf-client-cert-* cf-cert-*"},
 
-	// Where a request comes from, and how.
+	// The client's address and protocol.
 	{"RFC 7239, and what was there before it", "forwarded x-forwarded* x-forward-for"},
 	{"nginx and many more",
 		"x-real-ip x-client-ip client-ip x-originating-ip x-cluster-client-ip proxy-client-ip x-proxyuser-ip"},
@@ -82,7 +82,7 @@ var believed = []struct{ product, names string }{ // never written
 	{"ingress-nginx, WSGI servers, Microsoft's gateways", "x-scheme x-url-scheme front-end-https"},
 	{"iapmesh and others, to follow a request", "x-request-id"},
 
-	// Which request the application shall take it for: another than the one that was decided on.
+	// Overrides that make the application handle a different request from the one that was authorized.
 	{"IIS URL Rewrite, Symfony, Laminas; ingress-nginx", "x-original-* x-rewrite-url x-waws-unencoded-url"},
 	{"frameworks that let a header name the host", "x-host x-http-host-override"},
 	{"Rails, Laravel, Express, ASP.NET, Google's APIs",
@@ -99,8 +99,9 @@ var believed = []struct{ product, names string }{ // never written
 	{"CGI, which makes HTTP_PROXY of it (httpoxy)", "proxy"},
 }
 
-// FoldHeader writes the name that application servers make one of: lower case, and a dash for whatever is no
-// letter or digit. Names longer than buf are cut, and so match prefixes only.
+// FoldHeader normalizes a header name into buf, so that names which application servers treat as the same
+// compare equal. It lowercases letters and replaces every non-alphanumeric byte with a dash. A name longer
+// than buf is truncated, so it can match only prefixes.
 func FoldHeader(buf *[128]byte, name string) []byte {
 	n := min(len(name), len(buf))
 	for i := range n {
@@ -117,8 +118,8 @@ func FoldHeader(buf *[128]byte, name string) []byte {
 	return buf[:n]
 }
 
-// BelievedHeader reports whether some application believes what a header says about the caller or the
-// request. The name is folded.
+// BelievedHeader reports whether some applications trust a header to describe the caller or the request. The
+// name must be normalized with [FoldHeader].
 func BelievedHeader(folded []byte) bool {
 	if len(folded) == 0 {
 		return false
@@ -134,8 +135,8 @@ func BelievedHeader(folded []byte) bool {
 	return false
 }
 
-// believedNames and believedPrefixes are the table, to look up: whole names, and beginnings by their first
-// byte. Never written.
+// headerNames and headerPrefixes are read-only indexes of identityHeaders. They hold the exact names, and the
+// prefixes keyed by their first byte.
 var believedNames, believedPrefixes = indexBelieved()
 
 func indexBelieved() (map[string]bool, map[byte][]string) {

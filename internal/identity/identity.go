@@ -1,6 +1,6 @@
-// Package identity says who a caller is: subject, e-mail, groups, and how and when they proved it. It holds
-// what an identity provider asserted, after it was verified; it verifies nothing itself. It also knows the
-// headers that tell applications who a caller is.
+// Package identity describes a caller: the subject, email address and groups, and how and when the caller
+// authenticated. It holds an identity provider's claims after verification, and does no verification itself.
+// It also lists the headers that convey a caller's identity to applications.
 package identity
 
 import (
@@ -11,53 +11,55 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ServiceProvider stands for the identity provider in the subjects and groups of services: "service/ci-shop".
-// No identity provider may have this name.
+// ServiceProvider takes the place of the identity provider name in the subjects and groups of services, as in
+// "service/ci-shop". No identity provider may have this name.
 const ServiceProvider = "service"
 
-// TemporaryProvider stands for the identity provider in the names of temporary groups, which begin with
-// TemporaryPrefix. A mesh that has such groups has no identity provider of this name.
+// TemporaryProvider takes the place of the identity provider name in temporary group names, which start with
+// TemporaryPrefix. A mesh with temporary groups cannot have an identity provider with this name.
 const (
 	TemporaryProvider = "temporary"
 	TemporaryPrefix   = TemporaryProvider + "/"
 )
 
-// Identity is a verified user or service. Subject and Groups carry the provider's name before a slash
-// ("okta/00u1", "okta/finance"), so that two providers can never speak for the same user or group.
+// Identity is a verified user or service. Subject and Groups are prefixed with the provider's name, as in
+// "okta/00u1" and "okta/finance", so that two providers can never assert the same user or group.
 type Identity struct {
-	Subject  string    // <idp>/<subject>; never an e-mail
+	Subject  string    // <idp>/<subject>; never an email address
 	Email    string    // may be empty; never used as a key
-	Name     string    // for people to read
-	Groups   []string  // <idp>/<group>, sorted; see the two below
-	AuthTime time.Time // when the user last proved who they are
-	AMR      []string  // how (RFC 8176)
-	ACR      []string  // the classes of that authentication, as the provider has signed them; mostly one
-	Device   *Device   // the managed device on which the user has signed in; nil: none was shown
+	Name     string    // display name
+	Groups   []string  // <idp>/<group>, sorted; see GroupsUnknown and GroupsAmong
+	AuthTime time.Time // when the user last authenticated
+	AMR      []string  // authentication methods (RFC 8176)
+	ACR      []string  // authentication context classes signed by the provider; usually one
+	Device   *Device   // the managed device used to sign in, or nil if none was presented
 
-	// UnverifiedEmail is an address for which the provider does not vouch. Email is empty then. It never lets
-	// anybody in, and applications do not learn it.
+	// UnverifiedEmail is an address that the provider has not verified. If it is set, Email is empty. It never
+	// grants access, and is not passed to applications.
 	UnverifiedEmail string
 
-	// Claims has those of the identity provider from which routes take personal accounts, by name.
+	// Claims holds the identity provider's claims that routes use to derive personal accounts, keyed by claim
+	// name.
 	Claims map[string]string
 
-	// GroupsUnknown says that it could not be found out which groups the user is in. Groups is empty then and
-	// means nothing: every policy that asks for groups refuses the user.
+	// GroupsUnknown indicates that the user's groups could not be determined. In that case Groups is empty and
+	// meaningless, and every policy that checks groups denies the user.
 	GroupsUnknown bool
-	// GroupsCause says why groups are missing, such as GroupsTooMany. It is only used in messages.
+	// GroupsCause is the reason that groups are missing, such as GroupsTooMany. It is only used in messages.
 	GroupsCause string
-	// GroupsAmong says that Groups is cut down to those that policies name, because the user is in too many for
-	// a session. It describes the names that were looked for, and the format in which names can be compared
-	// (policy.Set.GroupsAmong). Empty: Groups holds all.
+	// GroupsAmong is set if the user has too many groups for a session, so that Groups holds only the groups
+	// that policies refer to. It encodes which names were searched for, and the format in which names can be
+	// compared (see policy.Set.GroupsAmong). If it is empty, Groups is complete.
 	GroupsAmong string
 
-	// Temporary lists the temporary groups in which the user is at this moment. A node adds them from its view
-	// for one decision: no token and no identity provider says this.
+	// Temporary lists the temporary groups that the user currently belongs to. A node fills it in from its view
+	// for each decision. It never comes from a token or an identity provider.
 	Temporary []string
 }
 
-// AsMember moves the temporary groups from Groups to Temporary. It is for somebody whom an administrator
-// makes up by a list of groups, and never for a caller.
+// AsMember returns a copy of i with the temporary groups moved from Groups to Temporary. It is for
+// hypothetical users that an administrator describes with a list of groups, and must never be used for a real
+// caller.
 func (i Identity) AsMember() Identity {
 	temporary := func(g string) bool { return strings.HasPrefix(g, TemporaryPrefix) }
 	if i.Provider() == TemporaryProvider || !slices.ContainsFunc(i.Groups, temporary) {
@@ -69,14 +71,14 @@ func (i Identity) AsMember() Identity {
 	return i
 }
 
-// ProviderOf returns the identity provider of somebody in these groups, of which there must be one.
+// ProviderOf returns the identity provider of a user who is in these groups. groups must not be empty.
 func ProviderOf(groups []string) string {
 	i := slices.IndexFunc(groups, func(g string) bool { return !strings.HasPrefix(g, TemporaryPrefix) })
 	provider, _, _ := strings.Cut(groups[max(i, 0)], "/")
 	return provider
 }
 
-// Service is the identity of a service in these groups.
+// Service returns the identity of the named service with the given groups.
 func Service(name string, groups []string) Identity {
 	who := Identity{Subject: ServiceProvider + "/" + name}
 	for _, g := range groups {
@@ -86,13 +88,13 @@ func Service(name string, groups []string) Identity {
 	return who
 }
 
-// Provider is the identity provider's name in the subject.
+// Provider returns the identity provider name from the subject.
 func (i Identity) Provider() string {
 	provider, _, _ := strings.Cut(i.Subject, "/")
 	return provider
 }
 
-// Validate refuses an identity that later code could misread.
+// Validate returns an Invalid error if the identity is malformed or inconsistent.
 func (i Identity) Validate() error {
 	provider, subject, ok := strings.Cut(i.Subject, "/")
 	switch {
@@ -103,6 +105,7 @@ func (i Identity) Validate() error {
 	case hasControl(i.Subject) || hasControl(i.Email) || hasControl(i.UnverifiedEmail) || hasControl(i.Name):
 		return fault.New(fault.Invalid, "subject %.80q: contains control characters", i.Subject)
 	}
+
 	if i.GroupsUnknown && len(i.Groups) > 0 {
 		return fault.New(fault.Invalid, "subject %.80q: its groups are not known", i.Subject)
 	}
@@ -114,13 +117,15 @@ func (i Identity) Validate() error {
 			return fault.New(fault.Invalid, "group %.80q: contains control characters", g)
 		}
 	}
+
 	if len(i.ACR) > MaxChoices || slices.ContainsFunc(i.ACR, func(c string) bool { return !ValidACR(c) }) {
 		return fault.New(fault.Invalid, "subject %.80q: its acr is not valid", i.Subject)
 	}
 	return i.Device.Validate()
 }
 
-// hasControl reports whether s has a control character of ASCII. No byte of another character is one.
+// hasControl reports whether s contains an ASCII control character. Checking bytes is safe, because
+// multi-byte UTF-8 sequences contain no ASCII bytes.
 func hasControl(s string) bool {
 	for i := range len(s) {
 		if s[i] < 0x20 || s[i] == 0x7f {

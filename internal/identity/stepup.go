@@ -8,26 +8,26 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// StepUpParameter carries a StepUp in the query of the sign-in pages.
+// StepUpParameter is the query parameter that passes a StepUp to the sign-in pages.
 const StepUpParameter = "step_up"
 
-// Limits of the classes of authentication.
+// Limits on authentication context classes (ACR).
 const (
-	MaxACR     = 200 // bytes of one
-	MaxChoices = 8   // values in Identity.ACR, StepUp.ACR and StepUp.Devices
+	MaxACR     = 200 // maximum length of a class, in bytes
+	MaxChoices = 8   // maximum number of values in Identity.ACR, StepUp.ACR and StepUp.Devices
 )
 
-// StepUp is what a new sign-in is to bring. It is only a wish, which users can edit: it decides what is asked
-// for, and never what is believed. Its text, such as "mfa,acr=phr,device=laptops", needs no quotes in a
-// shell.
+// StepUp describes the authentication that a new sign-in should provide. Users can edit it, so it only
+// determines what is requested and is never trusted as proof. Its text form, such as
+// "mfa,acr=phr,device=laptops", needs no shell quoting.
 type StepUp struct {
-	Fresh   bool     // the user authenticates again: "fresh"
-	MFA     bool     // with several factors: "mfa". Fresh is set, too
-	ACR     []string // one of these classes of authentication
-	Devices []string // a certificate of one of these authorities
+	Fresh   bool     // require reauthentication ("fresh")
+	MFA     bool     // require multiple factors ("mfa"); implies Fresh
+	ACR     []string // require one of these authentication context classes
+	Devices []string // require a certificate from one of these device authorities
 }
 
-// IsZero reports whether nothing is wished for.
+// IsZero reports whether s requests nothing.
 func (s StepUp) IsZero() bool { return !s.Fresh && len(s.ACR) == 0 && len(s.Devices) == 0 }
 
 func (s StepUp) String() string {
@@ -47,21 +47,22 @@ func (s StepUp) String() string {
 	return strings.Join(parts, ",")
 }
 
-// MarshalText is String.
+// MarshalText implements encoding.TextMarshaler, using [StepUp.String].
 func (s StepUp) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// UnmarshalText is ParseStepUp.
+// UnmarshalText implements encoding.TextUnmarshaler, using [ParseStepUp].
 func (s *StepUp) UnmarshalText(text []byte) (err error) {
 	*s, err = ParseStepUp(string(text))
 	return err
 }
 
-// ParseStepUp reads what String writes. Its error is Invalid.
+// ParseStepUp parses the output of [StepUp.String]. It returns an Invalid error for malformed text.
 func ParseStepUp(text string) (StepUp, error) {
 	var s StepUp
 	if text == "" {
 		return s, nil
 	}
+
 	for part := range strings.SplitSeq(text, ",") {
 		switch key, value, _ := strings.Cut(part, "="); {
 		case part == "fresh":
@@ -80,8 +81,8 @@ func ParseStepUp(text string) (StepUp, error) {
 	return s, nil
 }
 
-// ValidACR reports whether the mesh can ask for a class of authentication of this name. Such names are short
-// words or URIs.
+// ValidACR reports whether class is an authentication context class that the mesh can request. Valid classes
+// are short words or URIs.
 func ValidACR(class string) bool {
 	return class != "" && len(class) <= MaxACR && !strings.ContainsFunc(class, func(c rune) bool {
 		return !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' ||
@@ -89,7 +90,7 @@ func ValidACR(class string) bool {
 	})
 }
 
-// HasMFA reports whether the provider has said that the user gave several factors.
+// HasMFA reports whether the provider asserted that the user authenticated with multiple factors.
 func (i Identity) HasMFA() bool { return slices.Contains(i.AMR, "mfa") }
 
 var entraIssuer = lazy.MustCompile(

@@ -1,6 +1,7 @@
 // Package keyname decides which provisioning keys a name covers when an administrator revokes, suspends or
-// resumes it. Several keys can share a name: a rotation passes it on, and it can be reused once its key has
-// ended. The leader, the CLI and the console all use this package, so that they agree. It does no I/O.
+// resumes it. Several keys can share a name, because a rotated key's successor inherits the name, and a name
+// can be reused once its key is no longer valid. The leader, the CLI and the console all use this package, so
+// that they agree. It does no I/O.
 package keyname
 
 import (
@@ -14,11 +15,12 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Covered returns the keys that an id or a name covers, or a NotFound error. all has every key by its id.
+// Covered returns the keys that an ID or a name covers, or a NotFound error. The all map holds every key by
+// ID.
 //
-// An id covers one key. A name covers the rotation chain of its current key, including successors that never
-// took over, and every other key of that name that is Usable. It also covers those that were revoked with the
-// current key, so that a stronger cascade reaches the same keys.
+// An ID covers one key. A name covers the rotation chain of its current key, including successors that never
+// took over, and every other Usable key with that name. It also covers the keys that were revoked together
+// with the current key, so that a stronger cascade reaches the same keys.
 //
 // The current key comes first, and the chain's unusable keys come last.
 func Covered(all map[string]*keyring.Key, idOrName string, now time.Time) ([]*keyring.Key, error) {
@@ -61,8 +63,8 @@ func Covered(all map[string]*keyring.Key, idOrName string, now time.Time) ([]*ke
 	return slices.Concat([]*keyring.Key{current}, urgent, ended), nil
 }
 
-// currentKey returns the newest of the keys that end a rotation chain. named is sorted by time, newest first,
-// which decides for keys that have no revision.
+// currentKey returns the newest key that is at the end of a rotation chain. named must be sorted newest
+// first. That order is used for keys that have no revision.
 func currentKey(all map[string]*keyring.Key, named []*keyring.Key) (current *keyring.Key) {
 	for _, k := range named {
 		before := all[k.Predecessor]
@@ -81,15 +83,15 @@ func revokedWith(k, current *keyring.Key) bool {
 	switch {
 	case k.State != keyring.KeyRevoked || current.State != keyring.KeyRevoked:
 		return false
-	case k.CascadeRevision.IsZero() || current.CascadeRevision.IsZero(): // an older release revokes one key
+	case k.CascadeRevision.IsZero() || current.CascadeRevision.IsZero(): // older releases revoke only one key
 		return false
 	}
 	return !k.CascadeRevision.Before(current.CascadeRevision)
 }
 
-// Usable reports whether a key works, or can come to work: a pending key can be approved, a suspended key can
-// be resumed, an exhausted key gets the use of an unconfirmed join back, and an expired key with a schedule
-// gets a successor.
+// Usable reports whether a key works or could work in the future. A pending key can be approved, a suspended
+// key can be resumed, an exhausted key regains a use when a join goes unconfirmed, and an expired key with a
+// schedule gets a successor.
 func Usable(k *keyring.Key, now time.Time) bool {
 	passed := func(t time.Time) bool { return !t.IsZero() && !now.Before(t.Add(keyring.Skew)) }
 	switch {
@@ -101,8 +103,8 @@ func Usable(k *keyring.Key, now time.Time) bool {
 	return k.Scheduled() || k.State != keyring.KeyExpired && !passed(k.ExpiresAt)
 }
 
-// Suspend is keyring.SuspendKey for a Usable key in any state from which keyring.ResumeKey can find its way
-// back. It returns a Conflict error for other keys.
+// Suspend is like keyring.SuspendKey, but accepts a Usable key in any state that keyring.ResumeKey can
+// restore. It returns a Conflict error for other keys.
 func Suspend(k keyring.Key, reason string, now time.Time) (keyring.Key, error) {
 	resumeWouldActivate := k.State == keyring.KeyPending && !k.AwaitsApproval() && !k.Proposed()
 	if Usable(&k, now) && k.State != keyring.KeySuspended && !resumeWouldActivate {
@@ -111,8 +113,9 @@ func Suspend(k keyring.Key, reason string, now time.Time) (keyring.Key, error) {
 	return keyring.SuspendKey(k, reason)
 }
 
-// Missed checks the work of a leader of 0.4 or older, which changes only one key of a name. It returns a
-// Conflict error that names the other covered keys that are usable and not in the wanted state, or nil.
+// Missed detects keys that were skipped by a leader of release 0.4 or older, which changes only one key per
+// name. It returns a Conflict error that lists the other covered keys that are usable and not in the wanted
+// state, or nil if there are none.
 func Missed(covered []*keyring.Key, changed string, wanted keyring.KeyState, now time.Time) error {
 	var ids []string
 	for _, k := range covered {

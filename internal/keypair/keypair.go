@@ -1,5 +1,5 @@
-// Package keypair reads a certificate and its key from PEM files. If they cannot be used, it says which file
-// is wrong, and how. No error has any part of a key.
+// Package keypair loads a certificate and its private key from PEM files. Its errors identify the faulty file
+// and the problem, and never contain key material.
 package keypair
 
 import (
@@ -16,14 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// Pair is a certificate with its chain and its key. It has a Leaf.
+// Pair is a certificate chain and its private key. Leaf is always set.
 type Pair struct {
 	tls.Certificate
-	File   string // of the certificate
+	File   string // path of the certificate file
 	damage string
 }
 
-// Load reads a certificate with its chain, and its key. Errors: Invalid.
+// Load reads a certificate chain and its private key. All errors have kind Invalid.
 func Load(certFile, keyFile string) (Pair, error) {
 	chain, text, err := read(certFile, "CERTIFICATE")
 	if err != nil {
@@ -33,6 +33,7 @@ func Load(certFile, keyFile string) (Pair, error) {
 	if err != nil {
 		return Pair{}, fault.New(fault.Invalid, "certificate %s: %w", certFile, err)
 	}
+
 	keys, _, err := read(keyFile, "PRIVATE KEY")
 	if err != nil {
 		return Pair{}, fault.New(fault.Invalid, "key %s: %w", keyFile, err)
@@ -41,25 +42,28 @@ func Load(certFile, keyFile string) (Pair, error) {
 		return Pair{}, fault.New(fault.Invalid, "key %s: it is encrypted: remove its password with "+
 			"\"openssl pkey -in FILE -out NEW_FILE\"", keyFile)
 	}
+
 	key := encode(keys[:1])
 	pair, err := tls.X509KeyPair(encode(chain), key)
 	if err == nil {
 		pair.Leaf = leaf
 		return Pair{Certificate: pair, File: certFile, damage: Unreadable(text)}, nil
 	}
+
 	for i := 1; i < len(chain); i++ {
 		if _, err := tls.X509KeyPair(encode(chain[i:i+1]), key); err == nil {
 			return Pair{}, fault.New(fault.Invalid, "certificate %s: the order is wrong: the key belongs to "+
 				"certificate %d in the file: put that certificate first, followed by its CAs", certFile, i+1)
 		}
 	}
+
 	if why := Unreadable(text); why != "" {
 		return Pair{}, fault.New(fault.Invalid, "certificate %s: %s", certFile, why)
 	}
 	return Pair{}, fault.New(fault.Invalid, "key %s, for certificate %s: %w", keyFile, certFile, err)
 }
 
-// Problem says why clients may refuse the certificate at that time; empty if there is no reason.
+// Problem returns the reason why clients may reject the certificate at time now, or "" if there is none.
 func (p *Pair) Problem(now time.Time) string {
 	switch {
 	case now.After(p.Leaf.NotAfter):
@@ -72,12 +76,12 @@ func (p *Pair) Problem(now time.Time) string {
 
 const begin = "-----BEGIN CERTIFICATE-----"
 
-// Unreadable says why a certificate in a PEM text would be left out; empty if none would. Go's readers skip a
-// damaged block without an error.
+// Unreadable explains why a certificate in PEM data would be skipped, or returns "" if none would be. Go's
+// PEM decoder silently skips malformed blocks.
 func Unreadable(text []byte) string {
 	parts := strings.Split(string(text), begin)
 	for i := 1; i < len(parts); i++ {
-		before := parts[i-1][strings.LastIndex(parts[i-1], "\n")+1:] // on the same line
+		before := parts[i-1][strings.LastIndex(parts[i-1], "\n")+1:] // text before the marker on the same line
 		var why string
 		switch block, _ := pem.Decode([]byte(begin + parts[i])); {
 		case strings.HasPrefix(strings.TrimSpace(before), "#"): // commented out
@@ -96,16 +100,19 @@ func Unreadable(text []byte) string {
 	return ""
 }
 
-// read returns the blocks whose type ends with kind, at least one, and the whole text.
+// read returns the PEM blocks whose type ends with kind, and the file's contents. It returns an error if
+// there is no such block.
 func read(file, kind string) (blocks []*pem.Block, text []byte, err error) {
 	if text, err = usertext.ReadFile(file); err != nil {
 		return nil, nil, err
 	}
+
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
 		if strings.HasSuffix(block.Type, kind) && (kind != "CERTIFICATE" || block.Type == kind) {
 			blocks = append(blocks, block)
 		}
 	}
+
 	why := "no complete " + kind + " PEM block found"
 	switch {
 	case len(blocks) > 0:

@@ -4,7 +4,7 @@ package proclimit
 
 import "syscall"
 
-// Files returns how many files and sockets the process may have open.
+// Files returns the process's limit on open files and sockets.
 func Files() int64 { return rlimit(syscall.RLIMIT_NOFILE) }
 
 func rlimit(resource int) int64 {

@@ -14,7 +14,8 @@ func systemMemory() int64 {
 	return linuxMemory(os.DirFS("/"), rlimit, runtimeBytes("/memory/classes/total:bytes"))
 }
 
-// linuxMemory returns the kernel's lowest limit for a Go runtime that has mapped so many bytes by now.
+// linuxMemory returns the lowest memory limit that the kernel imposes. mapped is the number of bytes that the
+// Go runtime has mapped so far.
 func linuxMemory(root fs.FS, rlimit func(resource int) int64, mapped int64) int64 {
 	lowest := cgroupMemory(root)
 	if physical := sizeField(read(root, "proc/meminfo"), "MemTotal:"); physical > 0 {
@@ -103,7 +104,7 @@ func fieldValue(text, name string) string {
 	return ""
 }
 
-// read returns an empty string if the file cannot be read.
+// read returns the contents of a file, or "" if it cannot be read.
 func read(root fs.FS, name string) string {
 	content, _ := fs.ReadFile(root, name)
 	return string(content)

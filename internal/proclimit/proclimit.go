@@ -1,5 +1,5 @@
-// Package proclimit finds out how much memory and how many open files this process may use. A limit that
-// cannot be read counts as no limit.
+// Package proclimit determines this process's limits on memory and open files. A limit that cannot be read is
+// treated as unlimited.
 package proclimit
 
 import (
@@ -13,20 +13,20 @@ import (
 const Unlimited int64 = math.MaxInt64
 
 const (
-	// usablePercent of the operating system's limit is for the Go runtime. The rest is for socket buffers,
-	// the program's code and fragmentation.
+	// usablePercent is the share of the operating system's limit that the Go runtime may use. The rest is
+	// reserved for socket buffers, the binary's code and fragmentation.
 	usablePercent = 80
 
 	minMemory     = 32 << 20
-	assumedMemory = 16 << 30 // if not even the physical memory is known
+	assumedMemory = 16 << 30 // used if even the physical memory size is unknown
 )
 
-// Memory returns how many bytes of live data the process can hold, by the lowest of GOMEMLIMIT, the limits of
-// its cgroup and the cgroup's parents, RLIMIT_AS, RLIMIT_DATA and physical memory.
+// Memory returns how many bytes of live data the process can hold. It is based on the lowest of GOMEMLIMIT,
+// the limits of the process's cgroup and its parents, RLIMIT_AS, RLIMIT_DATA and physical memory.
 func Memory() int64 { return usable(debug.SetMemoryLimit(-1), systemMemory()) }
 
-// MaxMemory is Memory, but disregards a GOMEMLIMIT that is far below the operating system's limit. Exceeding
-// such a limit slows the process down, but does not end it.
+// MaxMemory is like [Memory], but ignores a GOMEMLIMIT that is far below the operating system's limit.
+// Exceeding such a limit slows the process down, but does not kill it.
 func MaxMemory() int64 { return maxUsable(debug.SetMemoryLimit(-1), systemMemory()) }
 
 func maxUsable(runtimeLimit, systemLimit int64) int64 {

@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// Files returns how many files and sockets the process may have open.
+// Files returns the process's limit on open files and sockets.
 func Files() int64 { return Unlimited }
 
 func systemMemory() int64 {

@@ -9,15 +9,15 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 )
 
-// What a profile learns at most.
+// Limits on the control node addresses that a profile learns.
 const (
 	maxLearned = 64
 	maxAddress = 261 // a host name, a colon and a port
 )
 
-// addressesIn returns the control nodes that a trailer names, sorted; nil if it names none, or anything else.
-// A learned address that has answered stays among them: right after control nodes have moved, the leader
-// still names their old addresses. c.mu is held.
+// addressesIn returns the sorted control node addresses in a trailer, or nil if the list is empty or invalid.
+// The result also includes learned addresses that have responded, because the leader still reports the old
+// addresses for a short time after control nodes move. c.mu must be held.
 func (c *Client) addressesIn(from string, trailer metadata.MD) []string {
 	if slices.Contains(c.profile.Learned, from) && !slices.Contains(c.working, from) {
 		c.working = append(c.working, from)
@@ -34,8 +34,9 @@ func (c *Client) addressesIn(from string, trailer metadata.MD) []string {
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(addresses, c.working))))
 }
 
-// controlNodesWith is ControlNodes once the mesh has named these addresses. An address that the mesh never
-// named stays in its place: it may be the only way in, such as a load balancer or a forwarded port.
+// controlNodesWith returns p.ControlNodes updated with the addresses that the mesh reports. An address that
+// the mesh never reported keeps its position, because it may be the only reachable one, such as a load
+// balancer or a forwarded port.
 func (p *Profile) controlNodesWith(named []string) []string {
 	out := slices.DeleteFunc(slices.Clone(p.ControlNodes), func(address string) bool {
 		return slices.Contains(p.Learned, address) && !slices.Contains(named, address)
@@ -48,13 +49,13 @@ func (p *Profile) controlNodesWith(named []string) []string {
 	return out
 }
 
-// knows reports whether the profile has nothing to learn from these addresses.
+// knows reports whether the profile is already up to date with these control node addresses.
 func (p *Profile) knows(named []string) bool {
 	return slices.Equal(p.Learned, named) && slices.Equal(p.ControlNodes, p.controlNodesWith(named))
 }
 
-// KeepControlNodes saves in the profile that ref names where the control nodes are now. A read-only file
-// stays as it is.
+// KeepControlNodes saves the current control node addresses to the profile file identified by ref. It leaves
+// a read-only file unchanged.
 func (p *Profile) KeepControlNodes(ref string, addresses []string) error {
 	return p.update(ref, func(stored *Profile, readOnly bool) {
 		if !readOnly {
@@ -63,16 +64,16 @@ func (p *Profile) KeepControlNodes(ref string, addresses []string) error {
 	})
 }
 
-// FormerControlNodes returns the addresses in a profile that the mesh once named, but that are not among the
-// addresses it names now.
+// FormerControlNodes returns the addresses in a profile that were learned from the mesh, but that the mesh no
+// longer reports.
 func FormerControlNodes(p *Profile, named []string) []string {
 	return slices.DeleteFunc(slices.Clone(p.ControlNodes), func(address string) bool {
 		return !slices.Contains(p.Learned, address) || slices.Contains(named, address)
 	})
 }
 
-// LearnControlNodes replaces the addresses that the mesh once named with those it names now. Addresses that
-// a user has added stay.
+// LearnControlNodes replaces the addresses previously learned from the mesh with the current addresses. It
+// keeps addresses that a user added.
 func LearnControlNodes(p *Profile, named []string) {
 	p.ControlNodes, p.Learned = p.controlNodesWith(named), slices.Sorted(slices.Values(named))
 }

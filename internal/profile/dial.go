@@ -28,64 +28,67 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// MaxAnswer bounds an answer of the API. The largest ones list every node that has ever joined.
+// MaxAnswer is the maximum size of an API response, in bytes. The largest responses list every node that has
+// ever joined.
 const MaxAnswer = 512 << 20
 
 const (
-	maxMessage     = 64 << 20 // a whole configuration with its manifest
+	maxMessage     = 64 << 20 // fits a complete configuration and its manifest
 	connectTimeout = 3 * time.Second
 	retryEvery     = 200 * time.Millisecond
 )
 
-// Func is one call, unary or a stream that it reads to its end. It may be called again, on another node,
-// after it returned an error of code Unavailable; opts go into the call.
+// Func performs one RPC, which is either unary or a stream that it reads to the end. It must pass opts to the
+// RPC. After returning an Unavailable error, it may be called again with a connection to another node.
 type Func func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error
 
-// Client calls the mesh of a profile. Its methods may be called concurrently.
+// Client calls the API of a profile's mesh. It is safe for concurrent use.
 type Client struct {
-	// Patience is how long Call looks for a node that answers; a stream that breaks off starts it anew. The
-	// context's deadline holds, too. Default 10 s.
+	// Patience is how long Call keeps looking for a node that responds. The timeout restarts whenever a stream
+	// receives a message. The context's deadline also applies. The default is 10s.
 	Patience time.Duration
-	// Waiting, if set, is told what the last node said before Call tries again.
+	// Waiting, if set, is called with the last error before Call retries.
 	Waiting func(error)
-	// Revoked, if set, is told when the mesh trusts other control nodes no more than the profile says, or is in
-	// another epoch: to be kept there.
+	// Revoked, if set, is called when the set of revoked control nodes or the mesh's epoch differs from the
+	// profile, so that the caller can save it.
 	Revoked func(*Revoked)
-	// ControlNodes, if set, is told when the leader names other control nodes than the profile has learned: to
-	// be kept there.
+	// ControlNodes, if set, is called when the leader reports control node addresses that differ from the
+	// profile, so that the caller can save them.
 	ControlNodes func(addresses []string)
-	// WithoutLeader, if set, is told that a node which knows no leader has answered Call: its state may be old.
+	// WithoutLeader, if set, is called when the response to Call came from a node that has no leader, and may
+	// therefore be stale.
 	WithoutLeader func()
-	// Changed, if set, is told when a Call has changed the mesh, or has failed with an unknown outcome.
+	// Changed, if set, is called when a Call has changed the mesh, or has failed with an unknown outcome.
 	Changed func(Change)
 
 	profile *Profile
 	cert    *tls.Certificate
 	bundle  peer.Bundle
-	heard   atomic.Int64 // when a stream last brought something, in nanoseconds
+	heard   atomic.Int64 // when a stream last received a message, in Unix nanoseconds
 
 	mu      sync.Mutex
 	revoked *Revoked
-	learned []string // addresses of control nodes, as the leader last named them; nil: it has not
-	working []string // those of the profile's Learned that have answered
+	learned []string // control node addresses last reported by the leader, or nil
+	working []string // addresses in profile.Learned that have responded
 	conns   map[target]*grpc.ClientConn
-	retired []*grpc.ClientConn // made before a revocation: their calls go on, and they get no new ones
-	leader  string             // address, as last heard
+	retired []*grpc.ClientConn // opened before a revocation; used only by calls in progress
+	leader  string             // last known address of the leader
 }
 
-// target is whom a connection leads to. An empty node means whichever control node answers at the address.
+// target identifies the peer of a connection. An empty node accepts any control node at the address.
 type target struct{ node, address string }
 
-// anyNode is a target's node where whichever node of the mesh answers will do. No node has such an id.
+// anyNode is the value of target.node that accepts any node of the mesh. It is not a valid node ID.
 const anyNode = "*"
 
-// Dial prepares a client; it connects with the first call. A profile whose certificate has expired is
-// Unauthenticated.
+// Dial returns a client that connects on its first call. It returns an Unauthenticated error if the profile's
+// certificate has expired.
 func (p *Profile) Dial() (*Client, error) {
 	cert, err := p.Credential()
 	if err != nil {
 		return nil, err
 	}
+
 	clock := p.Clock
 	fallback.Clock(&clock)
 	if err := p.checkSession(cert.Leaf, clock()); err != nil {
@@ -95,6 +98,7 @@ func (p *Profile) Dial() (*Client, error) {
 		return nil, fault.New(fault.Unauthenticated, "the certificate of administrator %s expired at %s",
 			p.Name, leaf.NotAfter.UTC().Format(time.RFC3339))
 	}
+
 	roots, err := p.RootPool()
 	if err != nil {
 		return nil, err
@@ -103,12 +107,14 @@ func (p *Profile) Dial() (*Client, error) {
 		return nil, fault.New(fault.Invalid, "profile of %s: control_nodes is empty: add the address of a "+
 			"control node", p.Name)
 	}
+
 	bundle := peer.Bundle{Roots: roots, TrustDomain: p.TrustDomain, Clock: clock}
 	return &Client{profile: p, cert: cert, bundle: bundle, revoked: p.Revoked,
 		conns: map[target]*grpc.ClientConn{}}, nil
 }
 
-// credentials verify that a control node answers or, where a node is named, that one. c.mu is held.
+// credentials returns transport credentials that verify that the server is the given node, or any control
+// node if node is empty. c.mu must be held.
 func (c *Client) credentials(node string) credentials.TransportCredentials {
 	bundle := c.bundle
 	if bundle.AnyNode = node == anyNode; !bundle.AnyNode {
@@ -122,8 +128,8 @@ func (c *Client) credentials(node string) credentials.TransportCredentials {
 	return alertCredentials{credentials.NewTLS(markUntrustedServers(config))}
 }
 
-// untrustedError reports a server that cannot prove to be a control node of the profile's mesh, or the node
-// that was meant. Nothing was sent to it.
+// untrustedError indicates that a server failed to authenticate as the requested node or as a control node of
+// the profile's mesh. No request was sent to the server.
 type untrustedError struct{ cause error }
 
 func (e untrustedError) Error() string { return "the server is not trusted: " + e.cause.Error() }
@@ -144,7 +150,7 @@ func markUntrustedServers(c *tls.Config) *tls.Config {
 	return c
 }
 
-// Close ends all connections.
+// Close closes all connections.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -157,14 +163,14 @@ func (c *Client) Close() error {
 	return errors.Join(errs...)
 }
 
-// retire makes later calls connect anew. c.mu is held.
+// retire forces later calls to open new connections. c.mu must be held.
 func (c *Client) retire() {
 	c.retired = slices.AppendSeq(c.retired, maps.Values(c.conns))
 	clear(c.conns)
 }
 
-// Call makes one call of the leader: it follows whom others name, and tries every control node of the
-// profile, until one gives an answer that is not Unavailable. The error carries a kind.
+// Call runs f against the leader. It follows leader hints and tries every control node in the profile, until
+// one returns a result other than Unavailable. A returned error has a fault kind.
 //
 // All attempts of a change carry the same request ID, so the leader applies it once. If a change fails but
 // may have been applied, [OutcomeUnknown] reports that.
@@ -178,10 +184,11 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 	patience := c.Patience
 	fallback.Positive(&patience, 10*time.Second)
 	started := time.Now()
-	var last error // of a call that ctx has not cut off: it says more than that time ran out
-	// The node that gave last, if it has answered and knows no leader. It says why, and others that cannot be
-	// reached do not.
+	var last error // prefer an RPC's own error to a less informative timeout
+	// explainedBy is the address that returned last, if that node responded that it has no leader. Its error
+	// explains the outage, so connection errors from other nodes must not replace it.
 	var explainedBy string
+
 	err := leaderclient.Search[string]{
 		Candidates: c.candidates, Pause: retryEvery,
 		Ask: func(ctx context.Context, address string) (leader []string, err error) {
@@ -195,10 +202,12 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 					c.WithoutLeader()
 				}
 			}
+
 			if !fault.Is(err, fault.Unavailable) {
 				return nil, err
 			}
 			err = fault.New(fault.Unavailable, "%s: %w", address, err)
+
 			_, named := leaderclient.LeaderFrom(answer)
 			explains := len(answer) > 0 && named == ""
 			if last == nil || ctx.Err() == nil && (explains || explainedBy == "" || explainedBy == address) {
@@ -206,6 +215,7 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 					explainedBy = address
 				}
 			}
+
 			if named != "" {
 				leader = []string{named}
 			}
@@ -215,39 +225,43 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 			if err := c.profile.unknownSession(errs); err != nil {
 				return err
 			}
+
 			isOther := func(err error) bool { return fault.CodeOf(err) != diag.ErrorServerNotTrusted }
 			if !slices.ContainsFunc(errs, isOther) {
-				return fault.Wrap(fault.Unauthenticated, last) // that does not pass with time
+				return fault.Wrap(fault.Unauthenticated, last) // retrying will not help
 			}
+
 			if heard := time.Unix(0, c.heard.Load()); heard.After(started) {
 				started = heard
 			}
 			if time.Since(started) > patience || made.tooLate() {
 				return last
 			}
+
 			if c.Waiting != nil && ctx.Err() == nil {
 				c.Waiting(last)
 			}
 			return nil
 		},
 	}.Run(ctx)
+
 	if fault.Is(err, fault.Unavailable) && last != nil {
 		return last
 	}
 	return err
 }
 
-// CallNode makes one call, once, of the node with that id at a mesh address, whatever its role. The id comes
-// from a control node or a snapshot, never from the node itself. With an empty id any control node may
-// answer.
+// CallNode runs f once, without retries, against the node with the given ID and mesh address. The node may
+// have any role. The ID must come from a control node or a snapshot, never from the node itself. An empty ID
+// accepts any control node.
 func (c *Client) CallNode(ctx context.Context, node, address string, f Func) error {
 	_, err := c.try(ctx, target{node, address}, f)
 	return err
 }
 
-// CallAnyNode is CallNode of whichever node of the mesh answers, also one whose certificate somebody has
-// stolen. It is for a signed denial alone: that holds no secret, proves itself to whoever hears of it, and
-// nothing that comes back is believed.
+// CallAnyNode is like CallNode, but accepts any node of the mesh, even one whose certificate was stolen. Use
+// it only to deliver a signed denial, which contains no secrets and can be verified by any recipient. The
+// response must not be trusted.
 func (c *Client) CallAnyNode(ctx context.Context, address string, f Func) error {
 	_, err := c.try(ctx, target{anyNode, address}, f)
 	return err
@@ -272,7 +286,7 @@ func (c *Client) candidates() []string {
 	return out
 }
 
-// try makes the call once. The trailer is empty if the node did not answer.
+// try runs f once. The returned trailer is empty if the node did not respond.
 func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.MD, err error) {
 	if err := c.profile.checkSession(c.cert.Leaf, c.bundle.Clock()); err != nil {
 		return nil, err
@@ -283,9 +297,10 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 		return nil, err
 	}
 	err = f(ctx, conn, grpc.Trailer(&trailer))
-	if to.node == "" { // only a control node is asked whom to trust
+	if to.node == "" { // accept trust updates only from a control node
 		c.learn(to.address, trailer)
 	}
+
 	if err == nil {
 		return trailer, nil
 	}
@@ -293,6 +308,7 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 		(s.Code() == codes.DeadlineExceeded || s.Code() == codes.Canceled) {
 		return trailer, fault.New(fault.Unavailable, "%s: timed out waiting for a response", to.address)
 	}
+
 	err = legacy.Error(fault.FromStatus(err))
 	if s := c.profile.Session; s != nil && fault.Is(err, fault.Unauthenticated) && !SessionEnded(err) {
 		return trailer, s.ended(err)
@@ -300,7 +316,7 @@ func (c *Client) try(ctx context.Context, to target, f Func) (trailer metadata.M
 	return trailer, fault.New(fault.KindOf(err), "%w", plainError{err})
 }
 
-// plainError is an error of gRPC's transport without what gRPC puts around it.
+// plainError strips gRPC's prefixes from the message of a transport error.
 type plainError struct{ err error }
 
 func (e plainError) Unwrap() error { return e.err }
@@ -324,7 +340,8 @@ func (c *Client) lead(address string) {
 	c.leader = address
 }
 
-// upgradeResponse gives the responses of older nodes the structured fields that callers rely on.
+// upgradeResponse is an interceptor that fills in the structured fields that older nodes omit from their
+// responses.
 func upgradeResponse(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
@@ -342,6 +359,7 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 	if conn := c.conns[to]; conn != nil {
 		return conn, nil
 	}
+
 	conn, err := grpc.NewClient("passthrough:///"+to.address,
 		grpc.WithTransportCredentials(c.credentials(to.node)),
 		grpc.WithChainUnaryInterceptor(upgradeResponse, trackChange),
@@ -358,11 +376,13 @@ func (c *Client) conn(to target) (*grpc.ClientConn, error) {
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "dial %s: %w", to.address, err)
 	}
+
 	c.conns[to] = conn
 	return conn, nil
 }
 
-// listen notes when a stream brings something, so that one that breaks off later is begun anew.
+// interceptStream records when a stream last received a message, so that Call restarts the stream if it
+// breaks later.
 func (c *Client) listen(
 	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, streamer grpc.Streamer,
 	opts ...grpc.CallOption,

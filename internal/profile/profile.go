@@ -1,6 +1,7 @@
-// Package profile is the file by which the command line knows a mesh: where its control nodes are, which
-// roots they prove themselves under, and the administrator's own certificate and key. Whoever holds the file
-// is that administrator: it is 0600, and a file that others may read is refused.
+// Package profile manages the file that the CLI uses to connect to a mesh. A profile contains the control
+// nodes' addresses, the root CAs that authenticate them, and the administrator's certificate and key. Anyone
+// who has the file can act as that administrator, so it is written with mode 0600, and is rejected if other
+// users can read it.
 package profile
 
 import (
@@ -25,31 +26,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// Profile is one administrator's way into one mesh.
+// Profile holds one administrator's credentials and connection settings for one mesh.
 type Profile struct {
-	Mesh         string   `json:"mesh"`          // id
-	TrustDomain  string   `json:"trust_domain"`  // of the SPIFFE IDs
-	Name         string   `json:"name"`          // the administrator's
+	Mesh         string   `json:"mesh"`          // mesh ID
+	TrustDomain  string   `json:"trust_domain"`  // SPIFFE trust domain
+	Name         string   `json:"name"`          // administrator's name
 	ControlNodes []string `json:"control_nodes"` // host:port
 	Roots        string   `json:"roots"`         // PEM
 	Certificate  string   `json:"certificate"`   // PEM
 	Key          string   `json:"key"`           // PEM, PKCS #8
 
-	// Learned are the addresses that the mesh named last. Those of ControlNodes that are not among them were
-	// written by somebody else, and stay when the mesh names others.
+	// Learned lists the control node addresses that the mesh last reported. Any other address in ControlNodes
+	// was added manually, and is kept when the mesh reports new addresses.
 	Learned []string `json:"learned,omitempty"`
 
-	// Revoked are control nodes that the mesh no longer trusts. Their certificates may still hold for a day, and
-	// are refused.
+	// Revoked lists the control nodes that the mesh no longer trusts. The client rejects their certificates,
+	// which may remain valid for up to a day.
 	Revoked *Revoked `json:"revoked,omitempty"`
 
 	// Session is nil for a stored profile.
 	Session *Session `json:"session,omitempty"`
 
-	Clock func() time.Time `json:"-"` // by which certificates are valid; nil: time.Now
+	Clock func() time.Time `json:"-"` // Clock is used to check certificate validity. If nil, time.Now is used.
 }
 
-// Revoked is a list of control nodes by id, and the revision of the mesh at which a control node gave it.
+// Revoked lists the IDs of revoked control nodes, and the revision at which a control node reported them.
 type Revoked struct {
 	Revision string   `json:"revision"`
 	Nodes    []string `json:"nodes"`
@@ -57,10 +58,11 @@ type Revoked struct {
 
 const (
 	maxProfile = 1 << 20
-	version    = 1 // of the file
+	version    = 1 // file format version
 )
 
-// Dir is where profiles lie by name: iapmesh/profiles in the user's configuration directory.
+// Dir returns the directory for named profiles, which is iapmesh/profiles in the user's configuration
+// directory.
 func Dir() (string, error) {
 	dir, err := os.UserConfigDir()
 	if err != nil {
@@ -69,11 +71,12 @@ func Dir() (string, error) {
 	return filepath.Join(dir, "iapmesh", "profiles"), nil
 }
 
-// DefaultName is the profile that is used when none is named.
+// DefaultName is the name of the profile that is used if none is specified.
 const DefaultName = "default"
 
-// Path resolves what a person types: a path (it holds a slash or ends in .json), a name, or nothing:
-// IAPMESH_PROFILE, then default.
+// Path resolves a profile reference to a file path. A reference that contains a slash or ends in .json is a
+// path, and anything else is a profile name. An empty reference defaults to IAPMESH_PROFILE, and then to
+// DefaultName.
 func Path(ref string) (string, error) {
 	ref = cmp.Or(ref, os.Getenv("IAPMESH_PROFILE"), DefaultName)
 	if strings.ContainsRune(ref, filepath.Separator) || strings.HasSuffix(ref, ".json") {
@@ -86,12 +89,13 @@ func Path(ref string) (string, error) {
 	return filepath.Join(dir, ref+".json"), nil
 }
 
-// Load reads the profile that ref names.
+// Load reads the profile identified by ref. See [Path].
 func Load(ref string) (*Profile, error) {
 	path, err := Path(ref)
 	if err != nil {
 		return nil, err
 	}
+
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fault.New(fault.NotFound,
@@ -104,6 +108,7 @@ func Load(ref string) (*Profile, error) {
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "profile: %w", err)
 	}
+
 	if credential.OpenToOthers(path, info) {
 		return nil, fault.New(fault.Invalid, "profile %s: other users can read its key (mode %04o): run chmod "+
 			"600 %s",
@@ -113,6 +118,7 @@ func Load(ref string) (*Profile, error) {
 		return nil, fault.New(fault.Invalid, "profile %s: too long (%d bytes; the limit is %d)", path, info.Size(),
 			maxProfile)
 	}
+
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fault.New(fault.Invalid, "profile: %w", err)
@@ -124,7 +130,7 @@ func Load(ref string) (*Profile, error) {
 	return p, nil
 }
 
-// Parse reads the content of a profile.
+// Parse decodes the contents of a profile file.
 func Parse(data []byte) (*Profile, error) {
 	data, err := usertext.Decode(data)
 	if err != nil {
@@ -140,28 +146,32 @@ func Parse(data []byte) (*Profile, error) {
 	return p, nil
 }
 
-// Save writes the profile to the path that ref names, mode 0600, replacing one of that name at once.
-// It does not replace a file of a newer format.
+// Save atomically writes the profile, with mode 0600, to the file identified by ref, and returns its path. It
+// replaces an existing file, unless that file has a newer format.
 func (p *Profile) Save(ref string) (string, error) {
 	path, err := Path(ref)
 	if err != nil {
 		return "", err
 	}
+
 	named := path
 	if real, err := filepath.EvalSymlinks(path); err == nil {
-		path = real // a link to a profile stays one
+		path = real // write to the target to preserve the symlink
 	}
+
 	unlock, err := lock(path)
 	if err != nil {
 		return "", err
 	}
 	defer unlock()
+
 	if err := fileformat.CheckFile(path, version); err != nil {
 		return "", fmt.Errorf("profile %w", err)
 	}
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return "", fault.New(fault.Invalid, "profile: %w", err)
 	}
+
 	data, err := p.Encode()
 	if err != nil {
 		return "", err
@@ -184,7 +194,7 @@ func (p *Profile) Encode() ([]byte, error) {
 	return append(data, '\n'), nil
 }
 
-// Credential is the administrator's certificate and key.
+// Credential returns the administrator's certificate and key.
 func (p *Profile) Credential() (*tls.Certificate, error) {
 	cert, err := tls.X509KeyPair([]byte(p.Certificate), []byte(p.Key))
 	if err != nil {
@@ -193,7 +203,7 @@ func (p *Profile) Credential() (*tls.Certificate, error) {
 	return &cert, nil
 }
 
-// PrivateKey is the administrator's key.
+// PrivateKey returns the administrator's private key.
 func (p *Profile) PrivateKey() (ed25519.PrivateKey, error) {
 	credential, err := p.Credential()
 	if err != nil {
@@ -207,7 +217,7 @@ func (p *Profile) PrivateKey() (ed25519.PrivateKey, error) {
 	return key, nil
 }
 
-// RootPool is the mesh's roots.
+// RootPool returns a pool of the mesh's root CAs.
 func (p *Profile) RootPool() (*x509.CertPool, error) {
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM([]byte(p.Roots)) {
@@ -216,7 +226,7 @@ func (p *Profile) RootPool() (*x509.CertPool, error) {
 	return pool, nil
 }
 
-// RootCertificates are the CAs that the profile trusts.
+// RootCertificates returns the CAs that the profile trusts.
 func (p *Profile) RootCertificates() (out []*x509.Certificate) {
 	for block, rest := pem.Decode([]byte(p.Roots)); block != nil; block, rest = pem.Decode(rest) {
 		if root, err := x509.ParseCertificate(block.Bytes); err == nil {
@@ -226,7 +236,7 @@ func (p *Profile) RootCertificates() (out []*x509.Certificate) {
 	return out
 }
 
-// OwnRoot is the CA that issued the administrator's certificate. See also [RootToPin].
+// OwnRoot returns the CA that issued the administrator's certificate. See also [RootToPin].
 func (p *Profile) OwnRoot() (*x509.Certificate, error) {
 	credential, err := p.Credential()
 	if err != nil {
@@ -241,7 +251,7 @@ func (p *Profile) OwnRoot() (*x509.Certificate, error) {
 		"of its roots", p.Name)
 }
 
-// CertificatePEM writes certificates as a profile holds them.
+// CertificatePEM encodes DER certificates as PEM, the format used in profiles.
 func CertificatePEM(ders ...[]byte) string {
 	var b strings.Builder
 	for _, der := range ders {

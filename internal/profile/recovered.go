@@ -23,8 +23,8 @@ func isCertificate(c *x509.Certificate) func(der []byte) bool {
 	return func(der []byte) bool { return bytes.Equal(der, c.Raw) }
 }
 
-// KeepRecovered saves the certificate, CAs and control nodes of p in the profile that ref names. The file
-// keeps its owner, because a recovery usually runs under sudo.
+// KeepRecovered saves the certificate, CAs and control nodes of p to the profile file identified by ref. The
+// file keeps its owner, because a recovery usually runs under sudo.
 func KeepRecovered(p *Profile, ref string) error {
 	return p.update(ref, func(stored *Profile, _ bool) {
 		stored.Certificate, stored.Roots, stored.Revoked = p.Certificate, p.Roots, p.Revoked

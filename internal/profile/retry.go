@@ -37,15 +37,16 @@ func (e unknownOutcomeError) Error() string {
 
 func (e unknownOutcomeError) Unwrap() error { return e.err }
 
-// OutcomeUnknown reports whether a change may have been applied although [Client.Call] has returned err. That
-// includes a refusal after an attempt without a response, which may be the very reason for the refusal.
+// OutcomeUnknown reports whether a change may have been applied even though [Client.Call] returned err. This
+// includes a rejection that follows an attempt with no response, because that attempt may have succeeded and
+// caused the rejection.
 func OutcomeUnknown(err error) bool { return errors.As(err, new(unknownOutcomeError)) }
 
-// attempts follows the attempts of one Call.
+// attempts tracks the attempts of one Call.
 type attempts struct {
 	mu        sync.Mutex
 	id        string
-	change    Change    // its method is empty if the call changes nothing
+	change    Change    // Method is empty for a read-only call
 	uncertain time.Time // when the first attempt with an unknown outcome began
 }
 
@@ -79,7 +80,7 @@ func isDryRun(req any) bool {
 	return ok && r.GetDryRun()
 }
 
-// failed notes the error of an attempt that has reached a server.
+// failed records the error of an attempt that reached a server.
 func (a *attempts) failed(began time.Time, err error, trailer metadata.MD) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -111,7 +112,8 @@ func (a *attempts) tooLate() bool {
 	return !a.uncertain.IsZero() && time.Since(a.uncertain.Round(0)) > rpc.RetryWindow
 }
 
-// settle returns the error of the whole call, and tells report about a change. report may be nil.
+// settle returns the call's final error. If report is not nil, settle calls it for a change that was or may
+// have been applied.
 func (a *attempts) settle(err error, report func(Change)) error {
 	a.mu.Lock()
 	change := a.change
@@ -127,7 +129,8 @@ func (a *attempts) settle(err error, report func(Change)) error {
 	return err
 }
 
-// trackChange is the interceptor that sends the request ID with a change, and notes how the attempt ends.
+// trackChange is an interceptor that adds the request ID to a mutating call, and records the outcome of the
+// attempt.
 func trackChange(
 	ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker,
 	opts ...grpc.CallOption,
@@ -138,7 +141,7 @@ func trackChange(
 		return invoke(ctx, method, req, resp, conn, opts...)
 	}
 
-	var server grpcpeer.Peer // it stays empty if nothing was sent
+	var server grpcpeer.Peer // stays empty if nothing was sent
 	var trailer metadata.MD
 	began := time.Now()
 	err := invoke(metadata.AppendToOutgoingContext(ctx, rpc.RequestIDHeader, id), method, req, resp, conn,
@@ -149,8 +152,8 @@ func trackChange(
 	return err
 }
 
-// trackStream is trackChange for a stream. It sends no request ID: the only stream that changes the mesh is a
-// restore, which continues where its last attempt ended.
+// trackStream is like trackChange, for streams. It sends no request ID, because the only mutating stream is a
+// restore, which resumes where its last attempt stopped.
 func trackStream(ctx context.Context, method string, s grpc.ClientStream) grpc.ClientStream {
 	a, _ := ctx.Value(attemptsKey{}).(*attempts)
 	if a == nil || !mutates(method) {

@@ -11,15 +11,17 @@ import (
 	"github.com/iapmesh/iapmesh/internal/revision"
 )
 
-// maxRevoked bounds how many of them are remembered.
+// maxRevoked limits the number of revoked control nodes that a client remembers.
 const maxRevoked = 64
 
-// learn remembers what an answer says of control nodes, unless a newer answer is known.
+// learn updates the client's revoked control nodes and control node addresses from a response trailer, unless
+// it has already seen a newer revision.
 func (c *Client) learn(from string, trailer metadata.MD) {
 	values := trailer.Get(peer.RevokedTrailer)
 	if len(values) != 1 {
 		return
 	}
+
 	fields := strings.Fields(values[0])
 	if len(fields) == 0 || len(fields) > 1+maxRevoked {
 		return
@@ -28,8 +30,10 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 	if err != nil {
 		return
 	}
+
 	next := &Revoked{Revision: fields[0], Nodes: fields[1:]}
 	slices.Sort(next.Nodes)
+
 	c.mu.Lock()
 	known := cmp.Or(c.revoked, &Revoked{})
 	before, _ := revision.Parse(known.Revision) // zero if there is none
@@ -38,7 +42,7 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 	if !at.Before(before) {
 		changed = at.Epoch != before.Epoch || !slices.Equal(known.Nodes, next.Nodes)
 		if !slices.Equal(known.Nodes, next.Nodes) {
-			c.retire() // a connection trusts whom the client trusted when it was made
+			c.retire() // existing connections still use the old revocation list
 		}
 		c.revoked = next
 		if addresses != nil && !slices.Equal(addresses, c.learned) {
@@ -46,6 +50,7 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 		}
 	}
 	c.mu.Unlock()
+
 	if changed && c.Revoked != nil {
 		c.Revoked(next)
 	}
@@ -54,8 +59,8 @@ func (c *Client) learn(from string, trailer metadata.MD) {
 	}
 }
 
-// Epoch is that of the mesh as a control node last said, to this command or to one before it. 1 where none
-// has.
+// Epoch returns the mesh's epoch as last reported by a control node, either to this client or to an earlier
+// command. It returns 1 if the epoch is unknown.
 func (c *Client) Epoch() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -67,15 +72,15 @@ func (c *Client) Epoch() uint64 {
 	return 1
 }
 
-// Last is what a control node last said of revoked control nodes: to be kept in the profile.
+// Last returns the most recent list of revoked control nodes, for saving in the profile.
 func (c *Client) Last() *Revoked {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.revoked
 }
 
-// KeepRevoked saves in the profile that ref names which control nodes the mesh no longer trusts.
-// A read-only file changes only if these nodes do.
+// KeepRevoked saves the list of revoked control nodes to the profile file identified by ref. It modifies a
+// read-only file only if the set of nodes has changed.
 func (p *Profile) KeepRevoked(ref string, r *Revoked) error {
 	return p.update(ref, func(stored *Profile, readOnly bool) {
 		if !readOnly || !slices.Equal(stored.Revoked.nodes(), r.nodes()) {
@@ -91,17 +96,17 @@ func (r *Revoked) nodes() []string {
 	return r.Nodes
 }
 
-// Epoch is the latest one in which this profile has seen its mesh; 0 if it has not.
+// Epoch returns the latest epoch of the mesh that this profile has seen, or 0 if it has seen none.
 func (p *Profile) Epoch() uint64 {
 	if p.Revoked == nil {
 		return 0
 	}
-	at, _ := revision.Parse(p.Revoked.Revision) // zero if it is damaged
+	at, _ := revision.Parse(p.Revoked.Revision) // zero if the revision is malformed
 	return at.Epoch
 }
 
-// ForgetRevoked forgets which control nodes were revoked, for a mesh that begins again and may trust one of
-// them. The epoch stays known, in case that it must begin once more.
+// ForgetRevoked clears the list of revoked control nodes, for a mesh that is being restored and may trust one
+// of them again. It keeps the epoch, in case the restore has to be repeated.
 func (p *Profile) ForgetRevoked() {
 	if p.Revoked != nil {
 		p.Revoked = &Revoked{Revision: p.Revoked.Revision}

@@ -14,10 +14,10 @@ import (
 // Session describes a short-lived profile from "iapmesh admin login".
 type Session struct {
 	ID    string `json:"id"`
-	Login string `json:"login"` // the command that signs in again
+	Login string `json:"login"` // the command to sign in again
 }
 
-// sessionEndedError is the error of a short-lived profile that no longer works. Its text has the login
+// sessionEndedError indicates that a short-lived profile is no longer valid. Its message includes the login
 // command, so that every client shows it.
 type sessionEndedError struct {
 	err   error

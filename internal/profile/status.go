@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// leaderHeadStart is how long only the leader is asked, so that a healthy mesh computes its status once.
+	// leaderHeadStart is how long Status queries only the leader, so that a healthy mesh computes its status
+	// once.
 	leaderHeadStart = time.Second
 	pollEvery       = time.Second
 )
@@ -47,12 +48,12 @@ func (c *Client) Status(
 		poll.start(ctx, c.candidates())
 	})
 
-	// This call omits any_node, because only the leader itself tells the profile where the control nodes are.
+	// This call omits any_node, because the profile learns control node addresses only from the leader itself.
 	var resp *iapmeshv1.GetStatusResponse
 	attempts := 0
 	err := c.Call(ctx, func(ctx context.Context, to grpc.ClientConnInterface, o ...grpc.CallOption) (err error) {
 		attempts++
-		if attempts > 2 { // more than a follower and the leader that it named
+		if attempts > 2 { // following one leader hint would take only two attempts
 			endHeadStart()
 		}
 		resp, err = iapmeshv1.NewClusterServiceClient(to).GetStatus(ctx, req, o...)
@@ -71,7 +72,7 @@ func (c *Client) Status(
 	return best, err
 }
 
-// statusPoll asks all control nodes in parallel, so that those that drop packets delay nobody.
+// statusPoll queries all control nodes in parallel, so that a node that drops packets causes no delay.
 type statusPoll struct {
 	client  *Client
 	req     *iapmeshv1.GetStatusRequest
@@ -80,10 +81,10 @@ type statusPoll struct {
 	running sync.WaitGroup
 
 	mu      sync.Mutex
-	answers map[string]*iapmeshv1.Status // the latest from each polled address; nil until it answers
+	answers map[string]*iapmeshv1.Status // latest status by polled address; nil until the node responds
 }
 
-// start begins to poll the addresses that are new.
+// start starts polling the addresses that are not yet being polled.
 func (p *statusPoll) start(ctx context.Context, addresses []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -105,8 +106,8 @@ func (p *statusPoll) start(ctx context.Context, addresses []string) {
 	}
 }
 
-// ask records one node's answer, and reports whether it is the leader's status. It ignores errors, which the
-// search for the leader reports.
+// ask queries one node and records its status. It reports whether this is the leader's status. It ignores
+// errors, because the concurrent search for the leader reports them.
 func (p *statusPoll) ask(ctx context.Context, address string) (complete bool) {
 	var status *iapmeshv1.Status
 	err := p.client.CallNode(ctx, "", address,
@@ -125,7 +126,7 @@ func (p *statusPoll) ask(ctx context.Context, address string) (complete bool) {
 	p.mu.Unlock()
 
 	if first && status.WithoutLeader {
-		p.start(ctx, controlAddresses(status)) // the profile may know none of the majority
+		p.start(ctx, controlAddresses(status)) // the profile may list no node in the majority
 		p.running.Go(func() {
 			_ = wait.Sleep(ctx, p.grace)
 			p.finish()

@@ -8,8 +8,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// ServiceClient returns the client with type S, such as iapmeshv1.KeyServiceClient. So callers of [Unary]
-// name only a method.
+// ServiceClient returns the gRPC client of type S, such as iapmeshv1.KeyServiceClient. This allows callers of
+// [Unary] to specify only a method.
 func ServiceClient[S any](conn grpc.ClientConnInterface) S {
 	for _, c := range []any{
 		iapmeshv1.NewAccessServiceClient(conn), iapmeshv1.NewAdminServiceClient(conn),
@@ -32,7 +32,7 @@ func ServiceClient[S any](conn grpc.ClientConnInterface) S {
 	panic("ServiceClient lacks a service")
 }
 
-// Unary makes one call of the leader and returns its answer. A nil req is an empty one.
+// Unary calls a unary method on the leader and returns its response. A nil req is sent as an empty request.
 func Unary[S, Req, Resp any](
 	ctx context.Context, c *Client,
 	method func(S, context.Context, *Req, ...grpc.CallOption) (Resp, error), req *Req,

@@ -7,14 +7,15 @@ import (
 	"sync"
 )
 
-// Gate bounds what strangers may hold open, in all and for each source, by ending the oldest: one that stalls
-// is soon the oldest, one that goes on is soon through. So neither 200 stalled handshakes from one address
-// nor thousands from many keep a real one out.
+// Gate limits the connections that unauthenticated clients can hold open, in total and per source, by
+// evicting the oldest. A stalled connection soon becomes the oldest, while a healthy one leaves the gate
+// quickly. As a result, neither 200 stalled handshakes from one address nor thousands from many addresses can
+// lock out a legitimate client.
 type Gate struct {
 	Max, PerSource int
 
 	mu       sync.Mutex
-	all      list.List // of *pass, oldest first
+	all      list.List // holds *pass values, oldest first
 	bySource map[netip.Prefix]*list.List
 }
 
@@ -24,8 +25,8 @@ type pass struct {
 	inAll, inGroup *list.Element
 }
 
-// Enter admits conn, ends another if the gate is full, and returns what to call when conn is through. It
-// reports whether another was ended.
+// Enter admits conn, and closes the oldest connection if a limit is reached. It returns a function that
+// releases conn's slot, and reports whether a connection was evicted.
 func (g *Gate) Enter(conn net.Conn) (leave func(), evicted bool) {
 	p := &pass{conn: conn, source: Source(conn)}
 	g.mu.Lock()
@@ -33,17 +34,20 @@ func (g *Gate) Enter(conn net.Conn) (leave func(), evicted bool) {
 	if g.bySource == nil {
 		g.bySource = make(map[netip.Prefix]*list.List)
 	}
+
 	victim := g.victim(p.source)
 	if victim != nil {
 		g.remove(victim)
 		_ = victim.conn.Close()
 	}
+
 	group := g.bySource[p.source]
 	if group == nil {
 		group = list.New()
 		g.bySource[p.source] = group
 	}
 	p.inAll, p.inGroup = g.all.PushBack(p), group.PushBack(p)
+
 	return func() {
 		g.mu.Lock()
 		defer g.mu.Unlock()
@@ -51,7 +55,8 @@ func (g *Gate) Enter(conn net.Conn) (leave func(), evicted bool) {
 	}, victim != nil
 }
 
-// victim returns who has to give way to a connection from source; nil: there is room. mu is held.
+// victim returns the connection to evict for a new connection from source, or nil if there is room. g.mu must
+// be held.
 func (g *Gate) victim(source netip.Prefix) *pass {
 	if group := g.bySource[source]; group != nil && group.Len() >= g.PerSource {
 		return group.Front().Value.(*pass)
@@ -62,7 +67,7 @@ func (g *Gate) victim(source netip.Prefix) *pass {
 	return nil
 }
 
-// HasRoom reports whether conn can enter without ending another.
+// HasRoom reports whether conn can enter without evicting another connection.
 func (g *Gate) HasRoom(conn net.Conn) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -82,7 +87,8 @@ func (g *Gate) remove(p *pass) {
 	}
 }
 
-// Source returns the network that a limit counts a connection by; zero if it is not TCP.
+// Source returns the network that conn counts against in per-source limits. It returns the zero Prefix if
+// conn is not TCP.
 func Source(conn net.Conn) netip.Prefix {
 	var addr netip.Addr
 	if tcp, ok := conn.RemoteAddr().(*net.TCPAddr); ok {

@@ -13,10 +13,10 @@ import (
 // maxKeys limits the memory of a Limiter.
 const maxKeys = 10_000
 
-// Limiter limits the rate of calls for each of many keys, such as clients. When it has too many keys, it
-// forgets them all, because anybody may be able to invent keys.
+// Limiter limits the rate of calls per key, such as per client. It resets all keys when it holds too many,
+// because an attacker may be able to create arbitrary keys.
 type Limiter struct {
-	Rate  rate.Limit // calls a second
+	Rate  rate.Limit // calls per second
 	Burst int
 
 	buckets Buckets[string]
@@ -25,15 +25,15 @@ type Limiter struct {
 // Allow counts a call, and reports whether the limit allows it.
 func (l *Limiter) Allow(key string, now time.Time) bool { return l.take(key, now, 1) }
 
-// Refund takes back a call that Allow has counted, for limits that count only failures.
+// Refund reverses a call that Allow counted, for limits that count only failures.
 func (l *Limiter) Refund(key string, now time.Time) { l.take(key, now, -1) }
 
 func (l *Limiter) take(key string, now time.Time, n int) bool {
 	return l.buckets.get(key, l.Rate, l.Burst, maxKeys).AllowN(now, n)
 }
 
-// Buckets holds a token bucket for each key, and forgets none. It is for keys that nobody can invent, such as
-// the ids of enrolled nodes. The zero value is ready, and safe for concurrent use.
+// Buckets holds a token bucket per key, and never evicts a key. It is for keys that clients cannot forge,
+// such as the IDs of enrolled nodes. The zero value is ready to use, and is safe for concurrent use.
 type Buckets[K comparable] struct {
 	mu    sync.Mutex
 	rates map[K]*rate.Limiter // guarded by mu
@@ -56,8 +56,8 @@ func (b *Buckets[K]) get(key K, limit rate.Limit, burst, forgetAt int) *rate.Lim
 	return b.rates[key]
 }
 
-// Network returns the addresses that one client can use: its IPv4 address, or the /64 network of its IPv6
-// address. It is zero for an invalid address.
+// Network returns the address range that one client controls: its IPv4 address, or the /64 network of its
+// IPv6 address. It returns the zero Prefix for an invalid address.
 func Network(a netip.Addr) netip.Prefix {
 	a = a.Unmap().WithZone("")
 	bits := a.BitLen()

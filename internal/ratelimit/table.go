@@ -7,21 +7,22 @@ import (
 )
 
 const (
-	// reportEvery is the least time between two refusals of one key that Take marks as the first.
+	// reportEvery is the minimum interval between two rejections of one key that Take reports as first.
 	reportEvery = time.Minute
 	// sweepEvery is how often a Table drops the keys that it no longer needs.
 	sweepEvery = 10 * time.Second
 )
 
-// Limit allows Calls at once, and then one more each Period/Calls. Both must be positive, and Period must
-// have at least Calls nanoseconds.
+// Limit allows a burst of Calls, and then one more call every Period/Calls. Both must be positive, and Period
+// must be at least Calls nanoseconds.
 type Limit struct {
 	Calls  int
 	Period time.Duration
 }
 
-// Table holds a token bucket for each key, for limits that callers must not be able to reset. Unlike Limiter,
-// it forgets a key only when its bucket is full again. The zero value is ready, and safe for concurrent use.
+// Table holds a token bucket per key, for limits that callers must not be able to reset. Unlike Limiter, it
+// evicts a key only when its bucket has refilled. The zero value is ready to use, and is safe for concurrent
+// use.
 type Table[K comparable] struct {
 	mu      sync.Mutex
 	buckets map[K]bucket
@@ -29,27 +30,28 @@ type Table[K comparable] struct {
 }
 
 type bucket struct {
-	each    time.Duration // how long one token takes to come back
-	full    time.Time     // when all tokens will be back
-	quietTo time.Time     // no refusal before this time is the first
+	each    time.Duration // time to refill one token
+	full    time.Time     // when the bucket will be full
+	quietTo time.Time     // rejections before this time are not reported as first
 }
 
-// Call is what Table.Take counts.
+// Call holds the arguments of [Table.Take].
 type Call[K comparable] struct {
 	Key   K
-	Limit Limit // if it is not that of the key's last call, the tokens that were used stay used
-	// While the table has MaxKeys keys, a new key takes its token from the bucket of Shared. There must be few
-	// values of Shared, because the table always has room for them.
+	Limit Limit // if a key's limit changes, tokens already used stay used
+	// When the table holds MaxKeys keys, a new key uses the bucket of the Shared key instead. Shared must have
+	// few distinct values, because it is exempt from MaxKeys.
 	MaxKeys int
 	Shared  K
 }
 
-// Take counts a call and returns 0, or refuses it and returns how long the key must wait for its next token.
-// A refusal takes no token. It is the first if no refusal of the key was the first in the last minute.
+// Take consumes a token and returns 0, or rejects the call and returns how long the key must wait for its
+// next token. A rejected call consumes no token. The first result is true for at most one rejection per key
+// per minute.
 func (t *Table[K]) Take(c Call[K]) (wait time.Duration, first bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now := time.Now() // steps of the node's clock must not count
+	now := time.Now() // monotonic, so steps of the node's clock have no effect
 	t.sweep(now)
 	b, known := t.buckets[c.Key]
 	if !known && len(t.buckets) >= c.MaxKeys {
@@ -65,7 +67,7 @@ func (t *Table[K]) Take(c Call[K]) (wait time.Duration, first bool) {
 	return wait, first
 }
 
-// sweep drops the buckets that say no more than a new one; mu is held.
+// sweep drops the buckets that are equivalent to a new bucket. t.mu must be held.
 func (t *Table[K]) sweep(now time.Time) {
 	if t.buckets == nil {
 		t.buckets = map[K]bucket{}
@@ -77,7 +79,7 @@ func (t *Table[K]) sweep(now time.Time) {
 	maps.DeleteFunc(t.buckets, func(_ K, b bucket) bool { return b.full.Before(now) && b.quietTo.Before(now) })
 }
 
-// take takes a token and returns 0, or returns how long it takes until there is one.
+// take consumes a token and returns 0, or returns the time until a token is available.
 func (b *bucket) take(l Limit, now time.Time) time.Duration {
 	each := l.Period / time.Duration(l.Calls)
 	missing := max(0, b.full.Sub(now))

@@ -1,6 +1,6 @@
-// Package receiver connects to a system outside the mesh that node.yaml names, and that takes audit records
-// or traces. Files and tokens are read for each request: whoever renews one restarts nothing. No error quotes
-// a URL or a token. What is sent, and when, is for the callers.
+// Package receiver connects to the external systems, configured in node.yaml, that receive audit records or
+// traces. Files and tokens are read for each request, so renewing them needs no restart. Errors never include
+// a URL or a token. Callers decide what to send and when.
 package receiver
 
 import (
@@ -16,14 +16,14 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// TLS is how a receiver and the node prove to each other who they are. The files are PEM.
+// TLS configures how a receiver and the node authenticate each other. All files are PEM-encoded.
 type TLS struct {
 	CAFile   string `yaml:"ca_file"`   // default: the system's CAs
 	CertFile string `yaml:"cert_file"` // the node's client certificate; default: none
 	KeyFile  string `yaml:"key_file"`
 }
 
-// Validate reports what is wrong, as of the field.
+// Validate checks the configuration, and attributes any error to the given field path.
 func (t *TLS) Validate(field string) error {
 	if (t.CertFile == "") != (t.KeyFile == "") {
 		return diag.FieldError(field, ": cert_file and key_file must be set together")
@@ -31,7 +31,7 @@ func (t *TLS) Validate(field string) error {
 	return nil
 }
 
-// Config reads the files.
+// Config loads the configured files and returns a TLS client configuration.
 func (t *TLS) Config() (*tls.Config, error) {
 	config := &tls.Config{MinVersion: tls.VersionTLS12}
 	if t.CAFile != "" {
@@ -44,6 +44,7 @@ func (t *TLS) Config() (*tls.Config, error) {
 			return nil, fault.New(fault.Invalid, "ca_file %s: no PEM certificate found", t.CAFile)
 		}
 	}
+
 	if t.CertFile != "" {
 		cert, err := keypair.Load(t.CertFile, t.KeyFile)
 		if err != nil {
@@ -51,13 +52,14 @@ func (t *TLS) Config() (*tls.Config, error) {
 		}
 		config.Certificates = []tls.Certificate{cert.Certificate}
 	}
+
 	return config, nil
 }
 
-// ValidURL reports what is wrong with the URL of a receiver, as of the field.
+// ValidURL checks a receiver's URL, and attributes any error to the given field path.
 func ValidURL(field, text string) error {
 	switch u, err := url.Parse(text); {
-	case err != nil || u.Host == "" || u.User != nil: // not quoted: a URL can hold a password
+	case err != nil || u.Host == "" || u.User != nil: // The error omits the URL, which may contain a password.
 		return diag.FieldError(field, ": must have the form https://HOST/PATH")
 	case u.Scheme != "https" && (u.Scheme != "http" || !loopback(u.Hostname())):
 		return diag.FieldError(field,
@@ -68,7 +70,8 @@ func ValidURL(field, text string) error {
 
 func loopback(host string) bool { return host == "localhost" || host == "127.0.0.1" || host == "::1" }
 
-// ValidToken reports what is wrong with the reference to a bearer token, as of the field. It may be empty.
+// ValidToken checks the reference to a bearer token, and attributes any error to the given field path. An
+// empty reference is valid.
 func ValidToken(field string, token credential.Credential) error {
 	switch {
 	case token == credential.Credential{}:
@@ -85,13 +88,15 @@ type Transport struct {
 	TLS   TLS
 }
 
-// Check says what this machine lacks to send requests, as far as that is seen without sending one. The field
-// is the one that has token and tls.
+// Check verifies that the TLS and token files are usable on this machine, without sending a request. field is
+// the path of the configuration section that contains token and tls.
 func (t Transport) Check(field string) error {
 	if _, err := t.TLS.Config(); err != nil {
 		return diag.FieldError(field+".tls", ": %w", err)
 	}
-	if t.Token.File != "" { // variables and credentials are the service's, not the checker's
+	// Only files can be checked, because environment variables and credentials are visible only to the running
+	// service.
+	if t.Token.File != "" {
 		if _, err := t.Token.Read(); err != nil {
 			return diag.FieldError(field+".token", ": %w", err)
 		}
@@ -99,7 +104,8 @@ func (t Transport) Check(field string) error {
 	return nil
 }
 
-// RoundTrip uses a connection of its own, so that renewed files count at once.
+// RoundTrip implements http.RoundTripper. It opens a new connection for each request, so that renewed files
+// take effect immediately.
 func (t Transport) RoundTrip(r *http.Request) (_ *http.Response, err error) {
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.DisableKeepAlives = true
@@ -117,5 +123,6 @@ func (t Transport) RoundTrip(r *http.Request) (_ *http.Response, err error) {
 	return transport.RoundTrip(r)
 }
 
-// NoRedirect is the CheckRedirect of a client with a Transport: the token is for the host that is configured.
+// NoRedirect is a CheckRedirect function that disables redirects, so that a Transport sends its token only to
+// the configured host.
 func NoRedirect(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }

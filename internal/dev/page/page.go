@@ -1,5 +1,6 @@
-// Package page renders the HTML of the development provider and applications: one look, light and dark, no
-// script, and a content security policy that allows the page's own style by its hash and nothing else.
+// Package page renders the HTML pages of the development identity provider and applications. The pages share
+// one style sheet with light and dark modes, and use no JavaScript. Their content security policy allows only
+// that style sheet, by its hash.
 package page
 
 import (
@@ -46,11 +47,11 @@ const frame = `<!doctype html>
 <body>{{template "body" .}}</body></html>
 `
 
-// Template is a page: a body within the common frame.
+// Template is a page body within the shared layout.
 type Template struct{ html func() *template.Template }
 
-// Parse makes a page of html/template text that defines "title" and "body". The text is parsed on first use,
-// as [lazy.Parse] describes, and causes a panic if it is invalid.
+// Parse returns a page for an html/template source that defines "title" and "body". The source is parsed on
+// first use, as [lazy.Parse] describes, and causes a panic if it is invalid.
 func Parse(text string) Template { return Template{html: lazy.Parse(parseInFrame, text)} }
 
 func parseInFrame(text string) *template.Template {
@@ -58,8 +59,9 @@ func parseInFrame(text string) *template.Template {
 	return template.Must(t.Parse(text))
 }
 
-// Write answers with the page. A form on it may be submitted to the origins in formAction only, and so may no
-// later redirect of that submission lead elsewhere: browsers apply form-action to the whole chain.
+// Write renders the page as the response. Forms on the page may be submitted only to the origins in
+// formAction. The same restriction covers redirects after a submission, because browsers apply form-action to
+// the whole redirect chain.
 func (t Template) Write(w http.ResponseWriter, status int, data any, formAction ...string) {
 	var out bytes.Buffer
 	if err := t.html().Execute(&out, data); err != nil {
@@ -73,10 +75,10 @@ func (t Template) Write(w http.ResponseWriter, status int, data any, formAction 
 	h.Set("Referrer-Policy", "same-origin") // no-referrer would send form posts with Origin: null
 	h.Set("Cache-Control", "no-store")
 	w.WriteHeader(status)
-	_, _ = w.Write(out.Bytes()) // the client has gone: nobody is left to tell
+	_, _ = w.Write(out.Bytes()) // fails only if the client has disconnected
 }
 
-// Wanted reports whether the client asked for a page rather than for data.
+// Wanted reports whether the request accepts HTML.
 func Wanted(r *http.Request) bool { return strings.Contains(r.Header.Get("Accept"), "text/html") }
 
 func policy(formAction []string) string {

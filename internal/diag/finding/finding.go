@@ -25,7 +25,7 @@ func About(code string, resource fmt.Stringer, texts ...string) (out List) {
 	return out
 }
 
-// FromWarnings converts the results of a check that status also runs.
+// FromWarnings converts status warnings to findings with the given code.
 func FromWarnings(code string, warnings []*iapmeshv1.Warning) (out List) {
 	for _, w := range warnings {
 		out = append(out, &iapmeshv1.Finding{Code: code, Text: w.Text, Objects: w.Objects,
@@ -40,7 +40,7 @@ func Object(resource string) string {
 	return diag.Resource(kind).Ref(name)
 }
 
-// Texts returns the warnings field of a response that has these findings.
+// Texts returns the text of each finding, for the warnings field of a response.
 func Texts(findings List) (texts []string) {
 	for _, f := range findings {
 		texts = append(texts, f.Text)

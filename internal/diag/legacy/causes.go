@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag"
 )
 
-// causePrefixes is searched in order.
+// causePrefixes maps the prefix of a reason to its cause. The first match wins.
 var causePrefixes = []struct{ prefix, cause string }{
 	{"an administrator has blocked", diag.CauseBlocked},
 	{"default deny", diag.CausePolicy},

@@ -63,7 +63,7 @@ func Check(c *iapmeshv1.Check) (nodeName string) {
 
 // SameCause reports whether a warning quotes the cause of an unclassified check.
 func SameCause(c *iapmeshv1.Check, w *iapmeshv1.Warning) bool {
-	cause := strings.TrimSuffix(c.Cause, "…") // a check has less room than a warning
+	cause := strings.TrimSuffix(c.Cause, "…") // checks are truncated at a shorter length than warnings
 	if c.Object == w.Subject || c.Object == "Route/"+w.Subject {
 		cause = strings.TrimPrefix(cause, c.Object+": ")
 	}

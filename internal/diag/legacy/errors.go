@@ -24,7 +24,8 @@ var errorPhrases = []struct {
 	{fault.Invalid, "a request can be approved, refused or withdrawn", "", "state"},
 }
 
-// Error adds the code or object that our programs need to an error from [fault.FromStatus] that has neither.
+// Error infers a code or object from the message of an error returned by [fault.FromStatus]. It returns err
+// unchanged if err already has a specific code or an object.
 func Error(err error) error {
 	kind, info := fault.KindOf(err), fault.InfoOf(err)
 	if info.Code != kind.DefaultCode() || len(info.Objects) > 0 {
@@ -44,7 +45,8 @@ func Error(err error) error {
 	return err
 }
 
-// WithoutJoinPrefix removes the prefixes that control nodes put before the text of a refused join.
+// WithoutJoinPrefix removes the "join: " prefixes that control nodes add to the error message of a refused
+// join.
 func WithoutJoinPrefix(text string) string {
 	for cut := true; cut; {
 		text, cut = strings.CutPrefix(text, "join: ")

@@ -46,8 +46,8 @@ var termGroups = lazy.MustCompile(`^in group (.+?)( or \d+ others)?( and | \(the
 
 const reroutedText = `: its requests go to (\S+) instead of (\S+)$`
 
-// findingTexts are the warnings of 0.4 and 0.5 that programs tell apart. The first match counts, and objects
-// is a template for a comma-separated list.
+// findingTexts matches the warnings of releases 0.4 and 0.5 that clients need to distinguish. The first match
+// wins. The objects field is a regexp template that expands to a comma-separated list.
 var findingTexts = []struct {
 	code, objects string
 	text          *lazy.Regexp
@@ -68,11 +68,13 @@ var findingTexts = []struct {
 	{diag.FindingUnclassified, "$1", lazy.MustCompile(`^([A-Z]\w+/[^\s:]+)?`)},
 }
 
-// unprovenText matches the marker of 0.5, and the inconclusive results that 0.4 did not mark.
+// unprovenText matches the "(not proven" marker of release 0.5, and the inconclusive results that 0.4 did not
+// mark.
 var unprovenText = lazy.MustCompile(`\(not proven|: it could not be checked: |: found no request with |` +
 	`: it has too many combinations | matches no request that could be found`)
 
-// Findings returns the findings of a response, which it derives from the warnings if the leader sent none.
+// Findings returns the findings of a response. If the leader sent none, Findings derives them from the
+// warnings.
 func Findings(findings finding.List, warnings []string) finding.List {
 	if len(findings) > 0 {
 		return findings

@@ -5,8 +5,8 @@ import (
 	"strings"
 )
 
-// CountMayRepeat reports whether release 0.6 and earlier raised a count of refusals with this reason even if
-// the refusal also got its own record.
+// CountMayRepeat reports whether release 0.6 and earlier may have recorded a refusal with this reason twice:
+// in an aggregate count and in a separate record.
 func CountMayRepeat(reason string) bool {
 	return reason == "unauthenticated" || reason == "invalid_token" || reason == "unknown_key"
 }

@@ -9,8 +9,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// warningCauses tells apart the causes of one kind of warning. The first match wins.
-var warningCauses = []struct{ kind, phrase, code string }{ // never written
+// warningCauses maps a warning's kind and a phrase in its text to a code. The first match wins.
+var warningCauses = []struct{ kind, phrase, code string }{ // read-only
 	{"audit", "no aggregator is accepting", diag.WarnAuditBacklog},
 	{"audit", "is not accepting audit records from", diag.WarnAuditAggregator},
 	{"audit", "the mesh has no aggregator", diag.WarnAuditNoAggregator},
@@ -85,8 +85,8 @@ func Warning(w *iapmeshv1.Warning) {
 	warn.Complete(w)
 }
 
-// FailingUpstream returns the code of an upstream's failure, and its cause without the prefix that stands in
-// for the code in older releases.
+// FailingUpstream returns the code and cause of an upstream's failure. It strips from the cause the prefix
+// that older releases send in place of a code.
 func FailingUpstream(f *iapmeshv1.FailingUpstream) (code, cause string) {
 	cause, misconfigured := strings.CutPrefix(f.Error, "it is misconfigured: ")
 	switch {

@@ -17,8 +17,8 @@ var (
 	harmlessName = lazy.MustCompile(
 		`(?i)(cache|idempotency|partition|project|public|routing|shard|sort|surrogate|tenant|websocket)-?key$`)
 
-	// credentialValue matches in any header: an HTTP authentication scheme, a JWT, a URL with a password, or
-	// the token prefix of a well-known vendor.
+	// credentialValue matches values that look like credentials regardless of the header name: an HTTP
+	// authentication scheme, a JWT, a URL with a password, or the token prefix of a well-known vendor.
 	credentialValue = lazy.MustCompile(`^((?i:bearer) +\S+$|(?i:basic) +([A-Za-z0-9+/=]{4}){3,}$|` +
 		`eyJ[\w-]+\.[\w-]+\.|\w+://[^/:@]*:[^/@]+@|` +
 		`(gh[opsu]_|github_pat_|glpat-|glsa_|xox[abp]-|sk[-_]|hvs\.|AIza)[\w-]{16})`)

@@ -1,5 +1,6 @@
-// Package sideeffect holds what the leader, the CLI and the Terraform provider share about the side effects
-// of a configuration change: which findings describe one, and the check that needs no mesh.
+// Package sideeffect identifies the findings that describe side effects of a configuration change, and
+// implements the one such check that can run offline. The leader, the CLI and the Terraform provider share
+// it.
 package sideeffect
 
 import (

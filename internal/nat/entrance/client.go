@@ -18,24 +18,27 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// ClientConfig is what a Client needs. Only Address is required.
+// ClientConfig configures a Client. Only Address is required.
 type ClientConfig struct {
-	Address    string                                                            // host:port
-	NetDial    func(ctx context.Context, network, addr string) (net.Conn, error) // nil: net.Dialer
-	LookupHost func(ctx context.Context, host string) ([]string, error)          // nil: net.DefaultResolver
-	Getenv     func(name string) string                                          // nil: os.Getenv
-	// Watch ends a TCP connection when the network has dropped it.
+	Address string // host:port
+	// NetDial opens TCP connections. If nil, a net.Dialer is used.
+	NetDial func(ctx context.Context, network, addr string) (net.Conn, error)
+	// LookupHost resolves host names. If nil, net.DefaultResolver is used.
+	LookupHost func(ctx context.Context, host string) ([]string, error)
+	Getenv     func(name string) string // defaults to os.Getenv
+	// Watch monitors a TCP connection, and closes it if the network silently drops it.
 	Watch func(net.Conn)
 }
 
 // Client connects to nodes through the entrance.
 type Client struct {
 	config ClientConfig
-	proxy  *url.URL // nil: none
+	proxy  *url.URL // the HTTP proxy, or nil
 	moves  moves
 }
 
-// NewClient reads HTTPS_PROXY and NO_PROXY. Invalid if they name a proxy that cannot be used.
+// NewClient returns a Client that honors HTTPS_PROXY and NO_PROXY. It returns an Invalid error if they
+// specify an unusable proxy.
 func NewClient(c ClientConfig) (*Client, error) {
 	if c.NetDial == nil {
 		c.NetDial = new(net.Dialer).DialContext
@@ -53,13 +56,13 @@ func NewClient(c ClientConfig) (*Client, error) {
 	return &Client{config: c, proxy: proxy}, nil
 }
 
-// NotReachedError says that there was no connection to the entrance's address.
+// NotReachedError indicates that the client could not connect to the entrance's address.
 type NotReachedError struct{ Err error }
 
 func (e NotReachedError) Error() string { return e.Err.Error() }
 func (e NotReachedError) Unwrap() error { return e.Err }
 
-// Dial is a peer.Via. Its errors are Unavailable.
+// Dial connects to a node through the entrance. It implements peer.Via. All errors have kind Unavailable.
 func (c *Client) Dial(ctx context.Context, to peer.Destination) (net.Conn, error) {
 	conn, err := c.dial(ctx, to)
 	if err != nil {
@@ -88,11 +91,11 @@ func (c *Client) dial(ctx context.Context, to peer.Destination) (net.Conn, error
 	return newSiteConn(outer, to, &c.moves), nil
 }
 
-// nextAddressAfter is how long a site waits for one of several addresses of the entrance.
+// nextAddressAfter is the dial timeout for an address of the entrance when there are more addresses to try.
 const nextAddressAfter = 2 * time.Second
 
-// connect opens TCP to the entrance, or to the HTTP proxy. It tries the addresses of the entrance in a random
-// order: a proxy that accepts connections may still be of no use.
+// connect opens a TCP connection to the entrance, or to the HTTP proxy if one is configured. It tries the
+// entrance's addresses in random order, because a proxy that accepts connections may still be unusable.
 func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	if c.proxy != nil {
 		raw, err := c.config.NetDial(ctx, "tcp", c.proxy.Host)
@@ -101,6 +104,7 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 		}
 		return raw, nil
 	}
+
 	host, port, err := net.SplitHostPort(c.config.Address)
 	if err != nil {
 		return nil, err
@@ -109,12 +113,14 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	if err != nil || len(ips) == 0 {
 		return nil, fmt.Errorf("look up its name: %w", cmp.Or(err, errors.New("it has no address")))
 	}
+
 	ips = slices.Clone(ips)
 	rand.Shuffle(len(ips), func(i, j int) { ips[i], ips[j] = ips[j], ips[i] }) //nolint:gosec // no secret
-	// IPv4 first: many sites have no route for IPv6.
+	// Try IPv4 first, because many sites have no IPv6 route.
 	slices.SortStableFunc(ips, func(a, b string) int {
 		return min(strings.Count(a, ":"), 1) - min(strings.Count(b, ":"), 1)
 	})
+
 	var first error
 	for i, ip := range ips {
 		wait := nextAddressAfter
@@ -135,13 +141,14 @@ func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 var errNoEntrance = errors.New("the server is not a tunnel endpoint (entrance). Check the name and port, " +
 	"and make sure that load balancers and firewalls pass TCP through without terminating TLS")
 
-// open asks for the way to a node.
+// open performs the outer TLS handshake with the entrance, and requests a connection to the destination node.
 func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_ net.Conn, err error) {
 	if c.proxy != nil {
 		if raw, err = tunnel(ctx, raw, c.proxy, c.config.Address); err != nil {
 			return nil, NotReachedError{err}
 		}
 	}
+
 	host, _, _ := net.SplitHostPort(c.config.Address)
 	outer := tls.Client(raw, &tls.Config{
 		MinVersion: tls.VersionTLS13, ServerName: host, NextProtos: []string{Proto},
@@ -150,6 +157,7 @@ func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_
 			return cmp.Or(to.Identity.Certificate(), new(tls.Certificate)), nil
 		},
 	})
+
 	err = outer.HandshakeContext(ctx)
 	op, _ := errors.AsType[*net.OpError](err)
 	switch {
@@ -160,6 +168,7 @@ func (c *Client) open(ctx context.Context, raw net.Conn, to peer.Destination) (_
 	case outer.ConnectionState().NegotiatedProtocol != Proto:
 		return nil, errNoEntrance
 	}
+
 	got, err := ask(outer, to.Node)
 	if err != nil {
 		return nil, fmt.Errorf("request a connection to a node: %w", err)

@@ -1,24 +1,25 @@
-// Package entrance lets a proxy with dial_out, a site, reach all nodes at one address: the port for users of
-// any proxy. It has the site's side (Client) and that of the mesh (Server). See
-// docs/decisions/0064.
+// Package entrance lets a site (a proxy with dial_out) reach all nodes through a single address: the
+// user-facing HTTPS port of any proxy. Client implements the site's side, and Server implements the mesh's
+// side. See docs/decisions/0064.
 //
 //	site ── TLS, Proto ──▶ proxy ── TLS, peer.ProtoEntered ──▶ node
 //	     └────────────── the mesh's TLS, end to end ───────────┘
 //
-// The site sends a node's id as a text, or an empty one for any control node. The proxy sends the site's
-// address to that node as a text. Each gets one byte as the answer. A text is one byte for its length, and
-// so many bytes. After that the proxy passes bytes on. Towards the site they are in frames: two bytes for the
-// length, and so many bytes. An empty frame says that the proxy is about to stop.
+// The site sends the target node's ID as a string, or an empty string for any control node. The proxy then
+// sends the site's address to that node as a string. Each string has a one-byte length prefix and receives a
+// one-byte response. After that, the proxy forwards bytes in both directions. Bytes sent to the site are
+// wrapped in frames with a two-byte length prefix. An empty frame signals that the proxy is shutting down.
 //
-// Invariants. Nothing that the site believes depends on the outer TLS, so it does not verify the proxy. The
-// proxy connects only to nodes of its view. Callers that prove no trusted site's key are bounded in number,
-// time and bytes. While the entrance is off, no connection is open over it.
+// Invariants: The site trusts nothing on the basis of the outer TLS connection, so it does not verify the
+// proxy. The proxy connects only to nodes in its view. Callers that do not authenticate with a trusted site's
+// key are limited in number, duration and bytes. While the entrance is disabled, no connection stays open
+// through it.
 //
-// It leaves to cluster/peer who is accepted over the entrance, and for what.
+// Package cluster/peer decides which peers and protocols are accepted through the entrance.
 //
-// The site does not verify the outer TLS connection, so it needs no current CA, but presents a certificate so
-// that the proxy can apply limits. The name is not checked, because sites may use old or regional names. Only
-// the target node sees the inner protocol, so it enforces the allowlist.
+// Because the site does not verify the outer TLS connection, it needs no current CA. It still presents a
+// certificate so that the proxy can apply limits. The server name is not checked, because sites may use old
+// or regional names. Only the target node sees the inner protocol, so that node enforces the allowlist.
 package entrance
 
 import (
@@ -28,10 +29,10 @@ import (
 	"time"
 )
 
-// Proto is the ALPN name on the port for users.
+// Proto is the entrance's ALPN protocol name on the user-facing HTTPS port.
 const Proto = "iapmesh-entrance/1"
 
-// answer is what a proxy says to a site, and a node to a proxy.
+// answer is the one-byte response that a proxy sends to a site, or a node sends to a proxy.
 type answer byte
 
 const (
@@ -42,7 +43,7 @@ const (
 	notReady    answer = 's'
 )
 
-// meaning returns the label of an answer in metrics, and what the site says about it.
+// describe returns the answer's metric label, and the error message that the site reports for it.
 func (a answer) meaning() (label, text string) {
 	switch a {
 	case accepted:
@@ -61,8 +62,8 @@ func (a answer) meaning() (label, text string) {
 }
 
 const (
-	maxText  = 64               // a node's id has 18 bytes, an address at most 47
-	openWait = 10 * time.Second // from the handshake until the answer
+	maxText  = 64               // a node ID is 18 bytes, and an address at most 47
+	openWait = 10 * time.Second // timeout from the handshake to the answer
 )
 
 var errLongText = errors.New("the text is too long")
@@ -90,7 +91,7 @@ func readText(r io.Reader) (string, error) {
 	return string(text), nil
 }
 
-// ask sends a text, and reads the answer.
+// ask sends a length-prefixed string and reads the one-byte answer.
 func ask(c io.ReadWriter, text string) (answer, error) {
 	if err := writeText(c, text); err != nil {
 		return 0, err
@@ -100,13 +101,13 @@ func ask(c io.ReadWriter, text string) (answer, error) {
 	return answer(got[0]), err
 }
 
-// socket returns the connection below all layers.
+// socket unwraps c and returns the innermost connection.
 func socket(c net.Conn) net.Conn {
 	for {
 		switch layer := c.(type) {
 		case interface{ NetConn() net.Conn }:
 			c = layer.NetConn()
-		case interface{ Raw() net.Conn }: // of the PROXY protocol
+		case interface{ Raw() net.Conn }: // a PROXY protocol connection
 			c = layer.Raw()
 		default:
 			return c
@@ -114,7 +115,7 @@ func socket(c net.Conn) net.Conn {
 	}
 }
 
-// abort closes a connection at once: TLS would first try to tell the other side.
+// abort closes a connection immediately, without waiting for TLS to notify the peer.
 func abort(c net.Conn) {
 	socket(c).Close()
 	c.Close()

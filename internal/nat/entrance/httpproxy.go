@@ -21,8 +21,9 @@ import (
 
 const maxProxyAnswer = 16 << 10
 
-// proxyFor returns the HTTP proxy for an address, with a port; nil if there is none. net/http would ignore a
-// value that it cannot read, or take a part of the password for the host. No error shows the value.
+// proxyFor returns the URL of the HTTP proxy for an address, with an explicit port, or nil if no proxy
+// applies. It parses HTTPS_PROXY itself, because net/http would ignore a malformed value or mistake part of
+// the password for the host. Errors never include the value.
 func proxyFor(address string, getenv func(string) string) (*url.URL, error) {
 	text := strings.TrimSpace(cmp.Or(getenv("HTTPS_PROXY"), getenv("https_proxy")))
 	exceptions := httpproxy.Config{HTTPSProxy: "proxy", NoProxy: cmp.Or(getenv("NO_PROXY"), getenv("no_proxy"))}
@@ -43,7 +44,7 @@ func proxyFor(address string, getenv func(string) string) (*url.URL, error) {
 	return u, nil
 }
 
-// tunnel asks the HTTP proxy at the other end of raw for a connection to an address (RFC 9110 §9.3.6).
+// tunnel sends a CONNECT request for address to the HTTP proxy at the other end of raw (RFC 9110 §9.3.6).
 func tunnel(ctx context.Context, raw net.Conn, proxy *url.URL, address string) (net.Conn, error) {
 	var err error
 	if proxy.Scheme == "https" {
@@ -67,14 +68,16 @@ func askProxy(c io.ReadWriter, user *url.Userinfo, address string) error {
 		req.Header.Set("Proxy-Authorization",
 			"Basic "+base64.StdEncoding.EncodeToString([]byte(user.Username()+":"+password)))
 	}
+
 	if err := req.Write(c); err != nil {
 		return err
 	}
-	// It reads nothing of the tunnel: the other end waits for the handshake.
+
+	// Buffering cannot consume tunneled bytes, because the server sends nothing until the TLS handshake starts.
 	head := bufio.NewReader(io.LimitReader(c, maxProxyAnswer))
 	res, err := http.ReadResponse(head, req) //nolint:bodyclose // that would read from the tunnel
 	switch {
-	case err != nil: // its text would repeat what the proxy has sent
+	case err != nil: // omit err, which would quote the proxy's response
 		return errors.New("no HTTP response to CONNECT")
 	case res.StatusCode/100 == 2:
 		return nil

@@ -12,26 +12,28 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 )
 
-// When the proxy at the entrance is about to stop, a site connects to another one before it lets go:
+// When the entrance proxy is shutting down, a site connects to another proxy before dropping its old
+// connections:
 //
-//  1. It ends its connections for gRPC, whose calls are made again, and one spare connection to each node.
-//     Their owners dial again, as after any break.
-//  2. When a node answers on a new spare connection, the site ends the other old ones, and asks those that
-//     carry requests to end in order. So that node always has a connection for its next request.
+//  1. The site closes its gRPC connections, whose calls are retried, and one spare connection to each node.
+//     The owners of these connections redial, as after any disconnect.
+//  2. When a node responds on a new spare connection, the site closes the remaining old spares, and
+//     gracefully shuts down the connections that carry requests. The node therefore always has a connection
+//     for its next request.
 
 // moveWithin is how long a site waits for the new connection.
 const moveWithin = 3 * time.Second
 
 var errMoving = errors.New("the proxy at the tunnel endpoint is shutting down")
 
-// move is that of the spare connections to one node.
+// move tracks the migration of the spare connections for one node to another entrance proxy.
 type move struct {
-	begun atomic.Bool // one of them has ended
+	begun atomic.Bool // set once one of the old spares has been closed
 	done  chan struct{}
 	limit *time.Timer
 }
 
-// moves are those that are not done.
+// moves holds the moves in progress.
 type moves struct {
 	mu     sync.Mutex
 	byNode map[string]*move
@@ -54,13 +56,13 @@ func (ms *moves) finish(node string) {
 	ms.mu.Lock()
 	defer ms.mu.Unlock()
 	if m := ms.byNode[node]; m != nil {
-		m.limit.Stop() // else it would finish the next move early
+		m.limit.Stop() // otherwise the timer would finish the next move early
 		close(m.done)
 		delete(ms.byNode, node)
 	}
 }
 
-// The uses of a connection.
+// The states of a siteConn, stored in its use field.
 const (
 	spare     = iota
 	lingering // see Linger
@@ -75,10 +77,10 @@ type siteConn struct {
 	use    atomic.Int32
 	moving chan struct{}
 
-	// Of the one goroutine that reads.
+	// Only the reading goroutine accesses these fields.
 	frames   frames
-	answered bool // the node has sent something
-	told     bool // the proxy has said that it stops
+	answered bool // the node has sent data
+	told     bool // the proxy has announced its shutdown
 }
 
 func newSiteConn(outer net.Conn, to peer.Destination, ms *moves) *siteConn {
@@ -96,7 +98,8 @@ func (c *siteConn) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// proxyStops returns an error if the connection is to end at once.
+// proxyStops handles the proxy's shutdown notice. It returns an error if the connection should close
+// immediately.
 func (c *siteConn) proxyStops() error {
 	if c.to.Proto != peer.ProtoReverse {
 		return errMoving
@@ -104,12 +107,14 @@ func (c *siteConn) proxyStops() error {
 	if c.told {
 		return nil
 	}
+
 	c.told = true
 	m := c.moves.of(c.to.Node)
 	if c.use.Load() == spare && !m.begun.Swap(true) {
 		return errMoving
 	}
-	go func() { // for moveWithin at most
+
+	go func() { // runs for at most moveWithin
 		<-m.done
 		close(c.moving)
 		if c.use.CompareAndSwap(spare, givenUp) {
@@ -119,21 +124,23 @@ func (c *siteConn) proxyStops() error {
 	return nil
 }
 
-// Close does not wait for the other side. The TLS within has said that it ends.
+// Close closes the connection without waiting for the peer. The inner TLS connection has already signaled the
+// close.
 func (c *siteConn) Close() error {
 	abort(c.Conn)
 	return nil
 }
 
-// Linger is for a spare connection of a site that is about to carry requests of users. It stays open when
-// the proxy at the entrance is about to stop. The channel is closed instead, and the caller ends the
-// connection in order. The site must be reading to learn that. Without the entrance, the channel is nil.
+// Linger marks a site's spare connection as about to carry user requests, so that it stays open when the
+// entrance proxy announces its shutdown. The returned channel is closed instead, and the caller must then
+// shut the connection down gracefully. The notice is only detected while the connection is being read. Linger
+// returns nil if c does not go through the entrance.
 func Linger(c net.Conn) <-chan struct{} {
 	for {
 		switch layer := c.(type) {
 		case *siteConn:
 			if !layer.use.CompareAndSwap(spare, lingering) && layer.use.Load() == givenUp {
-				_ = layer.Close() // before the caller tells the other node that it can use it
+				_ = layer.Close() // close before the caller offers the connection to the other node
 			}
 			return layer.moving
 		case interface{ NetConn() net.Conn }:
@@ -144,14 +151,15 @@ func Linger(c net.Conn) <-chan struct{} {
 	}
 }
 
-// frames reads what is in the frames. It can go on after a deadline, also within a frame's head.
+// frames reads the payload of length-prefixed frames. Reading can resume after a timeout, even in the middle
+// of a frame header.
 type frames struct {
 	r     io.Reader
-	empty func() error // is called for an empty frame
+	empty func() error // called for each empty frame
 
 	head    [frameHead]byte
 	headLen int
-	left    int // bytes of the present frame
+	left    int // unread bytes in the current frame
 }
 
 func (f *frames) Read(b []byte) (int, error) {

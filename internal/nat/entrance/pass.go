@@ -20,46 +20,50 @@ import (
 )
 
 const (
-	// How many attempts to connect to one node run at a time. Its port takes 64 handshakes from one address,
-	// and then ends the oldest: callers must not end those that this proxy makes for itself.
+	// Limits on concurrent dials to one node. A node's port allows 64 pending handshakes per address and then
+	// drops the oldest, so dials for callers must not displace this proxy's own handshakes.
 	siteDials      = 24
 	anonymousDials = 8
 
-	nextNodeAfter = 3 * time.Second  // how long to wait for one of several control nodes
-	leaveWithin   = 10 * time.Second // moveWithin, and the time that a site gives its requests
+	nextNodeAfter = 3 * time.Second  // dial timeout when other control nodes remain to be tried
+	leaveWithin   = 10 * time.Second // moveWithin plus the time a site allows requests to drain
 )
 
-// passage is one connection of a caller.
+// passage is a caller's connection to the entrance.
 type passage struct {
 	*tls.Conn
 	end context.CancelFunc
-	// Whose key the caller has proved to hold, if its certificate is right; empty: it has none.
+	// node and key come from the caller's unverified client certificate. The handshake proves only that the
+	// caller holds key. Both are empty if there is no certificate.
 	node string
 	key  ed25519.PublicKey
 
-	source netip.Addr // zero: it is not TCP
+	source netip.Addr // zero if the connection is not TCP
 
-	site    atomic.Bool  // it is a trusted site
-	passing atomic.Bool  // it has got the answer accepted
-	closed  atomic.Bool  // by the caller, and all that it has sent was passed on
-	bytes   atomic.Int64 // passed on while it was no site
+	site    atomic.Bool  // the caller is a trusted site
+	passing atomic.Bool  // the caller was accepted
+	closed  atomic.Bool  // the caller has closed, and all its data was forwarded
+	bytes   atomic.Int64 // bytes forwarded while the caller was anonymous
 	unbind  func()       // undoes the last classify; guarded by Server.mu
 
-	writing sync.Mutex // held for one frame
+	writing sync.Mutex // held while writing a frame
 }
 
-// Close ends the passage without waiting: the gate calls it.
+// Close closes the passage without blocking, because the anonymous caller limiter (ratelimit.Gate) calls it.
 func (p *passage) Close() error {
 	p.end()
 	return nil
 }
 
-// Pass serves a connection of the port for users that has negotiated Proto, until it or ctx ends.
+// Pass serves a connection that negotiated Proto on the user-facing HTTPS port. It returns when the
+// connection closes or ctx is canceled.
 func (s *Server) Pass(ctx context.Context, c *tls.Conn) {
 	ctx, end := context.WithCancel(ctx)
 	defer end()
 	context.AfterFunc(ctx, func() { abort(c) })
-	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // without one, no --cidr admits the caller
+
+	// An unparsable address stays zero, which no --cidr restriction allows.
+	from, _ := netip.ParseAddrPort(c.RemoteAddr().String())
 	p := &passage{Conn: c, end: end, source: from.Addr()}
 	if chain := c.ConnectionState().PeerCertificates; len(chain) > 0 {
 		if id, err := keyring.ParseID(chain[0]); err == nil {
@@ -67,19 +71,23 @@ func (s *Server) Pass(ctx context.Context, c *tls.Conn) {
 			p.key, _ = chain[0].PublicKey.(ed25519.PublicKey)
 		}
 	}
+
 	s.add(p)
 	defer s.remove(p)
-	_ = c.SetReadDeadline(time.Now().Add(openWait)) // if it is closed, the read says so
+
+	_ = c.SetReadDeadline(time.Now().Add(openWait)) // if c is closed, the read fails too
 	id, err := readText(c)
 	if err != nil {
 		s.attempts.WithLabelValues("invalid").Inc()
 		return
 	}
 	_ = c.SetReadDeadline(time.Time{})
+
 	node, result := s.connect(ctx, p, id)
 	if node != nil {
 		context.AfterFunc(ctx, func() { abort(node) })
 	}
+
 	if s.answer(p, result) {
 		s.config.Watch(socket(c))
 		s.config.Watch(socket(node))
@@ -87,24 +95,27 @@ func (s *Server) Pass(ctx context.Context, c *tls.Conn) {
 	}
 }
 
-// answer reports whether the caller was accepted. Whoever switches the entrance off or stops the proxy either
-// sees the passage as passing, or is seen here.
+// answer sends the result to the caller, and reports whether the caller was accepted. It rechecks the state
+// under s.mu, so a concurrent Recheck or Leave either sees p.passing or causes a rejection here.
 func (s *Server) answer(p *passage, result answer) bool {
-	p.writing.Lock() // no frame may come first
+	p.writing.Lock() // the answer must precede any frame
 	defer p.writing.Unlock()
+
 	s.mu.Lock()
 	if _, now := s.state(); result == accepted {
 		result = now
 	}
 	p.passing.Store(result == accepted)
 	s.mu.Unlock()
+
 	label, _ := result.meaning()
 	s.attempts.WithLabelValues(label).Inc()
 	_, err := p.Write([]byte{byte(result)})
 	return err == nil && result == accepted
 }
 
-// state returns the nodes, and accepted if the proxy passes connections on now; mu is held.
+// state returns the current nodes and accepted if the proxy is forwarding connections. Otherwise, it returns
+// the reason for rejecting them. s.mu must be held.
 func (s *Server) state() (*keyring.Snapshot, answer) {
 	nodes, on := s.config.View()
 	switch {
@@ -131,8 +142,9 @@ func (s *Server) remove(p *passage) {
 	p.unbind()
 }
 
-// classify bounds a caller unless it is a trusted site at an address that its key allows; mu is held. That
-// changes when a site that has just joined appears in the view, and when one is removed.
+// classify applies the limits for anonymous callers to p, unless the caller is a trusted site at an address
+// that its key allows. The result changes when a newly joined site appears in the view, or a site is removed.
+// s.mu must be held.
 func (s *Server) classify(p *passage, nodes *keyring.Snapshot) {
 	site := false
 	if nodes != nil {
@@ -140,6 +152,7 @@ func (s *Server) classify(p *passage, nodes *keyring.Snapshot) {
 		site = n != nil && n.Trusted() && n.Addresses.DialOut && p.key.Equal(n.PublicKey) &&
 			nodes.AdmitsSource(n, p.source) == nil
 	}
+
 	was := p.site.Swap(site)
 	if p.unbind != nil {
 		if was == site {
@@ -147,12 +160,14 @@ func (s *Server) classify(p *passage, nodes *keyring.Snapshot) {
 		}
 		p.unbind()
 	}
+
 	if site {
 		open := s.open.WithLabelValues("site")
 		open.Inc()
 		p.unbind = open.Dec
 		return
 	}
+
 	open := s.open.WithLabelValues("anonymous")
 	open.Inc()
 	leave, _ := s.anonymous.Enter(p)
@@ -164,7 +179,7 @@ func (s *Server) classify(p *passage, nodes *keyring.Snapshot) {
 	}
 }
 
-// connect opens the way to the node with an id, or to a control node if it is empty.
+// connect dials the node with the given ID, or any control node if id is empty.
 func (s *Server) connect(ctx context.Context, p *passage, id string) (net.Conn, answer) {
 	s.mu.Lock()
 	nodes, result := s.state()
@@ -172,8 +187,10 @@ func (s *Server) connect(ctx context.Context, p *passage, id string) (net.Conn, 
 	if result != accepted {
 		return nil, result
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, openWait)
 	defer cancel()
+
 	result = unknownNode
 	targets := destinations(nodes, id, p.site.Load())
 	for i, n := range targets {
@@ -193,7 +210,7 @@ func (s *Server) connect(ctx context.Context, p *passage, id string) (net.Conn, 
 	return nil, result
 }
 
-// destinations lists the nodes that a caller may be led to, in the order in which to try them.
+// destinations returns the nodes that a caller may be forwarded to, in the order in which to try them.
 func destinations(nodes *keyring.Snapshot, id string, site bool) []*keyring.Node {
 	all := []*keyring.Node{nodes.Nodes[id]}
 	if id == "" {
@@ -226,7 +243,7 @@ func (s *Server) dialSlots(key dialKey) chan struct{} {
 	return s.dials[key]
 }
 
-// dial connects to a node, and tells it who calls.
+// dial connects to a node and sends it the caller's address.
 func (s *Server) dial(ctx context.Context, p *passage, n *keyring.Node) (net.Conn, error) {
 	slots := s.dialSlots(dialKey{n.ID, p.site.Load()})
 	select {
@@ -235,10 +252,12 @@ func (s *Server) dial(ctx context.Context, p *passage, n *keyring.Node) (net.Con
 	case <-ctx.Done():
 		return nil, fmt.Errorf("wait for other attempts to connect: %w", ctx.Err())
 	}
+
 	c, err := s.config.Dial(ctx, n)
 	if err != nil {
 		return nil, err
 	}
+
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	got, err := ask(c, p.RemoteAddr().String())
 	switch {
@@ -254,26 +273,28 @@ func (s *Server) dial(ctx context.Context, p *passage, n *keyring.Node) (net.Con
 	return c, nil
 }
 
-// Leave tells the sites that this proxy is about to stop, so that they connect to another one. It returns
-// when they have closed their connections, after a few seconds at the latest.
+// Leave notifies sites that this proxy is shutting down, so that they connect to another proxy. It returns
+// when they have closed their connections, or after leaveWithin.
 func (s *Server) Leave(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leaveWithin)
 	defer cancel()
 	var notices sync.WaitGroup
 	defer notices.Wait()
+
 	s.mu.Lock()
 	s.leaving = true
 	for p := range s.passages {
-		if !p.site.Load() { // no user waits for it
+		if !p.site.Load() { // anonymous callers carry no user requests
 			p.end()
 			continue
 		}
 		context.AfterFunc(ctx, p.end)
 		if p.passing.Load() {
-			notices.Go(func() { _ = p.writeFrame(make([]byte, frameHead)) }) // it ends either way
+			notices.Go(func() { _ = p.writeFrame(make([]byte, frameHead)) }) // the passage closes even if this fails
 		}
 	}
 	s.mu.Unlock()
+
 	for range wait.NowAndTicks(ctx, 10*time.Millisecond) {
 		if s.isIdle() {
 			break

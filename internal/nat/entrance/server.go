@@ -22,8 +22,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// The bounds of callers that prove no trusted site's key: those that join, and removed sites that upload
-// their audit log. Above the numbers, the oldest gives way.
+// Limits on callers that do not authenticate with a trusted site's key, such as joining nodes and removed
+// sites that upload their audit log. When there are too many connections, the oldest is closed.
 const (
 	maxAnonymous          = 256
 	maxAnonymousPerSource = 64
@@ -31,22 +31,22 @@ const (
 	maxAnonymousBytes     = 16 << 20
 )
 
-// Config is what a Server needs. All is required but where it says otherwise.
+// Config configures a Server. All fields are required unless noted otherwise.
 type Config struct {
-	// View returns the nodes, and whether the entrance is on. They are nil while there is no view.
+	// View returns the current nodes and whether the entrance is enabled. nodes is nil until there is a view.
 	View func() (nodes *keyring.Snapshot, on bool)
-	// Dial connects to a node under peer.ProtoEntered.
+	// Dial connects to a node using peer.ProtoEntered.
 	Dial func(ctx context.Context, n *keyring.Node) (net.Conn, error)
-	// Serve is peer.Port.ServeEntered.
+	// Serve handles a connection that a proxy forwarded to this node. It is normally peer.Port.ServeEntered.
 	Serve func(ctx context.Context, raw net.Conn)
-	// Watch ends a TCP connection when the network has dropped it.
+	// Watch monitors a TCP connection, and closes it if the network silently drops it.
 	Watch      func(net.Conn)
-	Logger     *slog.Logger          // nil: none
-	Registerer prometheus.Registerer // nil: none
+	Logger     *slog.Logger          // optional
+	Registerer prometheus.Registerer // optional
 }
 
-// Server is a node's part in the entrance. A proxy passes connections on (Pass), and each node takes those
-// that are for it (Receive).
+// Server implements the mesh's side of the entrance. A proxy forwards connections with Pass, and each node
+// accepts the connections forwarded to it with Receive.
 type Server struct {
 	config    Config
 	tls       *tls.Config
@@ -57,17 +57,18 @@ type Server struct {
 	mu       sync.Mutex
 	passages map[*passage]struct{}
 	received map[*receivedConn]struct{}
-	dials    map[dialKey]chan struct{} // has one value for each attempt that runs
+	dials    map[dialKey]chan struct{} // semaphores that limit concurrent dials
 	leaving  bool
 }
 
-// NewServer makes a server.
+// NewServer returns a Server with the given configuration.
 func NewServer(c Config) (*Server, error) {
 	fallback.Logger(&c.Logger)
 	cert, err := namelessCertificate()
 	if err != nil {
 		return nil, fault.New(fault.Internal, "entrance: create a certificate: %w", err)
 	}
+
 	auto := promauto.With(c.Registerer)
 	return &Server{
 		config: c, anonymous: ratelimit.Gate{Max: maxAnonymous, PerSource: maxAnonymousPerSource},
@@ -86,8 +87,8 @@ func NewServer(c Config) (*Server, error) {
 	}, nil
 }
 
-// namelessCertificate is for a handshake that nobody verifies. The node's own would tell the whole Internet
-// its id, its region and its trust domain.
+// namelessCertificate generates an anonymous certificate for the outer handshake, which clients do not
+// verify. The node's own certificate would expose its ID, region and trust domain to the Internet.
 func namelessCertificate() (tls.Certificate, error) {
 	public, key, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
@@ -98,11 +99,11 @@ func namelessCertificate() (tls.Certificate, error) {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, err
 }
 
-// TLSConfig is for a client that offers Proto. Read, never change.
+// TLSConfig returns the TLS configuration for clients that offer Proto. The caller must not modify it.
 func (s *Server) TLSConfig() *tls.Config { return s.tls }
 
-// Recheck ends all connections if the entrance is off, and else sees who is a trusted site now. Call it on
-// each new view.
+// Recheck closes all connections if the entrance is disabled. Otherwise, it reevaluates which callers are
+// trusted sites. Call it whenever the view changes.
 func (s *Server) Recheck() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -110,7 +111,7 @@ func (s *Server) Recheck() {
 	for p := range s.passages {
 		if on {
 			s.classify(p, nodes)
-		} else if p.passing.Load() { // the others get an answer
+		} else if p.passing.Load() { // callers not yet accepted receive a rejection instead
 			p.end()
 		}
 	}
@@ -122,8 +123,8 @@ func (s *Server) Recheck() {
 	maps.DeleteFunc(s.dials, func(_ dialKey, running chan struct{}) bool { return len(running) == 0 })
 }
 
-// Receive takes the connections that proxies pass on to this node, from the listener for peer.ProtoEntered,
-// until ctx ends.
+// Receive accepts the connections that proxies forward to this node until ctx is canceled. l must be the
+// listener for peer.ProtoEntered.
 func (s *Server) Receive(ctx context.Context, l net.Listener) error {
 	var handshakes sync.WaitGroup
 	defer handshakes.Wait()
@@ -144,28 +145,33 @@ func (s *Server) receive(ctx context.Context, c *receivedConn) {
 	opening, cancel := context.WithTimeout(ctx, openWait)
 	defer cancel()
 	stop := context.AfterFunc(opening, func() { _ = c.Close() })
-	text, _ := readText(c) // it is empty after an error
+
+	text, _ := readText(c) // on error, text is empty and fails to parse below
 	caller, err := netip.ParseAddrPort(text)
 	if err != nil {
 		_ = c.Close()
 		return
 	}
 	c.caller = net.TCPAddrFromAddrPort(caller)
+
 	result := off
 	s.mu.Lock()
 	if _, on := s.config.View(); on {
 		result, s.received[c] = accepted, struct{}{}
 	}
 	s.mu.Unlock()
+
 	if _, err := c.Write([]byte{byte(result)}); err != nil || !stop() || result != accepted {
 		_ = c.Close()
 		return
 	}
+
 	s.config.Watch(socket(c.Conn))
 	s.config.Serve(ctx, c)
 }
 
-// receivedConn is a connection of a proxy, as one of the caller whom that proxy has named.
+// receivedConn is a connection forwarded by a proxy. Its RemoteAddr is the original caller's address, as
+// reported by the proxy.
 type receivedConn struct {
 	net.Conn
 	server *Server

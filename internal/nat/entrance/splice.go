@@ -9,14 +9,15 @@ import (
 
 const (
 	frameHead = 2
-	// Most connections carry little. A buffer doubles when a read has filled it.
+	// Buffers start small because most connections carry little data. A buffer doubles whenever a read fills
+	// it.
 	firstBuffer = 2 << 10
 	maxBuffer   = 32 << 10
 
-	lastBytesWait = 10 * time.Second // for one side to read what the other sent before it closed
+	lastBytesWait = 10 * time.Second // how long to keep reading one side after the other closes
 )
 
-// splice passes bytes in both directions until both have ended.
+// splice copies data in both directions until both sides have closed.
 func (p *passage) splice(node net.Conn) {
 	var toNode sync.WaitGroup
 	toNode.Go(func() {
@@ -30,7 +31,8 @@ func (p *passage) splice(node net.Conn) {
 	toNode.Wait()
 }
 
-// writeFrame fills in the head, for which the frame has room.
+// writeFrame fills in the header and writes the frame. The first frameHead bytes of frame are reserved for
+// the header.
 func (p *passage) writeFrame(frame []byte) error {
 	binary.BigEndian.PutUint16(frame, uint16(len(frame)-frameHead))
 	p.writing.Lock()
@@ -39,8 +41,8 @@ func (p *passage) writeFrame(frame []byte) error {
 	return err
 }
 
-// pump passes one direction on. It reads to the end also if nobody takes the bytes: a socket that is closed
-// with unread bytes drops what it has not sent yet.
+// pump copies data in one direction. It keeps reading to EOF even after a write fails, because closing a
+// socket with unread data discards its unsent data.
 func (p *passage) pump(from, to net.Conn, write func(frame []byte) error) {
 	buf, taken := make([]byte, firstBuffer), true
 	for {
@@ -49,6 +51,7 @@ func (p *passage) pump(from, to net.Conn, write func(frame []byte) error) {
 			p.end()
 			return
 		}
+
 		if n > 0 && taken {
 			taken = write(buf[:frameHead+n]) == nil
 		}
@@ -59,9 +62,10 @@ func (p *passage) pump(from, to net.Conn, write func(frame []byte) error) {
 			buf = make([]byte, 2*len(buf))
 		}
 	}
-	abort(from) // the TLS within needs no half of a connection
+
+	abort(from) // the inner TLS connection does not need half-close
 	_ = to.SetReadDeadline(time.Now().Add(lastBytesWait))
 	if half, ok := to.(interface{ CloseWrite() error }); ok {
-		_ = half.CloseWrite() // else the deadline ends it
+		_ = half.CloseWrite() // if this fails, the deadline closes the connection
 	}
 }

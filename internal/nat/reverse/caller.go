@@ -21,26 +21,27 @@ import (
 )
 
 const (
-	preferFor = time.Minute // the relay that has answered first, before nearer ones get a chance again
-	// After no relay has reached a site, requests do not ask again for restAfter. Probes rest longer by
-	// restPerCaller, so that those of all callers together are bounded.
+	preferFor = time.Minute // how long to prefer the last working relay over closer ones
+	// After all relays fail to reach a site, requests skip the relays for cooldown. Probes wait an extra
+	// cooldownPerCaller for each of the site's callers, which limits the total probe rate.
 	restAfter     = time.Second
 	restPerCaller = 20 * time.Millisecond
-	// A probe is budgeted as one handshake, but one that fails would ask each candidate. So the probes of all
-	// sites share these further questions: else relays would be busiest just when all sites want to reconnect.
+	// A probe is budgeted as one handshake, but a failing probe would try every candidate relay. The probes of
+	// all sites therefore share a rate limit for these extra attempts. Otherwise, relays would be busiest just
+	// when all sites need to reconnect.
 	searchesPerSecond = 10
 	searchesAtOnce    = 4 * maxCandidates
 )
 
-// Caller connects to sites: over a spare connection of its own if it has one, and else through a relay. All
-// fields are required. Errors are Unavailable.
+// Caller connects to sites. It uses a spare connection if this node has one, and a relay otherwise. All
+// fields are required. All errors have kind Unavailable.
 type Caller struct {
-	Self    string // the id of this node
+	Self    string // this node's ID
 	Views   Views
 	Planner *Planner
 	Pool    *Pool
 	Dial    func(ctx context.Context, proto, relay string) (net.Conn, error)
-	// Shake does the handshake with the site, and closes the connection after an error.
+	// Shake performs the handshake with the site over a relayed connection. It closes the connection on error.
 	Shake func(ctx context.Context, relayed net.Conn, proto, site string) (net.Conn, error)
 
 	mu       sync.Mutex
@@ -48,39 +49,40 @@ type Caller struct {
 	searches *rate.Limiter     // see maySearch; guarded by mu
 }
 
-// memory is how the last search for a relay has ended.
+// searchResult is the outcome of the last search for a relay to a site.
 type memory struct {
 	at    time.Time
 	relay string
-	err   error // why there was none
+	err   error // non-nil if no relay reached the site
 }
 
-// call is what a connection is for.
+// call describes a request for a connection to a site.
 type call struct {
 	site  string
 	take  byte
 	probe bool
-	looks bool // the probe ends at the relay
-	// arrival ends when the site connects to this node, which then needs no relay any more.
+	looks bool // the probe only queries the relay, without reaching the site
+	// arrival is canceled when the site connects directly to this node, which makes the relay unnecessary.
 	arrival context.Context
 }
 
-// DialProxy connects for peer.ProtoProxy. A relayed connection has the method OnRetire.
+// DialProxy connects to a site for peer.ProtoProxy. If the connection is relayed, it has an OnRetire method.
 func (c *Caller) DialProxy(ctx context.Context, site string) (net.Conn, error) {
 	return c.dial(ctx, call{site: site, take: takeProxy})
 }
 
-// DialMesh connects for peer.ProtoMesh.
+// DialMesh connects to a site for peer.ProtoMesh.
 func (c *Caller) DialMesh(ctx context.Context, site string) (net.Conn, error) {
 	conn, err := c.dial(ctx, call{site: site, take: takeMesh})
 	if r, ok := conn.(*relayed); ok {
-		return r.Conn, nil // gRPC asks who the peer is
+		return r.Conn, nil // unwrap, because gRPC needs the peer's identity
 	}
 	return conn, err
 }
 
-// Probe is DialProxy for a connection that is closed at once. Thousands of nodes may probe one site, so a
-// probe ends at the relay while all is well, and asks none while the site is silent.
+// Probe is like DialProxy, for a connection that will be closed immediately. Thousands of nodes may probe one
+// site, so a probe stops at the relay unless the last attempt failed, and contacts no relay while the site is
+// silent.
 func (c *Caller) Probe(ctx context.Context, site string) (net.Conn, error) {
 	return c.dial(ctx, call{site: site, take: takeProxy, probe: true})
 }
@@ -88,24 +90,27 @@ func (c *Caller) Probe(ctx context.Context, site string) (net.Conn, error) {
 func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 	own := c.Pool.of(to.site)
 	to.arrival = own.arrival()
-	tried := own.connected(0) // without patience, because waiting here would delay the fallback to relays
+	tried := own.connected(0) // no extra wait, which would delay the fallback to relays
 	if tried {
 		conn, err := own.take(ctx, 0, to.take)
 		if err == nil || errors.Is(err, errRefused) || ctx.Err() != nil {
 			return conn, err
 		}
 	}
+
 	v := c.Views.Load()
 	plan, last := c.Planner.Plan(v, to.site), c.recall(to.site)
 	to.looks = to.probe && last.err == nil
 	var ways []way
-	// A site that has just started, or has not noticed yet that this node has, is about to connect.
+	// Also wait for a direct connection, because the site may have just started, or may not have noticed yet
+	// that this node has started.
 	if !tried && slices.Contains(plan.Wanted(func(string) bool { return false }), c.Self) {
 		ways = append(ways, func(ctx context.Context) outcome {
 			conn, err := own.take(ctx, 0, to.take)
 			return outcome{conn: conn, err: err}
 		})
 	}
+
 	atOnce := len(ways) + 1
 	for i, r := range c.relaysToAsk(v, plan, to, last) {
 		ways = append(ways, func(ctx context.Context) outcome {
@@ -119,6 +124,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 			return outcome{conn, r.ID, err}
 		})
 	}
+
 	got := race(ctx, ways, atOnce)
 	if got.conn != nil {
 		if got.relay != last.relay || last.err != nil || time.Since(last.at) >= preferFor {
@@ -126,6 +132,7 @@ func (c *Caller) dial(ctx context.Context, to call) (net.Conn, error) {
 		}
 		return got.conn, nil
 	}
+
 	if got.err != nil && !errors.Is(ctx.Err(), context.Canceled) {
 		c.remember(to.site, memory{at: time.Now(), relay: last.relay, err: got.err})
 	}
@@ -142,7 +149,7 @@ func nameOf(v *state.View, id string) string {
 	return id
 }
 
-// maySearch reports whether a probe may ask another relay than its first.
+// maySearch reports whether the rate limit allows a probe to try another relay after its first.
 func (c *Caller) maySearch() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -167,7 +174,7 @@ func (c *Caller) remember(site string, m memory) {
 	c.known[site] = m
 }
 
-// forgetFormer forgets the sites that are out of the mesh.
+// forgetFormer discards the state of sites that are no longer in the mesh.
 func (c *Caller) forgetFormer() {
 	v := c.Views.Load()
 	if v == nil {
@@ -183,22 +190,26 @@ func (c *Caller) forgetFormer() {
 	maps.DeleteFunc(c.known, func(id string, _ memory) bool { return former(id) })
 }
 
-// relaysToAsk has the one that worked last, then those of this node's region, then those that the site keeps
-// if it can, and then its replacements. Callers spread over relays that are equally good.
+// relaysToAsk returns the relays to try, in order: the last one that worked, relays in this node's region,
+// the site's preferred relays, and then its fallbacks. Different callers spread their load over equally good
+// relays.
 func (c *Caller) relaysToAsk(v *state.View, plan *Plan, to call, last memory) []Relay {
 	site, self := v.Keyring.Nodes[to.site], v.Keyring.Nodes[c.Self]
 	rest := restAfter
 	if to.probe {
 		rest += time.Duration(plan.Callers) * restPerCaller
 	}
+
 	if site == nil || self == nil || last.err != nil && time.Since(last.at) < rest ||
 		to.probe && (site.Silent || site.State == keyring.NodeExpired) {
 		return nil
 	}
+
 	relays, key := slices.Clone(plan.Relays), rendezvous.KeyOf(c.Self)
 	slices.SortFunc(relays[:min(plan.Keep, len(relays))], func(a, b Relay) int {
 		return cmp.Compare(key.Rank(rendezvous.KeyOf(a.ID)), key.Rank(rendezvous.KeyOf(b.ID)))
 	})
+
 	distance := func(r Relay) int {
 		switch {
 		case r.ID == last.relay && time.Since(last.at) < preferFor:
@@ -212,7 +223,7 @@ func (c *Caller) relaysToAsk(v *state.View, plan *Plan, to call, last memory) []
 	return slices.DeleteFunc(relays, func(r Relay) bool { return r.ID == c.Self })
 }
 
-// through connects through one relay.
+// dialVia connects to a site through the given relay.
 func (c *Caller) through(ctx context.Context, relay string, to call) (net.Conn, error) {
 	proto, what := peer.ProtoRelay, byte(connect)
 	if to.take == takeMesh {
@@ -221,6 +232,7 @@ func (c *Caller) through(ctx context.Context, relay string, to call) (net.Conn, 
 	if to.looks {
 		what = look
 	}
+
 	outer, err := c.Dial(ctx, proto, relay)
 	if err != nil {
 		return nil, err
@@ -231,6 +243,7 @@ func (c *Caller) through(ctx context.Context, relay string, to call) (net.Conn, 
 	if to.looks {
 		return outer, nil
 	}
+
 	watch(outer)
 	retired, retire := context.WithCancel(context.Background())
 	stop := context.AfterFunc(to.arrival, retire)
@@ -248,9 +261,10 @@ type relayed struct {
 	retired context.Context
 }
 
-// OnRetire has f called in its own goroutine when the connection should get no new requests. Those under way
-// can end. The connection only notices this while it is read.
+// OnRetire arranges for f to run in its own goroutine when the connection should stop taking new requests.
+// Requests in progress can finish. A relay's shutdown notice is only detected while the connection is being
+// read.
 func (r *relayed) OnRetire(f func()) { context.AfterFunc(r.retired, f) }
 
-// CloseWrite ends one direction.
+// CloseWrite shuts down the writing side of the connection.
 func (r *relayed) CloseWrite() error { return r.Conn.(interface{ CloseWrite() error }).CloseWrite() }

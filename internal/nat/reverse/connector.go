@@ -17,14 +17,16 @@ import (
 )
 
 const (
-	dialWait   = 5 * time.Second // TCP tries less and less often; a new attempt notices sooner
+	dialWait   = 5 * time.Second // TCP backs off, so a new dial detects recovery sooner
 	firstPause = 100 * time.Millisecond
-	lastPause  = 2 * time.Second // shorter than a caller waits at a node that has just started
+	// lastPause is shorter than the time that a caller waits on a node that has just started.
+	lastPause = 2 * time.Second
 
-	// While many nodes fail, the pause grows with their number, so that the attempts of all together do not.
+	// The pause between dials grows with the number of failing nodes, so that the total dial rate stays
+	// constant.
 	pausePerFailing = 100 * time.Millisecond
 	maxPause        = 30 * time.Second
-	// The same for silent nodes. The pause ends when the leader hears such a node again.
+	// The pause for silent nodes grows in the same way. It ends when the node reports to the leader again.
 	pausePerSilent = 500 * time.Millisecond
 	maxSilentPause = 5 * time.Minute
 )
@@ -32,40 +34,40 @@ const (
 // Connector keeps spare connections from a proxy behind NAT to other nodes. All fields but Silent and
 // Patience are required.
 type Connector struct {
-	// Nodes returns the ids of the nodes that need connections, and a channel that closes when they may have
-	// changed. It is also called each second.
+	// Nodes returns the IDs of the nodes that need connections, and a channel that is closed when the list may
+	// have changed. It is also polled every second.
 	Nodes func() (ids []string, changed <-chan struct{})
-	// Silent reports whether the leader has not heard a node lately.
+	// Silent reports whether a node has not reported to the leader recently.
 	Silent func(node string) bool
 	Dial   func(ctx context.Context, node string) (net.Conn, error)
-	// Adopt gives a connection to the server of a protocol, and sends the greeting before that server can
-	// write. After an error the connection is still the caller's.
+	// Adopt hands a connection to the server for proto, and sends the greeting before that server can write. On
+	// error, the caller still owns the connection.
 	Adopt func(c net.Conn, proto string, greeting []byte) error
-	// AdoptRelayed is Adopt for a connection that the node has taken for a caller with this address.
+	// AdoptRelayed is like Adopt, for a connection that the node relays on behalf of the given caller address.
 	AdoptRelayed func(c net.Conn, proto string, greeting []byte, caller netip.AddrPort) error
 	Logger       *slog.Logger
-	Patience     time.Duration // see Node
+	Patience     time.Duration // added to timeouts; see Node.Patience
 
 	mu    sync.Mutex
-	links map[string]*link // by node id; guarded by mu, and so are their fields
-	// How many links have no connection, by link.silent; guarded by mu.
+	links map[string]*link // by node ID; mu guards the map and the links' fields
+	// failing counts the links without a connection, keyed by link.silent. It is guarded by mu.
 	failing map[bool]int
 }
 
-// State is how the connections to one node are.
+// State is the status of the connections to one node.
 type State struct {
 	Node  string
-	Err   error     // why there is none; nil: the node has answered on one
-	Since time.Time // since when it is so
+	Err   error     // why there is no connection, or nil if the node has responded
+	Since time.Time // when the link last went up or down
 }
 
-// link is the connections to one node.
+// link tracks the spare connections to one node.
 type link struct {
 	State
 	stop   context.CancelFunc
 	silent bool
-	slots  int // goroutines, each with a connection or about to have one
-	alive  int // of these, those on which the node has asked something
+	slots  int // number of goroutines that each hold or dial a connection
+	alive  int // number of slots whose connection has received a message
 }
 
 var (
@@ -74,7 +76,7 @@ var (
 	errSurplus = errors.New("the caller is no longer waiting")
 )
 
-// States lists the nodes that need connections, those without one first.
+// States returns the state of each node that needs connections, with disconnected nodes first.
 func (k *Connector) States() []State {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -100,7 +102,7 @@ func (k *Connector) fails(node string) bool {
 	return l != nil && l.Err != nil && !errors.Is(l.Err, errNotYet)
 }
 
-// Run keeps the connections until ctx ends. Those that were taken go on.
+// Run maintains the spare connections until ctx is canceled. Connections that were already taken stay open.
 func (k *Connector) Run(ctx context.Context) error {
 	var slots sync.WaitGroup
 	defer slots.Wait()
@@ -119,6 +121,7 @@ func (k *Connector) Run(ctx context.Context) error {
 func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []string) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
+
 	links := map[string]*link{}
 	k.failing = map[bool]int{}
 	for _, id := range ids {
@@ -133,6 +136,7 @@ func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []str
 			k.failing[l.silent]++
 		}
 	}
+
 	for id, l := range k.links {
 		if links[id] == nil {
 			l.stop()
@@ -141,14 +145,14 @@ func (k *Connector) follow(ctx context.Context, slots *sync.WaitGroup, ids []str
 	k.links = links
 }
 
-// grow adds slots until there are so many; mu is held.
+// grow starts slots until l has the requested number, up to maxSpare. k.mu must be held.
 func (k *Connector) grow(ctx context.Context, slots *sync.WaitGroup, l *link, to int) {
 	for ; l.slots < min(to, maxSpare); l.slots++ {
 		slots.Go(func() { k.keep(ctx, slots, l) })
 	}
 }
 
-// keep makes one spare connection after another.
+// runSlot maintains one spare connection, and dials a replacement whenever it is taken or fails.
 func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 	retry := wait.Backoff{First: firstPause, Max: lastPause}
 	accepted := func() {
@@ -159,8 +163,10 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 		k.note(l, nil)
 		k.grow(ctx, slots, l, minSpare)
 	}
+
 	for ctx.Err() == nil {
 		waiting, err := k.offer(ctx, l, accepted)
+
 		k.mu.Lock()
 		surplus := err != nil && l.slots > minSpare
 		switch {
@@ -169,12 +175,13 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 			k.grow(ctx, slots, l, minSpare+waiting)
 		case l.alive == 0:
 			k.note(l, err)
-			surplus = l.slots > 1 // a node that fails may be overloaded: one attempt at a time is enough
+			surplus = l.slots > 1 // a failing node may be overloaded, so dial it serially
 		}
 		if surplus {
 			l.slots--
 		}
 		k.mu.Unlock()
+
 		if surplus {
 			return
 		}
@@ -184,7 +191,8 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 	}
 }
 
-// pause waits between two attempts. It looks again and again how long: the node may have come back.
+// pause waits between two dials. It recomputes the limit after each step, because the node may have
+// recovered.
 func (k *Connector) pause(ctx context.Context, l *link, step time.Duration) {
 	for waited := step; wait.Sleep(ctx, wait.Jitter(step)) == nil; waited += step {
 		if step < lastPause || waited >= k.longestPause(l) {
@@ -203,7 +211,7 @@ func (k *Connector) longestPause(l *link) time.Duration {
 	return min(time.Duration(alike)*pausePerFailing, maxPause)
 }
 
-// note keeps the state of a link, and logs a change; mu is held.
+// setState records a link's latest error, and logs when the link goes up or down. k.mu must be held.
 func (k *Connector) note(l *link, err error) {
 	switch {
 	case err == nil && l.Err != nil:
@@ -218,8 +226,8 @@ func (k *Connector) note(l *link, err error) {
 	l.Err = err
 }
 
-// offer makes a connection, and answers on it until it is taken. Then it returns how many more callers wait.
-// accepted must count the connection as alive.
+// offer dials a spare connection and responds to pings until the node takes it. It returns the number of
+// callers that are still waiting at the node. The accepted callback must increment l.alive.
 func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waiting int, err error) {
 	dialing, cancel := context.WithTimeout(ctx, dialWait+k.Patience)
 	c, err := k.Dial(dialing, l.Node)
@@ -227,6 +235,7 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 	if err != nil {
 		return 0, err
 	}
+
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	question, err := k.answerPings(c, l, accepted)
 	adopt := k.Adopt
@@ -237,6 +246,7 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 			return k.AdoptRelayed(c, proto, greeting, caller)
 		}
 	}
+
 	if !stop() {
 		return 0, ctx.Err()
 	}
@@ -244,10 +254,11 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 		abort(c)
 		return 0, err
 	}
-	_ = c.SetDeadline(time.Time{}) // if it is closed, the next write says so
+
+	_ = c.SetDeadline(time.Time{}) // if c is closed, the next write fails too
 	if err := adopt(c, protocols[question[0]], []byte{yes}); err != nil {
 		k.Logger.Debug("connection not handed over", "peer", l.Node, "reason", err)
-		_, _ = c.Write([]byte{no}) // without it, the caller only waits a little longer
+		_, _ = c.Write([]byte{no}) // if this fails, the caller only waits a little longer
 		abort(c)
 	} else {
 		watch(c)
@@ -255,17 +266,19 @@ func (k *Connector) offer(ctx context.Context, l *link, accepted func()) (waitin
 	return int(question[1]), nil
 }
 
-// answerPings returns the first question that is no ping.
+// answerPings responds to pings, and returns the first message that is not a ping.
 func (k *Connector) answerPings(c net.Conn, l *link, accepted func()) (question [2]byte, err error) {
 	for first := true; err == nil; first = false {
-		_ = c.SetDeadline(time.Now().Add(silentFor + k.Patience)) // if it is closed, the read says so
+		_ = c.SetDeadline(time.Now().Add(silentFor + k.Patience)) // if c is closed, the read fails too
 		if _, err = io.ReadFull(c, question[:]); err != nil {
 			break
 		}
+
 		if first {
 			accepted()
 			defer k.ended(l)
 		}
+
 		switch {
 		case question[0] != ping:
 			return question, nil

@@ -9,35 +9,35 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Planner makes plans. After a change it reads only the nodes of the regions that have changed. The zero
-// value works.
+// Planner computes plans. After a change, it rereads only the nodes in the regions that changed. The zero
+// value is ready to use.
 type Planner struct {
 	mu   sync.Mutex
 	last *directory // guarded by mu
 }
 
-// directory has what all plans need to know of the nodes. It never changes.
+// directory is an immutable summary of the nodes, shared by all plans.
 type directory struct {
 	of      *keyring.Snapshot
 	regions map[string]*region
-	open    []*region // those with proxies
+	open    []*region // the regions with reachable proxies
 	sites   int
 }
 
 type region struct {
 	name    string
 	sites   int
-	proxies []proxy // that users and sites can reach
+	proxies []proxy // the proxies that users and sites can reach
 }
 
 type proxy struct {
 	id, selector string
 	key          rendezvous.Key
-	relays       bool // it has the feature
+	relays       bool // the proxy supports feature.Relay
 	silent       bool
 }
 
-// UsesRelays reports whether a node's program knows relays.
+// UsesRelays reports whether a node supports the relay feature.
 func UsesRelays(n *keyring.Node) bool { return slices.Contains(n.Features, feature.Relay) }
 
 func isOpen(n *keyring.Node) bool { return !n.Addresses.DialOut && !n.Private }
@@ -49,6 +49,7 @@ func (p *Planner) directory(s *keyring.Snapshot) *directory {
 	if last != nil && s.SameNodes(last.of) {
 		return last
 	}
+
 	d := &directory{of: s, regions: map[string]*region{}}
 	for _, name := range s.Regions() {
 		var r *region
@@ -64,6 +65,7 @@ func (p *Planner) directory(s *keyring.Snapshot) *directory {
 			d.open = append(d.open, r)
 		}
 	}
+
 	p.last = d
 	return d
 }

@@ -14,30 +14,32 @@ import (
 
 const forgetEvery = 10 * time.Minute
 
-// Hub is all that a node needs for sites, if it is none itself: it holds their spare connections, calls them,
-// and relays for others.
+// Hub handles sites on a node that is not a site itself. It holds their spare connections, dials them, and
+// relays connections for other nodes.
 type Hub struct {
 	*Caller
 	pool    Pool
-	relayer *Relayer // nil: the node does not relay
+	relayer *Relayer // nil if the node does not relay
 
 	spares, forProxy, forMesh net.Listener
 }
 
-// NewHub registers the protocols at the node's port. The registerer may be nil.
+// NewHub returns a Hub and registers its protocols on the node's port. The registerer may be nil.
 func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
 	h = &Hub{pool: Pool{Patience: n.Patience}}
 	h.Caller = &Caller{Self: n.ID, Views: n.Views, Planner: n.Planner, Pool: &h.pool, Dial: n.dial,
 		Shake: func(ctx context.Context, relayed net.Conn, proto, site string) (net.Conn, error) {
 			c, err := n.Dialer.DialOver(ctx, relayed, proto, site)
 			if err != nil {
-				return nil, err // not a nil *peer.Conn
+				return nil, err // avoid a non-nil net.Conn that holds a nil *peer.Conn
 			}
 			return c, nil
 		}}
+
 	if h.spares, err = n.Port.Listen(peer.ProtoReverse, peer.DialOut); err != nil || !relays {
 		return h, err
 	}
+
 	h.relayer = NewRelayer(&h.pool, func(id string) bool {
 		v := n.Views.Load()
 		if v == nil { // the port admits control nodes before the first view
@@ -46,6 +48,7 @@ func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
 		site := v.Keyring.Nodes[id]
 		return site != nil && site.Trusted() && site.Addresses.DialOut && UsesRelays(site)
 	}, r)
+
 	if h.forProxy, err = n.Port.Listen(peer.ProtoRelay, peer.Entrance); err != nil {
 		return nil, err
 	}
@@ -53,7 +56,8 @@ func NewHub(n Node, relays bool, r prometheus.Registerer) (h *Hub, err error) {
 	return h, err
 }
 
-// Run serves until ctx ends. Then relayed connections end, and those that this node has taken go on.
+// Run serves until ctx is canceled. It then closes the connections that it relays, but leaves open the
+// connections that this node has taken for itself.
 func (h *Hub) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error {
@@ -64,19 +68,21 @@ func (h *Hub) Run(ctx context.Context) error {
 			return ""
 		})
 	})
+
 	g.Go(func() error {
 		for range wait.Ticks(ctx, forgetEvery) {
 			h.forgetFormer()
 		}
 		return nil
 	})
+
 	if h.relayer != nil {
 		g.Go(func() error { return h.relayer.Run(ctx, h.forProxy, h.forMesh) })
 	}
 	return g.Wait()
 }
 
-// Leave is Relayer.Leave.
+// Leave calls [Relayer.Leave] if the node is a relay.
 func (h *Hub) Leave(ctx context.Context) {
 	if h.relayer != nil {
 		h.relayer.Leave(ctx)

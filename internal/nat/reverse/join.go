@@ -9,21 +9,22 @@ import (
 )
 
 const (
-	// lingerFor is how long one side may still read after the other has ended.
+	// lingerFor is how long one side may keep reading after the other side has closed.
 	lingerFor = 30 * time.Second
-	// firstBuffer grows when it is filled. Most connections are idle, or carry small messages.
+	// firstBuffer is the initial buffer size. The buffer grows when a read fills it, but most connections are
+	// idle or carry small messages.
 	firstBuffer = 2 << 10
 )
 
-// joined is a caller's connection and a site's, at their relay.
+// splice joins a caller's connection to a site's connection at a relay.
 type joined struct {
 	caller, site net.Conn
 	count        func(bytes float64)
 	linger       sync.Once
 }
 
-// run passes bytes until both sides have ended. It closes neither before that: TCP would reset a connection
-// that still gets bytes, and lose what it has not delivered yet.
+// run copies data until both directions have finished. It closes neither connection earlier, because TCP
+// would reset a closed connection that still receives data, and discard its undelivered data.
 func (j *joined) run() {
 	var other sync.WaitGroup
 	other.Go(func() { j.pass(j.site, j.caller, 0) })
@@ -31,7 +32,7 @@ func (j *joined) run() {
 	other.Wait()
 }
 
-// pass is one direction. head is frameHead, or 0 for bytes without frames.
+// pass copies data in one direction. head is frameHead to wrap the data in frames, or 0 to copy it unframed.
 func (j *joined) pass(to, from net.Conn, head int) {
 	buffer := make([]byte, firstBuffer)
 	for {
@@ -43,10 +44,11 @@ func (j *joined) pass(to, from net.Conn, head int) {
 			j.count(float64(n))
 			if _, err := to.Write(buffer[:head+n]); err != nil {
 				j.end()
-				_, _ = io.Copy(io.Discard, from) // however it ends
+				_, _ = io.Copy(io.Discard, from) // drain until EOF or any error
 				return
 			}
 		}
+
 		if err != nil {
 			break
 		}
@@ -54,9 +56,10 @@ func (j *joined) pass(to, from net.Conn, head int) {
 			buffer = make([]byte, frameHead+maxFrame)
 		}
 	}
+
 	j.end()
 	if half, ok := to.(interface{ CloseWrite() error }); ok {
-		_ = half.CloseWrite() // else the deadline ends it
+		_ = half.CloseWrite() // if this fails, the deadline closes the connection
 	} else {
 		abort(to)
 	}
@@ -65,7 +68,7 @@ func (j *joined) pass(to, from net.Conn, head int) {
 func (j *joined) end() {
 	j.linger.Do(func() {
 		at := time.Now().Add(lingerFor)
-		_ = j.caller.SetDeadline(at) // these fail only if it is closed
+		_ = j.caller.SetDeadline(at) // these fail only if the connection is closed
 		_ = j.site.SetDeadline(at)
 	})
 }

@@ -11,31 +11,33 @@ import (
 )
 
 const (
-	fewCallers    = 8 // up to which a site connects to each
-	perRegion     = 2 // relays that a site keeps in each region of its callers
+	fewCallers    = 8 // a site with at most this many callers connects to each directly
+	perRegion     = 2 // relays that a site keeps per region with callers
 	minRelays     = 3
 	maxRelays     = 16
-	allRelays     = 6000 // of all sites together, as long as each has minRelays
-	maxCandidates = 24   // proxies that a site tries as relays, beside control nodes
+	allRelays     = 6000 // relay budget shared by all sites, but each gets at least minRelays
+	maxCandidates = 24   // proxies that a site tries as relays, not counting control nodes
 )
 
-// Plan says to which nodes a site connects. The site and its callers compute it, each from its own view.
+// Plan specifies which nodes a site connects to. The site and its callers each compute it from their own
+// view.
 type Plan struct {
-	// Direct are the ids of the nodes to which it connects in any case.
+	// Direct lists the IDs of the nodes that the site always connects to.
 	Direct []string
-	// Relays are the proxies that it tries in this order, until it has connections to Keep of them.
+	// Relays lists the candidate relays. The site tries them in order until it is connected to Keep of them.
 	Relays []Relay
 	Keep   int
-	// Control are the ids of the control nodes. It connects to them if it reaches no relay.
+	// Control lists the IDs of the control nodes. The site connects to them if it cannot reach any relay.
 	Control []string
-	// Callers is how many proxies send it requests.
+	// Callers is the number of proxies that send requests to the site.
 	Callers int
 }
 
-// Relay is a proxy that can pass on the connections of others.
+// Relay is a proxy that can forward connections for other nodes.
 type Relay struct{ ID, Region string }
 
-// Wanted lists the nodes to which the site connects while it cannot reach some. It goes on trying those.
+// Wanted returns the nodes that the site should connect to, given which nodes are failing. Failing nodes stay
+// in the result, so that the site keeps retrying them.
 func (p *Plan) Wanted(fails func(node string) bool) []string {
 	ids, kept := slices.Clone(p.Direct), 0
 	for _, r := range p.Relays {
@@ -54,7 +56,7 @@ func (p *Plan) Wanted(fails func(node string) bool) []string {
 	return slices.Compact(ids)
 }
 
-// Has reports whether a node is one of Relays.
+// Has reports whether a node is in p.Relays.
 func (p *Plan) Has(relay string) bool {
 	return slices.ContainsFunc(p.Relays, func(r Relay) bool { return r.ID == relay })
 }
@@ -62,24 +64,25 @@ func (p *Plan) Has(relay string) bool {
 // Plan returns the plan of the site with this id. It is empty for a node that is not trusted.
 func (p *Planner) Plan(v *state.View, id string) *Plan { return new(chooser).plan(p, v, id) }
 
-// chooser makes the plans of one site, one after another. It ranks only the regions that have changed.
+// chooser computes successive plans for one site. It caches its rankings, and reranks only the regions that
+// changed.
 type chooser struct {
 	config *resource.Configuration
 	site   *keyring.Node
 	key    rendezvous.Key
-	routes []*resource.Route // that lead to the site
-	// Whether proxies with a selector serve one of routes.
+	routes []*resource.Route // the routes with an upstream at the site
+	// bySelector caches, for each route selector, whether it selects any of the routes.
 	bySelector map[string]bool
 	regions    map[*region]*choice
 }
 
-// choice is what one region has for the site.
+// choice holds one region's callers and relay candidates for the site.
 type choice struct {
 	*region
 	callers int
-	old     []string          // the callers that lack the feature
-	best    [classes][]ranked // as far as they were needed
-	all     [classes]bool     // best is complete
+	old     []string          // the callers that lack the relay feature
+	best    [classes][]ranked // the top candidates per class, computed on demand
+	all     [classes]bool     // whether best is complete for the class
 }
 
 type ranked struct {
@@ -87,7 +90,7 @@ type ranked struct {
 	Relay
 }
 
-// class orders relays: callers come before other proxies, and silent ones last.
+// class is a relay's priority. Callers come before other proxies, and silent proxies come last.
 type class int
 
 const (
@@ -101,6 +104,7 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 	if site == nil || !site.Trusted() {
 		return plan
 	}
+
 	d := p.directory(v.Keyring)
 	choices, regions := c.follow(v, site, d), 0
 	for _, r := range choices {
@@ -108,6 +112,7 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 		plan.Direct = append(plan.Direct, r.old...)
 		regions += min(r.callers, 1)
 	}
+
 	controls := v.Keyring.ControlNodes()
 	for _, n := range controls {
 		plan.Control = append(plan.Control, n.ID)
@@ -115,10 +120,12 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 			plan.Direct = append(plan.Direct, n.ID)
 		}
 	}
+
 	if !UsesRelays(site) {
 		plan.Direct = append(c.callers(choices), plan.Control...)
 		return plan
 	}
+
 	share := allRelays / max(d.sites, 1)
 	plan.Keep = max(minRelays, min(perRegion*regions, plan.Callers, maxRelays, share))
 	if plan.Callers <= fewCallers && plan.Callers+len(controls) <= share {
@@ -127,8 +134,9 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 			plan.Keep = 0
 		}
 	}
+
 	plan.Relays = c.candidates(choices)
-	for _, n := range controls { // a site may reach nothing else
+	for _, n := range controls { // a site may be able to reach only control nodes
 		if n.HasRole(keyring.RoleProxy) && isOpen(n) && UsesRelays(n) && !plan.Has(n.ID) {
 			plan.Relays = append(plan.Relays, Relay{n.ID, n.Region})
 		}
@@ -136,7 +144,7 @@ func (c *chooser) plan(p *Planner, v *state.View, id string) *Plan {
 	return plan
 }
 
-// follow returns a choice for each region with proxies.
+// refresh updates the cached choices from the view, and returns one for each region with reachable proxies.
 func (c *chooser) follow(v *state.View, site *keyring.Node, d *directory) (choices []*choice) {
 	if v.Config != c.config || site != c.site {
 		*c = chooser{config: v.Config, site: site, key: rendezvous.KeyOf(site.ID), bySelector: map[string]bool{}}
@@ -147,6 +155,7 @@ func (c *chooser) follow(v *state.View, site *keyring.Node, d *directory) (choic
 			}
 		}
 	}
+
 	regions := make(map[*region]*choice, len(d.open))
 	for _, r := range d.open {
 		regions[r] = c.regions[r]
@@ -173,8 +182,8 @@ func (c *chooser) read(r *region) *choice {
 	return out
 }
 
-// calls reports whether a proxy sends requests to the site: it is of another region, and serves a route with
-// an upstream there.
+// calls reports whether a proxy sends requests to the site. This is the case if the proxy is in another
+// region and serves a route with an upstream in the site's region.
 func (c *chooser) calls(r *region, n proxy) bool {
 	if r.name == c.site.Region || len(c.routes) == 0 {
 		return false
@@ -204,8 +213,9 @@ func (c *chooser) callers(choices []*choice) (ids []string) {
 	return ids
 }
 
-// candidates has, for each class, the best proxy of each region, then the second of each, and so on. Within a
-// turn they are ordered by rank, so a region gets sites by its size.
+// candidates returns the relays to try, in class order. Within a class, it takes the best proxy of each
+// region, then the second best of each, and so on. Each round is sorted by rank, so regions receive sites in
+// proportion to their size.
 func (c *chooser) candidates(choices []*choice) (out []Relay) {
 	for of := range class(classes) {
 		for place := 0; len(out) < maxCandidates; place++ {
@@ -218,6 +228,7 @@ func (c *chooser) candidates(choices []*choice) (out []Relay) {
 					turn = append(turn, r.best[of][place])
 				}
 			}
+
 			if len(turn) == 0 {
 				break
 			}
@@ -230,7 +241,7 @@ func (c *chooser) candidates(choices []*choice) (out []Relay) {
 	return out
 }
 
-// rankNext adds one proxy to r.best, or notes that none is left.
+// rankNext appends the next best proxy of a class to r.best, or sets r.all if none is left.
 func (c *chooser) rankNext(r *choice, of class) {
 	var last, next ranked
 	if known := r.best[of]; len(known) > 0 {

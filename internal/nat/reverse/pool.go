@@ -16,38 +16,38 @@ import (
 )
 
 const (
-	// maxHeld bounds the spare connections of one proxy. It leaves room for some that are dead.
+	// maxHeld limits the spare connections held for one proxy. It leaves room for some dead connections.
 	maxHeld = 2 * maxSpare
-	// replaceWait is how long callers wait for a proxy that has lost its last connection. After that they fail
-	// at once, so that requests go to another proxy.
+	// replaceWait is how long callers wait for a proxy that has lost its last connection. After that, they fail
+	// immediately, so that requests go to another proxy.
 	replaceWait = time.Second
 )
 
-// Pool holds the spare connections of proxies that dial out. The zero value works.
+// Pool holds the spare connections of dial-out proxies. The zero value is ready to use.
 type Pool struct {
-	Patience time.Duration // see Node
+	Patience time.Duration // added to timeouts; see Node.Patience
 
 	mu      sync.Mutex
 	proxies map[string]*spares // by node id; guarded by mu
 }
 
-// spares are the connections of one proxy.
+// spares holds the spare connections of one proxy.
 type spares struct {
 	offered chan net.Conn
-	held    atomic.Int32              // connections, also while they are asked
-	waiting atomic.Int32              // callers
-	lostAt  atomic.Pointer[time.Time] // the first failure since the last success; nil: none
-	heardAt atomic.Pointer[time.Time] // its last yes; nil: none
+	held    atomic.Int32              // connections held, including those awaiting a response
+	waiting atomic.Int32              // callers waiting for a connection
+	lostAt  atomic.Pointer[time.Time] // time of the first failure since the last success, or nil
+	heardAt atomic.Pointer[time.Time] // time of the proxy's last yes response, or nil
 
 	answerWait time.Duration
 
 	mu     sync.Mutex
-	coming context.Context // see arrival; nil: nobody has asked. Guarded by mu
+	coming context.Context // see arrival; nil until it is called; guarded by mu
 	came   context.CancelFunc
 }
 
-// connected reports whether there is a connection, or the proxy is about to replace its last one.
-// Here and below, patience extends replaceWait.
+// connected reports whether the proxy has a spare connection, or is about to replace its last one. In all
+// methods of spares, the patience argument is added to replaceWait.
 func (s *spares) connected(patience time.Duration) bool {
 	if s.held.Load() > 0 {
 		return true
@@ -56,7 +56,7 @@ func (s *spares) connected(patience time.Duration) bool {
 	return heard != nil && !s.gone(patience) && time.Since(*heard) < pingEvery+s.answerWait+replaceWait
 }
 
-// arrival returns a context that ends when the next connection comes.
+// arrival returns a context that is canceled when the next spare connection arrives.
 func (s *spares) arrival() context.Context {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -94,14 +94,15 @@ func (p *Pool) forget(former func(node string) bool) {
 	maps.DeleteFunc(p.proxies, func(node string, _ *spares) bool { return former(node) })
 }
 
-// Run accepts spare connections until ctx ends. nodeOf returns the id of the proxy at the other end of one;
-// empty if it is no longer trusted. Connections that were taken go on.
+// Run accepts spare connections until ctx is canceled. Connections that were already taken stay open. nodeOf
+// returns the ID of the proxy at the other end of a connection, or "" if that proxy is no longer trusted.
 func (p *Pool) Run(ctx context.Context, l net.Listener, nodeOf func(net.Conn) string) error {
 	var holding sync.WaitGroup
 	defer holding.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	context.AfterFunc(ctx, func() { l.Close() })
+
 	for {
 		c, err := l.Accept()
 		if ctx.Err() != nil && err != nil {
@@ -110,24 +111,27 @@ func (p *Pool) Run(ctx context.Context, l net.Listener, nodeOf func(net.Conn) st
 		if err != nil {
 			return fault.New(fault.Internal, "accept a spare connection: %w", err)
 		}
+
 		node := nodeOf(c)
 		if node == "" {
 			abort(c)
 			continue
 		}
+
 		s := p.of(node)
 		if s.held.Add(1) > maxHeld {
 			s.held.Add(-1)
 			abort(c)
 			continue
 		}
+
 		s.arrived()
 		holding.Go(func() { s.hold(ctx, c) })
 	}
 }
 
-// hold offers a connection to callers, and checks it meanwhile. The first ping tells the proxy that its
-// certificate was accepted.
+// hold offers a connection to callers, and pings it until a caller takes it. The first ping tells the proxy
+// that its certificate was accepted.
 func (s *spares) hold(ctx context.Context, c net.Conn) {
 	select {
 	case s.offered <- c: // a caller is waiting
@@ -147,7 +151,7 @@ func (s *spares) hold(ctx context.Context, c net.Conn) {
 
 var errRefused = errors.New("it is not accepting these connections: it is starting or stopping")
 
-// ask sends a question. Unless the answer is yes, it closes the connection.
+// ask sends a message and waits for the response. It closes the connection unless the response is yes.
 func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	var answer [1]byte
@@ -158,17 +162,19 @@ func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 	if err == nil {
 		_, err = io.ReadFull(c, answer[:])
 	}
+
 	switch {
 	case !stop():
-		return ctx.Err() // which says nothing about the proxy
+		return ctx.Err() // cancellation is not a failure of the proxy
 	case err == nil && answer[0] == yes:
 		s.lostAt.Store(nil)
 		s.heardAt.Store(new(time.Now()))
-		_ = c.SetDeadline(time.Time{}) // if it is closed, the next read says so
+		_ = c.SetDeadline(time.Time{}) // if c is closed, the next read fails too
 		return nil
 	case err == nil:
 		err = errRefused
 	}
+
 	s.lost()
 	abort(c)
 	return err
@@ -176,7 +182,7 @@ func (s *spares) ask(ctx context.Context, c net.Conn, question []byte) error {
 
 func (s *spares) lost() { s.lostAt.CompareAndSwap(nil, new(time.Now())) }
 
-// gone reports whether it is of no use to wait for a connection.
+// gone reports whether the proxy has been disconnected for so long that callers should stop waiting for it.
 func (s *spares) gone(patience time.Duration) bool {
 	at := s.lostAt.Load()
 	return at != nil && s.held.Load() == 0 && time.Since(*at) >= replaceWait+patience
@@ -184,7 +190,7 @@ func (s *spares) gone(patience time.Duration) bool {
 
 var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
 
-// take sends more after the question.
+// take claims a spare connection by sending the message type what, followed by the bytes in more.
 func (s *spares) take(
 	ctx context.Context, patience time.Duration, what byte, more ...byte,
 ) (net.Conn, error) {
@@ -209,7 +215,7 @@ func (s *spares) take(
 	return nil, errNoSpare
 }
 
-// next waits a moment for a connection; nil if none has come.
+// next waits briefly for a spare connection, and returns nil if none arrives.
 func (s *spares) next(ctx context.Context) net.Conn {
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)

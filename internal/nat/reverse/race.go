@@ -6,19 +6,19 @@ import (
 	"time"
 )
 
-const relayLate = 500 * time.Millisecond // then more relays are asked
+const relayLate = 500 * time.Millisecond // delay before trying additional relays
 
-// way is one attempt to connect.
+// attempt is one way to connect to a site, either directly or through a relay.
 type way func(context.Context) outcome
 
 type outcome struct {
 	conn  net.Conn
-	relay string // empty: none was used
+	relay string // empty if no relay was used
 	err   error
 }
 
-// race returns the first connection, or else the first error of a relay. It begins with some ways, and adds
-// two whenever one fails or all are late.
+// race runs hedged connection attempts. It starts atOnce attempts, and adds two more whenever one fails or
+// hedgeDelay elapses. It returns the first connection or, if all attempts fail, the first error from a relay.
 func race(ctx context.Context, ways []way, atOnce int) (failed outcome) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -26,6 +26,7 @@ func race(ctx context.Context, ways []way, atOnce int) (failed outcome) {
 	defer close(over)
 	late := time.NewTicker(relayLate)
 	defer late.Stop()
+
 	for running, more := 0, atOnce; ; more = 2 {
 		for ; more > 0 && len(ways) > 0 && ctx.Err() == nil; more-- {
 			try := ways[0]
@@ -42,9 +43,11 @@ func race(ctx context.Context, ways []way, atOnce int) (failed outcome) {
 				}
 			}()
 		}
+
 		if running == 0 {
 			return failed
 		}
+
 		select {
 		case <-late.C:
 		case got := <-outcomes:

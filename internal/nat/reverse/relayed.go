@@ -9,22 +9,22 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// A caller sends a relay one request, and gets one byte as the answer:
+// A caller sends one request to a relay, and receives a one-byte response:
 //
-//	connect, length of the id, id of the site  → yes, and the connection leads to the site; or a refusal
-//	look, length of the id, id of the site     → yes, if connect would try; or a refusal
+//	connect, ID length, site ID  → yes, and the connection now leads to the site; or a refusal
+//	look, ID length, site ID     → yes if the relay would attempt a connect; or a refusal
 //
-// After that the caller sends its bytes as they are. Those of the site come in frames that begin with their
-// length in two bytes. An empty frame says that the relay is about to stop.
+// After that, the caller sends unframed bytes. The site's bytes arrive in frames with a two-byte length
+// prefix. An empty frame signals that the relay is shutting down.
 const (
 	connect = 'c'
 	look    = 'l'
 
 	frameHead = 2
-	maxFrame  = 16<<10 - frameHead // with its head, one record of TLS
+	maxFrame  = 16<<10 - frameHead // a frame and its header fit in one TLS record
 )
 
-// refusal is an answer of a relay other than yes.
+// refusal is a relay's response code for a rejected request.
 type refusal byte
 
 const (
@@ -56,7 +56,8 @@ func (r refusal) words() (text, label string) {
 	return "unrecognized response", "unknown"
 }
 
-// askRelay sends a request, and returns the refusal. After an error the connection is closed.
+// askRelay sends a request to a relay, and returns any refusal as an error. It closes the connection on
+// error.
 func askRelay(ctx context.Context, c net.Conn, what byte, site string) error {
 	stop := context.AfterFunc(ctx, func() { abort(c) })
 	var answer [1]byte
@@ -89,16 +90,17 @@ func readRequest(r io.Reader) (what byte, site string, err error) {
 	return head[0], string(id), err
 }
 
-// framed is a caller's connection to a relay, after the answer. It is what the TLS with the site runs over.
+// framed is a caller's connection to a relay that has accepted the request. It decodes the relay's frames,
+// and carries the TLS connection to the site.
 type framed struct {
 	net.Conn
 	retire func()
 	closed func() // may be nil
 
-	// Only Read uses these. It can go on after a deadline.
+	// Only Read uses these fields, which allow it to resume after a timeout.
 	head [frameHead]byte
-	have int // bytes of head
-	left int // of the present frame
+	have int // bytes of head read so far
+	left int // unread bytes in the current frame
 }
 
 func (f *framed) Read(p []byte) (int, error) {
@@ -119,7 +121,7 @@ func (f *framed) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// Close does not wait for the relay, as that of TCP would not.
+// Close closes the connection without waiting for the relay, like closing a TCP connection.
 func (f *framed) Close() error {
 	if f.closed != nil {
 		f.closed()

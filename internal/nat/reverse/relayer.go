@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	maxRelayed        = 16384 // connections that a proxy relays at once
+	maxRelayed        = 16384 // maximum concurrent connections that a proxy relays
 	maxRelayedPerSite = 8192
-	// leaveWait is as long as a proxy that stops waits for its own requests.
+	// leaveWait matches the time that a stopping proxy allows its own requests to drain.
 	leaveWait = 10 * time.Second
 )
 
@@ -38,11 +38,11 @@ type Relayer struct {
 	limit, limitPerSite int
 
 	mu     sync.Mutex
-	total  int            // connections that are relayed or about to be; guarded by mu
+	total  int            // connections being relayed or set up; guarded by mu
 	bySite map[string]int // guarded by mu
 }
 
-// NewRelayer makes a relay to the sites that admits accepts. The registerer may be nil.
+// NewRelayer returns a Relayer for the sites for which admits returns true. The registerer may be nil.
 func NewRelayer(pool *Pool, admits func(site string) bool, r prometheus.Registerer) *Relayer {
 	auto := promauto.With(r)
 	relayer := &Relayer{pool: pool, admits: admits, bySite: map[string]int{},
@@ -60,12 +60,13 @@ func NewRelayer(pool *Pool, admits func(site string) bool, r prometheus.Register
 			Help: "Bytes that this proxy has relayed, in both directions.",
 		}),
 	}
+
 	relayer.leaving, relayer.leave = context.WithCancel(context.Background())
 	return relayer
 }
 
-// Run relays until ctx ends, and then ends all connections. The listeners are those of peer.ProtoRelay and
-// peer.ProtoRelayMesh, which say who may call.
+// Run relays until ctx is canceled, and then closes all connections. forProxy and forMesh are the listeners
+// for peer.ProtoRelay and peer.ProtoRelayMesh, which are responsible for authorizing callers.
 func (r *Relayer) Run(ctx context.Context, forProxy, forMesh net.Listener) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return r.accept(ctx, forProxy, passProxy) })
@@ -91,8 +92,8 @@ func (r *Relayer) accept(ctx context.Context, l net.Listener, pass byte) error {
 	}
 }
 
-// Leave has callers go to other relays, before Run's context ends. It returns when their connections have
-// ended, after 10 s at the latest.
+// Leave tells callers to switch to other relays. Call it before canceling Run's context. It returns when
+// their connections have closed, or after 10s.
 func (r *Relayer) Leave(ctx context.Context) {
 	r.leave()
 	ctx, cancel := context.WithTimeout(ctx, leaveWait)
@@ -115,24 +116,30 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 	defer context.AfterFunc(ctx, func() { abort(c) })()
 
 	patience := r.pool.Patience
-	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait + patience)) // if it is closed, the read says so
+	// If c is closed, the read below fails too.
+	_ = c.SetDeadline(time.Now().Add(answerWait + dialWait + patience))
 	what, site, err := readRequest(c)
 	if err != nil {
 		return
 	}
+
 	if why := r.enter(site); why != 0 {
 		r.refuse(c, why)
 		return
 	}
 	defer r.exit(site)
+
 	if what == look {
-		_, _ = c.Write([]byte{yes}) // nothing follows
+		_, _ = c.Write([]byte{yes}) // the connection closes next either way
 		return
 	}
+
 	taking, cancel := context.WithTimeout(ctx, dialWait+patience)
-	from, _ := netip.ParseAddrPort(c.RemoteAddr().String()) // without one, no --cidr admits the caller
+	// An unparsable address stays zero, which no --cidr restriction allows.
+	from, _ := netip.ParseAddrPort(c.RemoteAddr().String())
 	spare, err := r.pool.of(site).take(taking, patience, pass, appendAddress(nil, from)...)
 	cancel()
+
 	switch {
 	case errors.Is(err, errRefused):
 		r.refuse(c, siteRefuses)
@@ -146,7 +153,7 @@ func (r *Relayer) serve(ctx context.Context, c net.Conn, pass byte) {
 func (r *Relayer) refuse(c net.Conn, why refusal) {
 	_, label := why.words()
 	r.answers.WithLabelValues(label).Inc()
-	_, _ = c.Write([]byte{byte(why)}) // the end of the connection says no, too
+	_, _ = c.Write([]byte{byte(why)}) // if this fails, closing also signals a refusal
 }
 
 func (r *Relayer) relay(ctx context.Context, j *joined) {
@@ -155,19 +162,20 @@ func (r *Relayer) relay(ctx context.Context, j *joined) {
 	r.answers.WithLabelValues("ok").Inc()
 	r.open.Inc()
 	defer r.open.Dec()
-	_ = j.caller.SetDeadline(time.Time{}) // if it is closed, the write says so
+	_ = j.caller.SetDeadline(time.Time{}) // if the connection is closed, the write fails too
 	if _, err := j.caller.Write([]byte{yes}); err != nil {
 		return
 	}
 	watch(j.caller)
-	// Each frame is one Write, and a connection does not mix two of these.
+	// The empty frame cannot split another frame, because each frame is a single Write and concurrent Writes do
+	// not interleave.
 	defer context.AfterFunc(r.leaving, func() { _, _ = j.caller.Write(make([]byte, frameHead)) })()
 	j.run()
 }
 
-// enter counts a connection, unless it returns why there can be none.
+// enter reserves capacity for a connection to a site. It returns 0 on success, or the reason for refusing.
 func (r *Relayer) enter(site string) refusal {
-	if !r.admits(site) { // first: the pool makes an entry for each id
+	if !r.admits(site) { // check first, because pool.of creates an entry for any ID
 		return denied
 	}
 	if !r.pool.of(site).connected(r.pool.Patience) {

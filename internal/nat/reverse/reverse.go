@@ -1,25 +1,25 @@
-// Package reverse lets nodes connect to a site, which is a proxy behind NAT. The site keeps spare connections
-// (Site, Connector) to some of them (Plan). Such a node takes one when it would otherwise dial (Pool), and
-// then uses it like one that it has dialed. Other nodes (Caller) have such a node take one for them, and pass
-// on the bytes of their TLS (Relayer). See docs/decisions/0064.
+// Package reverse lets nodes connect to a site, which is a proxy behind NAT. The site (Site, Connector) keeps
+// spare connections open to selected nodes (Plan). Instead of dialing the site, such a node takes a spare
+// connection (Pool) and uses it like a connection that it dialed. Other nodes (Caller) ask such a node to
+// take a connection for them and relay their TLS traffic (Relayer). See docs/decisions/0064.
 //
-// On a spare connection only the Pool asks, with two bytes, and the Connector answers with one:
+// On a spare connection, the Pool sends two-byte messages, and the Connector replies to each with one byte:
 //
 //	ping 0        → yes
-//	take waiting  → yes, and the connection belongs to the protocol that take names; or no
+//	take waiting  → yes, and the connection switches to the protocol that take specifies; or no
 //
-// A take for another node is followed by that node's address (16 bytes) and port (2 bytes).
+// A take on behalf of another node is followed by that node's address (16 bytes) and port (2 bytes).
 //
-// Invariants. Only the node for which a connection was taken sends requests on it, and a relay can neither
-// read nor change them. A connection that the network drops in silence ends on both sides within 30 seconds,
-// spare or in use. Spare and relayed connections are limited in number.
+// Invariants: Only the node for which a connection was taken sends requests on it, and a relay can neither
+// read nor modify them. If the network silently drops a connection, whether spare or in use, both sides close
+// it within 30 seconds. The numbers of spare and relayed connections are limited.
 //
-// It leaves to cluster/peer who is trusted, and to end the connections of nodes that no longer are.
+// Package cluster/peer decides which nodes are trusted, and closes the connections of nodes that lose trust.
 //
-// dial_out is fixed at join time, since a node's report must not enable a feature. Probes normally end at the
-// relay and are limited during outages, or they would overwhelm sites and relays. A stopping relay notifies
-// callers, because notifying the site would race with requests. A site connects directly to each node that
-// lacks the relay feature, so relays need no feature gate.
+// dial_out is fixed at join time, since a node's report must not enable a feature. Probes normally stop at
+// the relay and are rate limited during outages, or they would overwhelm sites and relays. A stopping relay
+// notifies callers, because notifying the site would race with requests. A site connects directly to each
+// node that lacks the relay feature, so relays need no feature gate.
 package reverse
 
 import (
@@ -31,19 +31,19 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/peer"
 )
 
-// The first byte of a question, and the answers.
+// The message types and response codes on a spare connection.
 const (
 	ping      = 'i'
 	takeProxy = 'p'
 	takeMesh  = 'm'
-	passProxy = 'P' // takeProxy for another node
+	passProxy = 'P' // like takeProxy, but on behalf of another node
 	passMesh  = 'M'
 	yes       = 'y'
 	no        = 'n'
 )
 
-// protocols are those for which a connection can be taken.
-var protocols = map[byte]string{ // never written
+// protocols maps each take message type to the protocol that the connection switches to.
+var protocols = map[byte]string{ // read-only
 	takeProxy: peer.ProtoProxy, takeMesh: peer.ProtoMesh, passProxy: peer.ProtoProxy, passMesh: peer.ProtoMesh,
 }
 
@@ -61,10 +61,10 @@ func readAddress(r io.Reader) (netip.AddrPort, error) {
 }
 
 const (
-	minSpare = 2  // connections to each node
-	maxSpare = 32 // the same, while callers wait there
+	minSpare = 2  // spare connections to each node
+	maxSpare = 32 // maximum spare connections to a node where callers are waiting
 
 	pingEvery  = 5 * time.Second
 	answerWait = 3 * time.Second
-	silentFor  = 12 * time.Second // without a ping, until the Connector replaces a spare connection
+	silentFor  = 12 * time.Second // the Connector replaces a spare after this long without a ping
 )

@@ -15,13 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Views is the node's view of the mesh.
+// Views provides the node's current view of the mesh.
 type Views interface {
-	Load() *state.View // nil: there is none yet
+	Load() *state.View // returns nil until the first view is available
 	Changed() <-chan struct{}
 }
 
-// Node has the parts of a node that this package works with. All but Patience are required.
+// Node holds the components of a node that this package uses. All fields except Patience are required.
 type Node struct {
 	ID      string
 	Views   Views
@@ -29,8 +29,8 @@ type Node struct {
 	Port    *peer.Port
 	Dialer  *peer.Dialer
 	Logger  *slog.Logger
-	// Patience is added to the few seconds that a spare connection and its pings may take. It is for nodes
-	// that share their cores with thousands of others.
+	// Patience is added to the timeouts, normally a few seconds, for dialing and pinging spare connections. It
+	// is for nodes that share their CPU cores with thousands of other nodes.
 	Patience time.Duration
 }
 
@@ -42,40 +42,44 @@ func (n Node) dial(ctx context.Context, proto, id string) (net.Conn, error) {
 	}
 	c, err := n.Dialer.Dial(ctx, proto, id, to.Addresses.Mesh)
 	if err != nil {
-		return nil, err // not a nil *peer.Conn
+		return nil, err // avoid a non-nil net.Conn that holds a nil *peer.Conn
 	}
 	return c, nil
 }
 
-// nodeOf returns which node is at the other end of a connection; nil if it is no longer trusted.
+// nodeOf returns the node at the other end of a connection, or nil if that node is no longer trusted.
 func nodeOf(c net.Conn) *keyring.Node {
 	own, err := peer.Of(c)
 	if err != nil {
 		return nil
 	}
-	who, _ := own.Peer() // after an error it has no node
+	who, _ := own.Peer() // on error, who.Node is nil
 	return who.Node
 }
 
-// Site keeps the spare connections of a proxy that dials out, as its Plan says.
+// Site maintains a dial-out proxy's spare connections according to its Plan.
 type Site struct {
 	node      Node
 	connector *Connector
 
 	mu      sync.Mutex
 	seen    *state.View // guarded by mu
-	plan    *Plan       // of seen; guarded by mu
+	plan    *Plan       // computed from seen; guarded by mu
 	chooser chooser     // guarded by mu
 }
 
-// NewSite makes a site that has no connections while rests returns true.
+// NewSite returns a Site. It keeps no spare connections while rests returns true.
 func NewSite(n Node, rests func() bool) *Site {
 	s := &Site{node: n, plan: &Plan{}}
+
 	linger := func(c net.Conn, proto string) {
-		if proto == peer.ProtoProxy { // before the greeting: the caller sends a request as soon as it can
+		// Mark the connection before the greeting, because the caller sends a request as soon as the greeting
+		// arrives.
+		if proto == peer.ProtoProxy {
 			entrance.Linger(c)
 		}
 	}
+
 	s.connector = &Connector{Logger: n.Logger, Patience: n.Patience,
 		Adopt: func(c net.Conn, proto string, greeting []byte) error {
 			linger(c, proto)
@@ -100,7 +104,7 @@ func NewSite(n Node, rests func() bool) *Site {
 	return s
 }
 
-// Run keeps the connections until ctx ends. Those that were taken go on.
+// Run maintains the spare connections until ctx is canceled. Connections that were already taken stay open.
 func (s *Site) Run(ctx context.Context) error { return s.connector.Run(ctx) }
 
 func (s *Site) currentPlan() *Plan {
@@ -114,15 +118,15 @@ func (s *Site) currentPlan() *Plan {
 	return s.plan
 }
 
-// Link is a State with what follows from it.
+// Link is the state of the site's connection to a node, including whether a relay can replace it.
 type Link struct {
 	State
-	// Relayed says that there is no connection, but that the node can use a relay that has one.
+	// Relayed indicates that the site is not connected to the node, but the node can reach it through a relay.
 	Relayed bool
 }
 
-// Links lists the nodes to which the site connects: first those that cannot reach it, then those that need a
-// relay, then the rest.
+// Links returns the nodes that the site connects to. Nodes that cannot reach the site come first, then nodes
+// that need a relay, then the rest.
 func (s *Site) Links() []Link {
 	plan, states := s.currentPlan(), s.connector.States()
 	hasRelay := false

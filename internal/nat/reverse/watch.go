@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// lostAfter is how long a connection in use may get no packet from the other side.
+// lostAfter is how long an active connection may go without receiving a packet before it is considered dead.
 const lostAfter = 16 * time.Second
 
-// below returns the connection under TLS.
+// unwrapTLS returns the connection underlying a TLS connection, or c itself if there is none.
 func below(c net.Conn) net.Conn {
 	if secure, ok := c.(interface{ NetConn() net.Conn }); ok {
 		return secure.NetConn()
@@ -16,26 +16,27 @@ func below(c net.Conn) net.Conn {
 	return c
 }
 
-// abort closes a connection at once: TLS would first try to tell the other side.
+// abort closes a connection immediately, without waiting for TLS to notify the peer.
 func abort(c net.Conn) {
 	below(c).Close()
 	c.Close()
 }
 
-// watch ends a connection in use when the network has dropped it. Its protocol may be silent for hours, so
-// TCP has to ask. That also keeps its entry in a NAT.
+// watch arranges for an active connection to close if the network silently drops it. The application protocol
+// may be idle for hours, so watch enables TCP keep-alives, which also keep the NAT mapping alive.
 func watch(c net.Conn) {
 	tcp, ok := below(c).(*net.TCPConn)
 	if !ok {
 		return
 	}
 	const probe = lostAfter / 4
-	// It fails only if the connection is closed.
+	// This fails only if the connection is closed.
 	_ = tcp.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
 	watchUnacknowledged(tcp, lostAfter)
 }
 
-// Watch is watch for the TCP connections of the entrance, which carry those of this package.
+// Watch arranges for a TCP connection to close if the network silently drops it. It is exported for the
+// entrance's connections, which tunnel this package's connections.
 func Watch(c net.Conn) { watch(c) }
 
 // CloseIfUnacknowledged closes a TCP or TLS connection when it has been waiting for an acknowledgment and has

@@ -9,19 +9,21 @@ import (
 
 const lookEvery = 2 * time.Second
 
-// watchUnacknowledged closes a connection whose data or window probes get no answer. TCP sends no keep-alive
-// then, and would try for 15 minutes. TCP_USER_TIMEOUT cannot do this: it also ends a connection whose reader
-// only pauses.
+// watchUnacknowledged closes a connection whose data or window probes go unacknowledged for limit. In that
+// state, TCP sends no keep-alives and would retransmit for 15 minutes. TCP_USER_TIMEOUT is unsuitable,
+// because it also closes a connection whose reader has merely paused.
 func watchUnacknowledged(c *net.TCPConn, limit time.Duration) {
 	raw, err := c.SyscallConn()
 	if err != nil {
-		return // it is closed
+		return // the connection is closed
 	}
+
 	_ = raw.Control(func(fd uintptr) { // Linux before 6.15 probes a full window only every two minutes
 		_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_RTO_MAX_MS, int(lostAfter.Milliseconds()/2))
 	})
+
 	var segments uint32
-	var waited bool // for an answer, at the last look
+	var waited bool // whether an ACK was outstanding at the previous poll
 	heard := time.Now()
 	var look func()
 	look = func() {
@@ -30,18 +32,21 @@ func watchUnacknowledged(c *net.TCPConn, limit time.Duration) {
 		if raw.Control(func(fd uintptr) {
 			info, err = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO)
 		}) != nil || err != nil {
-			return // it is closed
+			return // the connection is closed
 		}
+
 		waits := info.Unacked > 0 || info.Probes > 0
 		if info.Segs_in != segments {
 			segments, heard = info.Segs_in, time.Now()
 		} else if waits && waited && time.Since(heard) >= limit {
-			_ = c.SetLinger(0) // else the kernel goes on trying
+			_ = c.SetLinger(0) // otherwise the kernel keeps retransmitting
 			_ = c.Close()
 			return
 		}
+
 		waited = waits
 		time.AfterFunc(lookEvery, look)
 	}
+
 	time.AfterFunc(lookEvery, look)
 }

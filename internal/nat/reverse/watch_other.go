@@ -7,5 +7,5 @@ import (
 	"time"
 )
 
-// watchUnacknowledged leaves it to the system how long it sends data that gets no answer.
+// watchUnacknowledged does nothing on this platform, so the system's retransmission timeout applies.
 func watchUnacknowledged(*net.TCPConn, time.Duration) {}

@@ -1,13 +1,14 @@
-// Package compat holds the names of release 0.1 that have changed, as tables: commands, flags, fields of
-// configuration files, RPCs and metrics.
+// Package compat holds tables of the names that have changed since release 0.1: commands, flags,
+// configuration fields, RPCs and metrics.
 //
-// A row has either New or Instead. With New, the old name still works and does what it did; where that is not
-// quite so, Note says it. With Instead, the old name gives an error with this advice. An old name and its
-// successor together are an error. No help, completion or stored resource has an old name.
+// Each row sets either New or Instead. If New is set, the old name still works as before, and Note describes
+// any difference. If Instead is set, the old name fails with an error that contains this advice. Using an old
+// name together with its successor is an error. Old names never appear in help, completions or stored
+// resources.
 //
 // [Spellings] lists the noun-first commands of later releases.
 //
-// Stored data of 0.1 is not handled here. docs/upgrading-older.md links to the tables.
+// This package does not handle data stored by 0.1. docs/upgrading-older.md links to the tables.
 package compat
 
 import (
@@ -15,18 +16,18 @@ import (
 	"strings"
 )
 
-// Command is a command of 0.1, without the word iapmesh.
+// Command describes a renamed or removed command of release 0.1. Names omit the leading "iapmesh".
 type Command struct {
 	Old     string
-	New     string // the words and flags that take its place
-	Default string // FLAG=VALUE, for a flag of New that is not given
+	New     string // the replacement command and flags
+	Default string // FLAG=VALUE, applied if the user omits that flag of New
 	Instead string
 }
 
-// The commands that need more than new words. cmd/iapmesh does that.
+// Old commands that need more than renaming. They get special handling in cmd/iapmesh.
 const (
-	ControlRemove   = "control remove"   // only for a control node
-	RevocationsLift = "revocations lift" // has the kind before the value
+	ControlRemove   = "control remove"   // accepts only a control node
+	RevocationsLift = "revocations lift" // takes the kind before the value
 	SealShow        = "seal show"        // fails if there is no data directory
 	SnapshotInspect = "snapshot inspect" // its argument becomes --snapshot
 )
@@ -34,7 +35,7 @@ const (
 const receipts = `use "iapmesh status --change REVISION"; ` +
 	`"iapmesh query audit --kind revocation" lists revocations`
 
-// Commands lists the commands that are gone. A group follows its commands.
+// Commands returns the renamed and removed commands. A command group is listed after its subcommands.
 func Commands() []Command {
 	return []Command{
 		{Old: "admin list", New: "get admins"},
@@ -83,10 +84,10 @@ func Commands() []Command {
 	}
 }
 
-// Flag is a flag of 0.1, with its dashes.
+// Flag describes a renamed or removed flag of release 0.1. Names include the leading dashes.
 type Flag struct {
-	Command string // as it is typed; empty: each command that has New
-	Old     string // with "=VALUE" if only this value is gone
+	Command string // as typed; if empty, every command that has the New flag
+	Old     string // includes "=VALUE" if only that value was removed
 	New     string
 	Default string // FLAG=VALUE that the old flag implies, unless that flag is given
 	Note    string
@@ -100,7 +101,7 @@ const (
 	everyNode = "it also waits for nodes without contact, until --wait-timeout"
 )
 
-// Flags lists the flags that are gone.
+// Flags returns the renamed and removed flags.
 func Flags() []Flag {
 	return []Flag{
 		{Old: "--wait=all", New: "--wait"},
@@ -128,8 +129,8 @@ func Flags() []Flag {
 	}
 }
 
-// FindCommand returns the old command that a command line names, and the line with its successor. If the line
-// names none, the Command is zero and the line is the same.
+// FindCommand looks for an old command in args. It returns that command, and args rewritten to use its
+// replacement. If there is none, it returns the zero Command and args unchanged.
 func FindCommand(args []string) (Command, []string) {
 	at, ownFlags := commandWords(args)
 	for _, c := range Commands() {
@@ -139,8 +140,9 @@ func FindCommand(args []string) (Command, []string) {
 			continue
 		}
 		if c.Old == "node" && (len(at) > 1 || !ownFlags) {
-			break // today's group of the same name
+			break // the current command group that is also named "node"
 		}
+
 		last := at[len(old)-1]
 		line := slices.Concat(args[:last], strings.Fields(c.New), args[last+1:])
 		if len(old) == 2 {
@@ -151,8 +153,8 @@ func FindCommand(args []string) (Command, []string) {
 	return Command{}, args
 }
 
-// commandWords finds the first two words that are neither flags nor their values, as cobra does. It also
-// reports whether it met a flag that not all commands have.
+// commandWords returns the indexes of the first two arguments that are neither flags nor flag values, as
+// cobra finds them. It also reports whether it saw a non-global flag.
 func commandWords(args []string) (at []int, ownFlags bool) {
 	for i := 0; i < len(args) && len(at) < 2 && args[i] != "--"; i++ {
 		name, _, hasValue := strings.Cut(args[i], "=")

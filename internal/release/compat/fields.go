@@ -15,23 +15,25 @@ import (
 // File is a type of configuration file.
 type File string
 
-// The types.
+// The types of configuration files.
 const (
 	NodeFile  File = "node.yaml"
 	MeshFile  File = "mesh.yaml"
 	TestsFile File = "policy tests"
 )
 
-// Field is a field of 0.1, or several that have the same fate.
+// Field describes one or more configuration fields of release 0.1 that were renamed or removed in the same
+// way.
 type Field struct {
 	File File
-	Kind string // of the document, in MeshFile
-	In   string // the path of its mapping, as strictyaml.Document.Find takes it
-	Old  string // keys, with spaces between them
+	Kind string // the document's kind, for MeshFile
+	In   string // path of the enclosing mapping, as for strictyaml.Document.Find
+	Old  string // space-separated old keys
 
-	New   string // the paths that get the value, from the same mapping, with spaces between them
-	KeyTo string // a path that gets the old key as its value
-	// Convert makes the new value. Empty: the new field is left out. Nil: the value stays.
+	New   string // space-separated paths that receive the value, relative to In
+	KeyTo string // a path that receives the old key as its value
+	// Convert returns the new value, or "" to omit the new field. If Convert is nil, the value is copied
+	// unchanged.
 	Convert func(old string) (string, error)
 	Note    string
 	Instead string
@@ -45,13 +47,13 @@ const (
 		"UNCHECKOUT UNLINK UNLOCK UPDATE UPDATEREDIRECTREF VERSION-CONTROL"
 )
 
-// Fields lists the fields that are gone.
+// Fields returns the renamed and removed configuration fields.
 func Fields() []Field {
 	return []Field{
 		{File: NodeFile, In: "rotate[]", Old: "sink", New: "secret_store"},
 
 		{File: MeshFile, Kind: "Settings", Old: "audience_key_rotation", New: "group_key_rotation"},
-		// session.token alone would make sessions longer, because tokens are now renewed.
+		// Setting only session.token would lengthen sessions, because tokens are renewed, unlike in 0.1.
 		{File: MeshFile, Kind: "Settings", Old: "session_lifetime", New: "session.max session.token",
 			Convert: lifetime},
 		{File: MeshFile, Kind: "Route", Old: "preserve_host", New: "host", Convert: host,
@@ -62,7 +64,7 @@ func Fields() []Field {
 		{File: MeshFile, Kind: "Route", In: "deny[]", Old: conditions,
 			Instead: `delete only this key, which always matched (write "anyone: true" if no key is left); to deny ` +
 				"some networks, use ips"},
-		// Not moved: it let nobody in, and tokens[].spiffe does.
+		// This is not translated to tokens[].spiffe, which grants access that the old field did not.
 		{File: MeshFile, Kind: "Service", Old: "spiffe",
 			Instead: "delete it, or use tokens[].spiffe with keys_url, which lets the service call applications"},
 		{File: MeshFile, Kind: "Service", Old: "region",
@@ -81,7 +83,7 @@ func Fields() []Field {
 	}
 }
 
-// lifetime keeps the meaning of zero: the default of 0.1.
+// lifetime converts session_lifetime. Zero becomes 1h, the default in release 0.1.
 func lifetime(old string) (string, error) {
 	d, err := time.ParseDuration(old)
 	switch {
@@ -103,7 +105,7 @@ func host(preserve string) (string, error) {
 	return "", errors.New("must be true or false")
 }
 
-// Decode is d.Decode for a document that may have fields of 0.1. It changes d: they get their new names.
+// Decode is like d.Decode, but also accepts fields of release 0.1. It modifies d by renaming those fields.
 func Decode(file File, d strictyaml.Document, into any) error {
 	var problems []error
 	for _, row := range Fields() {
@@ -126,11 +128,13 @@ func (row Field) translate(f strictyaml.Field) error {
 	if row.New == "" {
 		return f.Problem("this field was removed: %s", row.Instead)
 	}
+
 	for path := range strings.FieldsSeq(row.New + " " + row.KeyTo) {
 		if f.Has(path) {
 			return f.Problem("%s has replaced this field, and is set too: keep only one of them", path)
 		}
 	}
+
 	if row.KeyTo != "" {
 		f.Add(row.KeyTo, f.Key)
 	}
@@ -146,18 +150,20 @@ func (row Field) translate(f strictyaml.Field) error {
 	return nil
 }
 
-// Hints returns a line for each field of 0.1 that a file has and that still works, with its first place.
-// The caller has limited the size of data.
+// Hints returns a deprecation hint for each 0.1 field in a file that still works, with the location of its
+// first use. The caller must limit the size of data.
 func Hints(file File, name string, data []byte) (hints []string) {
-	data, _ = usertext.Decode(data) // whoever reads the file reports its problems
+	data, _ = usertext.Decode(data) // the file's real parser reports any errors
 	rows := slices.DeleteFunc(Fields(), func(row Field) bool {
 		return row.File != file || row.New == "" || !slices.ContainsFunc(strings.Fields(row.Old),
 			func(key string) bool { return bytes.Contains(data, []byte(key)) })
 	})
 	if len(rows) == 0 {
-		return nil // most files are not parsed a second time
+		return nil // avoid parsing most files a second time
 	}
-	limits := strictyaml.Limits{File: len(data), Document: 1 << 20} // no kind of file has larger documents
+
+	// The document limit is the largest that any file type allows.
+	limits := strictyaml.Limits{File: len(data), Document: 1 << 20}
 	hints = make([]string, len(rows))
 	for d, err := range strictyaml.Documents(name, data, limits) {
 		if err != nil {
@@ -170,10 +176,11 @@ func Hints(file File, name string, data []byte) (hints []string) {
 			}
 		}
 	}
+
 	return slices.DeleteFunc(hints, func(hint string) bool { return hint == "" })
 }
 
-// Renamed is the end of a hint, which follows the old name.
+// Renamed returns the part of a deprecation hint that follows the old name.
 func Renamed(successor, note string) string {
 	if note != "" {
 		note = " (" + note + ")"

@@ -1,19 +1,19 @@
 package compat
 
-// Metric is a metric of 0.1, or several that have the same fate.
+// Metric describes one or more removed metrics of release 0.1 that have the same replacement.
 type Metric struct {
-	Old string // names, with spaces between them
-	// New is the PromQL by which deploy/prometheus/old-names.yaml records it. There is one only where it gives
-	// the same number: an alert must not go on with another meaning.
+	Old string // space-separated metric names
+	// New is the PromQL expression with which deploy/prometheus/old-names.yaml records the old metric. It is
+	// set only if it yields the same value, because an existing alert must not change its meaning.
 	New     string
-	Instead string // what comes nearest: usually a metric or a command
+	Instead string // the closest alternative, usually a metric or a command
 }
 
-// Metrics lists the metrics that are gone.
+// Metrics returns the removed metrics.
 func Metrics() []Metric {
 	return []Metric{
 		{Old: "iapmesh_receipts_oldest_open_seconds", New: "iapmesh_oldest_pending_change_seconds"},
-		// Only nodes without the role control had it.
+		// Only nodes without the control role exported this metric.
 		{Old: "iapmesh_replica_revision_index", New: "iapmesh_view_revision_index unless iapmesh_nodes_stuck"},
 
 		{Old: "iapmesh_audience_key_oldest_timestamp_seconds", Instead: "iapmesh get recipient-groups"},

@@ -11,14 +11,15 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// RPC is a method of 0.1, as SERVICE/METHOD of the package iapmesh.v1.
+// RPC describes a renamed or removed method of release 0.1. Names have the form SERVICE/METHOD, in package
+// iapmesh.v1.
 type RPC struct {
 	Old     string
-	New     string // its messages are the same on the wire
-	Instead string // the method to call, with other messages
+	New     string // the wire-compatible successor
+	Instead string // the method to call instead, which uses different messages
 }
 
-// RPCs lists the methods that are gone.
+// RPCs returns the renamed and removed methods.
 func RPCs() []RPC {
 	return []RPC{
 		{Old: "AdminService/WhoAmI", Instead: "AdminService/ListAdmins"},
@@ -44,7 +45,7 @@ func RPCs() []RPC {
 
 const (
 	protoPackage = "iapmesh.v1."
-	oldService   = protoPackage + "CustodyService" // the only one that was renamed
+	oldService   = protoPackage + "CustodyService" // the only renamed service
 	newService   = protoPackage + "InternalKeyService"
 )
 
@@ -62,16 +63,17 @@ func (s Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
-// GetServiceInfo is for reflection, which must not list a service that it cannot describe.
+// GetServiceInfo returns the registered services, except for the old service name, which gRPC reflection
+// cannot describe.
 func (s Server) GetServiceInfo() map[string]grpc.ServiceInfo {
-	info := s.Server.GetServiceInfo() // a new map
+	info := s.Server.GetServiceInfo() // returns a copy
 	delete(info, oldService)
 	return info
 }
 
-// oldMethods are those that a service had. One that still answers gets the handler of its successor in today.
-// A generated handler tells the interceptors its own name, so they check, record and limit the call as the
-// successor's.
+// oldMethods returns the methods that a service had in release 0.1. A method that still works gets the
+// handler of its successor in the current descriptor, today. A generated handler passes its own method name
+// to the interceptors, so they authorize, audit and rate limit the call as if it were the successor.
 func oldMethods(service string, today *grpc.ServiceDesc) (methods []grpc.MethodDesc) {
 	for _, r := range RPCs() {
 		name, ok := strings.CutPrefix(protoPackage+r.Old, service+"/")

@@ -48,8 +48,9 @@ func Spellings() []Spelling {
 	}
 }
 
-// VerbFirst respells the commands in a text for display, such as "iapmesh key rotate edge". The command field
-// of a warning keeps the noun-first spelling in the API, because scripts may run it with an older CLI.
+// VerbFirst rewrites noun-first commands in text, such as "iapmesh key rotate edge", to their verb-first form
+// for display. In the API, a warning's command field keeps the noun-first spelling, because scripts may run
+// it with an older CLI.
 func VerbFirst(text string) string {
 	text = strings.ReplaceAll(text, ",", " ,") + " " // so that every word ends with a space
 	for _, s := range Spellings() {

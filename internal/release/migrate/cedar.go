@@ -6,17 +6,18 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// cedarToken finds what convertCedar replaces, and the names of services. It also matches comments, strings,
-// attributes and other words as a whole, so that nothing is found within them.
-var cedarToken = lazy.MustCompile(strings.Join([]string{ // never written
+// cedarToken matches the expressions that convertCedar replaces, and service names. It also consumes whole
+// comments, strings, attributes and other words, so that nothing matches inside them.
+var cedarToken = lazy.MustCompile(strings.Join([]string{ // read-only
 	`Service::"([^"\\]+)"`, `Action::"any"`, `principal\.suspended\b`,
 	`context\.session\.(?:mtls|directoryAge)\b`, `context\.session\s+has\s+(?:(?:country|device)\b|"\w+")`,
 	`//.*`, `"(?:[^"\\]|\\.)*"`, `\.\s*\w+`, `\w+`,
 }, "|"))
 
-// convertCedar replaces the attributes and the action that are gone by the one value that they had in 0.1.
-// "has" is false for them now, and unlike a constant it may be a whole condition. What reads country or
-// device stays, because it had to ask "has" first. Other uses of the old schema do not compile.
+// convertCedar replaces the removed attributes and action with the constant value that they had in release
+// 0.1. It uses "has" tests, which are false for removed attributes and, unlike a literal, are allowed as an
+// entire condition. Reads of country or device are left unchanged, because they had to be guarded by "has".
+// Any other use of the old schema fails to compile.
 func convertCedar(text string) string {
 	return cedarToken.ReplaceAllStringFunc(text, func(token string) string {
 		switch token {
@@ -26,7 +27,7 @@ func convertCedar(text string) string {
 			return "(principal has suspended)"
 		case "context.session.mtls":
 			return withSession("context.session has mtls")
-		case "context.session.directoryAge": // it was never known, which counted as the longest time
+		case "context.session.directoryAge": // always unknown, which meant the maximum duration
 			return "(if " + withSession("context.session has directoryAge") +
 				` then context.session.directoryAge else duration("9223372036854775807ms"))`
 		}
@@ -37,11 +38,11 @@ func convertCedar(text string) string {
 	})
 }
 
-// withSession names the session itself: package policy builds it only for policies that name it, or one of
-// today's attributes.
+// withSession guards a condition with "context has session". Package policy builds the session only for
+// policies that mention the session itself or one of its current attributes.
 func withSession(condition string) string { return "(context has session && " + condition + ")" }
 
-// cedarServices lists the services that a text names.
+// cedarServices returns the names of the services that a Cedar policy refers to.
 func cedarServices(text string) (names []string) {
 	for _, match := range cedarToken.Compiled().FindAllStringSubmatch(text, -1) {
 		if match[1] != "" {

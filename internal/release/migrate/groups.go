@@ -12,24 +12,24 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Keys opens the keys of recipient groups.
+// Keys decrypts the keys of recipient groups.
 type Keys struct {
-	// Old opens a group as 0.1 wrote it, and New one as later releases do.
+	// Old decrypts a group key in the format of release 0.1, and New in the format of later releases.
 	Old, New func(*keyring.RecipientGroup) (seal.GroupKey, error)
 
-	// reader is the node whose own view is made: it cannot open the groups of others, and makes no secret.
-	// Empty: the result is stored.
+	// reader is set to a node's ID when converting only that node's local view. The conversion then skips
+	// groups that the node cannot decrypt, and generates no secrets. It is empty if the result will be stored.
 	reader string
 }
 
-// KeysOf are those of a control node.
+// KeysOf returns the Keys of the control node m.
 func KeysOf(m seal.Member) Keys {
 	return Keys{New: m.RecipientGroup, Old: func(g *keyring.RecipientGroup) (seal.GroupKey, error) {
 		return seal.OpenFormat1Group(*g, m.Node, m.Key)
 	}}
 }
 
-// groups moves each recipient group to its new place.
+// groups moves each recipient group to its new store key.
 func (c *conversion) groups(keys Keys) error {
 	var errs []error
 	for _, e := range c.list(prefixAudience) {
@@ -41,17 +41,20 @@ func (c *conversion) groups(keys Keys) error {
 	return errors.Join(errs...)
 }
 
-// group keeps the group's key, so that its secrets stay as they are. If the group exists already, an
-// earlier attempt has written it, or 0.2 has run on this state and made another key. Then that key stays.
+// group converts one recipient group. It keeps the group's key, so that the group's secrets need no
+// re-encryption. If the new record already exists, its key is kept instead. This happens if an earlier
+// attempt wrote the record, or if release 0.2 ran on this state and generated another key.
 func (c *conversion) group(e store.Entry, keys Keys) error {
 	var p iapmeshv1.RecipientGroup
 	if err := decode(e, &p); err != nil {
 		return err
 	}
+
 	old, existing := state.RecipientGroupOf(&p), c.before.Groups[p.Name]
 	if existing == nil {
 		c.put(state.PutRecipientGroup(old))
 	}
+
 	opens := func(node string) bool {
 		return seal.IsMember(*old, node) && (existing == nil || seal.IsMember(*existing, node))
 	}
@@ -63,6 +66,7 @@ func (c *conversion) group(e store.Entry, keys Keys) error {
 		}
 		return errors.New("no control node has its key: restore a snapshot that 0.1 has saved")
 	}
+
 	oldKey, err := keys.Old(old)
 	if err != nil {
 		return err
@@ -76,21 +80,24 @@ func (c *conversion) group(e store.Entry, keys Keys) error {
 	if err != nil {
 		return err
 	}
+
 	if err := c.secrets(oldKey, key); err != nil {
 		return err
 	}
+
 	if old.Name != keyring.GroupControl || keys.reader != "" ||
 		c.before.Secrets[old.Name+"/"+keyring.SecretSignIns] != nil {
 		return nil
 	}
-	value := derive.Random(32) // later releases make it with the group
+
+	value := derive.Random(32) // later releases create this secret with the group
 	secret, err := seal.NewSecret(key, keyring.SecretSignIns, value, old.RotatedAt)
 	c.put(state.PutSecret(&secret))
 	return err
 }
 
-// wrapAgain encrypts the key for each member in today's context. A member that is not trusted keeps what it
-// had: the leader finds it among the members, and rotates the key.
+// rewrap encrypts the group key for each trusted member, using the current encryption context. An untrusted
+// member keeps its old copy, so that the leader still sees it as a member and rotates the key.
 func (c *conversion) wrapAgain(g keyring.RecipientGroup, key seal.GroupKey) (err error) {
 	for _, w := range g.Wraps {
 		if n := c.before.Nodes[w.Node]; n != nil && n.Trusted() {
@@ -103,7 +110,8 @@ func (c *conversion) wrapAgain(g keyring.RecipientGroup, key seal.GroupKey) (err
 	return nil
 }
 
-// secrets proves that key opens each secret of its group, and encrypts those again that only oldKey opens.
+// secrets verifies that key decrypts every secret of its group, and re-encrypts the secrets that only oldKey
+// decrypts.
 func (c *conversion) secrets(oldKey, key seal.GroupKey) error {
 	for _, s := range c.before.Secrets {
 		if s.RecipientGroup != key.RecipientGroup() {

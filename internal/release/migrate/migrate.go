@@ -1,14 +1,15 @@
-// Package migrate carries the replicated state of release 0.1 (format 1) over to format 2, which 0.2 reads as
-// well. Convert is the one migration, and does no I/O. Snapshot files and recoveries use its result. A node
-// decides by it until the leader has committed the same result (Watcher, Store).
+// Package migrate converts the replicated state of release 0.1 (format 1) to format 2, which release 0.2 can
+// also read. Convert implements the entire migration, and does no I/O. Snapshot files and recoveries use its
+// result. A node serves from the converted state (Watcher) until the leader has committed the same result
+// (Store).
 //
-// Invariants. A state has format 1 as long as it has a record below "audience/"; any other state is left as
-// it is. A state that is partly migrated converts to the same result. Nobody is allowed whom 0.1 refused:
-// what cannot be carried over is an error. Revocations and signing keys are not written, because
-// sessions are judged by their revisions.
+// Invariants: A state has format 1 as long as it has a record under "audience/", and any other state is left
+// unchanged. A partially migrated state converts to the same result. The migration never grants access that
+// 0.1 denied, so anything that cannot be converted is an error. Revocations and signing keys are not
+// rewritten, because session validity depends on their revisions.
 //
-// It leaves to others the three places where a reader accepts what 0.1 wrote: Raft snapshots
-// (cluster/raftstore), session tokens (node/session) and audit records (audit, internal/backup).
+// Three other kinds of 0.1 data are handled by their readers: Raft snapshots (cluster/raftstore), session
+// tokens (node/session) and audit records (audit, internal/backup).
 package migrate
 
 import (
@@ -29,13 +30,13 @@ import (
 // The prefixes that only format 1 has.
 const (
 	prefixAudience = "audience/" // recipient groups
-	prefixReceipt  = "receipt/"  // which node had a change when; the audit log has the changes
+	prefixReceipt  = "receipt/"  // when each node got a change; the audit log keeps the changes
 )
 
-// ErrRefused begins each error of Convert.
+// ErrRefused is wrapped by every error that Convert returns.
 var ErrRefused = errors.New("cannot migrate the state of iapmesh 0.1")
 
-// Needed reports whether records of a state show that it has format 1.
+// Needed reports whether the entries belong to a state in format 1.
 func Needed(entries []store.Entry) bool {
 	return slices.ContainsFunc(entries,
 		func(e store.Entry) bool { return !e.Deleted && strings.HasPrefix(e.Key, prefixAudience) })
@@ -44,27 +45,32 @@ func Needed(entries []store.Entry) bool {
 // Result is a state of format 2 or later.
 type Result struct {
 	Entries []store.Entry // in key order
-	Notes   []string      // what an administrator should know: rules and fields that had no effect, and are gone
+	Notes   []string      // messages for administrators, such as removed rules and fields that had no effect
 }
 
-// Convert returns the whole state of a revision in the present format. It does not change entries. Its errors
-// are Invalid.
+// Convert converts the full state at a revision to the current format. It does not modify entries. All errors
+// have kind Invalid.
 func Convert(entries []store.Entry, at store.Revision, keys Keys) (Result, error) {
 	if !Needed(entries) {
 		return Result{Entries: entries}, nil
 	}
+
 	c := &conversion{at: at, entries: make(map[string]store.Entry, len(entries))}
 	for _, e := range entries {
 		if !strings.HasPrefix(e.Key, prefixReceipt) {
 			c.entries[e.Key] = e
 		}
 	}
-	// Its error is about the resources. The last Build below reports what still cannot be read.
+
+	// Ignore the error, which is about the unconverted resources. The final Build below reports anything that
+	// is still unreadable.
 	before, _ := state.Build(c.list("", state.PrefixBlob, prefixAudience), at)
 	c.before = before.Keyring
+
 	c.keys()
 	err := errors.Join(c.groups(keys), c.nodes(), c.resources())
 	out := Result{Entries: c.list(""), Notes: c.notes}
+
 	if err == nil {
 		_, err = state.Build(out.Entries, at)
 	}
@@ -74,7 +80,7 @@ func Convert(entries []store.Entry, at store.Revision, keys Keys) (Result, error
 	return out, nil
 }
 
-// conversion is a state while it is converted.
+// conversion holds the state during a migration.
 type conversion struct {
 	at      store.Revision
 	before  *keyring.Snapshot
@@ -82,7 +88,7 @@ type conversion struct {
 	notes   []string
 }
 
-// list returns the records below a prefix in key order, except those below other prefixes.
+// list returns the records under prefix in key order, excluding those under any prefix in except.
 func (c *conversion) list(prefix string, except ...string) (out []store.Entry) {
 	for _, key := range slices.Sorted(maps.Keys(c.entries)) {
 		below := func(prefix string) bool { return strings.HasPrefix(key, prefix) }

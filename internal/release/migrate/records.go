@@ -18,8 +18,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rebindField of a node named the provisioning key to which an administrator had moved it, until the node
-// had agreed. Today the node is not asked.
+// rebindField is the protobuf field number in which release 0.1 stored a node's pending rebind: the
+// provisioning key that an administrator had moved the node to, until the node agreed. Later releases do not
+// ask the node.
 const rebindField = 18
 
 func (c *conversion) nodes() error {
@@ -29,10 +30,12 @@ func (c *conversion) nodes() error {
 		if err := decode(store.Entry{Key: e.Key, Value: rest}, &p); err != nil {
 			return err
 		}
+
 		reason := c.reason(p.Reason)
 		if rebindTo == "" && reason == p.Reason {
 			continue
 		}
+
 		p.Reason = reason
 		if n, to := c.before.Nodes[p.Id], c.before.Keys[rebindTo]; n != nil && to != nil {
 			bound, err := keyring.RebindNode(*n, *to, c.before.CountActive(to.ID, n.ID))
@@ -41,6 +44,7 @@ func (c *conversion) nodes() error {
 			}
 			p.BoundKey = bound.BoundKey
 		}
+
 		if err := c.putMessage(e.Key, &p); err != nil {
 			return err
 		}
@@ -48,7 +52,8 @@ func (c *conversion) nodes() error {
 	return nil
 }
 
-// cutField takes a text out of an encoded message. What cannot be read stays in rest.
+// cutField removes a string field from an encoded protobuf message, and returns its value and the remaining
+// message. Unparsable data is left in rest.
 func cutField(message []byte, field protowire.Number) (text string, rest []byte) {
 	for len(message) > 0 {
 		number, kind, n := protowire.ConsumeField(message)
@@ -75,7 +80,8 @@ func (c *conversion) keys() {
 	}
 }
 
-// reason words the reason anew by which a confirmation finds the keys and nodes that a restore holds back.
+// reason updates 0.1's wording of the reason that marks keys and nodes held back by a restore, because
+// confirming the restore finds them by this text. It returns other reasons unchanged.
 func (c *conversion) reason(old string) string {
 	r := c.before.Restoration
 	if r != nil && old == fmt.Sprintf("restored under epoch %d: awaits an operator's confirmation",
@@ -85,8 +91,8 @@ func (c *conversion) reason(old string) string {
 	return old
 }
 
-// StatusFile renames the file of a data directory in which 0.1 noted that the mesh had removed or quarantined
-// the node. The new file is complete before the old one is deleted.
+// StatusFile migrates the file in which release 0.1 recorded that a node was removed or quarantined, from
+// standing.json to membership.json. It writes the new file completely before deleting the old one.
 func StatusFile(dataDir string) error {
 	old := filepath.Join(dataDir, "standing.json")
 	var status state.MembershipStatus
@@ -94,6 +100,7 @@ func StatusFile(dataDir string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	if err == nil {
 		status.State = keyring.NodeState(strings.NewReplacer("departed", string(keyring.NodeLeft),
 			"lapsed", string(keyring.NodeExpired)).Replace(string(status.State)))

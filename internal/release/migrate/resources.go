@@ -20,10 +20,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// resources converts the configuration in force. Of the other resources, which nothing names, it deletes
-// those that today's programs cannot read.
+// resources converts the active configuration. It also deletes unreferenced resources that current releases
+// cannot read.
 func (c *conversion) resources() error {
-	// 0.1 kept no past manifests. With one, this migration or 0.2 has written the manifest in force.
+	// Release 0.1 kept no past manifests. If one exists, the active manifest was already written by this
+	// migration or by release 0.2.
 	if e, ok := c.entries[state.PathManifest]; ok && len(c.list(state.PrefixPastManifest)) == 0 {
 		if err := c.manifest(e); err != nil {
 			return err
@@ -42,7 +43,7 @@ func (c *conversion) resources() error {
 	return nil
 }
 
-// stored is a resource with the place where it was written.
+// sourcedSpec is a resource and the source location where it was defined.
 type stored struct {
 	resource.Spec
 	source string
@@ -53,6 +54,7 @@ func (c *conversion) manifest(e store.Entry) error {
 	if err := decode(e, &m); err != nil {
 		return err
 	}
+
 	all, hashes := map[resource.Ref]stored{}, map[resource.Ref][32]byte{}
 	var errs []error
 	for _, named := range m.Entries {
@@ -62,6 +64,7 @@ func (c *conversion) manifest(e store.Entry) error {
 		if hashes[ref] = resource.HashOf(ref, p.Spec); err != nil || !sameHash(hashes[ref], named.Hash) {
 			return fmt.Errorf("%s: it is missing or damaged", ref)
 		}
+
 		spec, err := c.spec(ref, p.Spec)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", ref, err))
@@ -69,8 +72,10 @@ func (c *conversion) manifest(e store.Entry) error {
 		}
 		all[ref] = stored{spec, p.Source}
 	}
+
 	keepPathsApart(all)
 	c.defineServices(all)
+
 	m.Entries = nil
 	for _, ref := range slices.SortedFunc(maps.Keys(all), byName) {
 		doc, err := resource.NewDocument(all[ref].Spec, all[ref].source)
@@ -83,7 +88,8 @@ func (c *conversion) manifest(e store.Entry) error {
 		m.Entries = append(m.Entries, &iapmeshv1.ManifestEntry{Kind: ref.Kind, Name: ref.Name, Hash: doc.Hash[:]})
 	}
 	c.put(state.PutManifest(&m))
-	// It lists no differences: the resources of 0.1 cannot be compiled again.
+
+	// The past manifest lists no differences, because 0.1 resources can no longer be compiled.
 	digest := resource.Digest(hashes)
 	return errors.Join(append(errs, c.putMessage(state.PastManifestPath(e.Revision),
 		&iapmeshv1.PastManifest{Digest: digest[:], By: m.By, At: m.At, ReplacedAt: m.At}))...)
@@ -93,7 +99,7 @@ func sameHash(a [32]byte, b []byte) bool { return bytes.Equal(a[:], b) }
 
 func byName(a, b resource.Ref) int { return strings.Compare(a.String(), b.String()) }
 
-// The resources of 0.1 are today's with the fields that are gone.
+// These types decode the resources of release 0.1 by adding the removed fields to the current types.
 type (
 	oldRoute struct {
 		resource.Route
@@ -119,7 +125,7 @@ type (
 	}
 )
 
-// spec converts one resource. It is not yet validated.
+// spec converts one resource without validating it.
 func (c *conversion) spec(ref resource.Ref, text []byte) (resource.Spec, error) {
 	d := json.NewDecoder(bytes.NewReader(text))
 	d.DisallowUnknownFields()
@@ -131,7 +137,7 @@ func (c *conversion) spec(ref resource.Ref, text []byte) (resource.Spec, error) 
 	case "Settings":
 		var old oldSettings
 		err := d.Decode(&old)
-		// 0.1 renewed no session: after this time the user had to go to the identity provider again.
+		// Release 0.1 did not renew sessions, so users had to sign in again after this lifetime.
 		life := cmp.Or(old.SessionLifetime, resource.Duration(time.Hour))
 		old.Session = resource.SessionTimes{Token: life, Max: life}
 		old.GroupKeyRotation = old.AudienceKeyRotation
@@ -146,6 +152,7 @@ func (c *conversion) spec(ref resource.Ref, text []byte) (resource.Spec, error) 
 		p.Cedar = convertCedar(p.Cedar)
 		return &p, err
 	}
+
 	spec, err := resource.NewSpec(ref.Kind)
 	if err != nil {
 		return nil, err
@@ -153,14 +160,16 @@ func (c *conversion) spec(ref resource.Ref, text []byte) (resource.Spec, error) 
 	return spec, d.Decode(spec)
 }
 
-// route gives the application what it got from 0.1. No request had a country or a device. So these conditions
-// failed in an allow rule and held in a deny rule.
+// route converts a route so that the application receives the same requests as in release 0.1. In 0.1, no
+// request had a country or a device, so those conditions never matched in an allow rule and always matched in
+// a deny rule.
 func (c *conversion) route(old *oldRoute) *resource.Route {
 	r := &old.Route
 	if !old.PreserveHost {
 		r.Host = resource.HostOfUpstream
 	}
 	r.Assertion.Groups = "all"
+
 	for i, it := range old.Allow {
 		if it.hasUnknown() {
 			c.note("%s: allow[%d] is removed: with countries or device it never allowed anybody", r.Ref(), i)
@@ -168,6 +177,7 @@ func (c *conversion) route(old *oldRoute) *resource.Route {
 		}
 		r.Allow = append(r.Allow, it.Item)
 	}
+
 	for i, it := range old.Deny {
 		if it.hasUnknown() {
 			c.note("%s: deny[%d] loses countries and device: they always matched", r.Ref(), i)
@@ -177,13 +187,14 @@ func (c *conversion) route(old *oldRoute) *resource.Route {
 		}
 		r.Deny = append(r.Deny, it.Item)
 	}
+
 	return r
 }
 
 func (it oldItem) hasUnknown() bool { return len(it.Countries)+len(it.CountriesNot)+len(it.Device) > 0 }
 
-// service keeps the name and the groups. No service could call in 0.1, and none can until it gets a key or
-// tokens.
+// service converts a service, keeping its name and groups. Services could not call applications in release
+// 0.1, and a converted service cannot until it is given a key or tokens.
 func (c *conversion) service(old *oldService) *resource.Service {
 	s := &old.Service
 	c.note("%s: spiffe %s is removed: it had no effect. To let the service call, add tokens", s.Ref(),
@@ -198,7 +209,8 @@ func (c *conversion) service(old *oldService) *resource.Service {
 	return s
 }
 
-// defineServices adds the services that rules name and no resource defines, which 0.1 accepted.
+// defineServices adds a Service for each undefined service that a rule refers to. Release 0.1 accepted such
+// references.
 func (c *conversion) defineServices(all map[resource.Ref]stored) {
 	for _, ref := range slices.SortedFunc(maps.Keys(all), byName) {
 		var named []string
@@ -219,8 +231,8 @@ func (c *conversion) defineServices(all map[resource.Ref]stored) {
 	}
 }
 
-// keepPathsApart sets exact_paths on routes of one host whose paths differ only in their spelling, such as /a
-// and /A. 0.1 compared paths exactly.
+// keepPathsApart sets exact_paths on routes of one host whose paths differ only in spelling, such as /a and
+// /A, because release 0.1 compared paths exactly.
 func keepPathsApart(all map[resource.Ref]stored) {
 	first := map[string]*resource.Route{}
 	for _, ref := range slices.SortedFunc(maps.Keys(all), byName) {

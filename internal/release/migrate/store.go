@@ -20,15 +20,15 @@ func Pending(ctx context.Context, r store.Reader) (bool, error) {
 	return Needed(entries), err
 }
 
-// Watcher shows a node its copy of the state in the present format, also before the leader has migrated it.
-// So a node serves as soon as it starts, and never decides by resources of 0.1 that mean something else now.
+// Watcher presents a node's copy of the state in the current format, even before the leader has migrated it.
+// This lets a node serve as soon as it starts, without ever using 0.1 resources whose meaning has changed.
 type Watcher struct {
 	Reader store.Reader
 	Member seal.Member
 	Logger *slog.Logger
 }
 
-// Read returns the whole state, and whether it had to be converted.
+// Read returns the full state, and reports whether it had to be converted.
 func (w Watcher) Read(ctx context.Context) (whole store.Change, converted bool, err error) {
 	entries, at, err := w.Reader.List(ctx, "")
 	if err != nil {
@@ -40,11 +40,12 @@ func (w Watcher) Read(ctx context.Context) (whole store.Change, converted bool, 
 	return store.Change{Revision: at, Reset: true, Entries: result.Entries}, Needed(entries), err
 }
 
-// Watch is that of store.Reader. While the state has format 1, each change is the whole state. One that
-// cannot be converted is left out: a node that catches up may pass through it.
+// Watch is like store.Reader.Watch. While the state has format 1, each change contains the full converted
+// state. A revision that cannot be converted is skipped, because a node may pass through it while catching
+// up.
 func (w Watcher) Watch(ctx context.Context, after store.Revision) iter.Seq2[store.Change, error] {
 	return func(yield func(store.Change, error) bool) {
-		var read store.Revision // of the last whole state
+		var read store.Revision // revision of the last full read
 		old := false
 		for c, err := range w.Reader.Watch(ctx, after) {
 			switch {
@@ -58,6 +59,7 @@ func (w Watcher) Watch(ctx context.Context, after store.Revision) iter.Seq2[stor
 					continue
 				}
 			}
+
 			if !yield(c, err) || err != nil {
 				return
 			}
@@ -65,15 +67,15 @@ func (w Watcher) Watch(ctx context.Context, after store.Revision) iter.Seq2[stor
 	}
 }
 
-// Store is an engine whose leader migrates the state before it does anything else.
+// Store wraps a store.Store so that a new leader migrates the state before doing anything else.
 type Store struct {
 	store.Store
 	Member seal.Member
-	// Migrated is told of the last commit of a migration, before the leader goes on.
+	// Migrated is called with the revision of the migration's last commit, before the leader continues.
 	Migrated func(ctx context.Context, at store.Revision, notes []string) error
 }
 
-// RunAsLeader implements store.Store. A node that cannot migrate lets another one lead.
+// RunAsLeader implements store.Store. If the migration fails, the node gives up leadership.
 func (s Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Term) error) error {
 	return s.Store.RunAsLeader(ctx, func(ctx context.Context, term store.Term) error {
 		if err := s.migrate(ctx, term); err != nil {
@@ -83,11 +85,13 @@ func (s Store) RunAsLeader(ctx context.Context, f func(context.Context, store.Te
 	})
 }
 
-// migrate needs no guards: nobody else writes in this term before it returns.
+// migrate converts the state and commits the result. Its transactions need no guards, because nothing else
+// writes in this term until it returns.
 func (s Store) migrate(ctx context.Context, term store.Term) error {
 	if pending, err := Pending(ctx, s.Store); err != nil || !pending {
 		return err
 	}
+
 	entries, at, err := s.List(ctx, "")
 	if err != nil {
 		return err
@@ -96,22 +100,26 @@ func (s Store) migrate(ctx context.Context, term store.Term) error {
 	if err != nil {
 		return err
 	}
+
 	for _, t := range commits(entries, result.Entries) {
 		t.Term = term
 		if at, err = s.Commit(ctx, t); err != nil {
 			return err
 		}
 	}
+
 	return s.Migrated(ctx, at, result.Notes)
 }
 
-// commits leads from one state to the other, in an order in which the state can be converted again after each
-// commit: what the manifest names comes before it, and the records that tell format 1 are deleted last.
+// commits returns the transactions that turn one state into another. They are ordered so that the migration
+// can restart after any of them: resources are written before the manifest that refers to them, and the
+// records that mark format 1 are deleted last.
 func commits(from, to []store.Entry) []store.Txn {
 	before := make(map[string][]byte, len(from))
 	for _, e := range from {
 		before[e.Key] = e.Value
 	}
+
 	var records, manifest, gone, audiences []store.Entry
 	for _, e := range to {
 		value, had := before[e.Key]
@@ -124,6 +132,7 @@ func commits(from, to []store.Entry) []store.Txn {
 			records = append(records, e)
 		}
 	}
+
 	for _, e := range from {
 		switch _, deleted := before[e.Key]; {
 		case deleted && strings.HasPrefix(e.Key, prefixAudience):
@@ -132,10 +141,11 @@ func commits(from, to []store.Entry) []store.Txn {
 			gone = append(gone, store.Entry{Key: e.Key, Deleted: true})
 		}
 	}
+
 	return slices.Concat(batches(records), batches(manifest), batches(gone), batches(audiences))
 }
 
-// batches packs changes into as few commits as the store takes.
+// batches packs changes into as few transactions as the store's size limits allow.
 func batches(changes []store.Entry) (out []store.Txn) {
 	size, count := 0, 0
 	for _, e := range changes {
