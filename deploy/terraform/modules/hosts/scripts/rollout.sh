@@ -225,7 +225,7 @@ converge() {
 rollout() {
 	local host absent='' began=$SECONDS least answer_by=0
 	least=$(short_wait)
-	[ -e "$profile" ] || answer_by=$((began + timeout)) # do not wait for a mesh that does not exist yet
+	[ -e "$profile" ] || answer_by=$((began + timeout)) # a new mesh waits the full timeout for its machines
 	converge
 	# Wait for machines that are still booting only after the other machines are done.
 	for host in $names; do
