@@ -15,12 +15,13 @@
 // # Verifying a log
 //
 // Pass the frames of each run, in order, to [Verifier.Add], and then call [Verifier.Report]. The [Report] has
-// a [Finding] for each problem, and [Report.OK] is false if any of them indicates tampering.
+// a [Finding] for each problem, and [Report.OK] is false if any finding is alarming, such as a modified or
+// missing record.
 //
 // A record is proved once a checkpoint that covers it has been verified. If the record is later modified,
 // dropped, inserted or moved, the root hash no longer matches. Records after the last checkpoint are reported
 // as unproved, which is normal for a growing log. A log alone cannot show that its end was cut off, so pass
-// its expected size to [Verifier.Require].
+// its expected size to [Verifier.Require]. That size must never come from an aggregator.
 //
 // # Related packages
 //

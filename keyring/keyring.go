@@ -19,7 +19,7 @@
 // every rule can be tested in isolation. For example, [IssueKey] creates a provisioning key. When a node
 // joins, [AdmitJoin] checks the key's rules and consumes one use, and [EnrolNode] creates the node's record.
 // Later, [RotateKey] replaces the key, or [RevokeKey] revokes it, optionally with its nodes. [SweepKey] and
-// [SweepNode] apply the transitions that time causes, such as expiry.
+// [SweepNode] apply time-based transitions, such as expiry.
 //
 // The package stores nothing. The leader (node/control) writes each result in one guarded commit; see
 // docs/decisions/0081. Package keyring/seal encrypts the secrets.
