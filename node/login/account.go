@@ -22,26 +22,28 @@ import (
 
 const (
 	accountCookie = session.CookiePrefix + "account"
-	browserCookie = session.CookiePrefix + "browser" // a session ID, a dot, and the secret of sessionid.First
+	browserCookie = session.CookiePrefix + "browser" // holds "<session ID>.<secret from sessionid.First>"
 	accountLife   = 30 * 24 * time.Hour              // providers remember users for weeks
-	maxCookie     = 3800                             // bytes of value: browsers take 4,096 with name and attributes
+	// maxCookie limits a cookie's value, in bytes. Browsers allow 4,096 including the name and attributes.
+	maxCookie = 3800
 
 	// maxEarlier limits account.Earlier and account.Others. A sign-out finds a browser's sessions by their IDs
 	// (package sessionid), and needs these lists only if a proxy or the leader runs an older release.
 	maxEarlier = 4
 )
 
-// hintCookies hold a long ID token, such as one with many groups. Some providers sign nobody out without it.
-var hintCookies = cookies.Long{Name: "__Secure-iapmesh_id_token_", Path: pathComplete} // never written
+// hintCookies hold an ID token that is too long for the account cookie, such as a token with many groups.
+// Some providers refuse to sign a user out without the ID token.
+var hintCookies = cookies.Long{Name: "__Secure-iapmesh_id_token_", Path: pathComplete} // read-only
 
-// account is what the sign-in host remembers of the last sign-in of a browser at a provider, in a sealed
-// cookie. The user stays signed in at the provider for longer than here: without it, whoever uses the browser
-// after a sign-out would be signed in as they.
+// account describes a browser's last sign-in at an identity provider. The sign-in host stores it in an
+// encrypted cookie. The provider's session outlasts the mesh's session, so without this cookie, the next
+// person to use the browser after a sign-out would be signed in as the previous user.
 type account struct {
 	Session string `json:"s"`
-	// Others has the last session of each account that the browser used before; the newest first.
+	// Others holds the last session ID of each other account that the browser has used, newest first.
 	Others []string `json:"o,omitempty"`
-	// Earlier sessions of this user, which other hosts may still have; the newest first.
+	// Earlier holds this user's earlier session IDs, newest first. Other hosts may still be using them.
 	Earlier  []string  `json:"b,omitempty"`
 	Subject  string    `json:"u"`
 	Browser  string    `json:"w,omitempty"` // see SignIn.browser
@@ -50,23 +52,23 @@ type account struct {
 	ACR      []string  `json:"c,omitempty"`
 	Provider string    `json:"p"`
 	IDToken  string    `json:"t,omitempty"` // for id_token_hint
-	Hint     string    `json:"h,omitempty"` // with which hintCookies are sealed, if IDToken is too long
-	// StepUp is what the last sign-in was asked for, as in request.
+	Hint     string    `json:"h,omitempty"` // encryption context of hintCookies, if IDToken is too long
+	// StepUp is the step-up that the last sign-in requested, in the format of request.StepUp.
 	StepUp string `json:"y,omitempty"`
-	// Reauthenticated has, by provider, the Unix time of the last sign-in that followed a refused refresh.
+	// Reauthenticated maps each provider to the Unix time of the last sign-in that followed a refused refresh.
 	Reauthenticated map[string]int64 `json:"r,omitempty"`
-	// Admin says that an account with a console role has signed in since the browser's previous sign-out.
+	// Admin is true if an account with a console role has signed in since the browser's previous sign-out.
 	Admin bool `json:"ad,omitempty"`
-	// The user has signed out since: the next sign-in lets them choose the account.
+	// Left is true if the user has signed out. The next sign-in then lets them choose an account.
 	Left  bool   `json:"l,omitempty"`
-	State string `json:"x,omitempty"` // of the way to the provider's end_session_endpoint and back
-	Gone  bool   `json:"g,omitempty"` // the provider has signed them out
-	// The signOutStatus of that sign-out.
+	State string `json:"x,omitempty"` // state parameter sent to the provider's end_session_endpoint
+	Gone  bool   `json:"g,omitempty"` // the provider has signed the user out
+	// Ended and Queued hold the signOutStatus of the user's sign-out.
 	Ended  bool `json:"e,omitempty"`
 	Queued bool `json:"q,omitempty"`
 }
 
-// account reads the cookie; the zero account if there is none that counts.
+// account decrypts the account cookie. It returns the zero account if the cookie is missing or invalid.
 func (v *visit) account(b *boxes) account {
 	if b == nil {
 		return account{}
@@ -76,7 +78,7 @@ func (v *visit) account(b *boxes) account {
 	if err != nil || json.Unmarshal(plain, &a) != nil {
 		return account{}
 	}
-	if retired >= time.Duration(grace.SignIn) { // a former proxy could have written it: it proves no factor
+	if retired >= time.Duration(grace.SignIn) { // a former proxy could have forged it, so ignore its MFA
 		a.AMR, a.ACR = nil, nil
 		if a.AuthTime.After(v.cfg.Now()) {
 			a.AuthTime = time.Time{}
@@ -85,10 +87,10 @@ func (v *visit) account(b *boxes) account {
 	return a
 }
 
-// previousAccount returns the account that a new sign-in continues. The account cookie is unreadable after the
-// hand-off key was replaced, as on a node's revocation. The session cookie then identifies the browser,
-// or browserCookie if this proxy cannot verify the session either.
-// atStart is the account that the browser had when the sign-in began.
+// previousAccount returns the account that a new sign-in continues. The account cookie becomes unreadable
+// when the hand-off key is replaced, for example after a node is revoked. The browser is then identified by
+// its session cookie, or by browserCookie if this proxy cannot verify the session either. atStart is the
+// account that the browser had when the sign-in began.
 func (v *visit) previousAccount(b *boxes, atStart account) account {
 	for _, a := range []account{v.account(b), atStart} {
 		if a.Session != "" {
@@ -108,7 +110,8 @@ func (v *visit) previousAccount(b *boxes, atStart account) account {
 	return atStart
 }
 
-// renewBrowserCookie extends the life of browserCookie. A SAML response cannot, because it comes without it.
+// renewBrowserCookie extends the lifetime of browserCookie. The SAML callback cannot do this, because the
+// browser does not send the cookie with a SAML response.
 func (v *visit) renewBrowserCookie() {
 	value := cookieValue(v.HTTP, browserCookie)
 	if id, secret, _ := strings.Cut(value, "."); sessionid.Owns(secret, id) {
@@ -147,7 +150,8 @@ func (v *visit) setAccount(b *boxes, a account) {
 	}
 }
 
-// setHint stores an ID token in hintCookies, and returns account.Hint; empty if it does not fit.
+// setHint stores an ID token in hintCookies and returns the value for account.Hint. It returns "" if the
+// token does not fit.
 func (v *visit) setHint(b *boxes, idToken string) string {
 	id := rand.Text()
 	packed, err := pack(idToken)
@@ -160,7 +164,8 @@ func (v *visit) setHint(b *boxes, idToken string) string {
 	return id
 }
 
-// idToken returns the ID token of an account, on pathComplete; empty if the browser does not have it.
+// idToken returns an account's ID token, or "" if the browser does not have it. The browser sends hintCookies
+// only to pathComplete.
 func (v *visit) idToken(b *boxes, a account) string {
 	if a.Hint == "" {
 		return a.IDToken
@@ -169,12 +174,12 @@ func (v *visit) idToken(b *boxes, a account) string {
 	if err != nil {
 		return ""
 	}
-	token, _ := unpack(packed) // then it is empty
+	token, _ := unpack(packed) // the token is empty on error
 	return token
 }
 
-// signIn is the session that the account's last sign-in began, as far as it takes to end it; nil if there is
-// none.
+// signIn returns the session of the account's last sign-in, with only the fields needed to end it. It returns
+// nil if there is no session or the user has signed out.
 func (a account) signIn() *session.Session {
 	if a.Session == "" || a.Left {
 		return nil
@@ -182,7 +187,7 @@ func (a account) signIn() *session.Session {
 	return &session.Session{ID: a.Session, Identity: identity.Identity{Subject: a.Subject}}
 }
 
-// sessions are those that this browser may still have on some host.
+// sessions returns the IDs of the sessions that this browser may still have on any host.
 func (a account) sessions() []string {
 	if a.Session == "" || a.Left {
 		return nil
@@ -190,7 +195,7 @@ func (a account) sessions() []string {
 	return slices.Concat([]string{a.Session}, a.Earlier, a.Others)
 }
 
-// sessionsExcept returns the browser's sessions, except for one, in the form that ending them needs.
+// sessionsExcept returns the browser's sessions other than except, with only the fields needed to end them.
 func (a account) sessionsExcept(except string) []*session.Session {
 	var out []*session.Session
 	for _, id := range a.sessions() {
@@ -233,21 +238,24 @@ func (v *visit) isSignedOut(a account) bool {
 		r != nil && strings.HasPrefix(r.By, "node/")
 }
 
-// hasLeft reports whether the user has signed out since. The browser may not have come here to hear of it: an
-// application's script can sign them out, too.
+// anySessionEnded reports whether the user has signed out or any of the browser's sessions was revoked. The
+// account cookie may not show this, because an application's script can sign the user out without sending the
+// browser to the sign-in host.
 func (v *visit) hasLeft(a account) bool {
 	return v.isSignedOut(a) || slices.ContainsFunc(a.sessions(), func(id string) bool {
 		return v.View.Keyring.Revocations[keyring.RevokeSession][id] != nil
 	})
 }
 
-// leave signs the browser out of the provider too, if that has an end_session_endpoint (OpenID Connect
-// RP-Initiated Logout 1.0). The caller has made sure that this browser's user wants it.
+// signOutOfProvider also signs the browser out of the identity provider, if the provider has an
+// end_session_endpoint (OpenID Connect RP-Initiated Logout 1.0). The caller must have verified that this
+// browser's user asked to sign out.
 func (v *visit) leave(b *boxes, a account, m page.Message) {
 	to := ""
 	var form *saml.Form
 	v.clearCookie(browserCookie)
 	a.Left, a.State, a.IDToken = true, rand.Text(), v.idToken(b, a)
+
 	if spec := v.View.Config.Providers[a.Provider]; spec != nil {
 		if p, err := v.client.Provider(v.HTTP.Context(), spec); err == nil {
 			if to = p.EndSession(a.IDToken, a.State, v.SignInURL(pathComplete, nil)); p.SAML != nil {
@@ -257,6 +265,7 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 			}
 		}
 	}
+
 	a.IDToken = ""
 	if form != nil {
 		v.setAccount(b, a)
@@ -264,25 +273,27 @@ func (v *visit) leave(b *boxes, a account, m page.Message) {
 		writeForm(v.Writer, "signed_out", m, form)
 		return
 	}
+
 	if to == "" {
 		a.State = ""
 		m.Text = append(m.Text, stillAt(a.Provider))
 	} else {
-		// Not a redirect: browsers apply the policy of the form that was sent to all redirects after it, and
-		// where a provider leads is its own affair.
+		// Use a page rather than a redirect: browsers apply a form's Content-Security-Policy to every redirect
+		// that follows the submission, and the provider may redirect anywhere.
 		v.consoleNotice(a.Admin).continueTo(v.Writer, &m, to)
 		m.Text = append(m.Text, "You will now be signed out of "+a.Provider+", too.")
 		m.Button = page.Link{Text: "Sign out of " + a.Provider, URL: to}
 	}
+
 	v.setAccount(b, a)
 	m.Write(v.Writer, http.StatusOK, "signed_out")
 }
 
-// asForm changes an address that servers may find too long into a form. An end_session_endpoint must take
-// both (OpenID Connect RP-Initiated Logout 1.0 §2).
+// asForm converts a URL that may be too long for servers into a POST form. An end_session_endpoint must
+// accept both GET and POST (OpenID Connect RP-Initiated Logout 1.0 §2).
 func asForm(address string) *saml.Form {
 	at, rest, _ := strings.Cut(address, "?")
-	query, _ := url.ParseQuery(rest) // url.Values wrote it
+	query, _ := url.ParseQuery(rest) // encoded by url.Values, so it always parses
 	form := &saml.Form{Address: at, Fields: map[string]string{}}
 	for name := range query {
 		form.Fields[name] = query.Get(name)
@@ -295,7 +306,8 @@ func stillAt(provider string) string {
 		"next time you sign in here, you will be asked to choose an account."
 }
 
-// returned reports whether a request comes from the provider that was asked to sign this browser out.
+// returned reports whether r is the provider's redirect back after this browser's sign-out, by comparing the
+// state parameter.
 func (a account) returned(r *http.Request) bool {
 	return a.State != "" && subtle.ConstantTimeCompare([]byte(a.State), []byte(r.URL.Query().Get("state"))) == 1
 }

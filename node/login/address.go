@@ -13,36 +13,39 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// A long address fits neither into the cookie of an attempt nor into a provider's state parameter, and it
-// would make each redirect too long for some ingress. So the browser keeps it, in cookies of the
-// application's host, and a short alias travels instead (docs/decisions/0052):
+// A long return URL fits neither in the attempt cookie nor in a provider's state parameter, and would make
+// the redirects too long for some ingresses. The browser therefore stores it in cookies on the application's
+// host, and the sign-in uses a short alias instead (docs/decisions/0052):
 //
-//	/search?iapmesh_address=ID   the alias: it belongs to the same route, which says who may sign in
-//	/.iapmesh/return/ID          where Target.URL leads for it: this reads the cookies, 302 → the address
+//	/search?iapmesh_address=ID   the alias; it matches the same route, which determines who may sign in
+//	/.iapmesh/return/ID          the alias's Target.URL; it reads the cookies and redirects to the long URL
 //
 // The ID in the return path is the URL's digest, so another host cannot replace the URL.
 
 const (
-	maxShort = 400  // bytes of an address that fits everywhere, and so needs no alias
-	maxURI   = 1600 // bytes of one that fits into the cookie of an attempt
+	maxShort = 400  // longest URL that fits everywhere without an alias, in bytes
+	maxURI   = 1600 // longest URL that fits in the attempt cookie, in bytes
 )
 
-// keepAddress returns the request that leads back to t, which belongs to route.
+// keepAddress returns a sign-in request that returns to t, a target of route. If t is too long or unusual to
+// pass along, it stores t in cookies and adds an alias.
 func (v *visit) keepAddress(t web.Target, route *resource.Route) request {
 	_, err := web.ParseTarget(t.Host, t.URI)
 	plain := err == nil && t.Match(v.View) == route
-	if plain && (t.Size() <= maxShort || t.Path() == web.PathTogether) { // that never goes to a provider
+	// PathTogether is never sent to a provider, so its length does not matter.
+	if plain && (t.Size() <= maxShort || t.Path() == web.PathTogether) {
 		return request{Target: target(t)}
 	}
 	cookies.KeepAddress(v.Writer, web.PathReturn, t.URI)
 	alias := t.Alias(v.View, route)
-	if plain && t.Size() <= maxURI { // nodes of 0.2 know no alias
+	if plain && t.Size() <= maxURI { // version 0.2 nodes do not support aliases
 		return request{Target: target(t), Alias: alias.URI}
 	}
 	return request{Target: target(alias)}
 }
 
-// returnToAddress serves web.PathReturn. Whatever the cookies hold, it leads to this host.
+// returnToAddress serves web.PathReturn by redirecting to the URL stored in cookies. The redirect always
+// stays on this host, whatever the cookies contain.
 func (v *visit) returnToAddress() error {
 	uri := cookies.KeptAddress(v.HTTP)
 	if !strings.HasPrefix(uri, "/") || strings.ContainsFunc(uri, func(c rune) bool { return c < ' ' }) {
@@ -54,7 +57,7 @@ func (v *visit) returnToAddress() error {
 	return nil
 }
 
-// tooLong returns the failure for an address that cannot be kept. route is nil if it is not known.
+// tooLong returns the failure for a return URL that is too long to store. route is nil if it is unknown.
 func (v *visit) tooLong(t web.Target, route *resource.Route) error {
 	signIn := web.Target{Host: t.Host,
 		URI: web.PathSignIn + "?" + url.Values{"rd": {t.ShortPath(v.View, route)}}.Encode()}
@@ -68,7 +71,7 @@ func (v *visit) tooLong(t web.Target, route *resource.Route) error {
 // linkTooLong returns the failure for a sign-in link whose return URL is too long.
 func (v *visit) linkTooLong(address string) error {
 	t, route := web.Target{Host: v.Host, URI: "/"}, (*resource.Route)(nil)
-	begin, _, _ := strings.Cut(address[:min(len(address), maxURI)], "%") // not within an escape
+	begin, _, _ := strings.Cut(address[:min(len(address), maxURI)], "%") // avoid cutting inside a percent-escape
 	if short, err := web.ParseReturn(v.Host, begin); err == nil && short.Match(v.View) != nil {
 		t, route = short, short.Match(v.View)
 	}

@@ -6,40 +6,42 @@ import (
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 )
 
-// The handlers for these paths and types are in internal packages.
+// The handlers that use the paths and types in this file are in internal packages.
 
 // Paths on the sign-in host.
 const (
-	PathAccess   = web.PathAccess   // and the name of a temporary group
-	PathRequests = web.PathRequests // and the id of a request
+	PathAccess   = web.PathAccess   // followed by the name of a temporary group
+	PathRequests = web.PathRequests // followed by the ID of an access request
 )
 
 // The states of an AccessRequest.
 const (
 	RequestOpen      = accessrequest.RequestOpen
-	RequestApproved  = accessrequest.RequestApproved // and in force
+	RequestApproved  = accessrequest.RequestApproved // approved and currently in force
 	RequestRefused   = accessrequest.RequestRefused
 	RequestWithdrawn = accessrequest.RequestWithdrawn
-	RequestExpired   = accessrequest.RequestExpired // nobody has answered in time
-	RequestEnded     = accessrequest.RequestEnded   // it was approved, and its time is over
+	RequestExpired   = accessrequest.RequestExpired // not answered in time
+	RequestEnded     = accessrequest.RequestEnded   // approved, but the membership has expired
 )
 
-// AnswerApproveFor, followed by a duration, is the answer that approves a request for less time.
+// AnswerApproveFor is the prefix of an answer that approves a request for less time than requested. It is
+// followed by a duration.
 const AnswerApproveFor = accessrequest.AnswerApproveFor
 
 // AccessRequest is the JSON representation of a request for a temporary group.
 type AccessRequest = accessrequest.AccessRequest
 
-// RequestDetails is the response at the URL of an AccessRequest.
+// RequestDetails is the JSON response served at an AccessRequest's URL.
 type RequestDetails = accessrequest.RequestDetails
 
-// WaitingRequests is the response at PathRequests: the requests that the user can answer.
+// WaitingRequests is the JSON response served at PathRequests. It lists the requests that the user can
+// approve or refuse.
 type WaitingRequests = accessrequest.WaitingRequests
 
-// PathClusters lists the Kubernetes clusters that the user of a cookie may open, as Clusters. It is on the
-// sign-in host.
+// PathClusters is the endpoint on the sign-in host that lists the Kubernetes clusters that the signed-in user
+// may access. It responds with Clusters.
 const PathClusters = web.PathClusters
 
-// Clusters is the response at PathClusters. It has a host for each route with `kubernetes`, sorted, with the
-// port if that is not 443. A route that has only wildcard hosts is left out.
+// Clusters is the JSON response served at PathClusters. It lists one host for each Kubernetes route, sorted,
+// including the port unless it is 443. Routes that have only wildcard hosts are omitted.
 type Clusters = portal.Clusters

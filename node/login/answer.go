@@ -6,8 +6,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// fail records the error that a step has returned, and responds with it. A failure never redirects to a
-// sign-in, because that could cause a redirect loop.
+// fail records the error returned by a sign-in step and writes the error response. A failure never redirects
+// to a sign-in, because that could cause a redirect loop.
 func (v *visit) fail(err error) {
 	f := v.Report(err)
 	if inAddress(v.HTTP) {
@@ -17,7 +17,8 @@ func (v *visit) fail(err error) {
 	v.WriteFailure(f)
 }
 
-// cannotFinish is the failure for a step that belongs to no open sign-in of this browser.
+// cannotFinish returns the failure for a request that does not belong to any of this browser's pending
+// sign-ins.
 func cannotFinish(err error, links ...page.Link) web.Failure {
 	return web.Failure{
 		Kind: fault.Invalid, Title: "This sign-in cannot be completed", Err: err, Links: links,

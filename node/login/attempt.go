@@ -24,67 +24,70 @@ const (
 	attemptPrefix = session.CookiePrefix + "attempt_"
 
 	attemptLife = 10 * time.Minute
-	maxAttempts = 4   // in a browser at a time; a further one replaces the oldest
-	maxStateURI = 500 // bytes: providers limit the state parameter
+	maxAttempts = 4   // per browser; a new attempt replaces the oldest
+	maxStateURI = 500 // in bytes; providers limit the size of the state parameter
 
-	stateLength = 26 // rand.Text's
+	stateLength = 26 // length of a rand.Text string
 	idLength    = 8 + stateLength
 )
 
-// request is what a host asks of the sign-in host.
+// request is a sign-in request, which an application's host sends to the sign-in host.
 type request struct {
 	Target   target `json:"t"`
-	State    string `json:"s,omitempty"` // stateHash; empty if the sign-in host asks for itself
+	State    string `json:"s,omitempty"` // from stateHash; empty if the sign-in host is the requester
 	Expires  int64  `json:"e"`
-	Other    bool   `json:"o,omitempty"` // the user wants another account than the one that they have
-	Alias    string `json:"a,omitempty"` // the URI that stands for Target where that is too long
-	Fragment bool   `json:"f,omitempty"` // the browser has saved one
+	Other    bool   `json:"o,omitempty"` // the user wants to switch accounts
+	Alias    string `json:"a,omitempty"` // short URI to use if Target is too long
+	Fragment bool   `json:"f,omitempty"` // the browser has saved the URL's fragment
 
-	StepUp string `json:"u,omitempty"` // as identity.StepUp writes it
-	// Device is the one that the browser has shown. Only the cookie of an attempt has it.
+	StepUp string `json:"u,omitempty"` // formatted by identity.StepUp.String
+	// Device is the device whose certificate the browser presented. It is stored only in the attempt cookie.
 	Device *identity.Device `json:"d,omitempty"`
 }
 
-// target is how a request stores a web.Target. Question exposes this type, so it must not have exported
+// target is a web.Target as stored in a request. Question exposes this type, so it must not have exported
 // methods, which would become part of the public API.
 type target web.Target
 
 func (r request) target() web.Target { return web.Target(r.Target) }
 
 func (r request) stepUp() identity.StepUp {
-	way, _ := identity.ParseStepUp(r.StepUp) // readWish has seen it
+	way, _ := identity.ParseStepUp(r.StepUp) // already validated by readOptions
 	return way
 }
 
-// attempt is one way to a provider and back. It lies, sealed, in a cookie whose name ends in the attempt's
-// id, with which the state parameter begins: a code that comes without the cookie of its state is somebody
-// else's.
+// attempt is one round trip to an identity provider. It is stored in an encrypted cookie whose name ends in
+// the attempt's ID, and the state parameter starts with the same ID. A code that arrives without the matching
+// cookie belongs to another browser.
 type attempt struct {
 	Request  request `json:"r"`
 	Provider string  `json:"p"`
-	Digest   string  `json:"d"` // of the provider's specification: a code goes back to nobody else
-	Verifier string  `json:"v"` // PKCE
-	Nonce    string  `json:"n"`
-	Redirect string  `json:"u"` // the redirect URI, port and all, as it was sent
-	Began    int64   `json:"b"`
-	Prompt   string  `json:"q,omitempty"` // as the provider was asked
-	Offline  bool    `json:"f,omitempty"` // it was asked for a refresh token
-	// For SAML: the browser's last sign-in, whose cookie does not come with the answer.
+	// Digest identifies the provider's configuration, so that a code is never sent to a different provider.
+	Digest   string `json:"d"`
+	Verifier string `json:"v"` // PKCE code verifier
+	Nonce    string `json:"n"`
+	Redirect string `json:"u"` // the redirect URI exactly as sent, including the port
+	Began    int64  `json:"b"`
+	Prompt   string `json:"q,omitempty"` // the prompt sent to the provider
+	Offline  bool   `json:"f,omitempty"` // a refresh token was requested
+	// Old is the browser's last sign-in. It is set only for SAML, because the browser does not send the account
+	// cookie with a SAML response.
 	Old account `json:"o,omitzero"`
-	// The browser is on its way to device_url, and has not been at the provider.
+	// AtDevice is true if the browser was sent to device_url and has not visited the provider yet.
 	AtDevice bool `json:"c,omitempty"`
 	Choose   bool `json:"h,omitempty"` // see toProvider
 }
 
-// asked is the part of the attempt that concerns the provider.
+// asked returns the parameters that the attempt sent to the provider.
 func (a attempt) asked() idpclient.Attempt {
 	return idpclient.Attempt{Provider: a.Provider, Digest: a.Digest, Verifier: a.Verifier, Nonce: a.Nonce,
 		Redirect: a.Redirect, Prompt: a.Prompt, Offline: a.Offline, ACR: a.Request.stepUp().ACR,
 		MFA: a.Request.stepUp().MFA}
 }
 
-// state is the value of this host's state cookie, set anew if there is none. Tabs share it: a ticket consumes
-// it, and a second ticket then finds the session that the first one brought.
+// state returns the value of this host's state cookie, generating a value if there is none. All tabs share
+// the cookie. The first ticket consumes it, and a second ticket then finds the session that the first
+// created.
 func (v *visit) state() string {
 	value := cookieValue(v.HTTP, stateCookie)
 	if !isText(value) {
@@ -104,14 +107,14 @@ func sameState(want, host, state string) bool {
 	return isText(state) && subtle.ConstantTimeCompare([]byte(want), []byte(stateHash(host, state))) == 1
 }
 
-// newAttemptID begins with its time, so that the oldest can be told by name.
+// newAttemptID returns a random ID with a timestamp prefix, so that attempt cookies sort by age.
 func newAttemptID(now time.Time) string { return fmt.Sprintf("%08x", uint32(now.Unix())) + rand.Text() }
 
 func validAttemptID(id string) bool {
 	return len(id) == idLength && isText(id[8:]) && strings.Trim(id[:8], "0123456789abcdef") == ""
 }
 
-// isText reports whether s is as rand.Text writes it.
+// isRandText reports whether s has the format of a rand.Text string.
 func isText(s string) bool {
 	return len(s) == stateLength && strings.Trim(s, "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567") == ""
 }
@@ -122,7 +125,7 @@ func (v *visit) writeAttempt(b *boxes, id string, a attempt, sent http.SameSite)
 		v.clearCookie(attemptPrefix + old)
 	}
 	value, err := b.sealJSON(sealedAttempt, id, a)
-	if len(value) > maxCookie && a.Request.Alias != "" { // a step-up or a device has taken the address's room
+	if len(value) > maxCookie && a.Request.Alias != "" { // a step-up or device left no room for the URL
 		a.Request.Target.URI, a.Request.Alias = a.Request.Alias, ""
 		value, err = b.sealJSON(sealedAttempt, id, a)
 	}
@@ -133,7 +136,7 @@ func (v *visit) writeAttempt(b *boxes, id string, a attempt, sent http.SameSite)
 	return nil
 }
 
-// openAttempts are the ids of the attempts whose cookies the browser still has, the oldest first.
+// openAttempts returns the IDs of the attempts whose cookies the browser still has, oldest first.
 func (v *visit) openAttempts() []string {
 	var open []string
 	for _, c := range v.HTTP.Cookies() {
@@ -145,8 +148,8 @@ func (v *visit) openAttempts() []string {
 	return open
 }
 
-// stateOf is the state parameter of an attempt: its id, and where the user wants to go, so that they arrive
-// even if the attempt's cookie is gone by then.
+// stateOf returns the state parameter for an attempt. It contains the attempt's ID and the user's
+// destination, so that the user can get there even if the attempt cookie is gone.
 func (b *boxes) stateOf(id string, asked request, now time.Time) string {
 	asked.State, asked.Expires = "", now.Add(attemptLife).Unix()
 	if asked.target().Size() > maxStateURI && asked.Alias != "" {
@@ -160,10 +163,10 @@ func (b *boxes) stateOf(id string, asked request, now time.Time) string {
 	return id + "." + sealed
 }
 
-// resume answers a callback whose attempt is gone: the sign-in page was left open too long, many tabs were
-// open, or the user went back. The code is not used. The browser is sent to the application again, which lets
-// the user through if they have signed in meanwhile. It is not if that could go on for ever, as without
-// cookies.
+// resume handles a callback whose attempt cookie is gone, because the sign-in page was open for too long,
+// many tabs were open, or the user navigated back. It ignores the code and redirects to the application,
+// which admits the user if they have signed in meanwhile. If redirecting could loop forever, for example with
+// cookies disabled, resume returns a failure instead.
 func (v *visit) resume(b *boxes, state string, err error) error {
 	id, sealed, _ := strings.Cut(state, ".")
 	var asked request
@@ -174,7 +177,7 @@ func (v *visit) resume(b *boxes, state string, err error) error {
 	_, _, gone := asked.target().Route(v.View)
 	_, noSession := v.Identify(session.ReadCookie(v.HTTP))
 	open := v.openAttempts()
-	// By newer ones: ids begin with their time.
+	// IDs start with a timestamp, so comparing them shows whether newer attempts have replaced this attempt.
 	replaced := len(open) > 0 && !slices.Contains(open, id) && id[:8] <= open[0][:8]
 	expired := v.cfg.Now().Unix() > asked.Expires
 	if gone == nil && !asked.Other && (noSession == nil || replaced || expired) {
@@ -184,29 +187,33 @@ func (v *visit) resume(b *boxes, state string, err error) error {
 	return cannotFinish(err, page.Link{Text: "Open it again", URL: to})
 }
 
-// takeAttempt reads the attempt that a callback belongs to, and makes the browser forget it: it is used once.
+// takeAttempt returns the attempt that a callback belongs to, and deletes its cookie so that it is used only
+// once.
 func (v *visit) takeAttempt(b *boxes, state string) (attempt, error) {
 	id, _, _ := strings.Cut(state, ".")
 	if !validAttemptID(id) {
 		return attempt{}, fault.New(fault.Invalid, "callback: the state is not valid")
 	}
+
 	value := cookieValue(v.HTTP, attemptPrefix+id)
 	if value == "" {
 		return attempt{}, fault.New(fault.Unauthenticated,
 			"callback: this browser did not begin this sign-in, or has finished it already")
 	}
 	v.clearCookie(attemptPrefix + id)
+
 	var a attempt
 	if err := b.openJSON(sealedAttempt, id, value, &a); err != nil {
 		return attempt{}, err
 	}
+
 	if now := v.cfg.Now().Unix(); now-a.Began > int64(attemptLife/time.Second) || a.Began-now > 60 {
 		return attempt{}, fault.New(fault.Unauthenticated, "callback: the sign-in took longer than %s", attemptLife)
 	}
 	return a, nil
 }
 
-// cookieValue is empty if the cookie is not there, or there twice with different values.
+// cookieValue returns a cookie's value, or "" if the cookie is missing or has conflicting values.
 func cookieValue(r *http.Request, name string) string {
 	found := ""
 	for _, c := range r.CookiesNamed(name) {

@@ -13,32 +13,33 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// A ticket passes through an address of the application's host. A script of the application can open a
-// sign-in that an attacker has begun, and the attacker then knows the state cookie that the ticket asks for.
-// If the script got to see the address, the attacker would have the user's session. It could see it if a page
-// were shown there, an error page of a load balancer or a server whose limits the script has exceeded by many
-// cookies, or if it had installed a service worker. Therefore a ticket also asks for a cookie that the
-// user's browser gets from a host for sign-in, and that no script can read.
+// A ticket travels in a URL on the application's host. A script in the application can open a sign-in that an
+// attacker started, in which case the attacker knows the state cookie that the ticket requires. If the script
+// could also read the URL, the attacker would have the user's session. The script could read it by installing
+// a service worker, or if any page were rendered at that URL, such as an error page from a load balancer or
+// from a server whose limits the script exceeded by setting many cookies. A ticket therefore also requires a
+// binding cookie, which the sign-in host or a return host sets and no script can read.
 //
-// If the sign-in host cannot set a cookie for the application's domain, the ticket takes the way over the
-// return host of that domain. There, no script sees the cookie's value in the address.
+// If the sign-in host cannot set a cookie for the application's domain, the ticket goes through that domain's
+// return host, where no script can see the cookie's value in the URL.
 
-// binding is that cookie. They cannot be __Host- cookies: another host reads them.
+// binding is the cookie that binds a ticket to a browser. It cannot have the __Host- prefix, because another
+// host reads it.
 type binding struct {
-	Host  string `json:"h"` // of the application
+	Host  string `json:"h"` // the application's host
 	Name  string `json:"n"`
 	Value string `json:"v"`
 }
 
 func bindingName(t *ticket) string { return "__Secure-iapmesh_handoff_" + t.ID[:min(len(t.ID), 12)] }
 
-// bindTicket makes a ticket work in this browser alone, if a host for sign-in can set a cookie for the
-// ticket's host. Otherwise it takes the window out of reach of whoever opened it. It returns where the ticket
-// goes next: to its host, or first to the return host, which has to set the cookie.
+// bindTicket binds a ticket to this browser, if the sign-in host or a return host can set a cookie for the
+// ticket's host. Otherwise it isolates the window from its opener. It returns the host to send the ticket to
+// next: either the ticket's own host, or the return host that must first set the cookie.
 func (v *visit) bindTicket(t *ticket, host string) (next string, c binding) {
 	by, domain := v.Settings.ReturnHost(host)
-	// Browsers say how they fetch, and no script can change that. Other clients may not know cookies of a
-	// domain.
+	// Browsers always send Sec-Fetch-Mode, and scripts cannot change it. Other clients may not support domain
+	// cookies.
 	if by == "" || v.HTTP.Header.Get("Sec-Fetch-Mode") == "" {
 		v.Writer.Header().Set("Cross-Origin-Opener-Policy", "same-origin")
 		return host, c
@@ -52,7 +53,7 @@ func (v *visit) bindTicket(t *ticket, host string) (next string, c binding) {
 	return by, c
 }
 
-// bind sets the cookie for a domain; with a negative life, the browser forgets it.
+// bind sets the binding cookie for a domain. A negative life deletes the cookie.
 func (v *visit) bind(c binding, domain string, life time.Duration) {
 	http.SetCookie(v.Writer, &http.Cookie{
 		Name: c.Name, Value: c.Value, Domain: domain, Path: pathHandoff, MaxAge: int(life.Seconds()),
@@ -71,8 +72,9 @@ func (v *visit) unbind(t *ticket) {
 	}
 }
 
-// passTicket is /.iapmesh/handoff on a return host: it sets the cookie and sends the ticket to its host. Both
-// must come from the sign-in host, so nobody is led elsewhere.
+// passTicket serves /.iapmesh/handoff on a return host. It sets the binding cookie and redirects the ticket
+// to its host. The binding and the ticket must both come from the sign-in host, which prevents an open
+// redirect.
 func (v *visit) passTicket() error {
 	query := v.HTTP.URL.Query()
 	var c binding
@@ -80,12 +82,14 @@ func (v *visit) passTicket() error {
 	if err == nil {
 		err = b.openJSON(sealedBinding, v.Host, query.Get("binding"), &c)
 	}
+
 	if err == nil {
 		var t web.Target
 		if t, _, err = v.openTicket(c.Host, query.Get("ticket")); err == nil {
 			_, _, err = t.Route(v.View)
 		}
 	}
+
 	by, domain := v.Settings.ReturnHost(c.Host)
 	switch {
 	case fault.Is(err, fault.Unavailable):
@@ -99,10 +103,10 @@ func (v *visit) passTicket() error {
 	return nil
 }
 
-// inAddress reports whether a request's address holds a ticket.
+// hasTicket reports whether the request's URL contains a ticket.
 func inAddress(r *http.Request) bool { return r.URL.Path == pathHandoff && r.URL.Query().Has("ticket") }
 
-// leaveTicket leads to a page that says what f says, under an address without the ticket.
+// redirectToFailure redirects to a page that explains f, so that no page is rendered at a URL with a ticket.
 func (v *visit) leaveTicket(f web.Failure) {
 	why := f.Kind.String()
 	if f.Code == web.CodeBlocked || f.Code == web.CodeRestored {
@@ -118,8 +122,8 @@ func (v *visit) leaveTicket(f web.Failure) {
 	v.Redirect(f.Code, pathHandoff+"?"+query.Encode())
 }
 
-// explainTicket is that page. Anybody can write its address: it does nothing, and leads nowhere but to an
-// application of this host.
+// explainTicket serves the page that explains why a ticket was refused. Anyone can forge its URL, so the page
+// has no side effects and links only to an application on this host.
 func (v *visit) explainTicket() error {
 	query := v.HTTP.URL.Query()
 	links := v.PortalLink()
@@ -128,10 +132,12 @@ func (v *visit) explainTicket() error {
 			links, v.Aim = []page.Link{{Text: "Open it again", URL: t.URL(v.Port)}}, t
 		}
 	}
+
 	id := query.Get("request")
 	if !isRequestID(id) {
 		id = ""
 	}
+
 	err := fault.New(fault.Invalid, "ticket")
 	switch why := query.Get("failed"); why {
 	case web.CodeBlocked:
@@ -145,18 +151,20 @@ func (v *visit) explainTicket() error {
 			}
 		}
 	}
+
 	if fault.Is(err, fault.Invalid) || fault.Is(err, fault.Unauthenticated) {
 		f := cannotFinish(nil, links...)
 		f.RequestID = id
 		return f
 	}
+
 	f := v.FailureOf(err)
-	f.Err, f.Links, f.RequestID = nil, links, id // it was recorded when the ticket came
+	f.Err, f.Links, f.RequestID = nil, links, id // already recorded when the ticket was refused
 	return f
 }
 
-// isRequestID reports whether a text looks like the id of a request. It comes from an address, which anybody
-// can write, and a page shows it: it must not hold words.
+// isRequestID reports whether id has the format of a request ID. The ID comes from a URL that anyone can
+// forge and is shown on a page, so it must not be able to contain words.
 func isRequestID(id string) bool {
 	return len(id) >= 16 && len(id) <= 64 && strings.Trim(id, "0123456789abcdef-") == ""
 }

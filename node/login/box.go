@@ -15,25 +15,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// purpose separates what is sealed: each has a key of its own, so that nothing sealed for one is ever taken
-// for another.
+// purpose identifies a kind of encrypted message. Each purpose has its own key, so that one kind of message
+// is never accepted as another.
 type purpose string
 
 const (
-	sealedRequest purpose = "request/v1"  // from a host to the sign-in host
-	sealedAttempt purpose = "attempt/v1"  // the cookie of one way to a provider and back
-	sealedTicket  purpose = "ticket/v1"   // from the sign-in host back
-	sealedBinding purpose = "binding/v1"  // from the sign-in host to a return host
-	sealedSignOut purpose = "sign-out/v1" // from a host that a user signed out on
-	sealedAccount purpose = "account/v1"  // the cookie that remembers the last sign-in at a provider
-	sealedCode    purpose = "code/v1"     // from the sign-in host to a command line
-	sealedDevice  purpose = "device/v1"   // to device_url, and back for one attempt
+	sealedRequest purpose = "request/v1"  // sent from an application's host to the sign-in host
+	sealedAttempt purpose = "attempt/v1"  // the attempt cookie
+	sealedTicket  purpose = "ticket/v1"   // sent from the sign-in host to an application's host
+	sealedBinding purpose = "binding/v1"  // sent from the sign-in host to a return host
+	sealedSignOut purpose = "sign-out/v1" // sent from the host where a user signed out
+	sealedAccount purpose = "account/v1"  // the account cookie
+	sealedCode    purpose = "code/v1"     // sent from the sign-in host to the CLI
+	sealedDevice  purpose = "device/v1"   // sent to device_url and back, for one attempt
 )
 
-// maxPlain bounds what is opened, in bytes: a ticket's token and what lies around it.
+// maxPlain limits the size of a decrypted message, in bytes. It allows for a ticket's token plus overhead.
 const maxPlain = session.MaxToken + 4096
 
-// window is for how long an earlier hand-off secret decrypts for the purpose.
+// window returns how long a previous hand-off secret can still decrypt messages with this purpose.
 func (p purpose) window() grace.Window {
 	if p == sealedAccount {
 		return grace.Cookie
@@ -41,12 +41,14 @@ func (p purpose) window() grace.Window {
 	return grace.SignIn
 }
 
-// boxes seal under keys derived from the hand-off secret (HKDF-SHA-256, AES-256-GCM with random nonces).
+// boxes encrypts and decrypts messages with keys derived from the hand-off secret (HKDF-SHA-256, AES-256-GCM
+// with random nonces).
 type boxes struct {
 	of map[purpose]grace.Cipher
 }
 
-// boxes returns those of a view. Unavailable: this node cannot open the hand-off secret, or not yet.
+// boxes returns the ciphers for a view's hand-off secret. It returns Unavailable if this node cannot decrypt
+// the secret, which may be temporary.
 func (l *Login) boxes(view *state.View) (*boxes, error) {
 	keys, err := l.keys.Load(l.cfg.Secrets, view.Keyring, keyring.GroupProxies, keyring.SecretHandoff)
 	if err != nil {
@@ -56,6 +58,7 @@ func (l *Login) boxes(view *state.View) (*boxes, error) {
 		return nil, fault.New(fault.Internal, "hand-off secret: it has %d bytes, must have %d", keys.Size(),
 			grace.SecretSize)
 	}
+
 	b, now := &boxes{of: map[purpose]grace.Cipher{}}, l.cfg.Now()
 	for _, p := range []purpose{
 		sealedRequest, sealedAttempt, sealedTicket, sealedBinding, sealedSignOut, sealedAccount, sealedCode,
@@ -68,18 +71,18 @@ func (l *Login) boxes(view *state.View) (*boxes, error) {
 	return b, nil
 }
 
-// seal encrypts as base64url; it opens only for the same purpose and context.
+// seal encrypts plain and encodes it as base64url. Decrypting it requires the same purpose and context.
 func (b *boxes) seal(p purpose, context string, plain []byte) string {
 	return base64.RawURLEncoding.EncodeToString(b.of[p].Seal(nil, nil, plain, []byte(context)))
 }
 
-// open reads what seal wrote. Its error, of kind Unauthenticated, says nothing of the contents.
+// open decrypts the output of seal. Its error is Unauthenticated and reveals nothing about the contents.
 func (b *boxes) open(p purpose, context, text string) ([]byte, error) {
 	plain, _, err := b.openAged(p, context, text)
 	return plain, err
 }
 
-// openAged is open, and also says for how long the secret that fits has not encrypted any more.
+// openAged is like open, but also returns how long ago the matching secret stopped being used for encryption.
 func (b *boxes) openAged(p purpose, context, text string) (plain []byte, retired time.Duration, err error) {
 	bad := fault.New(fault.Unauthenticated, "%s: this mesh did not encrypt it, or it is for another purpose", p)
 	if len(text) > base64.RawURLEncoding.EncodedLen(maxPlain) {
@@ -114,8 +117,8 @@ func (b *boxes) openJSON(p purpose, context, text string, v any) error {
 	return nil
 }
 
-// pack compresses a token, most of which is base64 and much of that the names of groups: it must fit into an
-// address. Nothing that a third party chooses is compressed with it, so that its length betrays nothing.
+// pack compresses a token so that it fits in a URL. Tokens compress well, because they are mostly base64 and
+// group names. No data chosen by a third party is compressed with the token, so the length leaks nothing.
 func pack(token string) ([]byte, error) {
 	var out bytes.Buffer
 	z, err := flate.NewWriter(&out, flate.BestCompression)
@@ -130,7 +133,7 @@ func pack(token string) ([]byte, error) {
 	return out.Bytes(), nil
 }
 
-// unpack is pack's inverse, for at most session.MaxToken bytes.
+// unpack reverses pack. It fails if the token is longer than session.MaxToken bytes.
 func unpack(packed []byte) (string, error) {
 	token, err := io.ReadAll(io.LimitReader(flate.NewReader(bytes.NewReader(packed)), session.MaxToken+1))
 	if err != nil || len(token) > session.MaxToken {

@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// callback is where identity providers send users back to.
+// callback serves the redirect URI, to which identity providers send users after they sign in.
 func (v *visit) callback(query url.Values) error {
 	b, err := v.boxes(v.View)
 	if err != nil {
@@ -59,11 +59,11 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 		return v.explainRefusal(a, outcome.Refusal)
 	}
 
-	// Talking to the provider took time: whoever was blocked, whatever was removed meanwhile, counts.
+	// The provider call took time, so reload the view to pick up newly blocked users and removed resources.
 	v.refresh()
 	v.Who, v.noGroups = idpclient.KeepGroups(v.HTTP.Context(), v.View, v.cfg.Logger, found)
 	past := v.historyOf(b, a)
-	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // by this answer alone
+	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // before earlier MFA is carried over
 	v.keepAuthentication(&v.Who, p, a, found, past.sameUser)
 	p.InferMFA(&v.Who) // the class may have been carried over
 	v.Who.Device = a.Request.Device
@@ -74,7 +74,8 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	if err := checkAuthTime(v.View, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate { // unknown when the attempt began
+	// The refusal was not yet known when the attempt began.
+	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate {
 		return v.reauthenticate(b, p, a, nil)
 	}
 
@@ -99,7 +100,7 @@ func (v *visit) checkAttempt(a attempt) error {
 	return nil
 }
 
-// openAgain links to the page where the user started an attempt.
+// openAgain returns a link to the page where the user started an attempt.
 func (v *visit) openAgain(a attempt) page.Link {
 	return page.Link{Text: "Open it again", URL: a.Request.target().URL(v.Port)}
 }
@@ -128,18 +129,18 @@ func (v *visit) explainRefusal(a attempt, r *idpclient.Refusal) (result string, 
 	return resultRefused, f
 }
 
-// history is what a browser's cookies say about its earlier sign-ins.
+// history describes a browser's earlier sign-ins, as recorded in its cookies.
 type history struct {
 	previous account // the last sign-in
-	// continued is previous if its sessions stay valid beside the new session. It is zero after a sign-out, or
-	// if the user is switching accounts.
+	// continued equals previous if the previous sessions stay valid alongside the new session. It is zero after
+	// a sign-out, or if the user is switching accounts.
 	continued account
-	sameUser  account // continued if it belongs to the user who is signing in, and otherwise zero
+	sameUser  account // equals continued if the same user is signing in; otherwise zero
 
 	refreshRefused bool // see account.refreshRefused
 }
 
-// historyOf returns the history of the browser in which v.who is signing in.
+// historyOf returns the history of the browser in which v.Who is signing in.
 func (v *visit) historyOf(b *boxes, a attempt) history {
 	h := history{previous: v.previousAccount(b, a.Old)}
 	h.refreshRefused = h.previous.refreshRefused(v.View, a.Provider)
@@ -152,7 +153,7 @@ func (v *visit) historyOf(b *boxes, a attempt) history {
 	return h
 }
 
-// startSession creates a session for v.who, records it, queues it for the leader and sets the cookies.
+// startSession creates a session for v.Who, records it, queues it for the leader and sets the cookies.
 func (v *visit) startSession(
 	b *boxes, a attempt, outcome idpclient.Outcome, past history,
 ) (*session.Session, error) {
@@ -181,7 +182,7 @@ func (v *visit) startSession(
 		return nil, err
 	}
 
-	if a.Request.Other { // or other hosts would go on with the account that the user does not want
+	if a.Request.Other { // otherwise other hosts would keep using the old account
 		v.endPrevious(past.previous)
 	}
 	session.WriteCookie(v.Writer, token, s.Expires.Sub(v.cfg.Now()))
@@ -236,8 +237,9 @@ func (v *visit) endPrevious(previous account) {
 	v.end(endFor, previous.sessionsExcept("")...)
 }
 
-// keepAuthentication carries over when and how the user authenticated, if the provider has only recognized the
-// browser and does not say it again. The time of its answer would renew the second factor.
+// keepAuthentication carries over when and how the user authenticated, if the provider merely recognized the
+// browser and did not repeat that information. Using the time of the provider's response instead would make
+// an old MFA look recent.
 func (v *visit) keepAuthentication(
 	who *identity.Identity, p *idpclient.Provider, a attempt, found idpclient.Proof, last account,
 ) {
@@ -256,14 +258,14 @@ func (v *visit) keepAuthentication(
 		who.AMR = last.AMR
 	}
 
-	// Some name a class only if they are asked for one. Only a time that they have signed shows that it still
-	// is the same authentication.
+	// Some providers report an authentication class only on request. Carry the class over only if the signed
+	// auth_time shows that this is still the same authentication.
 	if len(who.ACR) == 0 && !found.AuthTime.IsZero() && found.AuthTime.Equal(last.AuthTime) {
 		who.ACR = last.ACR
 	}
 }
 
-// refresh looks at the newest view, unless it is gone.
+// refresh switches to the latest view, unless that view is missing, older, or has no settings.
 func (v *visit) refresh() {
 	if latest := v.cfg.Views.Load(); latest != nil && !latest.Revision.Before(v.View.Revision) &&
 		latest.Config.Settings != nil {

@@ -24,23 +24,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// A command line uses the sign-in of the user's browser (docs/decisions/0036). The user confirms this on the
-// sign-in host, which redirects the browser to the program with a code, or shows the code if the browser is on
-// another computer. The program exchanges the code for the key of the sign-in, and derives a secret for each
-// host from it, with which it gets tokens there.
+// The CLI reuses the sign-in of the user's browser (docs/decisions/0036). The user confirms this on the
+// sign-in host, which redirects the browser to the CLI with a code, or displays the code if the browser is on
+// another computer. The CLI exchanges the code for the sign-in's key. From that key it derives a secret for
+// each host, which it uses to get tokens for that host.
 
 const (
 	codeLife      = time.Minute
-	shownCodeLife = 3 * time.Minute // the user copies it
+	shownCodeLife = 3 * time.Minute // longer, because the user has to copy the code
 	askLeaderEach = 100 * time.Millisecond
 )
 
-// ParamProof in the address says that a program takes a form. In that form, it is a value that the program must
-// send along with its code.
+// ParamProof is both a query parameter and a form field. In the URL, it indicates that the CLI accepts a
+// posted form. In the form, it holds a value that the CLI must send along with its code.
 const ParamProof = "proof"
 
-// CommandLineKey is what a program gets for its code: the id of the session, and the key from which
-// signins.RenewalSecret derives the secret of each host.
+// CommandLineKey is the credential that the CLI receives in exchange for its code: the session ID, and the
+// key from which signins.RenewalSecret derives each host's secret.
 type CommandLineKey struct {
 	Session string `json:"session"`
 	Key     string `json:"key"`
@@ -52,14 +52,15 @@ type HostToken struct {
 	Expires time.Time `json:"expires"`
 }
 
-// program is the command line that wants to sign in. It listens on a port of the user's computer. Without port
-// and state, it waits until the user enters the code.
+// program describes the CLI process that wants to sign in. It listens on a port on the user's computer. If
+// port and state are empty, it waits for the user to paste the code instead.
 type program struct {
 	port, state, challenge string
-	// It takes the form that the browser brings along with the code. Only then can it get a device: the address
-	// with the code is not enough, so nobody can be talked into copying it for a program elsewhere.
+	// readsForm is true if the CLI accepts the form that the browser posts along with the code. Only such a CLI
+	// can use a managed device: the URL with the code is then not enough, so an attacker gains nothing by
+	// tricking the user into copying it.
 	readsForm bool
-	// It stores a statement, so it can get tokens without a leader.
+	// takesStatement is true if the CLI stores a statement, which lets it get tokens without a leader.
 	takesStatement bool
 }
 
@@ -92,11 +93,11 @@ func (p program) query() url.Values {
 
 func (p program) address() string { return "http://127.0.0.1:" + p.port }
 
-// code is what a program exchanges for the key. It is encrypted, because others may see it, and opens only with
-// the program's challenge (PKCE, S256).
+// code is the authorization code that the CLI exchanges for the key. It is encrypted because others may see
+// it, and can be decrypted only with the CLI's challenge (PKCE, S256).
 type code struct {
 	Expires      int64 `json:"e"`
-	LoginExpires int64 `json:"l,omitempty"` // 0 from a proxy of 0.5
+	LoginExpires int64 `json:"l,omitempty"` // 0 if issued by a version 0.5 proxy
 	CommandLineKey
 }
 
@@ -107,14 +108,15 @@ func codeContext(host, challenge, proof string) string {
 	return host + " " + challenge + " " + proof
 }
 
-// confirmation is what commandLinePage shows.
+// confirmation is the template data for commandLinePage.
 type confirmation struct {
 	User          string
-	Expires       string // empty if the sign-in is overdue, and lasts only because of an outage
+	Expires       string // empty if the sign-in is overdue and only an outage keeps it alive
 	Device, Proof string // empty without a device
 }
 
-// The form has no action: it is sent to the address of the page.
+// commandLinePage asks the user to confirm a CLI login. Its form has no action, so it posts to the page's own
+// URL.
 var commandLinePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end}}
 {{define "body"}}<h1>Sign in to the CLI?</h1>
 <p>You are signed in as <strong>{{.User}}</strong>{{with .Device}}, on the managed device <strong>{{.}}</strong>{{end}}.</p>
@@ -127,20 +129,22 @@ var codePage = lazy.Parse(page.Parse, `{{define "title"}}Sign in to the CLI{{end
 <pre><code id="copy">{{.}}</code></pre>
 <p class="note urgent">Paste this only into a terminal where you have just run <code>iapmesh login</code>. Do not share it with anyone: they could access your applications as you.</p>
 <p class="soft">The code expires in 3 minutes.</p>
-`+page.CopyButton+`{{end}}`) // never written
+`+page.CopyButton+`{{end}}`) // read-only
 
-// commandLine shows the page on which the user confirms, and handles its form.
+// commandLine serves the page on which the user confirms a CLI login, and handles its form.
 func (v *visit) commandLine() error {
 	p, err := programOf(v.HTTP.URL.Query())
 	if err != nil {
 		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid", Text: "Run iapmesh login again.",
 			Err: err}
 	}
+
 	confirmed := v.HTTP.Method == http.MethodPost
 	if confirmed && !v.SameOrigin() {
 		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
 			Text: "Run iapmesh login again, and use the form on the page that it opens."}
 	}
+
 	here := web.Target{Host: v.Settings.SignInHost, URI: PathCommandLine + "?" + p.query().Encode()}
 	renewed := web.Target{Host: here.Host, URI: here.URI + "&" + paramRenewed + "=1"}
 	w, err := v.readWish()
@@ -154,10 +158,12 @@ func (v *visit) commandLine() error {
 		v.Redirect("sign_in", here.URL(v.Port))
 		return nil
 	}
+
 	s, err := v.OwnSession(here)
 	if err != nil {
 		return err
 	}
+
 	id, key := session.ReadRenewal(v.HTTP)
 	over := s == nil || !v.suffices(s, request{Target: target(here)})
 	switch {
@@ -167,7 +173,7 @@ func (v *visit) commandLine() error {
 				URL: here.URL(v.Port)}}}
 	case over:
 		return v.begin(renewed, nil, wish{})
-	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
+	case id != s.ID: // the browser lacks the sign-in's key, so a new sign-in is needed
 		return v.begin(renewed, nil, wish{other: true})
 	case confirmed && v.tooOldForCLI(s, true):
 		return web.Failure{Kind: fault.Invalid, Title: "This page was open for too long",
@@ -193,24 +199,28 @@ func (v *visit) commandLine() error {
 	return nil
 }
 
-// admitCommandLine redirects the browser to the program with a code, or shows the code. With it comes the host
-// to which the program must send it, so an attacker who sent the browser here cannot name another host.
+// admitCommandLine redirects the browser to the CLI with a code, or displays the code. The code is
+// accompanied by the host where the CLI must redeem it, so an attacker who sent the browser here cannot
+// substitute another host.
 func (v *visit) admitCommandLine(p program, s *session.Session, key string) error {
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
+
 	proof := v.Form(ParamProof)
-	if s.Identity.Device != nil && !isText(proof) { // the page is of an earlier session
+	if s.Identity.Device != nil && !isText(proof) { // the page was rendered for an earlier session
 		return cannotFinish(fault.New(fault.Invalid, "command line: the form has no proof"),
 			page.Link{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()})
 	}
+
 	statement, err := v.confirmSignIn(b, p, s, key)
 	if err != nil {
 		return web.Failure{Kind: fault.Unavailable, Title: "The CLI cannot be signed in right now",
 			Text:  "Try again in a few seconds. If that does not help, sign out, and run iapmesh login again.",
 			Links: []page.Link{{Text: "Try again", URL: PathCommandLine + "?" + p.query().Encode()}}, Err: err}
 	}
+
 	life := codeLife
 	if p.port == "" {
 		life = shownCodeLife
@@ -223,6 +233,7 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) erro
 	if err != nil {
 		return err
 	}
+
 	if statement != "" {
 		sealed += "." + statement
 	}
@@ -230,18 +241,19 @@ func (v *visit) admitCommandLine(p program, s *session.Session, key string) erro
 		codePage().Write(v.Writer, http.StatusOK, "command_line", sealed+"@"+v.Host+v.Port)
 		return nil
 	}
+
 	query := url.Values{"code": {sealed}, "state": {p.state}, "host": {v.Host + v.Port}}
 	status := http.StatusSeeOther
 	if proof != "" {
-		status = http.StatusTemporaryRedirect // the browser sends the form there, too
+		status = http.StatusTemporaryRedirect // the browser reposts the form to the CLI
 	}
 	v.RedirectWith(status, "command_line", p.address()+"/?"+query.Encode())
 	return nil
 }
 
-// confirmSignIn returns an error unless the program will be able to get tokens. If the leader does not know
-// the sign-in, that takes a statement, which confirmSignIn returns encrypted. Otherwise the code stays short,
-// and the program fetches its statement afterwards.
+// confirmSignIn returns an error unless the CLI will be able to get tokens. If the leader does not know the
+// sign-in, the CLI needs a statement, which confirmSignIn returns encrypted. Otherwise the code stays short,
+// and the CLI fetches its statement afterwards.
 func (v *visit) confirmSignIn(
 	b *boxes, p program, s *session.Session, key string,
 ) (statement string, err error) {
@@ -266,8 +278,8 @@ func (v *visit) confirmSignIn(
 	return "", v.awaitLeader(v.Request, s, key)
 }
 
-// awaitLeader returns nil when the leader knows the sign-in, which a program without a statement needs.
-// Just after a user has signed in, the leader may not know it yet, and answers as if it were over.
+// awaitLeader waits until the leader knows the sign-in, which a CLI without a statement depends on. Right
+// after a user signs in, the leader may not have received the sign-in yet, and responds as if it had ended.
 func (l *Login) awaitLeader(r *web.Request, s *session.Session, key string) error {
 	ctx, cancel := context.WithTimeout(r.HTTP.Context(), renewFor)
 	defer cancel()
@@ -282,8 +294,8 @@ func (l *Login) awaitLeader(r *web.Request, s *session.Session, key string) erro
 	}
 }
 
-// redeemCode exchanges a code for the key of the sign-in, once on this node. Until the code expires, another
-// node would accept it again, but only from the same program, because nobody else has the verifier.
+// redeemCode exchanges a code for the sign-in's key. Each node accepts a code only once. Another node would
+// accept it again until it expires, but only from the same CLI, because no one else has the PKCE verifier.
 func (v *visit) redeemCode() error {
 	var c code
 	challenge := oauth2.S256ChallengeFromVerifier(v.Form("verifier"))
@@ -291,10 +303,12 @@ func (v *visit) redeemCode() error {
 	if err == nil {
 		err = b.openJSON(sealedCode, codeContext(v.Host, challenge, v.Form(ParamProof)), v.Form("code"), &c)
 	}
+
 	var extras offline.Extras
 	if err == nil {
 		extras, err = v.openStatement(b, codeContext(v.Host, challenge, v.Form(ParamProof)))
 	}
+
 	if err == nil && v.cfg.Now().Unix() > c.Expires {
 		err = fault.New(fault.Unauthenticated, "code: it has expired")
 	}
@@ -318,26 +332,29 @@ func (v *visit) redeemCode() error {
 	return nil
 }
 
-// hostToken handles /.iapmesh/token, which gives a program a new token for this host. It ignores cookies:
-// otherwise, scripts of the application could get a token.
+// hostToken serves /.iapmesh/token, which issues the CLI a new token for this host. It ignores cookies,
+// because otherwise the application's scripts could get a token.
 func (v *visit) hostToken() error {
-	if v.Host != v.Settings.SignInHost { // where a program gets one to sign out
+	if v.Host != v.Settings.SignInHost { // the CLI needs a sign-in host token to sign out
 		own := v.View.Keyring.Nodes[v.cfg.Node]
 		if v.Settings.ForSignIn(v.Host) || own == nil || !v.View.Config.HasRoute(v.Host,
 			func(r *resource.Route) bool { return len(r.IdentityProviders) > 0 && v.View.Selects(own, r) }) {
 			return web.Failure{Kind: fault.NotFound, Title: "No application with sign-in is served here"}
 		}
 	}
+
 	id, secret := v.Form("session"), v.Form("secret")
 	if id == "" || secret == "" || len(id)+len(secret) > session.MaxRenewal {
 		return fault.New(fault.Invalid, "token: a session and its secret for this host are required")
 	}
+
 	key := renewing{host: v.Host, id: id, secret: secret}
 	n, err := v.beginRenewal(v.HTTP, v.View, key, v.statementEvidence(key))
 	if fault.Is(err, fault.Exhausted) {
 		return web.Failure{Kind: fault.Exhausted, Title: "Too many renewals from this address have failed",
 			Text: "Try again in a few seconds.", RetryAfter: 5 * time.Second, Err: err}
 	}
+
 	var token string
 	var s *session.Session
 	if err == nil {
@@ -353,6 +370,7 @@ func (v *visit) hostToken() error {
 		return v.failProgram(err, "Your sign-in has ended",
 			"It has expired or was revoked, or it is for another mesh.")
 	}
+
 	v.WriteJSON(http.StatusOK, "application/json", struct {
 		HostToken
 		offline.Extras

@@ -28,8 +28,8 @@ func isAdministrator(view *state.View, who identity.Identity) bool {
 	return adminsession.ConsoleRole(view.Config, &who) != ""
 }
 
-// consoleNotice has a sign-out link for each console host, because each host has its own cookie. It is empty
-// for users without a console role.
+// consoleNotice holds a sign-out link for each console host, because each host has its own cookie. It is
+// empty for users without a console role.
 type consoleNotice []page.Link
 
 func (v *visit) consoleNotice(admin bool) (links consoleNotice) {
@@ -59,8 +59,9 @@ func (n consoleNotice) addTo(m *page.Message) {
 	}
 }
 
-// continueTo makes a page continue to the identity provider, which may never send the browser back. The page
-// waits long enough to read the notice, but needs no click, because the user may already have walked away.
+// continueTo makes a page redirect automatically to the identity provider, which may never send the browser
+// back. The page waits long enough for the user to read the notice, but needs no click, because the user may
+// already have walked away.
 func (n consoleNotice) continueTo(w http.ResponseWriter, m *page.Message, address string) {
 	seconds := "0"
 	if len(n) > 0 {

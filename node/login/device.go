@@ -17,44 +17,45 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// A browser shows the certificate of its device before it goes to the provider (docs/decisions/0092):
+// A browser presents its device certificate before it visits the identity provider (docs/decisions/0092):
 //
-//	auth.example.com     /.iapmesh/sign_in          sets the cookie of an attempt, 302 →
-//	device.example.com   /.iapmesh/device           asks for a certificate, 302 with the sealed result →
-//	auth.example.com     /.iapmesh/sign_in/device   puts the device into the attempt for the provider, 302 →
+//	auth.example.com     /.iapmesh/sign_in          sets the attempt cookie, 302 →
+//	device.example.com   /.iapmesh/device           requests a certificate, 302 with the encrypted result →
+//	auth.example.com     /.iapmesh/sign_in/device   adds the device to the attempt for the provider, 302 →
 //
-// The result opens only with the cookie of its attempt. So whoever follows somebody else's link lends them
-// nothing. Each sign-in has a check of its own: no cookie makes a new session one of a device.
+// The result is usable only with its attempt's cookie, so a user who follows an attacker's link does not lend
+// their device to the attacker. Every sign-in checks the device again; a cookie alone never gives a new
+// session a device.
 
 const (
-	// PathDevice is where Settings.device_url asks for the certificate.
+	// PathDevice is the path under Settings.device_url that requests the device certificate.
 	PathDevice = Prefix + "device"
 
 	pathDeviceShown = web.PathSignIn + "/device"
 
-	// deviceCookie says that this browser has shown a device, and is to be asked at its next sign-in, too. It
-	// proves nothing.
+	// deviceCookie marks a browser that has presented a device certificate, so that its next sign-in requests
+	// the certificate again. The cookie proves nothing.
 	deviceCookie = session.CookiePrefix + "device"
 
 	resultLife = time.Minute
 )
 
-// deviceQuestion is what the sign-in host sends to device_url.
+// deviceQuestion is the request that the sign-in host sends to device_url.
 type deviceQuestion struct {
 	Attempt string `json:"a"`
-	Port    string `json:"p,omitempty"` // of the sign-in host, as in web.Request
+	Port    string `json:"p,omitempty"` // the sign-in host's port, formatted as in web.Request
 	Expires int64  `json:"e"`
 }
 
-// deviceResult is the answer. It has a device, or says why not.
+// deviceResult is the result of a device check. It holds either the device or the reason why there is none.
 type deviceResult struct {
 	Device  *identity.Device `json:"d,omitempty"`
 	Problem deviceProblem    `json:"p,omitempty"`
-	Reason  string           `json:"r,omitempty"` // for the record
+	Reason  string           `json:"r,omitempty"` // for the audit log
 	Expires int64            `json:"e"`
 }
 
-// deviceProblem is why a check has found no device.
+// deviceProblem is the reason why a device check failed.
 type deviceProblem string
 
 const (
@@ -66,7 +67,7 @@ const (
 	notForPrograms deviceProblem = "not_for_this_program"
 )
 
-// words are what the user reads.
+// explain returns the title and text of the error page for the problem.
 func (p deviceProblem) words() (title, text string) {
 	const restart = " Your browser remembers which certificate you chose. To choose again, restart the browser."
 	switch p {
@@ -90,19 +91,19 @@ func (p deviceProblem) words() (title, text string) {
 		"accept it as a device certificate." + restart
 }
 
-// takesDevice reports whether a sign-in that leads to t may have a device. One for a command line that may be
-// on another computer may not.
+// allowsDevice reports whether a sign-in for t may include a device. It is false for a CLI that could be
+// running on another computer.
 func (v *visit) takesDevice(t web.Target) bool {
 	if t.Host != v.Settings.SignInHost || t.Path() != PathCommandLine {
 		return true
 	}
 	_, rest, _ := strings.Cut(t.URI, "?")
-	query, _ := url.ParseQuery(rest) // what is missing makes the program one without a device
+	query, _ := url.ParseQuery(rest) // missing parameters only result in no device
 	p, err := programOf(query)
 	return err == nil && p.readsForm
 }
 
-// wantsDevice reports whether a new sign-in is to begin with the check of the device.
+// wantsDevice reports whether a new sign-in should start with a device check.
 func (v *visit) wantsDevice(asked request) bool {
 	if len(v.View.Config.DeviceCAs) == 0 || !v.takesDevice(asked.target()) {
 		return false
@@ -117,8 +118,8 @@ func (v *visit) wantsDevice(asked request) bool {
 	return route != nil && requiresDevice(v.View.Config.Policy, route.Name, asked.target().Path())
 }
 
-// requiresDevice reports whether nobody can open a path without a managed device. It only saves the user a
-// step-up, so it can ignore other spellings of the path.
+// requiresDevice reports whether every user needs a managed device to access a path. The result only saves
+// the user a step-up, so other spellings of the path can be ignored.
 func requiresDevice(set *policy.Set, route, path string) bool {
 	return set.Demands(route).OnlyDevices ||
 		slices.ContainsFunc(set.Requirements(route), func(req policy.Requirement) bool {
@@ -126,7 +127,7 @@ func requiresDevice(set *policy.Set, route, path string) bool {
 		})
 }
 
-// toDevice sends the browser to device_url, on its way to a provider.
+// toDevice redirects the browser to device_url, from where it continues to the provider.
 func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) error {
 	now := v.cfg.Now()
 	id := newAttemptID(now)
@@ -138,28 +139,30 @@ func (v *visit) toDevice(b *boxes, provider string, asked request, choose bool) 
 	if err != nil {
 		return err
 	}
-	// If device_url cannot be reached, the user's next try must not lead there again.
+	// Clear the cookie so that the user's next try skips device_url, in case it is unreachable.
 	v.clearCookie(deviceCookie)
 	v.Redirect("sign_in", v.Settings.DeviceURL+PathDevice+"?"+url.Values{"request": {question}}.Encode())
 	return nil
 }
 
-// deviceShown serves pathDeviceShown.
+// deviceShown serves pathDeviceShown. It reads the result of the device check and continues to the provider.
 func (v *visit) deviceShown() error {
 	query := v.HTTP.URL.Query()
 	if !query.Has("result") {
 		return cannotFinish(fault.New(fault.Invalid, "device: the check belongs to no sign-in of this browser"),
 			v.PortalLink()...)
 	}
+
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
 	a, result, err := v.takeResult(b, query.Get("state"), query.Get("result"))
-	if err != nil { // no page under this address: the user could be asked to copy it
+	if err != nil { // render no page here: the user could be tricked into copying its URL
 		v.Redirect("sign_in", v.SignInURL(pathDeviceShown, nil))
 		return nil
 	}
+
 	v.Aim, v.Provider = a.Request.target(), a.Provider
 	if d := result.Device; d != nil {
 		v.setCookie(deviceCookie, "1", accountLife)
@@ -167,6 +170,7 @@ func (v *visit) deviceShown() error {
 			result = deviceResult{Problem: otherAuthority, Reason: fmt.Sprintf("%s is not of %q", d.Name(), wanted)}
 		}
 	}
+
 	if result.Device == nil && len(a.Request.stepUp().Devices) > 0 {
 		return v.deviceFellShort(a.Request, result)
 	}
@@ -174,23 +178,26 @@ func (v *visit) deviceShown() error {
 	return v.toProvider(b, a.Provider, a.Request, a.Choose)
 }
 
-// takeResult opens the result of a check, and takes the attempt that has asked for it. The result is used up
-// also if this browser does not have that.
+// takeResult decrypts the result of a device check and consumes the attempt that requested it. The result is
+// used up even if this browser does not have the attempt.
 func (v *visit) takeResult(b *boxes, id, sealed string) (a attempt, r deviceResult, err error) {
 	if !validAttemptID(id) {
 		return a, r, fault.New(fault.Invalid, "device: the state is not valid")
 	}
+
 	if err := b.openJSON(sealedDevice, id, sealed, &r); err != nil {
 		return a, r, err
 	}
 	if v.cfg.Now().Unix() > r.Expires {
 		return a, r, fault.New(fault.Unauthenticated, "device: the result has expired")
 	}
-	if r.Device != nil { // only those who have a device can fill the set
+
+	if r.Device != nil { // so that only clients with a device can fill the replay cache
 		if err := v.seen.Add("device "+id, v.cfg.Now(), seenFor); err != nil {
 			return a, r, err
 		}
 	}
+
 	a, err = v.takeAttempt(b, id)
 	if err == nil && !a.AtDevice {
 		err = fault.New(fault.Invalid, "device: the attempt has asked for none")
@@ -203,8 +210,8 @@ func (v *visit) deviceFellShort(asked request, r deviceResult) error {
 	return v.stepUpFailed(asked, title, text, fault.New(fault.Denied, "device: %s", r.Reason))
 }
 
-// misdirected answers a check that has come to the port for users. With 421, a browser that has reused a
-// connection to another host opens a new one (RFC 9110 §15.5.20).
+// misdirected responds to a device check that arrived at the regular HTTPS listener. Status 421 makes a
+// browser that reused a connection to another host open a new connection (RFC 9110 §15.5.20).
 func (v *visit) misdirected() error {
 	return web.Failure{Status: http.StatusMisdirectedRequest, Title: "Your device cannot be checked",
 		Text: "For the administrator: device_url points to the HTTPS listener. It must point to the proxies' " +
@@ -212,10 +219,11 @@ func (v *visit) misdirected() error {
 		Err: errors.New("device: device_url leads to listen.proxy, not to listen.device")}
 }
 
-// ServeDevice serves the listener that asks for certificates. The caller must have made r.TLS itself, by a
-// handshake in which the client has proved its key.
+// ServeDevice serves the listener that requests device certificates. r.TLS must come from the caller's own
+// TLS handshake, in which the client proved possession of its key.
 //
-// A dedicated listener without TLS resumption avoids prompts on other hosts and tickets that outlive a CA.
+// A dedicated listener without TLS resumption avoids certificate prompts on other hosts, and TLS session
+// tickets that outlive a CA.
 func (l *Login) ServeDevice(w http.ResponseWriter, r *http.Request) {
 	l.serve(w, r, l.cfg.Views.Load(), (*visit).dispatchDevice)
 }
@@ -234,29 +242,33 @@ func (v *visit) dispatchDevice() error {
 	return nil
 }
 
-// checkDevice answers the question of the sign-in host.
+// checkDevice verifies the device certificate for a sign-in, and redirects to the sign-in host with the
+// result.
 func (v *visit) checkDevice() error {
 	var q deviceQuestion
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
+
 	err = b.openJSON(sealedDevice, "", v.HTTP.URL.Query().Get("request"), &q)
 	if err != nil || v.cfg.Now().Unix() > q.Expires {
 		return cannotFinish(err)
 	}
+
 	result := v.shownDevice()
 	result.Expires = v.cfg.Now().Add(resultLife).Unix()
 	sealed, err := b.sealJSON(sealedDevice, q.Attempt, result)
 	if err != nil {
 		return err
 	}
+
 	v.Port = q.Port
 	v.Redirect("sign_in", v.SignInURL(pathDeviceShown, url.Values{"state": {q.Attempt}, "result": {sealed}}))
 	return nil
 }
 
-// shownDevice verifies the certificate of the connection. It looks at no header.
+// shownDevice verifies the connection's client certificate. It ignores all request headers.
 func (v *visit) shownDevice() deviceResult {
 	none := func(p deviceProblem, why error) deviceResult {
 		return deviceResult{Problem: p, Reason: fmt.Sprintf("%.400s", why)}
@@ -264,11 +276,13 @@ func (v *visit) shownDevice() deviceResult {
 	if v.HTTP.TLS == nil || len(v.HTTP.TLS.PeerCertificates) == 0 {
 		return none(noCertificate, errors.New("the browser showed no certificate"))
 	}
+
 	now := v.cfg.Now()
 	d, err := v.View.Config.DeviceOf(v.HTTP.TLS.PeerCertificates[0], now)
 	if err != nil {
 		return none(badCertificate, err)
 	}
+
 	if v.View.Keyring.RevocationOf(&identity.Identity{Device: d}, "", v.View.Revision) != nil {
 		return none(deviceRevoked, fmt.Errorf("%s is blocked", d.Name()))
 	}
@@ -281,7 +295,8 @@ func (v *visit) shownDevice() deviceResult {
 	return deviceResult{Device: d}
 }
 
-// testDevice shows what a check would find, to those who set up devices. It signs nobody in.
+// testDevice displays the result of a device check, to help administrators set up devices. It signs no one
+// in.
 func (v *visit) testDevice() {
 	r := v.shownDevice()
 	if d := r.Device; d != nil {

@@ -17,42 +17,43 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// PathCallback is where identity providers send users back to, on the sign-in host and at the console.
+// PathCallback is the path of the redirect URI for identity providers, on both the sign-in host and the
+// console.
 const PathCallback = pathCallback
 
-// Direct asks an identity provider who somebody is, without the sign-in host and without any key that proxies
-// have. The console uses it. It makes no session, and records nothing.
+// Direct authenticates a user with an identity provider, without using the sign-in host or any key that
+// proxies hold. The console uses it. It creates no session and records nothing.
 //
-// A stolen proxy knows the client secret and sees what providers send to the sign-in host. That is of no use
-// here: a provider accepts a code only with the redirect URI that it was sent to (RFC 6749 §4.1.3), and a
-// SAML assertion names its recipient.
+// A compromised proxy knows the client secret and sees what providers send to the sign-in host, but cannot
+// use either here: a provider accepts a code only with the redirect URI that it was sent to (RFC 6749
+// §4.1.3), and a SAML assertion names its recipient.
 type Direct struct {
 	client *idpclient.Client
 	now    func() time.Time
 }
 
-// NewDirect makes a Direct.
+// NewDirect returns a new Direct.
 func NewDirect(secrets secrets, logger *slog.Logger, now func() time.Time) *Direct {
 	return &Direct{idpclient.New(secrets, logger, now), now}
 }
 
-// Question is one way to a provider and back. The caller keeps its JSON with the browser, where nobody can
-// change it and only that browser can read it.
+// Question is the state of one round trip to an identity provider. The caller stores it as JSON in the
+// browser, where it must be tamper-proof and readable only by that browser.
 type Question struct {
 	State   string  `json:"s"`
 	Attempt attempt `json:"a"`
 }
 
-// Requesting returns a question that also asks for the MFA or the authentication classes in way. It does not
-// force a new authentication, and the caller must check what the provider delivers.
+// Requesting returns a copy of q that also requests the MFA or authentication classes in way. It does not
+// force a new authentication, and the caller must check what the provider returns.
 func (q Question) Requesting(way identity.StepUp) Question {
 	q.Attempt.Request.StepUp = way.String()
 	return q
 }
 
-// NewQuestion is for a provider that is to send the browser back to origin, such as
-// https://console.example.com. With choose, the provider lets the user choose an account. Errors: NotFound,
-// Unavailable.
+// NewQuestion prepares a sign-in after which the provider redirects back to origin, such as
+// https://console.example.com. If choose is set, the provider shows its account picker. It returns NotFound
+// or Unavailable errors.
 func (d *Direct) NewQuestion(
 	ctx context.Context, view *state.View, provider, origin string, choose bool,
 ) (Question, error) {
@@ -74,21 +75,23 @@ func (d *Direct) party(ctx context.Context, view *state.View, name string) (*idp
 	return d.client.Provider(ctx, spec)
 }
 
-// Ask sends the browser to the provider. With an error, it has not answered.
+// Ask sends the browser to the provider. If it returns an error, it has not written a response.
 func (d *Direct) Ask(w http.ResponseWriter, r *http.Request, view *state.View, q Question) error {
 	p, err := d.party(r.Context(), view, q.Attempt.Provider)
 	if err != nil {
 		return err
 	}
+
 	var to string
 	if p.SAML == nil {
-		to = p.AuthURL(q.Attempt.asked(), q.State) // not Offline: nobody would keep a refresh token
+		to = p.AuthURL(q.Attempt.asked(), q.State) // no offline access: the refresh token would not be stored
 	} else {
 		m, err := d.client.SAMLMesh(view, "")
 		if err != nil {
 			return err
 		}
 		m.Callback = q.Attempt.Redirect
+
 		var form *saml.Form
 		to, form, err = m.SignIn(p.SAML, p.SAMLRequest(view, q.Attempt.asked(), q.State))
 		if err != nil {
@@ -99,22 +102,24 @@ func (d *Direct) Ask(w http.ResponseWriter, r *http.Request, view *state.View, q
 			return nil
 		}
 	}
+
 	w.Header().Set("Cache-Control", "no-store")
 	http.Redirect(w, r, to, http.StatusFound)
 	return nil
 }
 
-// Reply is what a browser brings back from a provider, not verified yet.
+// Reply is a provider's unverified response, as delivered by the browser.
 type Reply struct {
-	State string // of the Question
+	State string // matches Question.State
 	query url.Values
 }
 
-// ReadReply reads a request for PathCallback: a GET of OAuth, or a POST of SAML. Errors: Invalid.
+// ReadReply parses a request to PathCallback, which is a GET for OAuth or a POST for SAML. Its errors are
+// Invalid.
 func ReadReply(w http.ResponseWriter, r *http.Request) (Reply, error) {
 	query := r.URL.Query()
 	if r.Method == http.MethodPost {
-		r.Body = http.MaxBytesReader(w, r.Body, 2*saml.MaxAnswer) // some of its characters are escaped
+		r.Body = http.MaxBytesReader(w, r.Body, 2*saml.MaxAnswer) // leave room for URL escaping
 		if err := r.ParseForm(); err != nil {
 			return Reply{}, fault.New(fault.Invalid, "callback: form: %w", err)
 		}
@@ -126,9 +131,10 @@ func ReadReply(w http.ResponseWriter, r *http.Request) (Reply, error) {
 	return Reply{query.Get("state"), query}, nil
 }
 
-// Verify returns who the provider says that the user is, with all their groups. Errors: Unavailable if the
-// provider does not answer; Denied if it refused the user, or does not say their groups; else Unauthenticated
-// or Invalid. The identity is also returned with two Denied errors: ErrReauthenticate and unknown groups.
+// Verify verifies the provider's reply and returns the user's identity, including all their groups. It
+// returns Unavailable if the provider does not respond, Denied if the provider refused the user or did not
+// report their groups, and otherwise Unauthenticated or Invalid. The identity is also returned with two of
+// the Denied errors: ErrReauthenticate and unknown groups.
 func (d *Direct) Verify(ctx context.Context, view *state.View, q Question, r Reply) (identity.Identity, error) {
 	var nobody identity.Identity
 	if subtle.ConstantTimeCompare([]byte(q.State), []byte(r.State)) != 1 {

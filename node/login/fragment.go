@@ -13,19 +13,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// Browsers never send the #fragment of an address. They carry it through redirects, and lose it at the first
-// page, such as a provider's form. So before that, a script on the sign-in host puts it into the tab's
-// sessionStorage, and after the sign-in, one appends it to the redirects that lead back. No server gets
-// to see it (docs/decisions/0052).
+// Browsers never send a URL's #fragment to the server. They preserve it across redirects, but lose it at the
+// first rendered page, such as a provider's login form. A script on the sign-in host therefore saves it in
+// the tab's sessionStorage first. After the sign-in, the script appends it to the redirect back to the
+// application. No server ever sees the fragment (docs/decisions/0052).
 
 const (
-	paramFragment = "fragment" // of the sign-in page: the script has run
+	paramFragment = "fragment" // set on the sign-in URL once the script has run
 	fragmentSaved = "saved"
 	fragmentNone  = "none"
 )
 
-// fragmentScript saves the fragment if the link has data-saved, and otherwise restores it. What an earlier
-// attempt for the same address has saved is kept: the user may have been too slow at the provider.
+// fragmentScript saves the fragment if the link has data-saved, and otherwise restores it. It keeps a
+// fragment saved by an earlier attempt for the same URL, because the user may have timed out at the provider.
 const fragmentScript = `const link = document.querySelector("a"), {key, saved} = link.dataset
 let to = link.href
 link.hidden = true
@@ -40,26 +40,27 @@ try {
 }
 location.replace(to)`
 
-// fragmentPage is not one of package page. These cut a window off from its opener, and applications that sign
-// users in in a popup need that link.
+// fragmentPage runs fragmentScript. It does not use package page, whose pages isolate a window from its
+// opener, because applications that sign users in through a popup need the opener.
 var fragmentPage = lazy.Parse(parseHTML, `<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta name="color-scheme" content="light dark">
 <title>Sign in</title>
 <noscript><meta http-equiv="refresh" content="0; url={{.To}}"></noscript></head>
 <body><a href="{{.To}}" data-key="{{.Key}}" data-saved="{{.Saved}}">Continue to sign in</a>
 <script>`+fragmentScript+`</script></body></html>
-`) // never written
+`) // read-only
 
 func parseHTML(text string) *template.Template { return template.Must(template.New("").Parse(text)) }
 
-// runsScripts reports whether a request comes from a browser's tab. Programs that only follow redirects may
-// copy a browser's other headers, but they do not ask for Brotli, which they would have to decode.
+// runsScripts reports whether a request comes from a browser tab. Clients that only follow redirects may
+// imitate a browser's other headers, but they do not accept Brotli, which they would have to decode.
 func runsScripts(r *http.Request) bool {
 	return r.Method == http.MethodGet && r.Header.Get("Sec-Fetch-Dest") == "document" && page.Wanted(r) &&
 		strings.Contains(strings.Join(r.Header["Accept-Encoding"], ","), "br")
 }
 
-// saveFragment answers a browser with the script, which asks for this sign-in page again.
+// saveFragment responds to a browser with the script that saves the fragment and then reloads the sign-in
+// page. It reports whether it wrote a response.
 func (v *visit) saveFragment(t web.Target, query url.Values) (answered bool) {
 	if query.Has(paramFragment) || !runsScripts(v.HTTP) {
 		return false
@@ -69,7 +70,7 @@ func (v *visit) saveFragment(t web.Target, query url.Values) (answered bool) {
 	return true
 }
 
-// leadBack sends the browser to an address that leads to what was asked for, with its fragment.
+// redirectBack sends the browser back toward the requested page via the URL to, restoring any saved fragment.
 func (v *visit) leadBack(asked request, to string) {
 	if asked.Fragment {
 		v.writeFragmentPage(asked.target(), to, "")
@@ -89,7 +90,7 @@ func (v *visit) writeFragmentPage(t web.Target, to, saved string) {
 	h.Set("X-Content-Type-Options", "nosniff")
 	h.Set("Cache-Control", "no-store")
 	h.Set("Referrer-Policy", "no-referrer")
-	// The key names the target, so that no application gets the fragment of another.
+	// The storage key depends on the target, so that no application receives another application's fragment.
 	data := struct{ To, Saved, Key string }{to, saved, stateHash(t.Host, t.URI)}
-	_ = fragmentPage().Execute(v.Writer, data) // it fails only if the client has disconnected
+	_ = fragmentPage().Execute(v.Writer, data) // fails only if the client has disconnected
 }

@@ -22,21 +22,21 @@ import (
 )
 
 const (
-	maxSeen   = 1 << 16 // tickets
+	maxSeen   = 1 << 16 // capacity of the replay cache, in tickets
 	seenFor   = time.Minute + 2*keyring.Skew
 	maxTicket = 32 << 10
 )
 
-// ticket is the body of a hand-off token: a sign-in, and the browser that it is for.
+// ticket is the body of a hand-off token. It describes a sign-in and the browser that may redeem it.
 type ticket struct {
 	ID         string   `json:"id"`
-	State      string   `json:"state"`             // stateHash of the target host
-	Browser    string   `json:"browser,omitempty"` // the same of the cookie of bindTicket
+	State      string   `json:"state"`             // stateHash of the target host's state cookie
+	Browser    string   `json:"browser,omitempty"` // stateHash of the binding cookie; see bindTicket
 	Subject    string   `json:"sub"`
 	Email      string   `json:"email,omitempty"`
 	Unverified string   `json:"unverified_email,omitempty"`
 	Name       string   `json:"name,omitempty"`
-	Groups     []string `json:"groups,omitzero"` // [] for none; left out: not known
+	Groups     []string `json:"groups,omitzero"` // empty if the user has none; omitted if unknown
 	Among      string   `json:"groups_among,omitempty"`
 	AuthTime   int64    `json:"auth_time,omitempty"`
 	AMR        []string `json:"amr,omitempty"`
@@ -75,8 +75,8 @@ func (t ticket) grant() (session.Grant, error) {
 	return g, nil
 }
 
-// handOver sends the browser back to the target's host with a ticket: signed by this node, which must answer
-// for it, and sealed, because addresses end up in histories and logs.
+// handOver redirects the browser back to the target's host with a ticket. The ticket is signed, so that this
+// node is accountable for it, and encrypted, because URLs end up in browser histories and logs.
 func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 	body := ticket{
 		ID: rand.Text(), State: asked.State, Subject: s.Identity.Subject, Email: s.Identity.Email,
@@ -92,6 +92,7 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 	if t := s.Identity.AuthTime; !t.IsZero() {
 		body.AuthTime = t.Unix()
 	}
+
 	next, cookie := v.bindTicket(&body, asked.Target.Host)
 	signed, err := v.cfg.Minter.Sign(v.View, session.Handoff(asked.Target.Host), body)
 	if err != nil {
@@ -101,7 +102,8 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 	if err != nil {
 		return err
 	}
-	// The address to return to holds no line end.
+
+	// A newline is a safe separator, because the return URL cannot contain one.
 	sealed := b.seal(sealedTicket, asked.Target.Host, append([]byte(asked.Target.URI+"\n"), packed...))
 	query := url.Values{"ticket": {sealed}}
 	if next != asked.Target.Host {
@@ -111,6 +113,7 @@ func (v *visit) handOver(b *boxes, s *session.Session, asked request) error {
 		}
 		query.Set("binding", value)
 	}
+
 	v.leadBack(asked, handoffAt(next, query).URL(v.Port))
 	return nil
 }
@@ -119,7 +122,7 @@ func handoffAt(host string, query url.Values) web.Target {
 	return web.Target{Host: host, URI: pathHandoff + "?" + query.Encode()}
 }
 
-// redeem is /.iapmesh/handoff on a route's host: it changes a ticket into a session of this host.
+// redeem serves /.iapmesh/handoff on a route's host. It exchanges a ticket for a session on this host.
 func (v *visit) redeem() error {
 	t, token, err := v.openTicket(v.Host, v.HTTP.URL.Query().Get("ticket"))
 	v.Aim = t
@@ -130,6 +133,7 @@ func (v *visit) redeem() error {
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
 		return cannotFinish(err)
 	}
+
 	if err := v.redeemToken(t, token); err != nil {
 		v.metrics.handoffs.WithLabelValues("refused").Inc()
 		switch {
@@ -142,17 +146,19 @@ func (v *visit) redeem() error {
 		}
 		return nil
 	}
+
 	v.metrics.handoffs.WithLabelValues("ok").Inc()
 	v.Redirect("sign_in", v.onward(t))
 	return nil
 }
 
-// openTicket opens the ticket of a host.
+// openTicket decrypts a ticket issued for host, and returns its target and its unverified token.
 func (v *visit) openTicket(host, sealed string) (web.Target, string, error) {
 	bad := fault.New(fault.Unauthenticated, "ticket: cannot be decoded")
 	if sealed == "" || len(sealed) > maxTicket {
 		return web.Target{}, "", bad
 	}
+
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return web.Target{}, "", err
@@ -161,6 +167,7 @@ func (v *visit) openTicket(host, sealed string) (web.Target, string, error) {
 	if err != nil {
 		return web.Target{}, "", err
 	}
+
 	uri, packed, ok := bytes.Cut(plain, []byte("\n"))
 	if !ok {
 		return web.Target{}, "", bad
@@ -169,12 +176,13 @@ func (v *visit) openTicket(host, sealed string) (web.Target, string, error) {
 	if err != nil {
 		return web.Target{}, "", err
 	}
+
 	token, err := unpack(packed)
 	return t, token, err
 }
 
-// redeemToken verifies the token, the browser and the ticket's first use, then mints and records. Nothing is
-// set before all holds.
+// redeemToken verifies the ticket's token, that this is the right browser, and that the ticket is unused. It
+// then mints and records a session. No cookie is set until every check has passed.
 func (v *visit) redeemToken(t web.Target, token string) error {
 	var body ticket
 	route, err := v.verifyTicket(t, token, &body)
@@ -185,6 +193,7 @@ func (v *visit) redeemToken(t web.Target, token string) error {
 	if err != nil {
 		return err
 	}
+
 	grant, err := body.grant()
 	grant.Host = v.Host
 	switch {
@@ -198,32 +207,38 @@ func (v *visit) redeemToken(t web.Target, token string) error {
 			"ticket: the node that made it serves fewer routes than this one: the nodes that serve %s must serve "+
 				"all routes where users sign in", v.Settings.SignInHost)
 	}
-	// A ticket works once on this node, for the set remembers it, also if it came from another browser, and once
-	// in this browser, for it consumes the cookies. Another node would take it again, within its minute and in
-	// this browser only, if somebody kept them: who can do that has the session too.
+
+	// The replay cache makes a ticket single-use on this node, even if the first use came from another browser.
+	// Consuming the cookies makes it single-use in this browser. Another node would accept the ticket again
+	// within its one-minute lifetime, but only with a copy of those cookies, and an attacker who can copy them
+	// has the session anyway.
 	if err := v.seen.Add(body.ID, v.cfg.Now(), seenFor); err != nil {
 		return err
 	}
 	if !sameState(body.State, v.Host, cookieValue(v.HTTP, stateCookie)) || !v.bound(&body) {
 		return fault.New(fault.Unauthenticated, "ticket: it is for another browser, or was used already")
 	}
-	// The sign-in host has not checked it where the provider does not answer.
+
+	// The sign-in host skips the recheck while the provider is unreachable.
 	times := v.View.Config.SessionTimesOf(grant.Identity.Provider())
 	grant.Unchecked = v.cfg.Now().Sub(grant.CheckedAt) >= time.Duration(times.Recheck)
 	minted, s, err := v.mint(v.View, grant)
 	if err != nil {
 		return err
 	}
-	// Or the browser would be sent round in circles.
+
+	// Verify the new token here, because a token that the route rejects would cause a redirect loop.
 	if _, err := v.cfg.Verifier.Verify(v.View, route, minted); err != nil {
 		return fault.New(fault.Unavailable, "the new session is not valid for route %s: %w", route.Name, err)
 	}
 	if v.NeedsGroups(v.View, s, v.Host) {
 		return fault.New(fault.Unavailable, "the new session's groups were read for other policies")
 	}
+
 	if err := v.recordSignIn(s, t, s.Identity.Provider(), "host"); err != nil {
 		return err
 	}
+
 	v.clearCookie(stateCookie)
 	v.unbind(&body)
 	session.WriteCookie(v.Writer, minted, s.CookieLife(v.cfg.Now()))
@@ -242,13 +257,13 @@ func (v *visit) verifyTicket(t web.Target, token string, body *ticket) (*resourc
 	if err != nil {
 		return nil, err
 	}
-	if route == nil { // a ticket for the sign-in host: it needs none
+	if route == nil { // the sign-in host itself never needs a ticket
 		return nil, fault.New(fault.Unauthenticated, "ticket: it is not for an application")
 	}
 	return route, v.cfg.Verifier.VerifyAs(v.View, route, session.Handoff(v.Host), token, body)
 }
 
-// signedInFor reports whether the browser has a session that the target would take.
+// signedInFor reports whether the browser has a session that the target's route would accept.
 func (v *visit) signedInFor(t web.Target) bool {
 	route, providers, err := t.Route(v.View)
 	token := session.ReadCookie(v.HTTP)
@@ -260,7 +275,7 @@ func (v *visit) signedInFor(t web.Target) bool {
 		!v.NeedsGroups(v.View, s, v.Host)
 }
 
-// minterOf is the node that signed a token which was verified just before; empty if it is unknown.
+// minterOf returns the node that signed an already verified token, or "" if the node is unknown.
 func minterOf(view *state.View, token string) string {
 	head, _, _ := strings.Cut(token, ".")
 	raw, err := base64.RawURLEncoding.DecodeString(head)

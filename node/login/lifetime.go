@@ -8,24 +8,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// A CLI login ends with the browser's sign-in. If that sign-in has aged, the browser first gets a new one
-// from the provider (docs/decisions/0036).
+// A CLI login expires with the browser's sign-in. If that sign-in is not recent, the browser first signs in
+// again at the provider (docs/decisions/0036).
 //
-// The visit to the provider is skipped while an OAuth provider is down; the mesh cannot detect that with
-// SAML.
+// This step is skipped while an OAuth provider is down. The mesh cannot detect an outage of a SAML provider.
 
 const (
-	// paramRenewed in the confirmation page's address says that the browser has already been sent to sign in.
-	// It prevents a redirect loop, for example with a proxy of 0.5, which reuses the old sign-in.
+	// paramRenewed in the confirmation page's URL indicates that the browser has already been sent to sign in.
+	// It prevents a redirect loop, for example with a version 0.5 proxy, which reuses the old sign-in.
 	paramRenewed = "renewed"
 
-	// A sign-in counts as new for this fraction of its lifetime, because some providers ask for the password
-	// on every visit. Without a refresh token, it counts as new for at most newWithoutRefresh.
+	// A sign-in counts as new for the first 1/newFraction of its lifetime, because some providers ask for the
+	// password on every visit. Without a refresh token, it counts as new for at most newWithoutRefresh.
 	newFraction       = 20
 	newWithoutRefresh = 10 * time.Second
 )
 
-// loginLifetime returns for how long after a sign-in the CLI can get tokens.
+// loginLifetime returns how long after a sign-in the CLI can get tokens.
 func loginLifetime(view *state.View, s *session.Session) time.Duration {
 	times := view.Config.SessionTimesOf(s.Identity.Provider())
 	if s.Binding.NoRefreshToken { // the first recheck needs a browser
@@ -43,10 +42,11 @@ func loginExpiry(view *state.View, s *session.Session) time.Time {
 	return expires
 }
 
-// lastStepUp returns the step-up that gave the browser its MFA or class. A new sign-in must repeat it, because
-// a provider may report neither unless it is asked. The device is checked again anyway (see wantsDevice).
+// lastStepUp returns the step-up that gave the browser its MFA or authentication class. A new sign-in must
+// repeat it, because a provider may report these only on request. The device is checked again anyway (see
+// wantsDevice).
 func (v *visit) lastStepUp() identity.StepUp {
-	b, _ := v.boxes(v.View) // without boxes, the account is empty
+	b, _ := v.boxes(v.View) // on error, b is nil and the account is empty
 	way := request{StepUp: v.account(b).StepUp}.stepUp()
 	if !way.MFA && len(way.ACR) == 0 {
 		return identity.StepUp{}

@@ -1,28 +1,32 @@
-// Package login signs users in and out. A user who lacks a session on some host is sent to the one sign-in
-// host, from there, if need be, to an identity provider (OpenID Connect, authorization code with PKCE), and
-// comes back with a ticket that the first host changes into a session of its own:
+// Package login signs users in and out. A user without a session on a host is redirected to the mesh's
+// sign-in host and, if necessary, from there to an identity provider (OpenID Connect authorization code flow
+// with PKCE). The user returns with a ticket, which the original host exchanges for its own session:
 //
 //	billing.example.com   Begin: sets a state cookie, 302 →
-//	auth.example.com      /.iapmesh/sign_in    has a session: → ticket; otherwise an attempt cookie, 302 →
+//	auth.example.com      /.iapmesh/sign_in    issues a ticket if signed in; else sets an attempt cookie, 302 →
 //	the identity provider                      302 →
 //	auth.example.com      /.iapmesh/callback   verifies, sets its own session, 302 with a ticket →
-//	billing.example.com   /.iapmesh/handoff    verifies ticket and state, sets the session, 302 → what was asked for
+//	billing.example.com   /.iapmesh/handoff    verifies ticket and state, sets the session, 302 → original URL
 //
-// To an application in another domain, the ticket takes the way over that domain's return host (binding.go).
-// A long address (address.go) and a fragment (fragment.go) stay in the browser meanwhile. A sign-in can ask for
-// a second factor (stepup.go), and for the certificate of a device (device.go).
+// For an application in another domain, the ticket passes through that domain's return host (binding.go).
+// Long URLs (address.go) and fragments (fragment.go) are stored in the browser during the sign-in. A sign-in
+// can request MFA (stepup.go) and a device certificate (device.go).
 //
-// Invariants. Any node of any region can take any step: what must be remembered in between travels with the
-// browser, encrypted under keys that the proxies alone can derive. Nobody is ever sent anywhere but to a host
-// of a route that users sign in to, the sign-in host, or an identity provider of the configuration. A ticket
-// opens one host, once, in the browser that asked for it, and no page is shown under its address, which the
-// application's scripts could read. A sign-in that cannot be recorded does not happen. A node never vouches
-// for more than the node that it believes could: tickets and sessions of a node with a narrow route selector
-// do not become sessions of one with a wide one.
+// The package maintains these invariants:
 //
-// It leaves to others who may see what (policy), what a session is (node/session), and when a sign-in is
-// called for (node/proxy). Login also dispatches to the portal, the access request pages and the OAuth server
-// for MCP clients, which are in node/login/internal.
+//   - Any node in any region can serve any step. State between steps travels with the browser, encrypted with
+//     keys that only proxies can derive.
+//   - Users are redirected only to the host of a route that uses sign-in, the sign-in host, or a configured
+//     identity provider.
+//   - A ticket is valid once, for one host, in the browser that requested it. No page is rendered at a
+//     ticket's URL, where the application's scripts could read it.
+//   - A sign-in fails if it cannot be audited.
+//   - A node never vouches for more than the issuer of a token could: tickets and sessions from a node with a
+//     narrow route selector do not become sessions of a node with a wider selector.
+//
+// Other packages decide who may access what (policy), define sessions (node/session), and determine when a
+// sign-in is required (node/proxy). Login also dispatches to the portal, the access request pages and the
+// OAuth server for MCP clients, which are in node/login/internal.
 package login
 
 import (
@@ -60,15 +64,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Prefix begins the path of everything that Login serves, on every host.
+// Prefix is the prefix of every path that Login serves, on every host.
 const Prefix = web.Prefix
 
-// What the command line of a user asks for.
+// Paths that the CLI uses.
 const (
-	PathSignOut     = web.PathSignOut              // ends the session of its cookie
-	PathCommandLine = web.PathCommandLine          // where the user of a command line confirms its sign-in
-	PathCode        = Prefix + "command_line/code" // changes a code into a CommandLineKey
-	PathToken       = Prefix + "token"             // changes a host's secret into a HostToken
+	PathSignOut     = web.PathSignOut              // ends the session in the request's cookie
+	PathCommandLine = web.PathCommandLine          // the page on which the user confirms a CLI login
+	PathCode        = Prefix + "command_line/code" // exchanges a code for a CommandLineKey
+	PathToken       = Prefix + "token"             // exchanges a host's secret for a HostToken
 )
 
 const (
@@ -79,31 +83,32 @@ const (
 	pathSAML        = idpclient.PathSAML
 	pathSAMLSignOut = idpclient.PathSAMLSignOut
 
-	pathProviders = Prefix + "providers" // begins the paths that identity providers call
+	pathProviders = Prefix + "providers" // prefix of the paths that identity providers call
 )
 
-// views is what Login follows; state.Source is one.
+// views provides the node's view of the replicated state. state.Source implements it.
 type views interface {
 	Load() *state.View
 	WaitRevision(ctx context.Context, at revision.Revision) (*state.View, error)
 }
 
-// secrets opens what the audience of the proxies holds; seal.Member is one.
+// secrets decrypts the secrets of the proxies' recipient group. seal.Member implements it.
 type secrets interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// auditLog is where sign-ins are recorded. Record returns once the record is durable.
+// auditLog records sign-ins. Record returns once the record is durable.
 type auditLog interface {
 	Record(ctx context.Context, r *audit.Record) error
 }
 
-// refusals records sign-ins that failed, as long as they are few; spool.Refusals is one.
+// refusals records failed sign-ins, subject to a rate limit. spool.Refusals implements it.
 type refusals interface {
 	Record(source netip.Addr, r *audit.Record)
 }
 
-// accessRequests changes requests at the leader, for the user whose session token it gets.
+// accessRequests creates and updates access requests at the leader, on behalf of the user identified by a
+// session token.
 type accessRequests interface {
 	Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error)
 	Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
@@ -124,7 +129,7 @@ type consents interface {
 
 // Config configures Login. Fields are required unless their comment says otherwise.
 type Config struct {
-	Node     string // id of this node
+	Node     string // this node's ID
 	Region   string
 	Views    views
 	Minter   *session.Minter
@@ -139,24 +144,26 @@ type Config struct {
 	// should use its Check method. The default keeps entries in memory only.
 	Outbox *outbox.Outbox
 
-	Requests accessRequests // nil: nobody can ask for a temporary group
-	Grants   grants         // nil: MCP clients get no tokens
-	Consents consents       // nil: a consent ends only with its sign-in
-	// Asks the leader for Login.RenewOpen; nil: a call ends with its token.
+	Requests accessRequests // if nil, users cannot request temporary groups
+	Grants   grants         // if nil, MCP clients cannot get tokens
+	Consents consents       // if nil, a consent ends only with its sign-in
+	// RenewOpen calls the leader on behalf of Login.RenewOpen. If it is nil, open calls end when their token
+	// expires.
 	RenewOpen func(ctx context.Context, sessionID, host string) (*iapmeshv1.RenewSessionResponse, error)
 	// RenewUndelivered calls the leader's RenewSession for a sign-in that may still be in another proxy's
 	// outbox. If it is nil, such a sign-in is not renewed here.
 	RenewUndelivered func(context.Context, *iapmeshv1.RenewSessionRequest) (
 		*iapmeshv1.RenewSessionResponse, error)
-	// Fetches client ID metadata documents, and must not follow redirects; default: with the system's CAs.
+	// Documents fetches client ID metadata documents, and must not follow redirects. The default client trusts
+	// the system's CAs.
 	Documents *http.Client
 
-	ClientIP func(*http.Request, *state.View) netip.Addr // default: of the connection
-	// Of the view, for the portal's decisions; nil: unknown.
+	ClientIP func(*http.Request, *state.View) netip.Addr // defaults to the connection's peer address
+	// Age returns the age of the view, for the portal's policy decisions. If it is nil, the age is unknown.
 	Age        func() (time.Duration, bool)
-	Logger     *slog.Logger          // default: none
-	Registerer prometheus.Registerer // nil: no metrics
-	Now        func() time.Time      // default time.Now
+	Logger     *slog.Logger          // if nil, logs are discarded
+	Registerer prometheus.Registerer // if nil, no metrics are registered
+	Now        func() time.Time      // defaults to time.Now
 }
 
 // Login serves the paths under Prefix. It is safe for concurrent use.
@@ -175,10 +182,10 @@ type Login struct {
 	confirmations   confirmations
 	failedRenewals  failurelimit.Limiter // see admitRenewal
 	sessionRenewals ratelimit.Limiter    // see admitRenewal
-	passing         chan struct{}        // limits the requests of providers that wait for the leader
+	passing         chan struct{}        // a semaphore for forwarding providers' reports to the leader
 }
 
-// New makes a Login.
+// New returns a new Login.
 func New(cfg Config) (*Login, error) {
 	if cfg.Node == "" || cfg.Region == "" || cfg.Views == nil || cfg.Minter == nil || cfg.Verifier == nil ||
 		cfg.Secrets == nil ||
@@ -186,6 +193,7 @@ func New(cfg Config) (*Login, error) {
 		return nil, fault.New(fault.Internal, "sign-in: a node, its region, views, minter, verifier, secrets, "+
 			"audit log, refusals and leader are required")
 	}
+
 	fallback.Logger(&cfg.Logger)
 	fallback.Clock(&cfg.Now)
 	if cfg.ClientIP == nil {
@@ -194,6 +202,7 @@ func New(cfg Config) (*Login, error) {
 	if cfg.Age == nil {
 		cfg.Age = func() (time.Duration, bool) { return 0, false }
 	}
+
 	if cfg.Documents == nil {
 		var err error
 		if cfg.Documents, err = fetch.NewClient("", 0); err != nil {
@@ -218,6 +227,7 @@ func New(cfg Config) (*Login, error) {
 		sources:         ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 		sessionRenewals: ratelimit.Limiter{Rate: rate.Every(passOnEach), Burst: passOnBurst},
 	}
+
 	l.env = &web.Env{Node: cfg.Node, Region: cfg.Region, Views: cfg.Views, Verifier: cfg.Verifier,
 		Providers: l.client, AuditLog: cfg.AuditLog, Refusals: cfg.Refusals, ClientIP: cfg.ClientIP, Age: cfg.Age,
 		Logger: cfg.Logger, Now: cfg.Now, BeginSignIn: l.beginSignIn}
@@ -238,8 +248,8 @@ func peerAddress(r *http.Request, _ *state.View) netip.Addr {
 type visit struct {
 	*Login
 	*web.Request
-	noGroups error  // why the user's groups are not known
-	renewal  string // the secret of the renewal cookie that this answer sets
+	noGroups error  // why the user's groups are unknown
+	renewal  string // the secret of the renewal cookie that this response sets
 }
 
 // serve runs a step for a request. Steps write their response only if they succeed, and serve renders their
@@ -255,8 +265,8 @@ func (l *Login) serve(w http.ResponseWriter, r *http.Request, view *state.View, 
 	}
 }
 
-// Begin sends the user of a route to sign in, and back to this request's address afterwards. It always
-// answers.
+// Begin redirects the user of a route to sign in, and back to this request's URL afterwards. It always writes
+// a response.
 func (l *Login) Begin(w http.ResponseWriter, r *http.Request, view *state.View, route *resource.Route) {
 	l.serve(w, r, view, func(v *visit) error {
 		return v.begin(web.Target{Host: v.Host, URI: r.URL.RequestURI()}, route, wish{})
@@ -275,8 +285,8 @@ func (v *visit) onlyGet() error {
 		Title: "This page takes no " + idpclient.Plain(v.HTTP.Method, 16) + " requests"}
 }
 
-// ServeHTTP serves the paths under Prefix on every host, and all of the hosts for sign-in, where nothing else
-// is. It also serves the OAuth metadata of MCP routes.
+// ServeHTTP serves the paths under Prefix on every host, and all paths on the sign-in host and the return
+// hosts, which have no routes. It also serves the OAuth metadata of MCP routes.
 func (l *Login) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	l.serve(w, r, l.cfg.Views.Load(), (*visit).dispatch)
 }

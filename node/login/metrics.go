@@ -15,7 +15,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// The values of the label "result" for a callback.
+// Values of the "result" metric label for a callback.
 const (
 	resultOK             = "ok"
 	resultRefused        = "refused"
@@ -52,7 +52,8 @@ func newMetrics(r prometheus.Registerer) *metrics {
 	}
 }
 
-// retryProviders keeps Failing up to date while nobody signs in.
+// retryProviders periodically retries failing providers, so that Failing stays current even if no one signs
+// in.
 func (l *Login) retryProviders(ctx context.Context) error {
 	for range wait.Ticks(ctx, 3*time.Second) {
 		if view := l.cfg.Views.Load(); view != nil {
@@ -62,8 +63,8 @@ func (l *Login) retryProviders(ctx context.Context) error {
 	return nil
 }
 
-// Failing lists for the node's report the providers with which sign-ins keep failing, for a reason that no
-// visitor can cause.
+// Failing returns the providers whose sign-ins keep failing for a reason that no visitor can cause. The node
+// includes them in its status report.
 func (l *Login) Failing(view *state.View) (out []*iapmeshv1.FailingProvider) {
 	for _, f := range l.client.Failures(view) {
 		text := strings.ToValidUTF8(fmt.Sprintf("%.300s", f.Err), "?")
@@ -72,8 +73,9 @@ func (l *Login) Failing(view *state.View) (out []*iapmeshv1.FailingProvider) {
 	return out
 }
 
-// Diagnose makes doctor's checks of a provider, without a user. hosts are the sign-in host as users may write
-// it, at least one. A finding that stops all sign-ins shows in Failing until it is repaired.
+// Diagnose runs the "iapmesh doctor" checks for a provider, without involving a user. hosts lists the
+// addresses at which users may reach the sign-in host, and must not be empty. A finding that breaks all
+// sign-ins appears in Failing until it is fixed.
 func (l *Login) Diagnose(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
 ) []*iapmeshv1.Check {

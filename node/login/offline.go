@@ -15,29 +15,31 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// If the leader does not answer, a proxy renews a session from the client's last token (docs/decisions/0099).
+// If the leader does not respond, a proxy renews a session from the client's last token
+// (docs/decisions/0099).
 //
-// Revoking a session key excludes all earlier confirmations, because other proxies may have renewed a forged
-// session.
+// Revoking a session key invalidates all earlier confirmations, because other proxies may have renewed a
+// forged session.
 
 const (
-	// slowLeaderAfter is how long a renewal that can do without the leader waits for it.
+	// slowLeaderAfter is how long a renewal waits for the leader if it could also proceed offline.
 	slowLeaderAfter = 2 * time.Second
-	// absentLeaderAfter replaces it while the last call got no answer and the view is older than freshView.
+	// absentLeaderAfter replaces slowLeaderAfter if the last call got no response and the view is older than
+	// freshView.
 	absentLeaderAfter = 250 * time.Millisecond
 	freshView         = 3 * time.Second
 )
 
 var errUndelivered = fault.New(fault.Unavailable, "the sign-in has not reached the leader yet")
 
-// evidence is what a client shows about its sign-in, apart from the renewal secret.
+// evidence is the proof of a sign-in that a client presents in addition to the renewal secret.
 type evidence struct {
 	session *session.Session // nil if there is no evidence
 	valid   bool             // the session is from a token that is valid on this host
 	proven  bool             // the token is bound to the client's renewal secret
 }
 
-// cookieEvidence returns the evidence of a browser. have is its valid session, or nil.
+// cookieEvidence returns the evidence in a browser's cookies. have is the browser's valid session, or nil.
 func (l *Login) cookieEvidence(
 	r *http.Request, view *state.View, key renewing, have *session.Session,
 ) evidence {
@@ -52,7 +54,7 @@ func (l *Login) cookieEvidence(
 	return evidence{session: s, proven: true}
 }
 
-// statementEvidence returns the evidence in the form of a CLI.
+// statementEvidence returns the evidence in the form that the CLI has posted.
 func (v *visit) statementEvidence(key renewing) evidence {
 	s := v.renewableSession(v.View, v.Form(offline.ParamStatement), key.id)
 	if s == nil || !s.Binding.Verify(key.host, key.secret, v.Form(offline.ParamSignature)) {
@@ -61,7 +63,8 @@ func (v *visit) statementEvidence(key renewing) evidence {
 	return evidence{session: s, proven: true}
 }
 
-// renewableSession returns nil unless the token is for this session, from a node that this node may trust.
+// renewableSession returns a token's session if it has the given ID and was signed by a node that this node
+// may trust, and otherwise nil.
 func (l *Login) renewableSession(view *state.View, token, id string) *session.Session {
 	s, err := session.Renewable(view, token, l.cfg.Now())
 	if err != nil || s.ID != id || l.fromOtherPrivateNode(view, s) || !l.env.CoversRoutes(view, s.MintingNode) {
@@ -97,7 +100,7 @@ func (l *Login) mayRenewOffline(view *state.View, host string, e evidence) bool 
 	return e.valid || e.proven && l.mayResume(view, s)
 }
 
-// mayResume has the additional conditions for a client that has no valid token.
+// mayResume checks the additional conditions for renewing offline when the client has no valid token.
 func (l *Login) mayResume(view *state.View, s *session.Session) bool {
 	provider, now := s.Identity.Provider(), l.cfg.Now()
 	times := view.Config.SessionTimesOf(provider)
@@ -105,8 +108,8 @@ func (l *Login) mayResume(view *state.View, s *session.Session) bool {
 		*times.Offline > 0 && now.Before(offline.Deadline(times, s.SignedInAt, s.CheckedAt))
 }
 
-// offlineGrant continues a session. It keeps the time of the last confirmation, so that no chain of offline
-// renewals extends the deadline.
+// offlineGrant returns the grant that continues a session without the leader. It keeps the time of the last
+// confirmation, so that a chain of offline renewals cannot extend the deadline.
 func offlineGrant(key renewing, e evidence) session.Grant {
 	g := grantOf(e.session)
 	if e.proven {
@@ -151,8 +154,8 @@ func (l *Login) mayBeUndelivered(view *state.View, e evidence) bool {
 		s.CheckedAt.Sub(s.IssuedAt) <= keyring.Skew && !signerRevokedSince(view, s.SignedInAt.Add(-2*keyring.Skew))
 }
 
-// signerRevokedSince reports whether any proxy or session key was revoked after a time. Its thief could have
-// invented a sign-in, with any revision, and had another proxy sign a token for it.
+// signerRevokedSince reports whether any proxy or session key was revoked after since. An attacker who had
+// compromised it could have forged a sign-in with any revision, and had another proxy sign a token for it.
 func signerRevokedSince(view *state.View, since time.Time) bool {
 	for _, k := range view.Keyring.SigningKeys {
 		if k.Kind == keyring.SigningSession && k.State == keyring.SigningRevoked && k.StateSince.After(since) {
@@ -164,8 +167,9 @@ func signerRevokedSince(view *state.View, since time.Time) bool {
 	})
 }
 
-// askAboutUndelivered returns errUndelivered if the leader has neither received nor ended a sign-in. If the
-// leader does not answer, it returns the error unanswered.
+// askAboutUndelivered asks the leader to renew a sign-in that may still be in an outbox. It returns
+// errUndelivered if the leader has neither received nor ended the sign-in. If the leader does not respond, it
+// returns the error passed as unanswered.
 func (l *Login) askAboutUndelivered(
 	ctx context.Context, key renewing, s *session.Session, unanswered error,
 ) (*iapmeshv1.RenewSessionResponse, error) {

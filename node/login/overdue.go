@@ -12,17 +12,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Losing the leader continues access, but never restores it. Nobody checks an idle sign-in, so its account may
-// have been disabled long before the outage (docs/decisions/0099).
+// While the leader is unreachable, existing access continues, but lapsed access is never restored. Idle
+// sign-ins are not rechecked, so the account may have been disabled long before the outage
+// (docs/decisions/0099).
 
-// overdue reports whether a client already needed the provider's confirmation when this proxy lost the
-// leader. If that time is unknown, the leader counts as lost just now.
+// overdue reports whether a client's sign-in was already due for a recheck with the provider when this proxy
+// lost contact with the leader. If that time is unknown, it uses the current time.
 func (l *Login) overdue(view *state.View, e evidence) bool {
 	age, _ := l.cfg.Age()
 	s, lostAt := e.session, l.cfg.Now().Add(-age)
 
-	// An active client can hold an unchecked token from an earlier outage. A valid token may also have expired
-	// within the tolerance for clock skew, which does not count.
+	// An active client can hold an unchecked token from an earlier outage. Compare its expiry exactly, because
+	// a token is still considered valid within the tolerance for clock skew.
 	if e.valid && lostAt.Before(s.Expires) {
 		return false
 	}
@@ -44,9 +45,9 @@ func (l *Login) maySkipCheck(ctx context.Context, view *state.View, e evidence, 
 	return l.client.IsDown(ctx, view, e.session.Identity.Provider())
 }
 
-// confirmations remembers the checks that the leader has reported to this proxy. A client's own evidence can
-// be much older: for example, a CLI gets no new statement while its SSH connection is being renewed.
-// Forgetting an entry can only cost the user a new sign-in.
+// confirmations caches the provider checks that the leader has reported to this proxy. A client's own
+// evidence can be much older: for example, the CLI gets no new statement while its SSH connection is being
+// renewed. At worst, losing an entry makes the user sign in again.
 type confirmations struct {
 	mu        sync.Mutex
 	bySession map[string]confirmedCheck

@@ -21,27 +21,27 @@ import (
 // reports.
 
 const (
-	maxPassedOn  = 1 << 20 // bytes
+	maxPassedOn  = 1 << 20 // maximum size of a forwarded request body, in bytes
 	passOnFor    = 5 * time.Second
 	passOnAtOnce = 32
 	retryAfter   = "Retry-After"
 	logEach      = time.Second
 
-	passOnEach  = 50 * time.Millisecond // of one address, which may be all that a provider has
+	passOnEach  = 50 * time.Millisecond // per client address; a provider may have only one
 	passOnBurst = 100
 )
 
-// reported has the paths below a provider's name that proxies forward to Reports.
-var reported = []string{"backchannel_logout", "frontchannel_logout", "events", "scim"} // never written
+// forwardedPaths lists the paths under a provider's name that proxies forward to Reports.
+var reported = []string{"backchannel_logout", "frontchannel_logout", "events", "scim"} // read-only
 
-// mayAskLeader limits the requests of each client: one must not use up the limit that the leader has for this
+// mayAskLeader applies a per-client rate limit, so that one client cannot exhaust the leader's limit for this
 // proxy.
 func (v *visit) mayAskLeader() bool {
 	return v.sources.Allow(ratelimit.Network(v.cfg.ClientIP(v.HTTP, v.View)).String(), v.cfg.Now())
 }
 
-// passOn forwards a request to the leader, and returns its answer. Without a leader, it tells the provider to
-// repeat the request.
+// forwardReport forwards a provider's request to the leader and relays the response. If there is no leader,
+// it tells the provider to retry.
 func (v *visit) passOn(rest string) {
 	name, path, _ := strings.Cut(strings.TrimPrefix(rest, "/"), "/")
 	kind, _, _ := strings.Cut(path, "/")
@@ -57,10 +57,12 @@ func (v *visit) passOn(rest string) {
 		http.Error(v.Writer, "too many requests from this address: try again later", http.StatusTooManyRequests)
 		return
 	}
+
 	connection := http.NewResponseController(v.Writer)
-	_ = connection.SetReadDeadline(time.Now().Add(passOnFor)) // where it can
+	_ = connection.SetReadDeadline(time.Now().Add(passOnFor)) // best effort
 	body, err := io.ReadAll(http.MaxBytesReader(v.Writer, v.HTTP.Body, maxPassedOn))
 	_ = connection.SetReadDeadline(time.Time{})
+
 	var long *http.MaxBytesError
 	switch {
 	case errors.As(err, &long):
@@ -70,6 +72,7 @@ func (v *visit) passOn(rest string) {
 		http.Error(v.Writer, "the request is incomplete", http.StatusBadRequest)
 		return
 	}
+
 	req := &iapmeshv1.ServeProviderRequest{Method: v.HTTP.Method, Uri: rest, Header: map[string]string{},
 		Body: body}
 	if v.HTTP.URL.RawQuery != "" {
@@ -80,12 +83,14 @@ func (v *visit) passOn(rest string) {
 			req.Header[name] = value
 		}
 	}
+
 	resp, err := v.askLeader(req)
 	// Providers retry SCIM requests and shared signals. Browsers do not retry a logout, and neither does
 	// Keycloak (ResourceAdminManager.java in its source).
 	if strings.HasSuffix(kind, "_logout") && outbox.ShouldRetry(resp, err) {
 		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
 	}
+
 	if err != nil {
 		status := http.StatusServiceUnavailable
 		if fault.Is(err, fault.Exhausted) {
@@ -99,11 +104,12 @@ func (v *visit) passOn(rest string) {
 		http.Error(v.Writer, "try again later", status)
 		return
 	}
+
 	for name, value := range resp.Header {
 		v.Writer.Header().Set(name, value)
 	}
 	v.Writer.WriteHeader(int(resp.Status))
-	_, _ = v.Writer.Write(resp.Body) // it fails only if the client has disconnected
+	_, _ = v.Writer.Write(resp.Body) // fails only if the client has disconnected
 }
 
 func (v *visit) askLeader(req *iapmeshv1.ServeProviderRequest) (*iapmeshv1.ServeProviderResponse, error) {

@@ -15,36 +15,37 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// This file is what the leader needs of identity providers. idpclient and idpevents do the work.
+// This file has the identity provider operations that the leader uses. They are thin wrappers around
+// idpclient and idpevents.
 
-// Check asks an identity provider whether users can sign in there, and returns what stands in the way, as
-// sentences for an administrator. hosts are those at which users may reach the sign-in host, with their
-// ports. It changes nothing, and takes as long as ctx.
+// Check tests whether users can sign in with an identity provider, and returns any problems as sentences for
+// an administrator. hosts lists the addresses at which users may reach the sign-in host, including ports.
+// Check has no side effects, and ctx limits how long it takes.
 func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string) []string {
 	return append(idpclient.Check(ctx, spec, hosts, ""), idpevents.Check(ctx, spec, "")...)
 }
 
-// CheckClient is Check for an OpenID Connect client alone. It also tries the client secret, unless that is
-// empty.
+// CheckClient is like Check, but tests only the OpenID Connect client. It also tests the client secret,
+// unless secret is empty.
 func CheckClient(ctx context.Context, spec *resource.IdentityProvider, hosts []string, secret string) []string {
 	return idpclient.Check(ctx, spec, hosts, secret)
 }
 
-// Refresher asks identity providers whether a sign-in still holds. The leader has one.
+// Refresher asks identity providers whether a sign-in is still valid. The leader uses it.
 type Refresher struct{ client *idpclient.Client }
 
 var _ signins.Provider = (*Refresher)(nil)
 
-// NewRefresher makes a Refresher.
+// NewRefresher returns a new Refresher.
 func NewRefresher(secrets secrets, logger *slog.Logger, now func() time.Time) *Refresher {
 	return &Refresher{idpclient.New(secrets, logger, now)}
 }
 
-// Check is the function Check, and also tries the secrets that the mesh sends.
+// Check is like the package-level Check, but also tests the secrets that the mesh sends to the provider.
 func (r *Refresher) Check(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
 ) []string {
-	secret, _ := r.client.OpenSecret(view, spec.OIDC.ClientSecret) // apply itself warns of a missing one
+	secret, _ := r.client.OpenSecret(view, spec.OIDC.ClientSecret) // apply already warns about a missing secret
 	polling, _ := r.client.OpenSecret(view, idpevents.PollSecret(spec.SharedSignals))
 	return append(idpclient.Check(ctx, spec, hosts, secret), idpevents.Check(ctx, spec, polling)...)
 }
@@ -61,7 +62,7 @@ func (r *Refresher) Revoke(ctx context.Context, view *state.View, subject, refre
 	return r.client.Revoke(ctx, view, subject, refreshToken)
 }
 
-// sessionEnder ends the sessions of the users whom a provider names; signins.SignIns is one.
+// sessionEnder ends the sessions of the users that a provider reports. signins.SignIns implements it.
 type sessionEnder interface {
 	EndSessions(ctx context.Context, provider string, who signins.Who, reason string) error
 	// Users returns the users who are signed in and have one of these names at the provider.
@@ -70,33 +71,34 @@ type sessionEnder interface {
 
 // ReportsConfig configures Reports. Fields are required unless their comment says otherwise.
 type ReportsConfig struct {
-	Refresher  *Refresher // has the providers and their secrets
+	Refresher  *Refresher // supplies the providers and their secrets
 	Views      views
 	SignIns    sessionEnder
 	Logger     *slog.Logger
-	Registerer prometheus.Registerer // nil: no metrics
+	Registerer prometheus.Registerer // if nil, no metrics are registered
 	Now        func() time.Time
-	Leading    func() bool // whether this node leads
+	Leading    func() bool // reports whether this node is the leader
 	// EndLateSignIns is signins.SignIns.EndLateSignIns. If it is nil, only known sign-ins end.
 	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 
-// Reports handles the reports of identity providers: that a user signed out there, or that an account was
-// disabled. The leader handles them; proxies forward them to it.
+// Reports handles events from identity providers, such as a user signing out or an account being disabled. It
+// runs on the leader, and proxies forward the events to it.
 type Reports struct {
 	ReportsConfig
 	events *idpevents.Reports
 }
 
-// NewReports makes Reports.
+// NewReports returns a new Reports.
 func NewReports(cfg ReportsConfig) *Reports {
 	return &Reports{cfg, idpevents.New(idpevents.Config{Client: cfg.Refresher.client, Views: cfg.Views,
 		SignIns: cfg.SignIns, Logger: cfg.Logger, Registerer: cfg.Registerer, Now: cfg.Now, Leading: cfg.Leading,
 		EndLateSignIns: cfg.EndLateSignIns})}
 }
 
-// Handle adds the paths of Reports, below /<provider>/.
+// Handle registers the report endpoints on mux, under /<provider>/.
 func (rs *Reports) Handle(mux *http.ServeMux) { rs.events.Handle(mux) }
 
-// Run polls the transmitters that have an endpoint_url for events while this node leads, until ctx ends.
+// Run polls for events from the shared signals transmitters that have an endpoint_url, while this node is the
+// leader. It returns when ctx is canceled.
 func (rs *Reports) Run(ctx context.Context) error { return rs.events.Run(ctx) }

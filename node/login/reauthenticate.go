@@ -15,13 +15,13 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// ErrReauthenticate says that the user was revoked, and that the provider has not shown an authentication
-// since.
+// ErrReauthenticate means that the user was revoked and the provider has not reported a newer authentication.
 var ErrReauthenticate = errors.New("the user was revoked, and has not authenticated since")
 
 var errNoAuthTime = errors.New("sends no auth_time")
 
-// ReauthenticationText tells a user why their sign-in has failed with ErrReauthenticate, and what to do.
+// ReauthenticationText returns the message that tells a user why their sign-in failed with ErrReauthenticate,
+// and what to do next.
 func ReauthenticationText(provider string, err error) string {
 	text := "An administrator has ended your sessions, so you must reauthenticate. " + provider
 	if errors.Is(err, errNoAuthTime) {
@@ -31,9 +31,9 @@ func ReauthenticationText(provider string, err error) string {
 	return text + " did not confirm that you did. Sign out at " + provider + ", then try again."
 }
 
-// checkAuthTime refuses an answer that may come from a session that the provider had before the user was
-// revoked, such as that of a lost laptop. The browser can remove max_age and prompt from the request, so only
-// the signed time counts, and an answer without one is refused.
+// checkAuthTime refuses a response that may come from a provider session that predates the user's revocation,
+// such as the session on a lost laptop. The browser can remove max_age and prompt from the request, so only
+// the signed auth_time is trusted, and a response without it is refused.
 func checkAuthTime(view *state.View, a attempt, found idpclient.Proof, now time.Time) error {
 	r := view.Keyring.Revocations[keyring.RevokeSubject][found.Who.Subject]
 	if !r.NeedsReauthentication(now) {
@@ -42,8 +42,9 @@ func checkAuthTime(view *state.View, a attempt, found idpclient.Proof, now time.
 	if spec := view.Config.Providers[a.Provider]; spec != nil && !spec.MustReauthenticate() {
 		return nil
 	}
+
 	revoked := r.At
-	if a.Prompt == idpclient.PromptReauthenticate { // providers count in whole seconds
+	if a.Prompt == idpclient.PromptReauthenticate { // providers report auth_time in whole seconds
 		revoked = revoked.Truncate(time.Second)
 	}
 	switch {
@@ -65,7 +66,8 @@ func (a account) refreshRefused(view *state.View, provider string) bool {
 		offline.Refused(view, provider, a.Session, time.Unix(a.Reauthenticated[provider], 0))
 }
 
-// reauthenticate asks the provider for the user's credentials, once. The second time it refuses the user.
+// reauthenticate sends the user back to the provider to enter their credentials. If attempt a was already a
+// reauthentication, it refuses the user instead.
 func (v *visit) reauthenticate(
 	b *boxes, p *idpclient.Provider, a attempt, why error,
 ) (result string, err error) {
@@ -82,8 +84,8 @@ func (v *visit) reauthenticate(
 	}
 }
 
-// Reauthenticate returns the question to ask after ErrReauthenticate. ok is false if q was that question
-// already: then the user is to be refused.
+// Reauthenticate returns the Question to use after ErrReauthenticate. ok is false if q was already a
+// reauthentication, in which case the caller must refuse the user.
 func (d *Direct) Reauthenticate(q Question) (next Question, ok bool) {
 	if q.Attempt.Prompt == idpclient.PromptReauthenticate {
 		return Question{}, false

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// recordSignIn returns once it is on disk that a session began on a host: at the sign-in host, by a provider,
-// or, at a route's host, by a ticket.
+// recordSignIn audits the start of a session on a host, and waits until the record is durable. A session
+// starts either at the sign-in host, through a provider, or at a route's host, through a ticket.
 func (v *visit) recordSignIn(s *session.Session, t web.Target, provider, by string) error {
 	r := v.NewRecord(audit.KindSignIn, audit.Allow, s.Identity, map[string]string{
 		"provider": provider, "by": by, "target": t.Host, "amr": strings.Join(s.Identity.AMR, " "),
@@ -30,11 +30,12 @@ func (v *visit) recordSignIn(s *session.Session, t web.Target, provider, by stri
 	return v.Record(r)
 }
 
-// recordBlocked is for a user who proved who they are, and may not sign in. It waits for the disk.
+// recordBlocked audits the refusal of a user who authenticated but is blocked. It waits until the record is
+// durable.
 func (v *visit) recordBlocked() error {
 	r := v.NewRecord(audit.KindSignIn, audit.Deny, v.Who, map[string]string{"provider": v.Provider})
 	if block := v.View.Keyring.BlockOf(&v.Who); block != nil && block.Value != v.Who.Subject {
-		r.Detail["blocked_account"] = block.Value // which has the same address
+		r.Detail["blocked_account"] = block.Value // another account with the same email address
 	}
 	r.Reason, r.Status = "an administrator has blocked this user", http.StatusForbidden
 	r.Detail[diag.DetailCause] = diag.CauseBlocked

@@ -25,33 +25,36 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Tokens are short, sign-ins last: a browser gets new tokens by its renewal cookie, which names the sign-in
-// that the leader keeps and proves that the browser may (docs/decisions/0033).
+// Tokens are short-lived, but sign-ins last much longer. A browser gets new tokens with its renewal cookie,
+// which identifies a sign-in stored by the leader and proves that the browser owns it (docs/decisions/0033).
 //
-// Without a refresh token, the browser revisits the provider. prompt=none would only add a round trip when
-// interaction is needed. Open connections continue, or users would ask for a longer session.recheck
-// everywhere.
+// Without a refresh token, the browser revisits the provider. Using prompt=none would only add a round trip
+// when interaction is needed. Open connections continue, because otherwise users would ask for a longer
+// session.recheck everywhere.
 
 const (
 	renewFor       = 5 * time.Second
-	renewedFor     = time.Minute      // how long the browser's other requests find a new token
-	renewAgain     = 30 * time.Second // after the leader did not answer
-	renewAgainSoon = 5 * time.Second  // the same, for a client that has no valid token
+	renewedFor     = time.Minute      // how long a new token is cached for the browser's other requests
+	renewAgain     = 30 * time.Second // retry delay after the leader did not respond
+	renewAgainSoon = 5 * time.Second  // retry delay for a client that has no valid token
 	maxRenewals    = 100_000
 	pruneRenewal   = time.Minute
 
-	// failoverWait is the total time for a renewal that needs the next leader. The CLI and Envoy wait 10 s.
+	// failoverWait limits the total time of a renewal that waits for a new leader. The CLI and Envoy time out
+	// after 10s.
 	failoverWait = 8 * time.Second
-	// renewAgainInFailover matches the Retry-After that the proxy sends if there is no leader by then.
+	// renewAgainInFailover matches the Retry-After that the proxy sends if there is still no leader after
+	// failoverWait.
 	renewAgainInFailover = time.Second
 
-	// Clients without evidence of a sign-in leave room for the others.
+	// maxAnonymousRenewals limits clients without evidence of a sign-in, to leave room for clients that have
+	// it.
 	maxAnonymousRenewals = maxRenewals * 3 / 4
 )
 
-// leader keeps sign-ins, renews their sessions and ends them: MeshService.
+// leader is the part of the leader's MeshService that stores sign-ins, renews their sessions and ends them.
 type leader interface {
-	// EndSession ends a session in every region. The token is the session's own, if the browser still has it.
+	// EndSession ends a session in every region. token is the session's token, if the browser still has it.
 	EndSession(ctx context.Context, sessionID, subject, token string) error
 	KeepSignIn(ctx context.Context, in *iapmeshv1.SignIn) error
 	RenewSession(ctx context.Context, sessionID, host, secret string) (*iapmeshv1.RenewSessionResponse, error)
@@ -59,8 +62,8 @@ type leader interface {
 		error)
 }
 
-// keep gives the browser its renewal cookie, and the leader the sign-in. The user does not wait for the
-// leader: without one, people can still sign in.
+// storeSignIn queues the sign-in for the leader and sets the browser's renewal cookie. It does not wait for
+// the leader, so users can sign in while there is none.
 func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) error {
 	in := &iapmeshv1.SignIn{
 		SessionId: s.ID, RenewalKey: v.renewal, Identity: signins.IdentityProto(s.Identity),
@@ -79,8 +82,9 @@ func (v *visit) keep(s *session.Session, found idpclient.Proof, browser string) 
 	return nil
 }
 
-// renewalFor returns the secret of the renewal cookie on another host, and the binding of that host's token.
-// The cookie of the sign-in host has the key; without that cookie, the secret is empty.
+// renewalFor returns the secret for another host's renewal cookie, and the binding for that host's token. The
+// secret is derived from the key in the sign-in host's renewal cookie, and is empty if that cookie is
+// missing.
 func (v *visit) renewalFor(s *session.Session, host string) (secret string, bound offline.Binding) {
 	key := v.renewal
 	if id, own := session.ReadRenewal(v.HTTP); key == "" && id == s.ID {
@@ -90,13 +94,13 @@ func (v *visit) renewalFor(s *session.Session, host string) (secret string, boun
 		secret = signins.RenewalSecret(key, host)
 	}
 
-	if !s.Binding.Matches(key) { // otherwise, the thief of a token could bind it to a key of their own
+	if !s.Binding.Matches(key) { // otherwise an attacker could bind a stolen token to their own key
 		return secret, offline.Binding{Provisional: s.Binding.Provisional}
 	}
 	return secret, s.Binding.ForSecret(secret)
 }
 
-// Run delivers the outbox to the leader, and retries failing identity providers, until ctx ends.
+// Run delivers the outbox to the leader and retries failing identity providers, until ctx is canceled.
 func (l *Login) Run(ctx context.Context) error {
 	defer l.renewals.calls.Wait()
 	var workers errgroup.Group
@@ -113,8 +117,8 @@ func (l *Login) checkOutbox(s *session.Session) error {
 	return nil
 }
 
-// mint makes a new token for an existing session. Other proxies would accept a token that is minted after a
-// sign-out which they do not know of yet.
+// mint issues a new token for an existing session, unless a sign-out for it is queued. Other proxies do not
+// know of a queued sign-out yet, so they would accept the token.
 func (l *Login) mint(view *state.View, g session.Grant) (string, *session.Session, error) {
 	s := &session.Session{ID: g.ID, Identity: g.Identity, Consent: g.Consent, Open: g.Open}
 	if err := l.checkOutbox(s); err != nil {
@@ -123,10 +127,10 @@ func (l *Login) mint(view *state.View, g session.Grant) (string, *session.Sessio
 	return l.cfg.Minter.Mint(view, g)
 }
 
-// renewals are those of all browsers, by cookie and host.
+// renewals tracks the pending and recent renewals of all clients, keyed by renewal cookie and host.
 type renewals struct {
 	calls      sync.WaitGroup
-	unanswered atomic.Bool // the last call to the leader got no answer
+	unanswered atomic.Bool // the last call to the leader got no response
 
 	mu     sync.Mutex
 	of     map[renewing]*renewal // guarded by mu
@@ -135,18 +139,18 @@ type renewals struct {
 
 type renewal struct {
 	*session.Renewal
-	until time.Time // then it is forgotten; zero while it is under way; guarded by renewals.mu
-	kid   string    // the key that signed its token; empty without a token; guarded by renewals.mu
+	until time.Time // when the entry expires; zero while in progress; guarded by renewals.mu
+	kid   string    // ID of the key that signed the token, if any; guarded by renewals.mu
 	// proofKey is the leader's offline.ProofKey for the sign-in. Read it only after the renewal has finished.
 	proofKey []byte
 
 	who         *identity.Identity // nil without a session; guarded by renewals.mu
-	namedGroups string             // the digest of the named groups when it began; guarded by renewals.mu
+	namedGroups string             // digest of the groups that policies named; guarded by renewals.mu
 }
 
-// Renew begins a renewal, or returns the one that another request of this browser has begun. have is the
-// session whose token is about to end; nil if there is none any more. It returns nil if the browser has no
-// renewal cookie.
+// Renew starts a renewal, or returns the renewal that another request from this browser has already started.
+// have is the session whose token is about to expire, or nil if it has expired. Renew returns nil if the
+// browser has no renewal cookie.
 func (l *Login) Renew(
 	view *state.View, host string, r *http.Request, have *session.Session,
 ) *session.Renewal {
@@ -164,8 +168,8 @@ func (l *Login) Renew(
 	return n // without a renewal, the browser signs in again
 }
 
-// RenewOpen is Renew for a call that was admitted with have, and whose client has no renewal cookie. The
-// renewal has only a session, and never a token.
+// RenewOpen is like Renew, but for an open call that was admitted with the session have and whose client has
+// no renewal cookie. The renewal yields only a session, never a token.
 func (l *Login) RenewOpen(
 	view *state.View, host string, r *http.Request, have *session.Session,
 ) *session.Renewal {
@@ -175,23 +179,23 @@ func (l *Login) RenewOpen(
 	n, err := l.beginRenewal(r, view, renewing{host: host, id: have.ID, consent: have.Consent, open: true},
 		evidence{session: have, valid: true})
 	if err != nil {
-		return nil // the call ends
+		return nil // without a renewal, the call is closed
 	}
 	return n.Renewal
 }
 
-// renewing says what a renewal is for. All requests with the same share it.
+// renewalID identifies a renewal. Requests with the same renewalID share one renewal.
 type renewing struct {
 	host, id, secret string
-	consent          string // of the calls that are open
-	open             bool   // it is for calls that are open, and has no secret
-	proven           bool   // a request without this evidence must not share the result
+	consent          string // the consent ID of the open calls
+	open             bool   // the renewal is for open calls, and has no secret
+	proven           bool   // see evidence.proven; unproven requests must not share the result
 }
 
 // errRenewalLimit is the error for an address from which too many renewals have failed.
 var errRenewalLimit = fault.New(fault.Exhausted, "too many renewals from this address have failed")
 
-// renewBy is Renew for a sign-in that the caller names.
+// renewBy is like Renew, but takes the session ID and renewal secret as arguments.
 func (l *Login) renewBy(
 	r *http.Request, view *state.View, host, id, secret string, have *session.Session,
 ) (*session.Renewal, error) {
@@ -203,9 +207,9 @@ func (l *Login) renewBy(
 	return n.Renewal, nil
 }
 
-// admitRenewal limits failed renewals, because anybody can make one up. A client with evidence of its sign-in
-// has its own limit, which strangers at the same address cannot use up. finish is nil if the limit is
-// reached.
+// admitRenewal rate-limits failed renewals, because anyone can send a bogus renewal cookie. A client with
+// evidence of its sign-in has its own limit, which other clients at the same address cannot exhaust. finish
+// is nil if the limit is reached.
 func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (finish func(error)) {
 	source := ratelimit.Network(l.cfg.ClientIP(r, view)).String()
 	if e.session == nil {
@@ -225,7 +229,9 @@ func (l *Login) admitRenewal(r *http.Request, view *state.View, e evidence) (fin
 
 func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e evidence) (*renewal, error) {
 	key.proven = e.proven
-	if err := l.checkOutbox(&session.Session{ID: key.id}); err != nil { // a cached renewal has a token
+	// Check the outbox first, because a cached renewal may hold a token for a session that has since signed
+	// out.
+	if err := l.checkOutbox(&session.Session{ID: key.id}); err != nil {
 		return nil, err
 	}
 
@@ -250,7 +256,7 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 
 	n := &renewal{Renewal: session.NewRenewal()}
 	l.renewals.of[key] = n
-	ctx := context.WithoutCancel(r.Context()) // it is all requests' that come meanwhile
+	ctx := context.WithoutCancel(r.Context()) // later requests share this renewal
 	l.renewals.calls.Go(func() {
 		answer := l.checkSignIn(ctx, view, key, e)
 		n.proofKey = answer.resp.GetProofKey()
@@ -272,6 +278,7 @@ func (l *Login) beginRenewal(r *http.Request, view *state.View, key renewing, e 
 		case s != nil && answer.resp.GetUnchecked() && stalegroups.Outdated(view, &s.Identity):
 			lasts = renewAgainSoon // the leader may have read the groups by then
 		}
+
 		l.renewals.mu.Lock()
 		n.until = l.cfg.Now().Add(lasts)
 		if s != nil {
@@ -297,10 +304,10 @@ func (n *renewal) keyIsRevoked(view *state.View) bool {
 type leaderAnswer struct {
 	resp      *iapmeshv1.RenewSessionResponse
 	err       error
-	skipCheck bool // there is no answer, and maySkipCheck allows a renewal without one
+	skipCheck bool // the leader did not respond, and maySkipCheck allows an offline renewal
 }
 
-// checkSignIn asks the leader about a sign-in. If the leader does not answer and the sign-in cannot continue
+// checkSignIn asks the leader about a sign-in. If the leader does not respond and the sign-in cannot continue
 // unchecked, it waits for the next leader.
 func (l *Login) checkSignIn(ctx context.Context, view *state.View, key renewing, e evidence) leaderAnswer {
 	deadline := time.Now().Add(failoverWait)
@@ -325,7 +332,8 @@ func (l *Login) awaitsFailover(e evidence) bool {
 	return offline.MayBeFailover(l.cfg.Age()) && (!e.valid || e.session.Ending(l.cfg.Now()))
 }
 
-// renew makes the token that the leader allows or, if the leader has not answered, that the evidence allows.
+// renew mints a token from the leader's response or, if the leader did not respond, from the client's
+// evidence.
 func (l *Login) renew(
 	view *state.View, key renewing, e evidence, answer leaderAnswer,
 ) (string, *session.Session, error) {
@@ -395,7 +403,8 @@ func (l *Login) askLeaderUntil(
 	}
 	l.renewals.unanswered.Store(fault.Is(err, fault.Unavailable))
 
-	// After an outage, a renewal can overtake its sign-in. The leader then says that the sign-in has ended.
+	// After an outage, a renewal can reach the leader before its sign-in does. The leader then reports that the
+	// sign-in has ended.
 	if !fault.Is(err, fault.Unauthenticated) {
 		return resp, err
 	}

@@ -14,15 +14,15 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-// SAML providers answer with a form that the browser sends to pathCallback. Browsers send no SameSite=Lax
-// cookies with a form from another site, so the cookie of an attempt at a SAML provider is SameSite=None
+// SAML providers respond with a form that the browser posts to pathCallback. Browsers do not send
+// SameSite=Lax cookies with a cross-site POST, so the attempt cookie for a SAML provider is SameSite=None
 // (docs/decisions/0034).
 
 func (v *visit) samlMesh() (saml.Mesh, error) {
 	return v.client.SAMLMesh(v.View, v.Port)
 }
 
-// describe serves the mesh's SAML metadata at /.iapmesh/saml.
+// serveSAMLMetadata serves the mesh's SAML metadata at /.iapmesh/saml.
 func (v *visit) describe() error {
 	m, err := v.samlMesh()
 	if err != nil {
@@ -36,7 +36,7 @@ func (v *visit) describe() error {
 	h.Set(page.ResponseHeader, "saml_metadata")
 	h.Set("Content-Type", "application/samlmetadata+xml")
 	h.Set("X-Content-Type-Options", "nosniff")
-	_, _ = v.Writer.Write(body) // it fails only if the client has disconnected
+	_, _ = v.Writer.Write(body) // fails only if the client has disconnected
 	return nil
 }
 
@@ -62,7 +62,7 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 	if err != nil {
 		return err
 	}
-	// The state is only the attempt's id: SAML allows providers to return no more than 80 bytes.
+	// The state holds only the attempt's ID, because SAML limits RelayState to 80 bytes.
 	to, form, err := m.SignIn(p.SAML, p.SAMLRequest(v.View, a.asked(), id))
 	switch {
 	case err != nil:
@@ -75,7 +75,7 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 	return nil
 }
 
-// answered handles the answer of a SAML provider: POST /.iapmesh/callback.
+// samlCallback handles a SAML provider's response, which is posted to /.iapmesh/callback.
 func (v *visit) answered() error {
 	// The limit allows for escaped characters.
 	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer)
@@ -93,7 +93,7 @@ func (v *visit) answered() error {
 	return v.callback(url.Values{"state": {id}, "code": {answer}})
 }
 
-// mayBeOpen reports whether the cookie of an attempt has not expired yet.
+// mayBeOpen reports whether an attempt ID is valid and recent enough that its cookie has not expired.
 func (v *visit) mayBeOpen(id string) bool {
 	if !validAttemptID(id) {
 		return false
@@ -102,11 +102,12 @@ func (v *visit) mayBeOpen(id string) bool {
 	return err == nil && v.cfg.Now().Unix()-began <= int64(attemptLife/time.Second)
 }
 
-// askInstead handles an answer to no open attempt: the user began the sign-in at the provider, or it took too
-// long. An attacker could send a browser here with an answer for the attacker's account, so the answer is not
-// used. Instead a new attempt begins, which the provider answers at once because the user is signed in there.
+// restartSAML handles a SAML response that matches no pending attempt, because the sign-in was IdP-initiated
+// or took too long. An attacker could send a browser here with a response for the attacker's account, so the
+// response is not used. Instead, a new attempt starts, which completes immediately because the user is signed
+// in at the provider.
 func (v *visit) askInstead(answer, relayState string) {
-	// At the provider, administrators can configure a RelayState: the address of the application to open.
+	// Administrators can configure the provider to send the URL of the application to open as the RelayState.
 	if t, err := web.ParseReturn(v.Host, relayState); err == nil && t.Host != v.Host {
 		if _, _, err := t.Route(v.View); err == nil {
 			v.Redirect("sign_in", t.URL(v.Port))
@@ -120,8 +121,8 @@ func (v *visit) askInstead(answer, relayState string) {
 	v.Redirect("sign_in", v.SignInURL(web.PathSignIn, query))
 }
 
-// samlProvider returns the name of the provider with this entity ID. It is empty if there is none, or
-// several, because the metadata of one provider can claim the entity ID of another.
+// samlProvider returns the name of the provider with this entity ID. It returns "" if no provider or more
+// than one matches, because one provider's metadata can claim another's entity ID.
 func (v *visit) samlProvider(entityID string) (found string) {
 	for name, spec := range v.View.Config.Providers {
 		if entityID == "" || !spec.UsesSAML() {

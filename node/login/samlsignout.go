@@ -17,15 +17,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-const maxSignOutForm = 256 << 10 // bytes; package saml limits the message in it
+const maxSignOutForm = 256 << 10 // in bytes; package saml limits the message itself
 
-// endSAML returns the address at which the browser signs out at a SAML provider, or the form if it takes only
-// forms. Both are empty if the provider cannot sign users out.
+// endSAML returns the URL that signs the browser out at a SAML provider, or a form if the provider accepts
+// only POST. Both are empty if the provider does not support sign-out.
 func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml.Form) {
 	var session saml.Session
 	m, err := v.samlMesh()
 	if err == nil {
-		err = json.Unmarshal([]byte(a.IDToken), &session) // an error if it did not fit into the cookie
+		err = json.Unmarshal([]byte(a.IDToken), &session) // fails if the session did not fit in the cookie
 	}
 	if err == nil {
 		to, err = m.End(p.SAML, session, "_"+a.State, a.State)
@@ -40,9 +40,9 @@ func (v *visit) endSAML(p *idpclient.Provider, a account) (to string, form *saml
 	return to, form
 }
 
-// leftSAML handles /.iapmesh/saml/sign_out. SAML providers send browsers here after a sign-out that began in
-// the mesh, and to continue one that began at the provider. A form from another site comes without cookies,
-// so the redirect leads to the page that needs them.
+// samlSignOut serves /.iapmesh/saml/sign_out. SAML providers send browsers here to finish a sign-out that
+// started in the mesh, or to continue a sign-out that started at the provider. A cross-site POST carries no
+// cookies, so the handler redirects to the page that needs them.
 func (v *visit) leftSAML() error {
 	asked := v.HTTP.URL.Query()
 	if v.HTTP.Method == http.MethodPost {
@@ -69,19 +69,21 @@ func signOutFailure(err error) web.Failure {
 		Links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 }
 
-// passOnSignOut forwards a SAML provider's request to end sessions to the leader, and sends the browser back
-// to the provider.
+// forwardSignOut forwards a SAML provider's logout request to the leader, and sends the browser back to the
+// provider.
 func (v *visit) passOnSignOut(asked url.Values) error {
 	failed := signOutFailure(nil)
 	if !v.mayAskLeader() {
 		failed.Kind, failed.Err = fault.Exhausted, fault.New(fault.Exhausted, "too many requests from this address")
 		return failed
 	}
+
 	name := v.samlProvider(saml.SignOutIssuer(asked.Get("SAMLRequest")))
 	if name == "" {
 		failed.Err = fault.New(fault.Invalid, "saml: the request to sign out is from no known provider")
 		return failed
 	}
+
 	req := &iapmeshv1.ServeProviderRequest{Method: http.MethodGet, Uri: "/" + name + idpevents.PathSAMLSignOut,
 		Header: map[string]string{idpevents.HeaderPort: v.Port}}
 	own := samlAccount(v, name)
@@ -92,8 +94,9 @@ func (v *visit) passOnSignOut(asked url.Values) error {
 		req.Method, req.Body = http.MethodPost, []byte(asked.Encode())
 		req.Header["Content-Type"] = "application/x-www-form-urlencoded"
 	} else {
-		req.Uri += "?" + v.HTTP.URL.RawQuery // as it is signed
+		req.Uri += "?" + v.HTTP.URL.RawQuery // unmodified, because the query is signed
 	}
+
 	resp, err := v.askLeader(req)
 	if outbox.ShouldRetry(resp, err) {
 		v.cfg.Outbox.RetryLogout(v.HTTP.Context(), req)
@@ -162,7 +165,7 @@ func samlAccount(v *visit, provider string) account {
 	if last.Provider != provider {
 		own = account{}
 		name := logoutCookiePrefix + provider
-		_ = b.openJSON(sealedAccount, name, cookieValue(v.HTTP, name), &own) // it stays zero
+		_ = b.openJSON(sealedAccount, name, cookieValue(v.HTTP, name), &own) // own stays zero on error
 	}
 
 	s, err := v.Identify(session.ReadCookie(v.HTTP))

@@ -9,9 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// keepSharedToken gives the leader the refresh token of a sign-in that has failed, if that token has replaced
-// the token of the user's other sign-ins (docs/decisions/0123). Without a renewal key, the message creates
-// no sign-in.
+// keepSharedToken sends the refresh token of a failed sign-in to the leader, if that token has replaced the
+// token of the user's other sign-ins (docs/decisions/0123). The message has no renewal key, so it creates no
+// sign-in.
 //
 // The console and admin login do not need this, because they never request offline_access.
 func (v *visit) keepSharedToken(p *idpclient.Provider, found idpclient.Proof) {

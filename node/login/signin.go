@@ -20,7 +20,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// begin sends the browser to the sign-in host, which will send it back to t, which belongs to route.
+// begin redirects the browser to the sign-in host, which will send it back to t, a target of route.
 func (v *visit) begin(t web.Target, route *resource.Route, w wish) error {
 	if err := v.View.Keyring.Closed(); err != nil {
 		return web.Restored(err)
@@ -28,15 +28,18 @@ func (v *visit) begin(t web.Target, route *resource.Route, w wish) error {
 	if len(t.URI) > cookies.MaxAddress {
 		return v.tooLong(t, route)
 	}
+
 	asked := v.keepAddress(t, route)
 	if _, _, err := asked.target().Route(v.View); err != nil {
 		return web.Failure{Kind: fault.KindOf(err), Title: "There is no sign-in at this address",
 			Text: "No application at this address uses sign-in.", Err: err}
 	}
+
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
 	}
+
 	asked.State, asked.Expires = stateHash(t.Host, v.state()), v.cfg.Now().Add(attemptLife).Unix()
 	asked.Other, asked.StepUp = w.other, w.stepUp.String()
 	sealed, err := b.sealJSON(sealedRequest, "", asked)
@@ -47,18 +50,20 @@ func (v *visit) begin(t web.Target, route *resource.Route, w wish) error {
 	return nil
 }
 
-// signInHere is /.iapmesh/sign_in on a route's host: a link, perhaps of another proxy, that names where to
-// return to.
+// signInHere serves /.iapmesh/sign_in on a route's host. The rd parameter specifies the return URL. The link
+// may come from another proxy.
 func (v *visit) signInHere() error {
 	w, err := v.readWish()
 	if err != nil {
 		return err
 	}
+
 	address := cmp.Or(v.HTTP.URL.Query().Get("rd"), "/")
 	t, err := web.ParseReturn(v.Host, web.EscapeQuery(address))
 	if errors.Is(err, web.ErrTooLong) {
 		return v.linkTooLong(address)
 	}
+
 	var route *resource.Route
 	if err == nil {
 		route, _, err = t.Route(v.View)
@@ -78,15 +83,18 @@ func (v *visit) signInHere() error {
 	return nil
 }
 
-// signIn is /.iapmesh/sign_in on the sign-in host.
+// signIn serves /.iapmesh/sign_in on the sign-in host. It reuses the browser's session if possible, and
+// otherwise sends the browser to a provider.
 func (v *visit) signIn() error {
 	if err := v.View.Keyring.Closed(); err != nil {
 		return web.Restored(err)
 	}
+
 	query := v.HTTP.URL.Query()
 	if query.Has("rd") && !query.Has("request") {
 		return v.signInHere()
 	}
+
 	b, err := v.boxes(v.View)
 	if err != nil {
 		return err
@@ -95,6 +103,7 @@ func (v *visit) signIn() error {
 	if err != nil {
 		return err
 	}
+
 	asked := request{Target: target{Host: v.Settings.SignInHost, URI: web.PathRoutes},
 		Other: w.other, StepUp: w.stepUp.String()}
 	if sealed := query.Get("request"); sealed != "" {
@@ -108,12 +117,14 @@ func (v *visit) signIn() error {
 				Links: []page.Link{{Text: "Start the sign-in again", URL: asked.target().URL(v.Port)}}}
 		}
 	}
+
 	v.Aim, asked.Fragment = asked.target(), query.Get(paramFragment) == fragmentSaved
 	route, candidates, err := asked.target().Route(v.View)
 	if err != nil {
 		return web.Failure{Kind: fault.NotFound, Title: "This application no longer exists",
 			Text: "It was removed, or no longer requires sign-in.", Err: err, Links: v.PortalLink()}
 	}
+
 	choice := query.Get("provider")
 	s, err := v.OwnSession(asked.target())
 	if err != nil {
@@ -125,6 +136,7 @@ func (v *visit) signIn() error {
 	} else {
 		s = nil
 	}
+
 	if s != nil && v.suffices(s, asked) && !v.wantsNewSignIn(b, s, asked.target()) {
 		if route == nil {
 			v.Redirect("sign_in", asked.target().URL(v.Port))
@@ -133,19 +145,22 @@ func (v *visit) signIn() error {
 		v.metrics.signIns.WithLabelValues(s.Identity.Provider(), "reused").Inc()
 		return v.handOver(b, s, asked)
 	}
+
 	if asked.target().Path() == web.PathTogether {
-		// nobody asked for this host: its provider is not worth a question
+		// The user did not ask for this host, so skip it rather than prompt for a sign-in with its provider.
 		v.Redirect("sign_in", v.onward(asked.target()))
 		return nil
 	}
 	if route != nil && v.saveFragment(asked.target(), query) {
 		return nil
 	}
+
 	last := v.account(b)
 	choose := asked.Other || v.hasLeft(last)
 	if choice == "" && !choose && !asked.stepUp().IsZero() && slices.Contains(candidates, last.Provider) {
 		choice = last.Provider
 	}
+
 	switch {
 	case choice != "" && !slices.Contains(candidates, choice):
 		return web.Failure{Kind: fault.Invalid, Title: "This application does not accept this identity provider"}
@@ -162,8 +177,8 @@ func (v *visit) signIn() error {
 	return nil
 }
 
-// suffices reports whether the session of the sign-in host may be used for a request. A step-up never uses it,
-// so that whoever has stolen an older cookie gains nothing.
+// suffices reports whether the sign-in host's session can be reused for a request. A step-up never reuses it,
+// so that an attacker who has stolen an older cookie gains nothing.
 func (v *visit) suffices(s *session.Session, asked request) bool {
 	return asked.stepUp().IsZero() && (s.Identity.Device == nil || v.takesDevice(asked.target())) &&
 		!v.NeedsGroups(v.View, s, asked.Target.Host) && !v.MustCheck(s)
@@ -175,7 +190,7 @@ func (v *visit) wantsNewSignIn(b *boxes, s *session.Session, t web.Target) bool 
 		t.Host == v.Host && t.Path() == PathCommandLine && v.tooOldForCLI(s, false)
 }
 
-// signInAnew sends the browser to a provider, by way of device_url if its device is to be checked.
+// newSignIn sends the browser to a provider, via device_url if its device must be checked.
 func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool) error {
 	switch {
 	case v.wantsDevice(asked):
@@ -190,7 +205,7 @@ func (v *visit) signInAnew(b *boxes, provider string, asked request, choose bool
 	}
 }
 
-// choose shows the providers that the target takes.
+// choose shows a page that lets the user pick one of the providers that the target accepts.
 func (v *visit) choose(candidates []string, asked url.Values) {
 	m := page.Message{Title: "How do you want to sign in?"}
 	for _, name := range candidates {
@@ -205,8 +220,8 @@ func (v *visit) choose(candidates []string, asked url.Values) {
 	m.Write(v.Writer, http.StatusOK, "sign_in_choose")
 }
 
-// toProvider sends the browser to an identity provider, which lets the user choose an account if choose says
-// so.
+// toProvider sends the browser to an identity provider. If choose is set, the provider shows its account
+// picker.
 func (v *visit) toProvider(b *boxes, name string, asked request, choose bool) error {
 	spec := v.View.Config.Providers[name]
 	if spec == nil {
@@ -232,6 +247,7 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 		Nonce:    newAttemptID(now),
 		Redirect: v.SignInURL(pathCallback, nil), Began: now.Unix(), Prompt: prompt, Offline: p.Offline,
 	}
+
 	sent := http.SameSiteLaxMode
 	if p.SAML != nil {
 		sent = http.SameSiteNoneMode
@@ -242,6 +258,7 @@ func (v *visit) askProvider(b *boxes, p *idpclient.Provider, asked request, prom
 	if err := v.writeAttempt(b, id, a, sent); err != nil {
 		return err
 	}
+
 	if p.SAML != nil {
 		return v.askSAML(p, id, a)
 	}
@@ -261,7 +278,8 @@ func (v *visit) providerDown(name string, err error) error {
 	}
 }
 
-// retryQuery keeps what was asked of the sign-in page; a callback's query is used up.
+// retryQuery returns the query for retrying a request to the sign-in page. It returns "" for other requests,
+// because a callback's query cannot be reused.
 func retryQuery(r *http.Request) string {
 	if r.URL.Path != web.PathSignIn {
 		return ""

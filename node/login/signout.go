@@ -22,19 +22,19 @@ const endFor = 5 * time.Second
 
 const notSignedOut = "You have not been signed out yet. To end your sessions, sign out below."
 
-// signOutNote goes from the host on which a user signed out to the sign-in host, whose cookie goes too. It is
-// sealed, so that nobody can sign a user out by a link.
+// signOutNote is sent from the host where a user signed out to the sign-in host, so that its cookie is
+// cleared too. It is encrypted, so that a forged link cannot sign a user out.
 type signOutNote struct {
 	Session string `json:"s"`
 	At      int64  `json:"t"`
 	Admin   bool   `json:"a,omitempty"` // the user has a console role
-	// Subject and Email let the records of the user's other sessions have the email address.
+	// Subject and Email supply the email address for the audit records of the user's other sessions.
 	Subject string `json:"u,omitempty"`
 	Email   string `json:"m,omitempty"`
 	signOutStatus
 	// Renewal replaces Session if the browser had only a renewal cookie, which the host could not verify.
 	Renewal *renewalClaim `json:"r,omitempty"`
-	// renewalQueued says that the outbox has a sign-out for Renewal. It is not sent to the sign-in host.
+	// renewalQueued is true if the outbox has a sign-out for Renewal. It is not sent to the sign-in host.
 	renewalQueued bool
 }
 
@@ -45,10 +45,10 @@ type renewalClaim struct {
 	Secret  string `json:"k"`
 }
 
-// signOutStatus is an outbox.Result as notes and cookies store it.
+// signOutStatus is the form in which an outbox.Result is stored in sign-out notes and cookies.
 type signOutStatus struct {
-	Ended  bool `json:"e,omitempty"` // in every region
-	Queued bool `json:"q,omitempty"` // in an outbox
+	Ended  bool `json:"e,omitempty"` // the sign-out took effect in every region
+	Queued bool `json:"q,omitempty"` // the sign-out is waiting in an outbox
 }
 
 func statusOf(r outbox.Result) signOutStatus {
@@ -58,9 +58,9 @@ func statusOf(r outbox.Result) signOutStatus {
 var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out{{end}}
 {{define "body"}}<h1>Sign out?</h1>
 {{if .Name}}<p>You are signed in as <strong>{{.Name}}</strong>.</p>{{end}}<p>This ends your session on every application, in every region, and at your identity provider if it supports sign-out.</p>
-<form method="post" action="`+PathSignOut+`"><button>Sign out</button></form>{{end}}`) // never written
+<form method="post" action="`+PathSignOut+`"><button>Sign out</button></form>{{end}}`) // read-only
 
-// confirmSignOut shows the form: a link must not sign anybody out.
+// confirmSignOut shows the sign-out form, because merely following a link must not sign a user out.
 func (v *visit) confirmSignOut() {
 	// Without a cookie, this host cannot tell which sessions to end. The sign-in host can.
 	renewal, _ := session.ReadRenewal(v.HTTP)
@@ -73,7 +73,7 @@ func (v *visit) confirmSignOut() {
 	if s, err := v.Identify(session.ReadCookie(v.HTTP)); err == nil {
 		name = cmp.Or(s.Identity.Email, s.Identity.Subject)
 	}
-	// The answer to the form leads on to the sign-in host.
+	// Allow the sign-in host as a form target too, because submitting the form redirects there.
 	signOutPage().Write(v.Writer, http.StatusOK, "sign_out", struct{ Name string }{name}, "'self'",
 		"https://"+v.Settings.SignInHost+v.Port)
 }
@@ -85,6 +85,7 @@ func (v *visit) signOut() error {
 		return web.Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
 			Text: "Use the form on this page to sign out.", Links: []page.Link{{Text: "Sign out", URL: PathSignOut}}}
 	}
+
 	b, boxErr := v.boxes(v.View)
 	left, found := v.endOwnSession(b)
 	session.ClearCookie(v.Writer, v.HTTP)
@@ -107,6 +108,7 @@ func (v *visit) signOut() error {
 			query.Set("note", note)
 		}
 	}
+
 	code := "signed_out"
 	if !left.Ended {
 		code = SignedOutHere
@@ -115,15 +117,16 @@ func (v *visit) signOut() error {
 	return nil
 }
 
-// endOwnSession ends the session that the request's cookies prove, and reports whether they name one.
+// endOwnSession ends the session that the request's cookies authenticate, and reports whether the cookies
+// identify a session.
 func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 	token := session.ReadCookie(v.HTTP)
 	s, tokenErr := v.Identify(token)
 	var renewErr error
-	if tokenErr != nil { // its token has expired, but connections may outlast that
+	if tokenErr != nil { // the token has expired, but open connections may outlive it
 		s, renewErr = v.renewable()
 	}
-	if s == nil && v.Host == v.Settings.SignInHost { // or another host has one
+	if s == nil && v.Host == v.Settings.SignInHost { // another host may still have a session
 		s = v.account(b).signIn()
 	}
 
@@ -157,7 +160,8 @@ func (v *visit) endOwnSession(b *boxes) (note signOutNote, found bool) {
 	return note, true
 }
 
-// renewable returns the session that the request's renewal cookie proves. Both are nil if there is no cookie.
+// renewable returns the session that the request's renewal cookie authenticates. It returns nil, nil if there
+// is no such cookie.
 func (v *visit) renewable() (*session.Session, error) {
 	id, secret := session.ReadRenewal(v.HTTP)
 	if id == "" {
@@ -171,11 +175,12 @@ func (v *visit) renewable() (*session.Session, error) {
 	return s, err
 }
 
-// SignedOutHere names, in page.ResponseHeader, a sign-out of which the other regions could not be told.
+// SignedOutHere is the value of page.ResponseHeader for a sign-out that could not be delivered to the other
+// regions.
 const SignedOutHere = "signed_out_here"
 
-// end signs sessions out and records that. It waits for the leader for at most timeout, and leaves the rest
-// to the outbox.
+// end signs sessions out and audits each sign-out. It waits up to timeout for the leader, and leaves
+// undelivered sign-outs in the outbox.
 func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOutStatus {
 	ctx, cancel := context.WithTimeout(v.HTTP.Context(), timeout)
 	defer cancel()
@@ -191,8 +196,9 @@ func (v *visit) end(timeout time.Duration, sessions ...*session.Session) signOut
 	return statusOf(worst)
 }
 
-// signedOut is /.iapmesh/sign_out/complete on the sign-in host. Anybody can lead a browser here: without the
-// note of a sign-out of this very browser, or the provider's word on one, it ends nothing.
+// signedOut serves /.iapmesh/sign_out/complete on the sign-in host. Anyone can send a browser here, so it
+// ends nothing unless the request has a signOutNote for this browser or the provider's confirmation of a
+// sign-out.
 func (v *visit) signedOut() {
 	var note signOutNote
 	b, err := v.boxes(v.View)
@@ -200,6 +206,7 @@ func (v *visit) signedOut() {
 		err = b.openJSON(sealedSignOut, "", v.HTTP.URL.Query().Get("note"), &note)
 	}
 	valid := err == nil && v.cfg.Now().Unix()-note.At <= int64(attemptLife/time.Second)
+
 	own, err := v.Identify(session.ReadCookie(v.HTTP))
 	last := v.account(b)
 	if valid && v.holdsKeyOf(note.Renewal) {
@@ -212,14 +219,16 @@ func (v *visit) signedOut() {
 		note.signOutStatus = v.endOthers(last, note)
 		last.Session, last.Earlier, last.Others = note.Session, nil, nil
 	}
+
 	if err != nil || own == nil || valid && own.ID == note.Session {
 		session.ClearCookie(v.Writer, v.HTTP)
 		own = nil
 	}
+
 	m := page.Message{Title: "You are signed out",
 		Button: page.Link{Text: "Sign in again", URL: v.SignInURL(web.PathSignIn, nil)}}
 	switch {
-	case own != nil: // of another sign-in, or whoever sent the user here could not prove a sign-out
+	case own != nil: // the session belongs to another sign-in, or there is no proof of a sign-out
 		m.Title, m.Text = "You are still signed in here", []string{"You have another session on " + v.Host + "."}
 		if !valid {
 			m.Alert, m.Text = notSignedOut, nil
@@ -244,7 +253,8 @@ func (v *visit) signedOut() {
 	last.Admin = last.Admin || valid && note.Admin
 	v.consoleNotice(last.Admin).addTo(&m)
 	if last.Session == "" && !valid && len(v.Settings.Console.Hosts) > 0 {
-		// This browser may have opened only the console, but strangers must not learn the console's address.
+		// This browser may have used only the console, but unauthenticated visitors must not learn the console's
+		// URL.
 		m.Text = append(m.Text, "If you use the admin console, sign out there separately.")
 	}
 
@@ -256,7 +266,7 @@ func (v *visit) signedOut() {
 		last.Ended, last.Queued = note.Ended, note.Queued
 		v.leave(b, last, m)
 		return
-	default: // nothing proves that this browser's user wants to leave the provider: they have to say so here
+	default: // without proof that the user wants to sign out of the provider, ask them
 		m.Text = append(m.Text, "You may still be signed in at "+last.Provider+".")
 		m.Links = append(m.Links, page.Link{Text: "Sign out of " + last.Provider, URL: PathSignOut})
 	}

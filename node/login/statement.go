@@ -55,8 +55,8 @@ func (v *visit) openStatement(b *boxes, context string) (offline.Extras, error) 
 
 func statementContext(codeContext string) string { return "statement:" + codeContext }
 
-// nextStatement returns what accompanies a CLI's new token. key is empty unless the leader has confirmed the
-// sign-in.
+// nextStatement returns the statement to send with a CLI's new token. key is empty unless the leader has
+// confirmed the sign-in.
 func (v *visit) nextStatement(s *session.Session, key ed25519.PublicKey) offline.Extras {
 	if len(key) == 0 || !v.HTTP.PostForm.Has(offline.ParamStatement) {
 		return offline.Extras{}

@@ -16,9 +16,9 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// A step-up is a new sign-in that asks for what a rule demands: a fresh factor, a class of authentication or
-// a device (docs/decisions/0092). Only a person begins one, by a button or a command. If it does not bring
-// what it has asked for, a page says why, and the old session stays. So nobody is sent round in circles.
+// A step-up is a new sign-in that requests what a rule requires: fresh MFA, an authentication class or a
+// device (docs/decisions/0092). Only the user starts a step-up, with a button or a command. If it does not
+// meet the requirement, a page explains why and the old session remains, so there is no redirect loop.
 //
 // The gate offers a step-up only if the request would then be allowed. The mesh always verifies auth_time,
 // because the browser can alter max_age and providers handle it inconsistently. Open connections cannot
@@ -26,13 +26,13 @@ import (
 
 const codeStepUpFailed = "step_up_failed"
 
-// wish is what a link to sign in asks for, beyond any session.
+// signInOptions holds what a sign-in link requests beyond an ordinary session.
 type wish struct {
-	other  bool // another account than the one that the user has
+	other  bool // the user wants to switch accounts
 	stepUp identity.StepUp
 }
 
-// readWish parses the wish in the request's URL.
+// readOptions parses the sign-in options in the request's URL.
 func (v *visit) readWish() (wish, error) {
 	query := v.HTTP.URL.Query()
 	way, err := identity.ParseStepUp(query.Get(identity.StepUpParameter))
@@ -43,7 +43,7 @@ func (v *visit) readWish() (wish, error) {
 	return wish{other: query.Get("account") == web.AccountOther, stepUp: way}, nil
 }
 
-// addTo writes the wish into the query of a link, and returns that.
+// addTo adds the options to a sign-in link's query, and returns the query.
 func (w wish) addTo(query url.Values) url.Values {
 	if w.other {
 		query.Set("account", web.AccountOther)
@@ -54,8 +54,8 @@ func (w wish) addTo(query url.Values) url.Values {
 	return query
 }
 
-// stepUpPage serves stepup.PathPage. Anybody can write its address: it does nothing, and leads nowhere but to
-// an application of this host.
+// stepUpPage serves stepup.PathPage. Anyone can forge its URL, so the page has no side effects and links only
+// to an application on this host.
 func (v *visit) stepUpPage() error {
 	query := v.HTTP.URL.Query()
 	t, err := web.ParseTarget(v.Host, web.EscapeQuery(query.Get("rd")))
@@ -65,6 +65,7 @@ func (v *visit) stepUpPage() error {
 	if err == nil {
 		_, _, err = t.Route(v.View)
 	}
+
 	var ways []identity.StepUp
 	for _, text := range query[identity.StepUpParameter] {
 		if way, _ := identity.ParseStepUp(text); !way.IsZero() && len(ways) < identity.MaxChoices {
@@ -75,13 +76,14 @@ func (v *visit) stepUpPage() error {
 		return web.Failure{Kind: fault.Invalid, Title: "This link is not valid",
 			Text: "Go back to the application and open it again.", Err: err, Links: v.PortalLink()}
 	}
+
 	m := page.Message{Links: v.PortalLink()}
 	stepup.Offer(&m, "This application", ways, func(way identity.StepUp) string { return v.StepUpURL(t, way) })
 	m.Write(v.Writer, http.StatusForbidden, "denied")
 	return nil
 }
 
-// promptFor is the prompt with which a provider is asked for a request.
+// promptFor returns the prompt to send to a provider for a sign-in request.
 func promptFor(p *idpclient.Provider, asked request, choose bool) string {
 	if asked.stepUp().Fresh {
 		return idpclient.PromptReauthenticate
@@ -89,19 +91,20 @@ func promptFor(p *idpclient.Provider, asked request, choose bool) string {
 	return p.Prompt(choose)
 }
 
-// shortfall is what a step-up has not brought.
+// shortfall describes the requirement that a step-up failed to meet.
 type shortfall struct {
-	text string // for the user; it follows the name of the provider
-	err  error  // for the record
+	text string // shown to the user, after the provider's name
+	err  error  // for the audit log
 }
 
-// noFactor is for a provider that has not signed a second factor.
+// noFactor returns the shortfall for a provider that did not confirm MFA.
 func noFactor(why error) *shortfall {
 	return &shortfall{"did not confirm that you completed MFA. You may need to set up MFA in your account " +
 		"there first.", fault.New(fault.Denied, "step-up: asked for a second factor: %w", why)}
 }
 
-// noClass is for a provider that has not delivered a class. Some are asked for a second factor by one.
+// noClass returns the shortfall for a provider that did not deliver the requested authentication class. With
+// some providers, a class is also the way to request MFA.
 func noClass(way identity.StepUp, why error) *shortfall {
 	if way.MFA && len(way.ACR) == 0 {
 		return noFactor(why)
@@ -111,8 +114,8 @@ func noClass(way identity.StepUp, why error) *shortfall {
 		fault.New(fault.Denied, "step-up: asked for acr %q: %w", way.ACR, why)}
 }
 
-// checkStepUp compares what the provider has signed with what it was asked for; nil if nothing is missing.
-// The browser can change the request, so the request proves nothing.
+// checkStepUp compares the provider's signed claims with the requested step-up, and returns nil if nothing is
+// missing. The browser can alter the request to the provider, so the request itself proves nothing.
 func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now time.Time) *shortfall {
 	way, at := a.Request.stepUp(), found.AuthTime
 	has := func(class string) bool { return slices.Contains(who.ACR, class) }
@@ -136,7 +139,7 @@ func checkStepUp(a attempt, found idpclient.Proof, who identity.Identity, now ti
 	return nil
 }
 
-// stepUpFailed explains a step-up that has not brought what it has asked for.
+// stepUpFailed returns the failure for a step-up that did not meet its requirement.
 func (v *visit) stepUpFailed(asked request, title, text string, err error) error {
 	var links []page.Link
 	if asked.Target.Host != "" {
@@ -146,7 +149,7 @@ func (v *visit) stepUpFailed(asked request, title, text string, err error) error
 		Text: text + " You are still signed in as before.", Links: append(links, v.PortalLink()...)}
 }
 
-// providerFellShort is stepUpFailed for the provider's part.
+// providerStepUpFailed returns the failure for a step-up requirement that the provider did not meet.
 func (v *visit) providerFellShort(a attempt, missing *shortfall) error {
 	return v.stepUpFailed(a.Request, "This sign-in does not meet the "+
 		"requirements", a.Provider+" "+missing.text, missing.err)

@@ -8,12 +8,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/login/internal/web"
 )
 
-// A page can call the API of another host only if the browser has a session there, and a call cannot sign
-// anybody in. Therefore a sign-in at one host of a list (sign_in_together) goes on to the others before the
-// user sees the page, one after the other. Each is a sign-in like any other, with its own state cookie and
-// ticket. Only what it leads to is special: web.PathTogether, with the address that the user asked for.
+// A page can call another host's API only if the browser has a session there, and an API call cannot sign a
+// user in. A sign-in at one host in a sign_in_together list therefore continues through the other hosts in
+// turn before the user sees the page. Each step is an ordinary sign-in with its own state cookie and ticket.
+// Only its target is special: web.PathTogether, with the URL that the user requested.
 
-// signInTogether is /.iapmesh/sign_in/together?rd=ADDRESS on a host of a list.
+// signInTogether serves /.iapmesh/sign_in/together?rd=ADDRESS on a host in a sign_in_together list.
 func (v *visit) signInTogether() error {
 	t, err := web.ParseTarget(v.Host, v.HTTP.URL.RequestURI())
 	if err == nil {
@@ -26,7 +26,8 @@ func (v *visit) signInTogether() error {
 	return v.begin(t, t.Match(v.View), wish{})
 }
 
-// asked is the address that the user asked for, if t is a step on the way there; otherwise t.
+// finalTarget returns the URL that the user requested if t is an intermediate sign_in_together step, and
+// otherwise t.
 func (v *visit) asked(t web.Target) (web.Target, error) {
 	u, err := url.ParseRequestURI(t.URI)
 	if err != nil || u.Path != web.PathTogether {
@@ -43,19 +44,21 @@ func (v *visit) asked(t web.Target) (web.Target, error) {
 	return to, err
 }
 
-// onward is where the browser goes once it has a session for t, or cannot get one: to the next host of the
-// list, and after the last one to what the user asked for.
+// nextURL returns where to redirect the browser once it has a session for t, or cannot get one. This is the
+// next host in the sign_in_together list or, after the last host, the URL that the user requested.
 func (v *visit) onward(t web.Target) string {
 	to, err := v.asked(t)
 	if err != nil { // the configuration has changed
 		return v.SignInURL(web.PathRoutes, nil)
 	}
+
 	hosts := v.Settings.SignedInWith(to.Host)
 	if i := slices.Index(hosts, t.Host) + 1; i < len(hosts) {
 		step := func(to web.Target) web.Target {
 			return web.Target{Host: hosts[i],
 				URI: web.PathTogether + "?" + url.Values{"rd": {to.Address(v.Port)}}.Encode()}
 		}
+
 		next := step(to)
 		if len(next.URI) > maxURI && to.Size() > maxShort {
 			next = step(to.Alias(v.View, to.Match(v.View)))

@@ -1,6 +1,6 @@
-// Package accessrequest serves the pages and the JSON API with which users request a temporary group, and
-// approvers answer them. It shows requests from this node's view, and sends every change to the leader, which
-// authorizes it (node/internal/grants).
+// Package accessrequest serves the pages and JSON API with which users request a temporary group and
+// approvers decide on those requests. It reads requests from this node's view, and sends every change to the
+// leader, which authorizes it (node/internal/grants).
 package accessrequest
 
 import (
@@ -26,22 +26,23 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A user asks for a temporary group, and an approver answers (docs/access-on-request.md):
+// A user requests a temporary group, and an approver decides (docs/access-on-request.md):
 //
-//	billing.example.com   the refusal has a link →
-//	auth.example.com      /.iapmesh/access/GROUP?rd=…   takes a reason and a duration, 303 →
-//	auth.example.com      /.iapmesh/requests/ID?rd=…    waits; approvers answer here (request.go) →
-//	billing.example.com   the address in rd
+//	billing.example.com   the access denied page has a link →
+//	auth.example.com      /.iapmesh/access/GROUP?rd=…   asks for a reason and a duration, 303 →
+//	auth.example.com      /.iapmesh/requests/ID?rd=…    waits; approvers decide here (request.go) →
+//	billing.example.com   the URL in rd
 //
-// The pages are on the sign-in host, because scripts of an application could press their buttons. A client that
-// wants no page gets an AccessRequest.
+// The pages are on the sign-in host so that an application's scripts cannot click their buttons. Clients that
+// do not accept HTML receive an AccessRequest as JSON.
 
 const (
 	codeAccess      = "access_request"
 	defaultDuration = time.Hour
 )
 
-// Leader changes requests at the leader, for the user whose session token it gets.
+// Leader creates and updates access requests at the leader, on behalf of the user identified by a session
+// token.
 type Leader interface {
 	Ask(ctx context.Context, token, group, reason string, d time.Duration) (*iapmeshv1.AccessRequest, error)
 	Approve(ctx context.Context, token, id string) (*iapmeshv1.AccessRequest, error)
@@ -61,23 +62,23 @@ func For(r *web.Request, leader Leader) *Handler { return &Handler{r, leader} }
 //go:embed access.html
 var accessText string
 
-var accessPage = lazy.Parse(page.Parse, accessText) // never written
+var accessPage = lazy.Parse(page.Parse, accessText) // read-only
 
-// Offer is a temporary group, as a user sees it who may ask for it.
+// Offer describes a temporary group to a user who may request it.
 type Offer struct {
 	*resource.TemporaryGroup
-	Opens  string // the applications whose policies name it
-	Open   string // the id of the user's open request; empty: they have none
-	Member string // the id of the request that makes them a member; empty: they are none
-	Until  string // the end of that
+	Opens  string // the applications whose policies refer to the group
+	Open   string // ID of the user's open request, if any
+	Member string // ID of the request that made the user a member, if any
+	Until  string // when the membership expires
 }
 
-// accessForm is what accessPage shows.
+// accessForm is the template data for accessPage.
 type accessForm struct {
 	Offer
 	User, Reason, Alert, Back string
 	Durations                 []choice
-	Longest                   string // the group's max
+	Longest                   string // the group's maximum duration
 }
 
 type choice struct {
@@ -115,7 +116,7 @@ func (h *Handler) Serve() (handled bool, err error) {
 	return true, h.accessRequest(id)
 }
 
-// Offers lists the groups that the user may ask for.
+// Offers returns the temporary groups that the user may request.
 func (h *Handler) Offers() (all []Offer) {
 	for _, name := range slices.Sorted(maps.Keys(h.View.Config.TemporaryGroups)) {
 		if h.leader != nil && h.View.Config.MayAsk(&h.Who, name) {
@@ -152,15 +153,17 @@ func (h *Handler) opens(group string) string {
 	return strings.Join(names, ", ")
 }
 
-// access shows the form with which the user asks for a group, and handles it.
+// access serves the form for requesting a temporary group, and handles its submission.
 func (h *Handler) access(name string) error {
-	if !h.View.Config.MayAsk(&h.Who, name) { // also if there is no such group: others do not learn the names
+	if !h.View.Config.MayAsk(&h.Who, name) { // same error for unknown groups, to hide which exist
 		return h.mayNotAsk()
 	}
+
 	f := accessForm{Offer: h.offer(name), User: cmp.Or(h.Who.Email, h.Who.Subject)}
 	if h.Aim.Host != "" {
 		f.Back = h.Aim.Address(h.Port)
 	}
+
 	d, status := min(defaultDuration, time.Duration(f.Max)), http.StatusOK
 	switch {
 	case h.HTTP.Method == http.MethodGet && f.Open != "":
@@ -176,6 +179,7 @@ func (h *Handler) access(name string) error {
 		}
 		f.Reason, f.Alert, status = h.Form("reason"), whyNotChanged(err), fault.KindOf(err).HTTPStatus()
 	}
+
 	f.Durations, f.Longest = durations(time.Duration(f.Max), d), phrase.Duration(time.Duration(f.Max))
 	accessPage().Write(h.Writer, status, codeAccess, f, "'self'")
 	return nil
@@ -194,7 +198,8 @@ func (h *Handler) mayNotAsk() error {
 		Links: h.PortalLink()}
 }
 
-// ask sends the form to the leader. d is the default duration, and then the form's.
+// ask sends the submitted request to the leader. d holds the default duration, and is overwritten if the form
+// specifies a duration.
 func (h *Handler) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessRequest, err error) {
 	if text := h.Form("duration"); text != "" {
 		if *d, err = units.Duration(text); err != nil {
@@ -204,12 +209,12 @@ func (h *Handler) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessReques
 	return h.leader.Ask(h.withSource(), session.ReadCookie(h.HTTP), group, h.Form("reason"), *d)
 }
 
-// withSource returns the context for a call to the leader, whose audit record gets the user's address.
+// withSource returns a context that passes the user's IP address to the leader, for its audit record.
 func (h *Handler) withSource() context.Context {
 	return callsource.Forward(h.HTTP.Context(), h.ClientIP(h.HTTP, h.View))
 }
 
-// withdraw ends the user's open request for a group, and their membership.
+// withdraw withdraws the user's open request for a group and ends their membership.
 func (h *Handler) withdraw(group string) error {
 	var last *iapmeshv1.AccessRequest
 	err := fault.New(fault.NotFound, "you have no open request for %s, and are no member", group)
@@ -225,7 +230,7 @@ func (h *Handler) withdraw(group string) error {
 	return h.changed(last, err)
 }
 
-// durations are the choices of the form.
+// durations returns the durations that the form offers, up to longest.
 func durations(longest, chosen time.Duration) (all []choice) {
 	const day = 24 * time.Hour
 	usual := []time.Duration{15 * time.Minute, time.Hour, 4 * time.Hour, 8 * time.Hour, day, 3 * day}

@@ -13,34 +13,37 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// What approvers read before they answer, on a page or with "iapmesh approval".
+// This file provides the details that approvers review, in the browser or with "iapmesh approval".
 
-// RequestDetails is a request for a temporary group, as programs get it at its URL.
+// RequestDetails is the JSON response served at an access request's URL.
 type RequestDetails struct {
 	AccessRequest
-	Requester   string    `json:"requester"` // their e-mail address, or else their account
+	Requester   string    `json:"requester"` // email address, or the account if there is none
 	Account     string    `json:"account"`   // <idp>/<subject>
 	Reason      string    `json:"reason"`
 	AskedAt     time.Time `json:"asked_at"`
-	Description string    `json:"description,omitempty"` // of the group
-	// The end of the membership to which an approval would add the time.
+	Description string    `json:"description,omitempty"` // the group's description
+	// Extends is the expiry of the existing membership that an approval would extend.
 	Extends     time.Time `json:"extends,omitzero"`
 	MayAnswer   bool      `json:"may_answer,omitempty"`
-	NeedsFactor bool      `json:"needs_second_factor,omitempty"` // before the user can approve
+	NeedsFactor bool      `json:"needs_second_factor,omitempty"` // the user must complete MFA to approve
 
-	Opens []resource.Opened `json:"opens,omitempty"` // only for the group's approvers, and not in a list
+	// Opens lists what the group grants access to. It is set only for the group's approvers, and omitted in
+	// lists.
+	Opens []resource.Opened `json:"opens,omitempty"`
 }
 
-// WaitingRequests is what programs get at PathRequests: the requests that wait for the user's answer.
+// WaitingRequests is the JSON response served at PathRequests. It lists the requests that await the user's
+// decision.
 type WaitingRequests struct {
-	Requests []RequestDetails `json:"requests"`          // the newest first
-	Omitted  int              `json:"omitted,omitempty"` // so many older ones are not listed
+	Requests []RequestDetails `json:"requests"`          // newest first
+	Omitted  int              `json:"omitted,omitempty"` // number of older requests left out
 }
 
-// maxWaiting bounds WaitingRequests.
+// maxWaiting is the maximum number of requests in WaitingRequests.
 const maxWaiting = 500
 
-// listed is a request without what its group opens.
+// listed returns a request's details for use in a list, which omits the Opens field.
 func (h *Handler) listed(r *iapmeshv1.AccessRequest) RequestDetails {
 	d := RequestDetails{AccessRequest: h.summary(r), Requester: called(r.Requester),
 		Account: r.Requester.GetSubject(), Reason: r.Reason, AskedAt: state.Time(r.AskedAt)}
@@ -68,8 +71,8 @@ func (h *Handler) details(r *iapmeshv1.AccessRequest) RequestDetails {
 	return d
 }
 
-// readable returns the request with this id, which may be cut as lists show it. It returns nil unless there
-// is exactly one that the user may read.
+// readable returns the request with the given ID, which may be the short ID shown in lists. It returns nil
+// unless exactly one request that the user may read matches.
 func (h *Handler) readable(id string) *iapmeshv1.AccessRequest {
 	id = strings.ToLower(id)
 	if len(id) != audit.ShortID {
@@ -79,6 +82,7 @@ func (h *Handler) readable(id string) *iapmeshv1.AccessRequest {
 		}
 		return r
 	}
+
 	var found []*iapmeshv1.AccessRequest
 	for _, r := range h.View.AccessRequests() {
 		if strings.HasPrefix(r.Id, id) && h.View.MayRead(&h.Who, r) {
@@ -98,7 +102,7 @@ func (h *Handler) waitsForAnother(r *iapmeshv1.AccessRequest) bool {
 		state.SamePerson(first.Approver, state.PersonOf(&h.Who))
 }
 
-// toAnswer lists the requests that wait for the user, the newest first.
+// toAnswer returns the requests that await the user's decision, newest first.
 func (h *Handler) toAnswer() (all []*iapmeshv1.AccessRequest) {
 	for _, r := range h.View.AccessRequests() {
 		if state.IsOpen(r, h.Now()) && h.View.MayAnswer(&h.Who, r) && !h.waitsForAnother(r) {
@@ -108,7 +112,8 @@ func (h *Handler) toAnswer() (all []*iapmeshv1.AccessRequest) {
 	return all
 }
 
-// listWaiting answers programs. People have the list in the portal.
+// listWaiting responds with WaitingRequests as JSON. Browsers are redirected to the portal, which has the
+// same list.
 func (h *Handler) listWaiting() {
 	if page.Wanted(h.HTTP) {
 		h.Redirect(codeAccess, web.PathRoutes)

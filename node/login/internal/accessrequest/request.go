@@ -27,39 +27,41 @@ import (
 // The states of an AccessRequest.
 const (
 	RequestOpen      = "open"
-	RequestApproved  = "approved" // and in force
+	RequestApproved  = "approved" // approved and currently in force
 	RequestRefused   = "refused"
 	RequestWithdrawn = "withdrawn"
-	RequestExpired   = "expired" // nobody has answered in time
-	RequestEnded     = "ended"   // it was approved, and its time is over
+	RequestExpired   = "expired" // not answered in time
+	RequestEnded     = "ended"   // approved, but the membership has expired
 )
 
-// AnswerApproveFor and a duration are the form's answer that grants less time. The duration is no field of
-// its own, because an older proxy would ignore that, and approve the whole time.
+// AnswerApproveFor is the prefix of an answer that approves a request for less time than requested. It is
+// followed by a duration. The duration is not a separate form field, because an older proxy would ignore that
+// field and approve the full time.
 const AnswerApproveFor = "approve-for-"
 
-// AccessRequest is a request for a temporary group, as programs get it.
+// AccessRequest is the JSON representation of a request for a temporary group.
 type AccessRequest struct {
-	ID           string    `json:"id"`
-	Group        string    `json:"group"`
-	State        string    `json:"state"`
-	Seconds      int64     `json:"duration_seconds"`
-	AnsweredBy   string    `json:"answered_by,omitempty"`
-	SelfApproved bool      `json:"self_approved,omitempty"`
-	Ends         time.Time `json:"ends"` // open: when it expires; otherwise the end of the membership
-	URL          string    `json:"url"`  // of its page, for the requester and for approvers
+	ID           string `json:"id"`
+	Group        string `json:"group"`
+	State        string `json:"state"`
+	Seconds      int64  `json:"duration_seconds"`
+	AnsweredBy   string `json:"answered_by,omitempty"`
+	SelfApproved bool   `json:"self_approved,omitempty"`
+	// Ends is when the request expires if it is still open, and otherwise when the membership ends.
+	Ends time.Time `json:"ends"`
+	URL  string    `json:"url"` // the request's page, for the requester and approvers
 
-	GrantedSeconds int64  `json:"granted_seconds,omitempty"` // once it is approved
+	GrantedSeconds int64  `json:"granted_seconds,omitempty"` // set once the request is approved
 	RefusalReason  string `json:"refusal_reason,omitempty"`
-	Approvals      int    `json:"approvals,omitempty"`      // 2 if two people must approve it, or have
-	FirstApprover  string `json:"first_approver,omitempty"` // of two; AnsweredBy is the second
+	Approvals      int    `json:"approvals,omitempty"`      // 2 if two approvals are needed or were given
+	FirstApprover  string `json:"first_approver,omitempty"` // AnsweredBy is then the second approver
 	FirstSeconds   int64  `json:"first_approval_seconds,omitempty"`
-	// Inactive says why an approved request gives no access. Only the requester learns that they have left the
-	// group's requesters: a proxy does not know the groups of others.
+	// Inactive explains why an approved request grants no access. Only the requester is told if they are no
+	// longer among the group's requesters, because a proxy does not know other users' groups.
 	Inactive string `json:"inactive,omitempty"`
 }
 
-// Approvers names all who have approved the request.
+// Approvers returns the names of everyone who has approved the request.
 func (a AccessRequest) Approvers() string {
 	switch {
 	case a.AnsweredBy == "" || a.State == RequestRefused:
@@ -73,22 +75,27 @@ func (a AccessRequest) Approvers() string {
 //go:embed request.html
 var requestText string
 
-var requestPage = lazy.Parse(page.Parse, requestText) // never written
+var requestPage = lazy.Parse(page.Parse, requestText) // read-only
 
-// shownRequest is what requestPage shows.
+// shownRequest is the template data for requestPage.
 type shownRequest struct {
 	RequestDetails
-	Duration, Granted         string   // asked for; granted, by the first of two or for less than that
-	Grants                    []choice // each value is an answer
-	AddsTo, Longest           string   // the end of the membership that it extends, and the group's max
+	// Duration is the requested time. Granted is set if less time was granted, or after the first of two
+	// approvals.
+	Duration, Granted         string
+	Grants                    []choice // approval buttons; each value is a form answer
+	AddsTo, Longest           string   // expiry of the membership being extended; the group's maximum
 	Asked, Until, WithdrawnBy string
-	Applications, Groups      string // those that the group opens, and those of its approvers
-	Own, MayEnd, IsFirst      bool   // the user has asked, may end it, has given the first approval
-	Back, Again               string // addresses
-	// If the user cannot approve yet: how old their second factor may be, and the address at which they give
-	// one. Confirm is empty if their provider cannot be asked for it.
+	Applications, Groups      string // applications that the group unlocks; its approver groups
+	// Own, MayEnd and IsFirst report whether the user is the requester, may end the request, and gave the first
+	// approval.
+	Own, MayEnd, IsFirst bool
+	Back, Again          string // URLs
+	// FactorWithin and Confirm are set if the user must complete MFA before approving. FactorWithin is the
+	// maximum age of the MFA, and Confirm is the step-up URL. Confirm is empty if the provider does not support
+	// step-up.
 	FactorWithin, Confirm string
-	// Conflict says why the form of an outdated page changed nothing.
+	// Conflict explains why a form submitted from a stale page had no effect.
 	Conflict string
 }
 
@@ -98,12 +105,13 @@ func (h *Handler) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	a := AccessRequest{ID: r.Id, Group: r.Group, Seconds: r.Duration.GetSeconds(), AnsweredBy: called(r.Approver),
 		SelfApproved: r.SelfApproved, Ends: state.Time(r.EndsAt), URL: h.SignInURL(web.PathRequests+r.Id, nil),
 		GrantedSeconds: int64(state.Granted(r) / time.Second), RefusalReason: r.RefusalReason}
+
 	first := r.FirstApproval
 	switch now := h.Now(); {
 	case state.IsOpen(r, now):
 		a.State = RequestOpen
 
-		// The leader's answer to an approval is newer than the view, and that approval counts.
+		// If r is the leader's response to an approval, it is newer than the view, so keep its first approval.
 		if proto.Equal(first, h.View.AccessRequest(r.Id).GetFirstApproval()) {
 			first = h.View.FirstApproval(r.Id, now)
 		}
@@ -118,6 +126,7 @@ func (h *Handler) summary(r *iapmeshv1.AccessRequest) AccessRequest {
 	default:
 		a.State = RequestEnded
 	}
+
 	a.FirstApprover, a.FirstSeconds = called(first.GetApprover()), first.GetDuration().GetSeconds()
 	g := h.View.Config.TemporaryGroups[r.Group]
 	if a.State == RequestOpen && g != nil && g.NeedsTwo() || a.State != RequestOpen && first != nil {
@@ -141,10 +150,12 @@ func (h *Handler) show(r *iapmeshv1.AccessRequest) shownRequest {
 	if r.Granted != nil {
 		s.Granted = phrase.Duration(r.Granted.AsDuration())
 	}
+
 	g := h.View.Config.TemporaryGroups[r.Group]
 	if g == nil {
 		return s
 	}
+
 	s.Groups, s.IsFirst = strings.Join(g.Approvers, ", "), h.waitsForAnother(r)
 	if !s.Extends.IsZero() {
 		s.AddsTo, s.Longest = h.When(s.Extends), phrase.Duration(time.Duration(g.Max))
@@ -152,6 +163,7 @@ func (h *Handler) show(r *iapmeshv1.AccessRequest) shownRequest {
 	if s.NeedsFactor {
 		s.FactorWithin, s.Confirm = phrase.Duration(time.Duration(g.ApproverMFA)), h.confirmURL(r.Id)
 	}
+
 	longest := min(r.Duration.AsDuration(), time.Duration(g.Max))
 	if first := h.View.FirstApproval(r.Id, h.Now()); first != nil {
 		longest = min(longest, first.Duration.AsDuration())
@@ -161,7 +173,7 @@ func (h *Handler) show(r *iapmeshv1.AccessRequest) shownRequest {
 	return s
 }
 
-// grantChoices are the buttons with which a request is approved, the longest time first.
+// grantChoices returns the approval buttons for a request, longest duration first.
 func grantChoices(asked, longest time.Duration) []choice {
 	all := durations(longest, longest)
 	for i, c := range all {
@@ -174,7 +186,8 @@ func grantChoices(asked, longest time.Duration) []choice {
 	return all
 }
 
-// confirmURL leads through the user's provider, which is to ask for a second factor, and back to a request.
+// confirmURL returns a URL that makes the user's provider prompt for MFA and then returns to the request's
+// page. It returns "" if the provider cannot reauthenticate users.
 func (h *Handler) confirmURL(id string) string {
 	if p := h.View.Config.Providers[h.Who.Provider()]; p == nil || !p.CanReauthenticate() {
 		return ""
@@ -183,7 +196,7 @@ func (h *Handler) confirmURL(id string) string {
 		identity.StepUp{Fresh: true, MFA: true})
 }
 
-// Waiting lists the requests that wait for the user, for the portal.
+// Waiting returns the portal entries for the requests that await the user's decision.
 func (h *Handler) Waiting() (all []PortalEntry) {
 	for _, r := range h.toAnswer() {
 		a := h.summary(r)
@@ -194,18 +207,18 @@ func (h *Handler) Waiting() (all []PortalEntry) {
 	return all
 }
 
-// PortalEntry is a line of the portal.
+// PortalEntry is a pending access request as listed in the portal.
 type PortalEntry struct {
 	AccessRequest
 	Who, Duration, Asked string
-	FirstDuration        string // what the first of two approvers has granted
+	FirstDuration        string // duration granted by the first of two approvers
 }
 
-// accessRequest shows a request to those who may read it, and handles their forms.
+// accessRequest shows a request to users who may read it, and handles the forms on its page.
 func (h *Handler) accessRequest(id string) error {
 	r := h.readable(id)
 	switch {
-	case r == nil: // the same words whether it exists or not
+	case r == nil: // do not reveal whether the request exists
 		return web.Failure{Kind: fault.NotFound, Code: codeAccess, Title: "There is no such request for you",
 			Text: "A request is visible to its requester and the group's approvers until a day after it ends. " +
 				"Emergency access is also visible to everyone who can request the group. Administrators can find " +
@@ -218,7 +231,7 @@ func (h *Handler) accessRequest(id string) error {
 		answer := h.Form("answer")
 		after, err := h.answerRequest(r.Id, answer)
 		if s := h.show(r); fault.Is(err, fault.Denied) && strings.HasPrefix(answer, "approve") &&
-			s.NeedsFactor && page.Wanted(h.HTTP) { // the factor got too old while the page was open
+			s.NeedsFactor && page.Wanted(h.HTTP) { // the MFA became too old while the page was open
 			requestPage().Write(h.Writer, http.StatusForbidden, codeAccess, s, "'self'")
 			return nil
 		}
@@ -235,8 +248,8 @@ func (h *Handler) accessRequest(id string) error {
 	default:
 		s := h.show(r)
 		if s.Own && s.State == RequestApproved && s.Inactive == "" && h.Aim.Host != "" {
-			// Not a redirect: browsers block one that follows a form to another host. And within this second,
-			// the node that serves the application has the membership, too.
+			// Use a refresh, because browsers block a redirect to another host after a form submission. The
+			// one-second delay also lets the membership reach the node that serves the application.
 			s.Back = h.Aim.Address(h.Port)
 			h.Writer.Header().Set("Refresh", "1; url="+s.Back)
 		}
@@ -245,13 +258,14 @@ func (h *Handler) accessRequest(id string) error {
 	return nil
 }
 
-// answerRequest has the leader change a request. The leader checks who may.
+// answerRequest asks the leader to approve, refuse or withdraw a request. The leader authorizes the change.
 func (h *Handler) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, error) {
 	ctx, token := h.withSource(), session.ReadCookie(h.HTTP)
 	detailed, can := h.leader.(optional.DetailedAnswers)
 	if can && answer == "refuse" {
 		return detailed.RefuseBecause(ctx, token, id, h.Form("reason"))
 	}
+
 	if text, found := strings.CutPrefix(answer, AnswerApproveFor); can && found {
 		d, err := units.Duration(text)
 		if err != nil {
@@ -259,6 +273,7 @@ func (h *Handler) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, er
 		}
 		return detailed.ApproveFor(ctx, token, id, d)
 	}
+
 	switch answer {
 	case "approve":
 		return h.leader.Approve(ctx, token, id)
@@ -270,7 +285,7 @@ func (h *Handler) answerRequest(id, answer string) (*iapmeshv1.AccessRequest, er
 	return nil, fault.New(fault.Invalid, "the answer must be approve, refuse or withdraw")
 }
 
-// changed answers a form.
+// changed responds to a form submission with the updated request, or returns a failure for err.
 func (h *Handler) changed(r *iapmeshv1.AccessRequest, err error) error {
 	switch {
 	case err != nil:
@@ -289,12 +304,12 @@ func (h *Handler) changed(r *iapmeshv1.AccessRequest, err error) error {
 	return nil
 }
 
-// inDoubt reports whether a change may be committed although its call has failed.
+// inDoubt reports whether a change may have been committed even though the call failed.
 func inDoubt(err error) bool {
 	return fault.Is(err, fault.Unavailable) || fault.Is(err, fault.Internal)
 }
 
-// whyNotChanged is a sentence for the user.
+// whyNotChanged formats err as a sentence for the user.
 func whyNotChanged(err error) string {
 	if inDoubt(err) {
 		return "The change was not confirmed, but may still take effect. Check again in a minute before you retry."
@@ -305,8 +320,8 @@ func whyNotChanged(err error) string {
 
 const pathWaitScript = web.Prefix + "wait.js"
 
-// waitScript loads the page of an open request again when there is news. A page that reloads itself all the
-// time could not be used with a keyboard or a screen reader.
+// waitScript reloads an open request's page only when the request changes. A page that reloaded constantly
+// would be unusable with a keyboard or screen reader.
 const waitScript = `const stillOpen = async () => {
   const {live, first = ""} = document.querySelector("[data-live]").dataset
   const answer = await fetch(live)
@@ -321,5 +336,5 @@ wait()
 func writeWaitScript(w http.ResponseWriter) {
 	w.Header().Set("Content-Type", "text/javascript; charset=utf-8")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
-	_, _ = io.WriteString(w, waitScript) // it fails only if the client has disconnected
+	_, _ = io.WriteString(w, waitScript) // fails only if the client has disconnected
 }

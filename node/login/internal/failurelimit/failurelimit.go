@@ -19,9 +19,9 @@ const (
 	maxFailingAddresses  = 10_000
 )
 
-// Limiter limits the calls to the leader that fail, for each client address. A call that is still
-// pending is no failure, because thousands of valid users may share an address. Instead, refusals beyond the
-// limit become a debt that the address has to wait out. The zero value is ready to use.
+// Limiter limits the rate of failed calls to the leader per client address. Pending calls do not count as
+// failures, because thousands of valid users may share an address. Instead, refusals beyond the limit become
+// a debt that the address has to wait out. The zero value is ready to use.
 type Limiter struct {
 	mu        sync.Mutex
 	addresses map[string]*addressBudget // guarded by mu
@@ -32,7 +32,8 @@ type addressBudget struct {
 	pending  int // guarded by Limiter.mu
 }
 
-// Begin admits a call, or returns nil. The caller passes the call's result to finish.
+// Begin admits a call and returns a function that the caller must invoke with the call's result. It returns
+// nil if the address is over its limit.
 func (f *Limiter) Begin(address string, now func() time.Time) (finish func(error)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -58,7 +59,7 @@ func (f *Limiter) Begin(address string, now func() time.Time) (finish func(error
 		switch {
 		case fault.Is(err, fault.Unauthenticated):
 			b.failures.ReserveN(now(), 1)
-		case err != nil: // an outage must leave no debt
+		case err != nil: // failures during an outage must not incur debt
 			b.failures.AllowN(now(), 1)
 		}
 	}

@@ -20,9 +20,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// A user disconnects an MCP client on a page of the sign-in host. A client does so itself by RFC 7009.
+// Users disconnect MCP clients on a page of the sign-in host. Clients disconnect themselves by revoking a
+// token (RFC 7009).
 
-// connected is what clientsPage shows.
+// connected is the template data for clientsPage.
 type connected struct {
 	User, Portal string
 	Clients      []connectedClient
@@ -38,7 +39,7 @@ var clientsPage = lazy.Parse(page.Parse, `{{define "title"}}Your MCP clients{{en
 <button name="end" value="{{.ID}}" class="quiet">Disconnect<span class="vh"> {{.Name}} from {{.Route}}</span></button></form>
 {{end}}<nav aria-label="Next steps"><a href="{{.Portal}}">Show your applications</a></nav>{{end}}`) // never written
 
-// clients lists the consents of the user, and handles the form that ends one.
+// clients serves the page that lists the user's consents, and handles the form that revokes a consent.
 func (h *handler) clients() error {
 	if ok, err := h.SignedIn(); !ok {
 		return err
@@ -46,11 +47,13 @@ func (h *handler) clients() error {
 	if h.HTTP.Method == http.MethodPost {
 		return h.disconnect()
 	}
+
 	list, err := h.listConsents(h.Who.Subject, "")
 	if err != nil {
 		return web.Failure{Kind: fault.Unavailable, Title: "Your MCP clients cannot be listed now",
 			Text: "Try again in a few seconds.", Links: h.PortalLink(), Err: err}
 	}
+
 	data := connected{User: cmp.Or(h.Who.Email, h.Who.Subject), Portal: web.PathRoutes}
 	for _, c := range list.Consents {
 		route := cmp.Or(c.Route, "An MCP server")
@@ -60,6 +63,7 @@ func (h *handler) clients() error {
 		data.Clients = append(data.Clients, connectedClient{c.Id, cmp.Or(c.Client, "a client"), route,
 			h.When(c.AllowedAt.AsTime()), h.When(c.EndsAt.AsTime())})
 	}
+
 	clientsPage().Write(h.Writer, http.StatusOK, "mcp_clients", data, "'self'")
 	return nil
 }
@@ -95,8 +99,8 @@ func (h *handler) listConsents(subject, sessionID string) (*iapmeshv1.ListConsen
 		&iapmeshv1.ListConsentsRequest{Subject: subject, SessionId: sessionID})
 }
 
-// endConsent returns nil if the consent has ended, or there is none. The call counts against the limit of by.
-// See outbox.Outbox.EndConsent for verified.
+// endConsent ends a consent. It returns nil if the consent has ended or does not exist. by is the key for the
+// rate limit. See outbox.Outbox.EndConsent for the meaning of verified.
 func (h *handler) endConsent(by string, req *iapmeshv1.EndConsentRequest, verified bool) error {
 	if !h.consentCalls.Allow(by, h.Now()) {
 		return errConsentCalls
@@ -114,8 +118,8 @@ func (h *handler) endConsent(by string, req *iapmeshv1.EndConsentRequest, verifi
 	}
 }
 
-// consentEnds is when a consent that the user gives now ends at the latest. Only the leader knows whether it
-// can ask the provider until the end of the sign-in.
+// consentEnds returns the latest time at which a consent given now will expire. It asks the leader, because
+// only the leader knows whether it can keep rechecking the sign-in with the provider.
 func (h *handler) consentEnds(s *session.Session, key string) time.Time {
 	if h.cfg.Consents != nil && h.cfg.AwaitLeader(h.Request, s, key) == nil {
 		if list, _ := h.listConsents(s.Identity.Subject, s.ID); list.GetSessionEndsAt() != nil {
@@ -125,14 +129,15 @@ func (h *handler) consentEnds(s *session.Session, key string) time.Time {
 	return s.SignedInAt.Add(time.Duration(h.Settings.Session.Max))
 }
 
-// revokeToken is the revocation endpoint. Either token ends the whole consent. A token that does not count is no
-// error (RFC 7009 §2.2).
+// revokeToken serves the revocation endpoint. Revoking either the access token or the refresh token ends the
+// whole consent. An invalid token is not an error (RFC 7009 §2.2).
 func (h *handler) revokeToken() {
 	token, refusal := oauth.ParseRevocation(h.Writer, h.HTTP)
 	if refusal != nil {
 		oauth.Write(h.Writer, http.StatusBadRequest, refusal)
 		return
 	}
+
 	s, err := h.bearerOf(token)
 	switch _, notRefresh := signins.ReadGrant(token); {
 	case s != nil && s.Consent == "":
@@ -146,6 +151,7 @@ func (h *handler) revokeToken() {
 		err = h.endConsent(ratelimit.Network(h.ClientIP(h.HTTP, h.View)).String(),
 			&iapmeshv1.EndConsentRequest{RefreshToken: token}, false)
 	}
+
 	if err != nil {
 		h.Writer.Header().Set("Retry-After", "5")
 		h.refuseToken(http.StatusServiceUnavailable, &oauth.Error{Code: "temporarily_unavailable",
@@ -155,8 +161,8 @@ func (h *handler) revokeToken() {
 	oauth.Write(h.Writer, http.StatusOK, struct{}{})
 }
 
-// bearerOf returns the session of a token that opens an MCP route of this host; nil if it opens none. An error
-// says that this cannot be told just now, or that the token is refused only on this node so far.
+// bearerOf returns the session of a token that is valid for an MCP route on this host, or nil. It returns an
+// error if validity cannot be determined right now, or if so far only this node refuses the token.
 func (h *handler) bearerOf(token string) (s *session.Session, unknown error) {
 	h.View.Config.HasRoute(h.Host, func(r *resource.Route) bool {
 		if r.MCP == nil {

@@ -24,29 +24,31 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// An MCP client uses the sign-in of the user's browser for one route (docs/decisions/0060):
+// An MCP client reuses the sign-in of the user's browser for one route (docs/decisions/0060):
 //
-//	tickets.example.com   /.iapmesh/oauth/authorize        checks the request, 302 →
-//	auth.example.com      /.iapmesh/oauth/consent/tickets  signs the user in and asks them, 303 with a code →
+//	tickets.example.com   /.iapmesh/oauth/authorize        validates the request, 302 →
+//	auth.example.com      /.iapmesh/oauth/consent/tickets  signs in and asks for consent, 303 with a code →
 //	the client
-//	tickets.example.com   /.iapmesh/oauth/token            asks the leader, and makes an access token (grant.go)
+//	tickets.example.com   /.iapmesh/oauth/token            asks the leader, issues an access token (grant.go)
 //
-// The page is on the sign-in host, because scripts of an application could press its button on their own.
+// The consent page is on the sign-in host so that an application's scripts cannot click its button.
 
-// question is what the consent page shows.
+// question is the template data for consentPage.
 type question struct {
 	User, Route, Host string
-	Name, Publisher   string // of a client with a metadata document: what that says, and its host
-	Receiver          string // of the code
+	Name, Publisher   string // the name in the client's metadata document, and the document's host
+	Receiver          string // the host that receives the code
 	Local             bool
 	OtherAccount      string
-	Ends, Clients     string // when the consent ends, and where the user can end it
-	Device            string // that the client gets
-	// What the server needs beyond this sign-in, and where the user can bring it; no address: they cannot.
+	Ends, Clients     string // when the consent expires; the page for revoking it
+	Device            string // the managed device that the client will act as
+	// Needs describes what the server requires beyond this sign-in. StepUp is the URL at which the user can
+	// provide it, or empty if they cannot.
 	Needs, StepUp string
 }
 
-// The form has no action: it is sent to the address of the page.
+// consentPage asks the user to authorize an MCP client. Its form has no action, so it posts to the page's own
+// URL.
 var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.Route}}{{end}}
 {{define "body"}}<h1>Allow access to {{.Route}}?</h1>
 <p>{{if .Publisher}}A client that <strong>{{.Publisher}}</strong> calls “<bdi>{{.Name}}</bdi>”{{else}}An MCP client{{end}} wants to use the tools of {{.Route}} ({{.Host}}) as <strong>{{.User}}</strong>.</p>
@@ -58,7 +60,7 @@ var consentPage = lazy.Parse(page.Parse, `{{define "title"}}Allow access to {{.R
 <p>Access ends {{.Ends}} at the latest. It ends earlier if you sign out, or <a href="{{.Clients}}">disconnect the client</a>.</p>
 <p>Continue only if you have just connected this client yourself. If someone sent you to this page, click Deny.</p>
 <form method="post"><button name="answer" value="allow">Allow</button> <button name="answer" value="deny" class="quiet">Deny</button></form>
-<nav aria-label="Next steps"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // never written
+<nav aria-label="Next steps"><a href="{{.OtherAccount}}">Use another account</a></nav>{{end}}`) // read-only
 
 // authorization parses the authorization request of an MCP client.
 func (h *handler) authorization() (*oauth.Request, error) {
@@ -72,8 +74,8 @@ func (h *handler) authorization() (*oauth.Request, error) {
 	return req, nil
 }
 
-// refuseClient says why a client is refused. The page has none of the client's text. The record has what an
-// administrator would have to list.
+// refuseClient returns the failure for a refused client. The page contains no text supplied by the client.
+// The audit record contains the client ID and redirect URI, which an administrator needs to allow the client.
 func (h *handler) refuseClient(err error) error {
 	query := h.HTTP.URL.Query()
 	f := web.Failure{Kind: fault.KindOf(err), Code: "mcp_refused", Title: "This MCP client cannot be connected",
@@ -86,7 +88,7 @@ func (h *handler) refuseClient(err error) error {
 	return f
 }
 
-// consent shows the page on which the user answers an MCP client, and handles its form.
+// consent serves the page on which the user allows or denies an MCP client, and handles its form.
 func (h *handler) consent() error {
 	answered := h.HTTP.Method == http.MethodPost
 	if answered && !h.SameOrigin() {
@@ -110,10 +112,12 @@ func (h *handler) consent() error {
 		h.Redirect("sign_in", here.URL(h.Port))
 		return nil
 	}
+
 	s, err := h.OwnSession(here)
 	if err != nil {
 		return err
 	}
+
 	id, key := session.ReadRenewal(h.HTTP)
 	over := s == nil || !req.Route.Takes(s.Identity.Provider()) || h.NeedsGroups(h.View, s, req.Host) ||
 		h.MustCheck(s)
@@ -124,11 +128,12 @@ func (h *handler) consent() error {
 				URL: here.URL(h.Port)}}}
 	case over:
 		return h.BeginSignIn(h.Request, here, false)
-	case id != s.ID: // without the key of the sign-in, only a new sign-in helps
+	case id != s.ID: // the browser lacks the sign-in's key, so a new sign-in is needed
 		return h.BeginSignIn(h.Request, here, true)
 	default:
 		h.Who, h.Aim = s.Identity, web.Target{Host: req.Host}
-		name, err := req.Verify(h.HTTP.Context(), h.cfg.Documents) // only now: strangers must not make nodes fetch
+		// Verify the client only after sign-in, so that unauthenticated requests cannot make nodes fetch URLs.
+		name, err := req.Verify(h.HTTP.Context(), h.cfg.Documents)
 		switch {
 		case err != nil:
 			return h.refuseClient(err)
@@ -145,8 +150,9 @@ func (h *handler) askUser(
 ) error {
 	to, err := url.Parse(req.RedirectURI)
 	if err != nil {
-		return fault.Wrap(fault.Internal, err) // it was parsed before
+		return fault.Wrap(fault.Internal, err) // the URI was already validated
 	}
+
 	q := question{User: cmp.Or(h.Who.Email, h.Who.Subject), Route: req.Route.Called(), Host: req.Host,
 		Name: name, Receiver: to.Host, Local: req.Local(), Ends: h.When(ends), Clients: web.PathClients,
 		OtherAccount: h.SignInURL(web.PathSignIn, url.Values{"rd": {here.URI}, "account": {web.AccountOther}})}
@@ -158,12 +164,14 @@ func (h *handler) askUser(
 	}
 	q.Device = deviceFor(h.View, req, s).Name()
 	h.offerStepUp(&q, req, s, here)
-	// Whole schemes, because a client may redirect further, and a policy cannot name [::1].
+
+	// Allow entire schemes as form targets, because the client may redirect further and a
+	// Content-Security-Policy cannot name [::1].
 	consentPage().Write(h.Writer, http.StatusOK, "mcp_consent", q, "https:", "http:", to.Scheme+":")
 	return nil
 }
 
-// deviceFor is the device that the tokens of a client have; nil if they have none. A hosted client gets none.
+// deviceFor returns the device to include in a client's tokens, or nil. Hosted clients never get a device.
 func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identity.Device {
 	if !req.Local() || !view.Config.Policy.Demands(req.Route.Name).Device {
 		return nil
@@ -171,7 +179,8 @@ func deviceFor(view *state.View, req *oauth.Request, s *session.Session) *identi
 	return s.Identity.Device
 }
 
-// offerStepUp says on the consent page if the server would refuse the client with this sign-in.
+// offerStepUp adds a notice to the consent page if the server would refuse the client with this sign-in, and
+// a step-up link if a step-up would help.
 func (h *handler) offerStepUp(q *question, req *oauth.Request, s *session.Session, here web.Target) {
 	at := web.Target{Host: req.Host, URI: "/" + strings.Trim(req.Route.Path, "/")}
 	client := *s
@@ -186,13 +195,14 @@ func (h *handler) offerStepUp(q *question, req *oauth.Request, s *session.Sessio
 	}
 }
 
-// answerClient records the user's answer, and redirects the browser to the client with it.
+// answerClient records the user's decision, and redirects the browser to the client with a code or an error.
 func (h *handler) answerClient(req *oauth.Request, s *session.Session, key string, here web.Target) error {
 	says := &iapmeshv1.GrantToken{SessionId: s.ID, GrantId: rand.Text(), Host: req.Host, Route: req.Route.Name,
 		ClientId: req.ID, RedirectUri: req.RedirectURI, Challenge: req.Challenge}
 	if deviceFor(h.View, req, s) != nil {
 		says.DeviceNetwork = h.network()
 	}
+
 	r := h.grantRecord(s, says, "consent")
 	to := req.Refused(h.Port, &oauth.Error{Code: "access_denied", Description: "the user has denied access"})
 	if h.Form("answer") == "allow" {
@@ -211,6 +221,7 @@ func (h *handler) answerClient(req *oauth.Request, s *session.Session, key strin
 		r.Decision, r.Reason = audit.Deny, "the user has denied the client access"
 		r.Detail[diag.DetailCause] = diag.CauseOther
 	}
+
 	if err := h.Record(r); err != nil {
 		return err
 	}

@@ -20,14 +20,15 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// accessToken is the token endpoint. It ignores cookies. A client that gets invalid_grant throws its refresh
-// token away, so all that may pass is answered with 503.
+// accessToken serves the token endpoint. It ignores cookies. A client that receives invalid_grant discards
+// its refresh token, so errors that may be temporary get status 503, or 429 for a rate limit.
 func (h *handler) accessToken() {
 	req, refusal := oauth.ParseTokenRequest(h.Writer, h.HTTP, h.View.Config, h.Host)
 	if refusal != nil {
 		h.refuseToken(http.StatusBadRequest, refusal, refusal)
 		return
 	}
+
 	tokens, err := h.exchange(req)
 	switch {
 	case err == nil:
@@ -53,23 +54,28 @@ func (h *handler) refuseToken(status int, answer *oauth.Error, cause error) {
 	oauth.Write(h.Writer, status, answer)
 }
 
-// exchange has the leader rotate the grant, and makes the access token.
+// exchange asks the leader to rotate the grant, and mints the access token.
 func (h *handler) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	if own := h.View.Keyring.Nodes[h.Node]; own == nil || !h.View.Selects(own, req.Route) {
 		return nil, fault.New(fault.Unavailable, "this node does not serve route %s", req.Route.Name)
 	}
-	// The user could have been talked into copying the address with the code, for a client elsewhere.
+
+	// A code with a device must be redeemed from the user's network. Otherwise an attacker could trick the user
+	// into copying the URL with the code, and use it on another computer.
 	if from := req.Says.DeviceNetwork; from != "" && req.Says.Counter == 0 && from != h.network() {
 		return nil, fault.New(fault.Unauthenticated, "the code is for a managed device at %.60q, not at %s", from,
 			h.network())
 	}
+
 	resp, err := h.useGrant(req)
 	if err != nil {
 		return nil, err
 	}
+
 	if latest := h.Views.Load(); latest != nil && !latest.Revision.Before(h.View.Revision) {
 		h.View = latest
 	}
+
 	in := resp.GetSession()
 	h.Who = signins.IdentityOf(in.GetIdentity())
 	if req.Says.DeviceNetwork == "" {
@@ -83,12 +89,13 @@ func (h *handler) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	case !h.CoversRoutes(h.View, in.NodeId):
 		return nil, fault.New(fault.Unauthenticated, "the user signed in at a node with fewer routes")
 	}
+
 	token, s, err := h.cfg.Mint(h.View, session.Grant{
 		Identity: h.Who, ID: req.Says.SessionId, Host: h.Host, Minted: state.RevisionOf(in.Revision),
 		SignedInAt: state.Time(in.SignedInAt), CheckedAt: state.Time(in.CheckedAt), Unchecked: in.Unchecked,
 		Client: req.Name(), Route: req.Route.Name, Consent: signins.ConsentID(req.Says.SessionId, req.Says.GrantId),
 	})
-	if err == nil { // else the client would refresh again and again, where only a new sign-in helps
+	if err == nil { // reject an unusable token now, or the client would keep refreshing instead of signing in
 		_, err = h.Verifier.VerifyBearer(h.View, req.Route, token)
 	}
 	if err == nil && h.clientNeedsSignIn(h.View, s, req.Route, !in.NoRefreshToken) {
@@ -99,6 +106,7 @@ func (h *handler) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	if err := h.Record(h.grantRecord(s, req.Says, req.Type)); err != nil {
 		return nil, err
 	}
@@ -106,21 +114,23 @@ func (h *handler) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 		ExpiresIn: int64(s.Expires.Sub(s.IssuedAt) / time.Second)}, nil
 }
 
-// network is the client's address, or its network of IPv6.
+// network returns the client's IPv4 address or IPv6 network.
 func (h *handler) network() string { return ratelimit.Network(h.ClientIP(h.HTTP, h.View)).String() }
 
-// useGrant asks the leader. Anybody can make up a token that names any session, so refusals count for the
-// address, and only successes for the sign-in.
+// useGrant redeems a code or refresh token at the leader. Anyone can forge a token that names any session, so
+// failures count against the client address's limit, and only successes count against the sign-in's limit.
 func (h *handler) useGrant(req *oauth.TokenRequest) (*iapmeshv1.UseGrantResponse, error) {
 	id := req.Says.SessionId
 	finish := h.failedGrants.Begin(h.network(), h.Now)
 	if finish == nil {
 		return nil, fault.New(fault.Exhausted, "too many requests for tokens from this address have failed")
 	}
+
 	if !h.granted.Allow(id, h.Now()) {
 		finish(nil)
 		return nil, fault.New(fault.Exhausted, "the MCP clients of a sign-in ask for tokens too often")
 	}
+
 	ctx, cancel := context.WithTimeout(h.HTTP.Context(), leaderTimeout)
 	defer cancel()
 	resp, err := h.cfg.Grants.UseGrant(ctx, &iapmeshv1.UseGrantRequest{Token: req.Token, Attempt: rand.Text(),
@@ -133,8 +143,8 @@ func (h *handler) useGrant(req *oauth.TokenRequest) (*iapmeshv1.UseGrantResponse
 	return resp, nil
 }
 
-// recordReuse records that a second use has ended a grant: somebody may have stolen the token. It returns the
-// error for the client.
+// recordReuse records that a grant was ended because its token was used twice, which may indicate theft. It
+// returns the error for the client.
 func (h *handler) recordReuse(req *oauth.TokenRequest) error {
 	r := h.grantRecord(&session.Session{Identity: h.Who, ID: req.Says.SessionId}, req.Says, req.Type)
 	r.Decision, r.Status, r.Detail[diag.DetailCause] = audit.Deny, http.StatusBadRequest, diag.CauseOther
@@ -143,7 +153,8 @@ func (h *handler) recordReuse(req *oauth.TokenRequest) error {
 	return fault.New(fault.Unauthenticated, "%s", r.Reason)
 }
 
-// grantRecord is the record of a step of a grant: the consent, or the use of a code or a refresh token.
+// grantRecord returns the audit record for one step of a grant: the consent, or the use of a code or refresh
+// token.
 func (h *handler) grantRecord(s *session.Session, says *iapmeshv1.GrantToken, step string) *audit.Record {
 	r := h.NewRecord(audit.KindSignIn, audit.Allow, s.Identity, map[string]string{
 		"provider": s.Identity.Provider(), "by": "mcp " + step, "target": says.Host, "grant": says.GrantId,

@@ -24,7 +24,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// How often the MCP clients of one sign-in get tokens at one node. Each time, the leader writes.
+// These constants limit how often the MCP clients of one sign-in can get tokens from one node, because each
+// token causes a write at the leader.
 const (
 	grantEach  = time.Second
 	grantBurst = 60
@@ -55,9 +56,9 @@ type Config struct {
 // Server is the authorization server of one proxy. It is safe for concurrent use.
 type Server struct {
 	cfg          Config
-	consentCalls ratelimit.Limiter    // by user, or by address; see endConsent
+	consentCalls ratelimit.Limiter    // keyed by user or address; see endConsent
 	failedGrants failurelimit.Limiter // see useGrant
-	granted      ratelimit.Limiter    // by session
+	granted      ratelimit.Limiter    // keyed by session ID
 }
 
 // New returns a Server.
@@ -80,6 +81,7 @@ func (s *Server) Serve(r *web.Request) (handled bool, err error) {
 	h := &handler{s, r}
 	c, path, method := h.View.Config, h.HTTP.URL.Path, h.HTTP.Method
 	described := requesttarget.IsMCPMetadata(c, h.Host, path)
+
 	switch {
 	case h.cfg.Grants == nil:
 		return false, nil
@@ -114,7 +116,7 @@ func (s *Server) Serve(r *web.Request) (handled bool, err error) {
 	return true, nil
 }
 
-// limitBodyTime keeps strangers from holding a request open.
+// limitBodyTime sets a read deadline, so that unauthenticated clients cannot hold a request open.
 func (h *handler) limitBodyTime() {
-	_ = http.NewResponseController(h.Writer).SetReadDeadline(time.Now().Add(bodyTimeout)) // where it can
+	_ = http.NewResponseController(h.Writer).SetReadDeadline(time.Now().Add(bodyTimeout)) // best effort
 }

@@ -11,11 +11,11 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxServers is how many servers of a fleet a tile names. The search finds the others.
+// maxServers is the maximum number of a fleet's servers listed on its tile. Users can search for the rest.
 const maxServers = 12
 
-// fleet is a route with many servers as one application; false if the user may open none that fits the
-// search.
+// fleet returns a route with many servers as a single application. It returns false if the user may not
+// access any server that matches the search.
 func (h *handler) fleet(r *resource.Route, s *session.Session, token, asked string) (application, bool) {
 	port := r.TCPPort()
 	a := application{Route: r, Address: r.Hosts[0] + ":" + port,
@@ -27,15 +27,18 @@ func (h *handler) fleet(r *resource.Route, s *session.Session, token, asked stri
 		request.Host = host
 		return h.allows(a, request)
 	}
+
 	hosts := h.View.Config.HostsOf(r)
 	kinds := policy.DistinctHosts(hosts, h.View.Config.Policy.Slice(&request))
 	if !slices.ContainsFunc(kinds, opens) {
 		return a, false
 	}
+
 	a.at.Host = request.Host
 	if !h.mayOpen(a, s, token) {
 		return a, false
 	}
+
 	fits := a.contains(asked)
 	for i := 0; i < len(hosts) && r.ListsServers() && !a.moreServers; i++ {
 		name := policy.ServerOf(hosts[i])
@@ -51,7 +54,7 @@ func (h *handler) fleet(r *resource.Route, s *session.Session, token, asked stri
 	return a, fits || len(a.servers) > 0
 }
 
-// fleetConnection is Connection for an application of fleet.
+// fleetConnection returns the connection instructions for a fleet, including the user's servers.
 func (a application) fleetConnection() *routetext.Connection {
 	c := routetext.Connect(a.Route, a.Hosts[0])
 	if len(a.servers) > 0 {

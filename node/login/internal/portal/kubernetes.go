@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// Clusters has a host for each route with `kubernetes`, sorted, with the port if that is not 443. A route that
-// has only wildcard hosts is left out.
+// Clusters lists one host for each Kubernetes route, sorted, including the port unless it is 443. Routes that
+// have only wildcard hosts are omitted.
 type Clusters struct {
 	Hosts []string `json:"hosts"`
 }
@@ -22,6 +22,7 @@ func ServeClusters(req *web.Request) error {
 	if err != nil {
 		return err
 	}
+
 	found := Clusters{Hosts: []string{}}
 	for _, r := range h.View.Config.Routes {
 		if r.Kubernetes == nil {
@@ -33,6 +34,7 @@ func ServeClusters(req *web.Request) error {
 			found.Hosts = append(found.Hosts, a.at.Host+h.Port)
 		}
 	}
+
 	slices.Sort(found.Hosts)
 	h.WriteJSON(http.StatusOK, "application/json", found)
 	return nil

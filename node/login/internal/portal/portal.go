@@ -27,48 +27,51 @@ import (
 //go:embed portal.html
 var portalText string
 
-var portalPage = lazy.Parse(page.Parse, portalText) // never written
+var portalPage = lazy.Parse(page.Parse, portalText) // read-only
 
-// searchFrom is the number of applications from which on the portal has a search box. Fewer fit on a screen.
+// searchFrom is the minimum number of applications for which the portal shows a search box. Fewer
+// applications fit on one screen.
 const searchFrom = 13
 
 // handler evaluates routes for the user of one request.
 type handler struct{ *web.Request }
 
-// portal is what portalPage shows.
+// portal is the template data for portalPage.
 type portal struct {
 	Organization  string
 	Logo          template.URL
 	Heading, Lead string
-	Name          string // of the user
-	Self, SignOut string // addresses
-	Update        string // the address that reads the user's groups again; empty if they are current
+	Name          string // the user's name
+	Self, SignOut string // URLs
+	Update        string // URL that refreshes the user's groups; empty if they are current
 	Search        bool
-	Asked         string // what the user searches for
+	Asked         string // the search query
 	Websites      []application
-	Servers       []application // with TCP
+	Servers       []application // TCP routes
 	MCP           []application // servers for AI agents, which a browser cannot open
 	Login         string        // the command that signs in a terminal
-	Refused       *page.Message // why they may not open the application with exactly this name or address
+	Refused       *page.Message // why the user may not open the application that exactly matches the query
 	Missing       page.Message  // what to do if an application is not in the list
 
-	Waiting []accessrequest.PortalEntry // that the user may answer
+	Waiting []accessrequest.PortalEntry // access requests that the user may decide on
 	Offers  []accessrequest.Offer
 }
 
-// application is a route at one of its addresses.
+// application is a route together with one of its addresses.
 type application struct {
 	*resource.Route
 	at      web.Target
 	Address string
 	URL     string
-	// Of a fleet: the first of the listed servers that the user may open, and whether there are more.
+	// For a fleet, servers holds the first few servers that the user may access, and moreServers reports
+	// whether there are more.
 	servers     []string
 	moreServers bool
 }
 
-// Serve lists the routes that the user may open, on the sign-in host. Of others, it tells only who knows
-// their name or address, and no more than a visit there would.
+// Serve serves the portal on the sign-in host, which lists the routes that the user may access. It mentions
+// any other route only to a user who searches for its exact name or address, and reveals no more than
+// visiting the route would.
 func Serve(req *web.Request, requests *accessrequest.Handler) error {
 	h := &handler{req}
 	token := session.ReadCookie(h.HTTP)
@@ -80,6 +83,7 @@ func Serve(req *web.Request, requests *accessrequest.Handler) error {
 		h.Redirect("sign_in", h.SignInURL(web.PathSignIn, nil))
 		return nil
 	}
+
 	data := h.emptyPortal(s)
 	typed := h.typed(data.Asked)
 	var found []application
@@ -106,18 +110,22 @@ func Serve(req *web.Request, requests *accessrequest.Handler) error {
 			refused = &a
 		}
 	}
+
 	slices.SortStableFunc(found, func(a, b application) int {
 		return strings.Compare(strings.ToLower(a.Called()), strings.ToLower(b.Called()))
 	})
 	data.list(found)
+
 	if h.Who = s.Identity; data.Asked == "" {
 		data.Waiting, data.Offers = requests.Waiting(), requests.Offers()
 	}
+
 	if refused != nil && !exact {
 		data.Heading = "You do not have access to " + refused.Called()
 		data.Refused = h.whyNot(refused, s, data.Name)
 		h.offerToAsk(data.Refused, *refused, s, token, requests.Offers())
 	}
+
 	portalPage().Write(h.Writer, http.StatusOK, "portal", data, "'self'")
 	return nil
 }
@@ -125,7 +133,7 @@ func Serve(req *web.Request, requests *accessrequest.Handler) error {
 func (h *handler) emptyPortal(s *session.Session) *portal {
 	owner := h.Settings.Organization
 	p := &portal{Organization: owner.Name, Name: cmp.Or(s.Identity.Email, s.Identity.Subject),
-		Logo: template.URL(owner.LogoURL()), // it is empty, or an image in base64
+		Logo: template.URL(owner.LogoURL()), // safe: either empty or a base64 image
 		Self: web.PathRoutes, SignOut: web.PathSignOut, Asked: strings.TrimSpace(h.HTTP.URL.Query().Get("q")),
 		Login: "iapmesh login " + h.Settings.SignInHost + h.Port,
 		Missing: page.Message{Title: "Access to an application", Ask: "Is an application missing? Ask",
@@ -173,21 +181,21 @@ func heading(found int, asked string) string {
 	return fmt.Sprintf("%d of your applications match “%s”", found, asked)
 }
 
-// typed is the address that a user may have typed into the search box; otherwise the zero target.
+// typed parses a search query as a URL. It returns the zero target if the query is not a valid URL.
 func (h *handler) typed(text string) web.Target {
 	text, _, _ = strings.Cut(strings.TrimPrefix(strings.TrimPrefix(text, "https://"), "http://"), "#")
 	if !strings.Contains(text, "/") {
 		text += "/"
 	}
 	t, err := web.ParseReturn(h.Host, "https://"+text)
-	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would take it for a flag
+	if err != nil || strings.HasPrefix(t.Host, "-") { // a command would parse it as a flag
 		return web.Target{}
 	}
 	return t
 }
 
-// application is a route at the address that the user typed, if that is one of it, or else at the first that can
-// be linked to. It has no host if there is none.
+// application returns the application for a route. It uses the typed address if that matches the route, and
+// otherwise the route's first non-wildcard host. The host is empty if there is neither.
 func (h *handler) application(r *resource.Route, typed web.Target) application {
 	a := application{Route: r}
 	port := r.TCPPort()
@@ -213,7 +221,8 @@ func (a *application) contains(text string) bool {
 		strings.ToLower(text))
 }
 
-// whyNot says what the owner of the application wrote, and nothing of why a policy refuses.
+// whyNot returns the message for an application that the user may not access. It shows the owner's
+// description, and reveals nothing about why a policy denies access.
 func (h *handler) whyNot(a *application, s *session.Session, who string) *page.Message {
 	m := page.Message{Title: "Access to " + a.Called(), Text: []string{strings.TrimSpace("You are signed in as " + who +
 		". " + a.ForWhom())}}
@@ -228,8 +237,8 @@ func (h *handler) whyNot(a *application, s *session.Session, who string) *page.M
 	return &m
 }
 
-// offerToAsk adds the link to a temporary group with which the user could open an application. Emergency access
-// is the last choice.
+// offerToAsk adds a link for requesting a temporary group that would give the user access to an application.
+// Emergency access is offered only as a last resort.
 func (h *handler) offerToAsk(
 	m *page.Message, a application, s *session.Session, token string, offers []accessrequest.Offer,
 ) {

@@ -12,14 +12,14 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// mayOpen decides about one address, as if the user also were in some temporary groups. What needs a step-up
-// counts: the application's own page offers that.
+// mayOpen reports whether the user could access an application if they were also in the temporary groups
+// listed in also. Access that needs a step-up counts, because the application's own page offers the step-up.
 func (h *handler) mayOpen(a application, s *session.Session, token string, also ...string) bool {
 	_, err := h.Verifier.Verify(h.View, a.Route, token)
 	return (err == nil || errors.As(err, new(*session.ProviderError))) && h.withinReach(a, s, also...)
 }
 
-// requestOf is the first that the user would send to an application.
+// requestOf returns the first request that the user would send to an application, for policy evaluation.
 func (h *handler) requestOf(a application, s *session.Session, also ...string) policy.Request {
 	age, known := h.Age()
 	if !known {
@@ -32,7 +32,7 @@ func (h *handler) requestOf(a application, s *session.Session, also ...string) p
 	r.Principal.Temporary = append(h.View.Memberships(&s.Identity, r.Now).Groups(), also...)
 	if a.TCPPort() != "" {
 		r.Method = http.MethodConnect
-	} else if a.MCP != nil { // as the first request of a client, which has no tool
+	} else if a.MCP != nil { // an MCP client's first request is a POST that names no tool
 		r.Method = http.MethodPost
 	}
 	return r
@@ -43,7 +43,7 @@ func (h *handler) allows(a application, r policy.Request) bool {
 	return err == nil && (got.Allow || got.Stale) && got.Route == a.Route
 }
 
-// stepUps returns the ways in which a new sign-in would let the user send a request to an application.
+// stepUps returns the step-ups after which the user would be allowed to send r to an application.
 func (h *handler) stepUps(a application, r policy.Request) []identity.StepUp {
 	return h.View.Config.StepUps(a.Route, r.Principal, r.Now, func(after identity.Identity) bool {
 		r.Principal = after
@@ -51,7 +51,7 @@ func (h *handler) stepUps(a application, r policy.Request) []identity.StepUp {
 	})
 }
 
-// withinReach reports whether the user may open an application, at once or after a step-up.
+// withinReach reports whether the user may open an application, either immediately or after a step-up.
 func (h *handler) withinReach(a application, s *session.Session, also ...string) bool {
 	r := h.requestOf(a, s, also...)
 	return h.allows(a, r) || a.Takes(s.Identity.Provider()) && len(h.stepUps(a, r)) > 0

@@ -10,17 +10,18 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/routetext"
 )
 
-// How the portal shows one application.
+// This file has the methods that the portal's template uses to render an application's tile.
 
-// tileColors is how many classes the stylesheet has for initials: c0, c1 and so on.
+// tileColors is the number of color classes for initials in the stylesheet: c0, c1 and so on.
 const tileColors = 8
 
-// Image is the icon, if it is an image.
+// Image returns the application's icon if it is an image, and otherwise "".
 func (a application) Image() template.URL {
-	return template.URL(a.IconURL()) // it is empty, or an image in base64
+	return template.URL(a.IconURL()) // safe: either empty or a base64 image
 }
 
-// Initials stand where there is no image: the icon's text, or the first letters of the first two words.
+// Initials returns the text to show when there is no image: the icon's text, or the first letters of the
+// title's first two words.
 func (a application) Initials() string {
 	words := strings.FieldsFunc(a.Called(), func(r rune) bool {
 		return !unicode.In(r, unicode.Letter, unicode.Digit, unicode.Mark) && r != '\'' && r != '’'
@@ -34,11 +35,13 @@ func (a application) Initials() string {
 	return cmp.Or(a.Icon, string(letters), strings.ToUpper(a.Name[:1]))
 }
 
-// Color depends only on the name, so users find a tile again when the list changes.
+// Color returns the tile's color index. It depends only on the name, so that users can still find a tile when
+// the list changes.
 func (a application) Color() uint32 { return crc32.ChecksumIEEE([]byte(a.Name)) % tileColors }
 
-// Connection is nil for a website. Its command needs no quotes: it has no text but a port and a host. Whether
-// that is the route's or was typed, it has only letters, digits, dots and hyphens, with no hyphen first.
+// Connection returns the instructions for connecting to the application, or nil for a website. The command
+// needs no shell quoting, because its only variable parts are a port and a host. Whether configured or typed,
+// the host contains only letters, digits, dots and hyphens, and never starts with a hyphen.
 func (a application) Connection() *routetext.Connection {
 	if strings.HasPrefix(a.Address, "*") {
 		return a.fleetConnection()

@@ -17,21 +17,21 @@ import (
 // A step that returns any other error gets the response that FailureOf chooses.
 type Failure struct {
 	Kind         fault.Kind
-	Status       int    // default: the kind's
-	Code         string // default sign_in_failed
+	Status       int    // defaults to the HTTP status of Kind
+	Code         string // defaults to "sign_in_failed"
 	Title        string
 	Text         string
 	Links        []page.Link
-	RetryAfter   time.Duration // 0: no Retry-After
-	OtherAccount bool          // it is about the user's account: another may do
-	Err          error         // for the record; never shown
-	// The request was no step of a sign-in, whatever its path.
+	RetryAfter   time.Duration // if 0, no Retry-After header is sent
+	OtherAccount bool          // offer to switch accounts, which might help
+	Err          error         // for the audit log; never shown to the user
+	// NoSignIn is true if the request was not part of a sign-in, regardless of its path.
 	NoSignIn bool
-	// Of the request that failed, if the page is for an earlier one, which has a record.
+	// RequestID is set if the page explains an earlier failed request, which has already been audited.
 	RequestID string
 }
 
-// The codes of answers that a page without the ticket repeats.
+// Failure codes that are preserved when a refused ticket is redirected to its error page.
 const (
 	CodeBlocked  = "blocked"
 	CodeRestored = "restored"
@@ -51,7 +51,7 @@ func (r *Request) Report(err error) Failure {
 	switch {
 	case f.Status != 0:
 	case f.Kind == fault.Unauthenticated && page.Wanted(r.HTTP):
-		f.Status = http.StatusForbidden // 401 asks for a header that no browser sends
+		f.Status = http.StatusForbidden // 401 would require an Authorization header from the browser
 	default:
 		f.Status = f.Kind.HTTPStatus()
 	}
@@ -129,7 +129,7 @@ func (r *Request) FailureOf(err error) Failure {
 	}
 }
 
-// Restored is the failure while a restore of the mesh awaits confirmation.
+// Restored returns the failure to use while a restore of the mesh awaits confirmation.
 func Restored(err error) Failure {
 	return Failure{
 		Kind: fault.Unavailable, Code: CodeRestored, Title: "Sign-in is not available yet", Err: err,
@@ -146,7 +146,8 @@ func (r *Request) PortalLink() []page.Link {
 	return []page.Link{{Text: "Show your applications", URL: r.SignInURL(PathRoutes, nil)}}
 }
 
-// useOther leads to a provider that lets the user choose the account, and then to where they were going.
+// useOther returns a link that lets the user choose another account at the provider and then continue to
+// their destination.
 func (r *Request) useOther() page.Link {
 	query := url.Values{"account": {AccountOther}}
 	link := page.Link{Text: "Use another account", URL: r.SignInURL(PathSignIn, query)}

@@ -4,10 +4,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/internal/oauth"
 )
 
-// Prefix begins every path that the mesh serves on an application's host.
+// Prefix is the prefix of every path that the mesh serves on an application's host.
 const Prefix = "/.iapmesh/"
 
-// The paths that more than one package needs.
+// Paths shared by several packages.
 const (
 	PathSignIn      = Prefix + "sign_in"
 	PathTogether    = Prefix + "sign_in/together"

@@ -16,8 +16,8 @@ import (
 
 const recordFor = 10 * time.Second
 
-// kindOfFailure tells a sign-in that failed from a refusal at a page for users who are signed in. Alerts count
-// the first kind.
+// kindOfFailure returns the audit kind for a failure. It distinguishes failed sign-ins, which alerts count,
+// from refusals on pages for signed-in users.
 func (r *Request) kindOfFailure(f Failure) audit.Kind {
 	path := r.HTTP.URL.Path
 	forSignedIn := slices.ContainsFunc([]string{PathAccess, PathRequests, PathClients, PathRoutes, PathClusters},
@@ -31,8 +31,8 @@ func (r *Request) kindOfFailure(f Failure) audit.Kind {
 	return audit.KindSignIn
 }
 
-// RecordFailure records why a page says that something failed: an administrator finds the reason by the id on
-// the page. Anybody can cause failures, so Refusals limits the records.
+// RecordFailure audits the cause of an error page, so that an administrator can look it up by the request ID
+// on the page. Anyone can cause failures, so Refusals rate-limits these records.
 func (r *Request) RecordFailure(f Failure) {
 	detail := map[string]string{diag.DetailCause: diag.RefusalCause(f.Status, f.Err)}
 	if r.Provider != "" {
@@ -62,6 +62,7 @@ func (r *Request) NewRecord(
 	if ip := r.ClientIP(r.HTTP, r.View); ip.IsValid() {
 		rec.SourceIP = ip.String()
 	}
+
 	if r.View == nil {
 		return rec
 	}
@@ -78,8 +79,8 @@ func (r *Request) SetSession(rec *audit.Record, s *session.Session) {
 	rec.Actor.MintingNode, rec.Actor.MintingProvisioningKey = s.MintingNode, s.MintingKey
 }
 
-// Record waits until the record is durable, also if the browser does not. Its error is Unavailable: without a
-// record, nothing happens.
+// Record writes an audit record and waits until it is durable, even if the browser disconnects. If it returns
+// an error, which is always Unavailable, the caller must not proceed with the action.
 func (r *Request) Record(rec *audit.Record) error {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.HTTP.Context()), recordFor)
 	defer cancel()

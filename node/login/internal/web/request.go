@@ -1,5 +1,5 @@
-// Package web has what the pages and endpoints under /.iapmesh/ share: the request with its view of the mesh,
-// the user's session on the sign-in host, return URLs, responses and audit records.
+// Package web provides what the pages and endpoints under /.iapmesh/ share: the request with its view of the
+// mesh, the user's session on the sign-in host, return URLs, responses and audit records.
 //
 // A handler either writes a response or returns an error, never both. Package login passes the error to
 // [Request.Report] and [Request.WriteFailure], so each failure is audited and rendered once. Return a
@@ -57,7 +57,7 @@ type Env struct {
 	BeginSignIn func(r *Request, returnTo Target, AccountOther bool) error
 }
 
-// Request is an HTTP request, the view of the mesh by which it is served, and what is known about its user.
+// Request holds an HTTP request, the view of the mesh used to serve it, and what is known about its user.
 type Request struct {
 	*Env
 	Writer http.ResponseWriter
@@ -66,12 +66,12 @@ type Request struct {
 
 	// Prepare sets these fields.
 	Settings *resource.Settings
-	Host     string // lower case, no port
-	Port     string // with its colon; empty for the default
+	Host     string // lowercase, without the port
+	Port     string // includes the colon; empty for the default port
 
 	// Handlers set these fields as they learn them. Error pages and audit records use them.
-	Aim      Target            // where the user is going
-	Provider string            // with which the user signs in
+	Aim      Target            // the user's destination
+	Provider string            // the identity provider used to sign in
 	Who      identity.Identity // the user
 	Recorded bool              // the handler has already audited the error that it returns
 }
@@ -93,8 +93,7 @@ func (r *Request) Prepare() error {
 	return nil
 }
 
-// Form returns a field of the form in the request's body; empty if there is none, or if the body is too
-// large.
+// Form returns a field of the posted form. It returns "" if the field is missing or the body is too large.
 func (r *Request) Form(name string) string {
 	if r.HTTP.PostForm == nil {
 		r.HTTP.Body = http.MaxBytesReader(r.Writer, r.HTTP.Body, maxForm)
@@ -105,8 +104,9 @@ func (r *Request) Form(name string) string {
 	return r.HTTP.PostForm.Get(name)
 }
 
-// SameOrigin reports whether a form came from this very host: the browser must say so (Fetch Metadata, or
-// Origin), and must not say otherwise. SameSite alone would let sibling hosts in.
+// SameOrigin reports whether a form was submitted from this exact origin. The request must have a
+// Sec-Fetch-Site or Origin header, and each header that is present must confirm the origin. SameSite cookies
+// alone would also admit sibling hosts.
 func (r *Request) SameOrigin() bool {
 	sites, origins := r.HTTP.Header["Sec-Fetch-Site"], r.HTTP.Header["Origin"]
 	if len(sites) > 1 || len(origins) > 1 || len(sites)+len(origins) == 0 {

@@ -11,7 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// Redirect sends the browser on. Addresses carry tickets: nobody may keep them or name them to others.
+// Redirect redirects the browser. The URL may contain a ticket, so the response disables caching and the
+// Referer header.
 func (r *Request) Redirect(code, to string) {
 	status := http.StatusFound
 	if r.HTTP.Method == http.MethodPost {
@@ -37,10 +38,10 @@ func (r *Request) WriteJSON(status int, contentType string, answer any) {
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
 	r.Writer.WriteHeader(status)
-	_ = json.NewEncoder(r.Writer).Encode(answer) // it fails only if the client has disconnected
+	_ = json.NewEncoder(r.Writer).Encode(answer) // fails only if the client has disconnected
 }
 
-// SignInURL is a page of the sign-in host, on the port of the region that the user is on.
+// SignInURL returns the URL of a page on the sign-in host, with the port that the user's region uses.
 func (r *Request) SignInURL(path string, query url.Values) string {
 	u := "https://" + r.Settings.SignInHost + r.Port + path
 	if len(query) > 0 {
@@ -49,7 +50,7 @@ func (r *Request) SignInURL(path string, query url.Values) string {
 	return u
 }
 
-// StepUpURL begins a step-up that leads to t.
+// StepUpURL returns a URL that starts a step-up and then returns to t.
 func (r *Request) StepUpURL(t Target, way identity.StepUp) string {
 	query := url.Values{"rd": {t.URI}}
 	if !way.IsZero() {
@@ -58,7 +59,7 @@ func (r *Request) StepUpURL(t Target, way identity.StepUp) string {
 	return Target{Host: t.Host, URI: PathSignIn + "?" + query.Encode()}.URL(r.Port)
 }
 
-// WithReturn adds to a path where the user came from.
+// WithReturn appends the user's return URL, if any, to path as the rd parameter.
 func (r *Request) WithReturn(path string) string {
 	if r.Aim.Host == "" {
 		return path
@@ -66,7 +67,7 @@ func (r *Request) WithReturn(path string) string {
 	return path + "?" + url.Values{"rd": {r.Aim.Address(r.Port)}}.Encode()
 }
 
-// When writes a time for a page, which shows it in the reader's zone.
+// When formats a time for a page, which displays it in the reader's time zone.
 func (r *Request) When(t time.Time) string {
 	d, text := t.Sub(r.Now()), page.Time(t, t.UTC().Format("2 Jan 15:04 UTC"))
 	switch {

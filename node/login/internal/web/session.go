@@ -15,19 +15,21 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// SignedIn sets r.Who, and r.Aim if the URL says where the user came from. If ok is false and there is no
-// error, it has redirected the browser to sign in.
+// SignedIn requires a signed-in user and sets r.Who. It also sets r.Aim if the URL has a return address. If
+// it returns false and no error, it has redirected the browser to sign in.
 func (r *Request) SignedIn() (ok bool, err error) {
 	post := r.HTTP.Method == http.MethodPost
 	if post && !r.SameOrigin() {
 		return false, Failure{Kind: fault.Denied, Code: "cross_site", Title: "This form came from another site",
 			Text: "Nothing was changed.", Links: r.PortalLink()}
 	}
+
 	if t, err := ParseReturn(r.Host, EscapeQuery(r.HTTP.URL.Query().Get("rd"))); err == nil {
-		if route, _, _ := t.Route(r.View); route != nil { // any other address is ignored
+		if route, _, _ := t.Route(r.View); route != nil { // ignore URLs that match no route
 			r.Aim = t
 		}
 	}
+
 	here := Target{Host: r.Host, URI: r.WithReturn(r.HTTP.URL.EscapedPath())}
 	s, err := r.OwnSession(here)
 	switch {
@@ -46,7 +48,7 @@ func (r *Request) SignedIn() (ok bool, err error) {
 	return true, nil
 }
 
-// AwaitSession is Identify, and waits for a newer view if the token needs one.
+// AwaitSession is like Identify, but waits for a newer view if the token requires one.
 func (r *Request) AwaitSession(token string) (*session.Session, error) {
 	s, err := r.Identify(token)
 	if waited, waitErr := r.Verifier.Await(r.HTTP.Context(), r.Views, err); err != nil && waitErr == nil {
@@ -56,8 +58,8 @@ func (r *Request) AwaitSession(token string) (*session.Session, error) {
 	return s, err
 }
 
-// OwnSession is the session that this browser has on the sign-in host, if it counts for the target and may be
-// passed on; nil if there is none. An error says that this cannot be told just now.
+// OwnSession returns the browser's session on the sign-in host if it is valid for the target and may be
+// handed off, and otherwise nil. It returns an error if that cannot be determined right now.
 func (r *Request) OwnSession(t Target) (*session.Session, error) {
 	token := session.ReadCookie(r.HTTP)
 	if token == "" {
@@ -77,9 +79,10 @@ func (r *Request) OwnSession(t Target) (*session.Session, error) {
 	return s, nil
 }
 
-// endedFor reports whether the leader no longer renews a sign-in on the target's host, because a private node
-// of that host was revoked. Only a new sign-in helps then. A command line and an MCP client name their host
-// later. A sign-in of the last minute is spared, or the browser would go to the provider again and again.
+// endedFor reports whether the leader has stopped renewing a sign-in on the target's host because a private
+// node for that host was revoked. The user must then sign in again. The CLI and MCP clients choose their host
+// later, so any revoked private node affects them. Sign-ins from the last minute are exempt, to avoid a
+// redirect loop with the provider.
 func (r *Request) endedFor(t Target, s *session.Session) bool {
 	for n := range r.View.RevokedAfter(s.Minted, s.SignedInAt) {
 		if n.Private && r.Now().Sub(s.SignedInAt) > keyring.Skew && (r.View.SpeaksFor(n, t.Host) ||
@@ -105,7 +108,7 @@ func (r *Request) verify(t Target, token string) (*session.Session, error) {
 	return s, err
 }
 
-// Identify says whose session on this host a token is.
+// Identify verifies that a token is a session for this host, and returns the session.
 func (r *Request) Identify(token string) (*session.Session, error) {
 	s, err := r.Verifier.Identify(r.View, token)
 	if err == nil {
@@ -114,9 +117,9 @@ func (r *Request) Identify(token string) (*session.Session, error) {
 	return s, err
 }
 
-// CoversRoutes reports whether a node may handle identity for every route that this node does. What a node
-// with a narrower selector signed must not become a session of this node, which counts for more: whoever has
-// taken the other would have taken all.
+// CoversRoutes reports whether the node minter may handle identities for every route that this node does. A
+// token signed by a node with a narrower route selector must not be exchanged for a session signed by this
+// node, or compromising that node would give access to all of this node's routes.
 func (e *Env) CoversRoutes(view *state.View, minter string) bool {
 	if minter == e.Node {
 		return true
@@ -129,8 +132,9 @@ func (e *Env) CoversRoutes(view *state.View, minter string) bool {
 		func(r *resource.Route) bool { return view.Selects(own, r) && !view.Selects(other, r) })
 }
 
-// MustCheck reports whether the provider is to be asked again through the browser, which goes unnoticed while
-// the provider knows the user. One that does not answer is not asked: the session continues.
+// MustCheck reports whether the browser should be sent to the provider to recheck the session. The user does
+// not notice this while they are still signed in there. If the provider is unreachable, MustCheck returns
+// false and the session continues.
 func (r *Request) MustCheck(s *session.Session) bool {
 	times := r.View.Config.SessionTimesOf(s.Identity.Provider())
 	if r.Now().Sub(s.CheckedAt) < time.Duration(times.Recheck)/2 {
@@ -144,8 +148,8 @@ func (r *Request) MustCheck(s *session.Session) bool {
 	return err == nil
 }
 
-// NeedsGroups reports whether the user's groups must be read again before a session is passed on to a host.
-// The sign-in host stands for all hosts, because the portal, the CLI and MCP clients sign in there.
+// NeedsGroups reports whether the user's groups must be read again before a session is handed off to a host.
+// The sign-in host represents all hosts, because the portal, the CLI and MCP clients sign in there.
 func (e *Env) NeedsGroups(view *state.View, s *session.Session, host string) bool {
 	switch who := &s.Identity; {
 	case !stalegroups.Outdated(view, who):

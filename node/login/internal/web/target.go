@@ -13,21 +13,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Target is where a sign-in leads: a host and what is asked for there. The port is the browser's own at each
-// step.
+// Target is the destination of a sign-in: a host and a URI on that host. It has no port, because each step
+// uses the port of the browser's current request.
 type Target struct {
 	Host string `json:"h"`
-	URI  string `json:"u"` // escaped path, and query
+	URI  string `json:"u"` // escaped path and query
 }
 
 // ErrTooLong means that a return URL does not fit into cookies.
 var ErrTooLong = fault.New(fault.Invalid, "address to return to: longer than %d bytes", cookies.MaxAddress)
 
-// ParseTarget checks a target by its form alone.
+// ParseTarget validates the syntax of a target. It does not check that the target matches a route.
 func ParseTarget(host, uri string) (Target, error) {
 	bad := func(why string) (Target, error) {
 		return Target{}, fault.New(fault.Invalid, "address to return to: %s", why)
 	}
+
 	switch {
 	case len(uri) > cookies.MaxAddress:
 		return Target{}, ErrTooLong
@@ -36,6 +37,7 @@ func ParseTarget(host, uri string) (Target, error) {
 	case strings.ContainsFunc(uri, func(c rune) bool { return c <= ' ' || c >= 0x7f || c == '\\' || c == '#' }):
 		return bad("white space, control characters, backslashes and fragments are not allowed")
 	}
+
 	u, err := url.ParseRequestURI(uri)
 	if err != nil || u.Host != "" || u.User != nil || u.Scheme != "" ||
 		strings.ContainsAny(u.Path, "\\\x00\r\n") || strings.HasPrefix(u.Path, "//") {
@@ -47,18 +49,20 @@ func ParseTarget(host, uri string) (Target, error) {
 	return Target{Host: host, URI: uri}, nil
 }
 
-// ParseReturn reads the address that a link to sign_in gives: a path of this host, or an https URL. Whether
-// it belongs to a route is for Route to say.
+// ParseReturn parses the return URL of a sign-in link, which is either a path on this host or an https URL.
+// Use Target.Route to check that it belongs to a route.
 func ParseReturn(host, address string) (Target, error) {
 	if strings.HasPrefix(address, "/") {
 		return ParseTarget(host, address)
 	}
+
 	rest, ok := strings.CutPrefix(address, "https://")
 	if !ok {
 		return Target{}, fault.New(fault.Invalid, "address to return to: must be a path or an https URL")
 	}
-	// Cut by hand at the first character that any parser might end the host at: what is left must be a host and
-	// nothing else.
+
+	// Split manually at the first character that any URL parser might treat as the end of the host. The part
+	// before it must be a plain host.
 	end := strings.IndexAny(rest, "/?#\\")
 	if end < 0 {
 		return ParseTarget(strings.ToLower(rest), "/")
@@ -67,6 +71,7 @@ func ParseReturn(host, address string) (Target, error) {
 	if uri[0] == '?' {
 		uri = "/" + uri
 	}
+
 	h, _, ok := SplitHost(authority)
 	if !ok {
 		return Target{}, fault.New(fault.Invalid, "address to return to: the host is missing")
@@ -86,7 +91,7 @@ func (t Target) Path() string {
 // Match returns the route that serves the target, or nil.
 func (t Target) Match(view *state.View) *resource.Route {
 	if view.Config.Settings.ForSignIn(t.Host) {
-		return nil // whatever a wildcard says
+		return nil // even if a wildcard route matches
 	}
 	path := t.Path()
 	if path == PathTogether {
@@ -96,7 +101,7 @@ func (t Target) Match(view *state.View) *resource.Route {
 }
 
 // Route returns the target's route in a view, and the providers that a user may sign in with. The sign-in
-// host itself has no route, and takes them all, except on the consent page of a route.
+// host itself has no route and accepts all providers, except on a route's consent page.
 func (t Target) Route(view *state.View) (*resource.Route, []string, error) {
 	if s := view.Config.Settings; s != nil && t.Host == s.SignInHost {
 		if name, ok := strings.CutPrefix(t.Path(), PathConsent); ok && view.Config.Route(name) != nil {
@@ -114,7 +119,8 @@ func (t Target) Route(view *state.View) (*resource.Route, []string, error) {
 	return route, route.IdentityProviders, nil
 }
 
-// URL is where a browser is sent to reach the target.
+// URL returns the URL to which a browser is redirected to reach the target. For an alias, this is the path
+// that restores the long URL.
 func (t Target) URL(port string) string {
 	if id := t.aliasID(); id != "" {
 		t.URI = PathReturn + id
@@ -122,10 +128,11 @@ func (t Target) URL(port string) string {
 	return t.Address(port)
 }
 
-// Address is the target as a URL, also if it is an alias.
+// Address returns the target as a URL, without resolving an alias.
 func (t Target) Address(port string) string { return "https://" + t.Host + port + t.URI }
 
-// SplitHost takes the Host header apart: a lower-case DNS name, and the port with its colon, empty for 443.
+// SplitHost splits a Host header into a lowercase DNS name and a port. The port includes its colon, and is
+// empty for 443.
 func SplitHost(s string) (host, port string, ok bool) {
 	host, number, found := strings.Cut(s, ":")
 	if found {
@@ -146,7 +153,7 @@ func SplitHost(s string) (host, port string, ok bool) {
 	return host, port, true
 }
 
-// EscapeQuery escapes what browsers leave in the query of an address, and ParseTarget refuses.
+// EscapeQuery escapes backslashes in a URL's query, which browsers leave unescaped but ParseTarget rejects.
 func EscapeQuery(address string) string {
 	path, query, found := strings.Cut(address, "?")
 	if !found {
