@@ -7,16 +7,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// What a provider is asked to do before it answers.
+// Prompts tell a provider how to interact with the user before it responds.
 const (
 	PromptSelect = "select_account" // OpenID Connect Core 1.0 §3.1.2.1
 	PromptLogin  = "login"
-	// PromptReauthenticate asks the user for their credentials again, for a step-up or after a revocation.
-	// Providers get it as prompt=login with max_age, or as ForceAuthn.
+	// PromptReauthenticate asks the user for their credentials again, for a step-up or after a revocation. It
+	// is sent as prompt=login with max_age, or as ForceAuthn for SAML.
 	PromptReauthenticate = "reauthenticate"
 )
 
-// Prompt is what a provider is asked to do before it answers; empty: nothing, if it knows the user.
+// Prompt returns the prompt that lets the user choose an account if choose is set. Otherwise it returns "",
+// so a provider that recognizes the user does not prompt at all.
 func (p *Provider) Prompt(choose bool) string {
 	switch {
 	case !choose:
@@ -27,14 +28,16 @@ func (p *Provider) Prompt(choose bool) string {
 	return PromptSelect
 }
 
-// ignoresSelectAccount reports whether a provider is known to sign in whom it remembers, although it is asked
-// to let the user choose. Authelia even lists the value. Without a preset, its endpoint tells.
+// ignoresSelectAccount reports whether a provider is known to ignore prompt=select_account and sign in the
+// user it remembers. Authelia does so even though it advertises the value. Without a preset, the product is
+// recognized by its authorization endpoint.
 func ignoresSelectAccount(product, authorization string) bool {
 	return slices.Contains([]string{resource.Authelia, resource.Keycloak, "okta", "auth0"}, product) ||
 		strings.HasSuffix(authorization, authentikEndpoint) || strings.HasSuffix(authorization, oktaEndpoint)
 }
 
-// EndSession is where the provider ends the user's session; empty if it has no such place.
+// EndSession returns the URL that ends the user's session at the provider, or "" if the provider has no such
+// endpoint.
 func (p *Provider) EndSession(idToken, state, back string) string {
 	if p.endSessionURL == nil {
 		return ""
@@ -43,7 +46,7 @@ func (p *Provider) EndSession(idToken, state, back string) string {
 	query := to.Query()
 	query.Set("post_logout_redirect_uri", back)
 	query.Set("state", state)
-	if idToken != "" { // some providers sign nobody out without it
+	if idToken != "" { // some providers refuse to sign a user out without it
 		query.Set("id_token_hint", idToken)
 	} else {
 		query.Set("client_id", p.OIDC.ClientID)

@@ -12,11 +12,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-// ErrNoSuchClass says that the provider has answered that it cannot deliver the class of authentication that
-// was asked for. Nobody has signed this answer, so it may only decide what the user is told.
+// ErrNoSuchClass means that the provider reported that it cannot deliver the requested authentication class.
+// That response is unsigned, so it may only affect the message shown to the user.
 var ErrNoSuchClass = saml.ErrNoSuchClass
 
-// Classes that mean several factors.
+// Authentication classes that indicate MFA.
 const (
 	// OpenID Provider Authentication Policy Extension 1.0 §4.
 	classMultiFactor = "http://schemas.openid.net/pape/policies/2007/06/multi-factor"
@@ -51,11 +51,13 @@ func (p *Provider) InferMFA(who *identity.Identity) {
 	}
 }
 
-// askClass returns the parameters that ask an OAuth provider for the attempt's classes or second factor.
+// askClass returns the parameters that request the attempt's authentication classes or MFA from an OAuth
+// provider.
 func (p *Provider) askClass(a Attempt) []oauth2.AuthCodeOption {
 	wanted := p.wantedClasses(a)
 	if p.hasContexts() {
-		// Only one: a user would have to pass the policies of all that are named.
+		// Request only one context, because the user would have to satisfy the policies of every context
+		// requested.
 		i := slices.IndexFunc(wanted, entraContext.MatchString)
 		if i < 0 {
 			return nil
@@ -63,8 +65,9 @@ func (p *Provider) askClass(a Attempt) []oauth2.AuthCodeOption {
 		return []oauth2.AuthCodeOption{
 			oauth2.SetAuthURLParam("claims", `{"id_token":{"acrs":{"essential":true,"value":"`+wanted[i]+`"}}}`)}
 	}
+
 	classes := strings.Join(wanted, " ")
-	if classes == "" && a.MFA { // beside other classes, it would be one more that is good enough
+	if classes == "" && a.MFA { // only if no class is wanted, or generic MFA would satisfy the request
 		classes = p.multiFactorClass()
 	}
 	if classes == "" {
@@ -73,8 +76,8 @@ func (p *Provider) askClass(a Attempt) []oauth2.AuthCodeOption {
 	return []oauth2.AuthCodeOption{oauth2.SetAuthURLParam("acr_values", classes)}
 }
 
-// multiFactorClass is how the provider is asked for several factors; empty if no way is known. Some providers
-// refuse a class that they do not know.
+// multiFactorClass returns the class that requests MFA from the provider, or "" if none is known. Some
+// providers reject classes that they do not recognize.
 func (p *Provider) multiFactorClass() string {
 	switch p.product {
 	case "okta":
@@ -90,8 +93,8 @@ func (p *Provider) multiFactorClass() string {
 	return ""
 }
 
-// classesOf returns the classes that a verified ID token or assertion names, as far as an identity can hold
-// them. Requested classes and MFA classes come first, so that others cannot crowd them out.
+// classesOf returns the authentication classes in a verified ID token or assertion, up to the number that an
+// identity can hold. Requested classes and MFA classes come first, so that others cannot crowd them out.
 func (p *Provider) classesOf(c Claims, asked []string) []string {
 	claim := c["acr"]
 	if p.hasContexts() {
@@ -101,6 +104,7 @@ func (p *Provider) classesOf(c Claims, asked []string) []string {
 	if json.Unmarshal(claim, &list) != nil {
 		list = []json.RawMessage{claim}
 	}
+
 	var wanted, others []string
 	for _, raw := range list {
 		var class string
@@ -113,6 +117,7 @@ func (p *Provider) classesOf(c Claims, asked []string) []string {
 			others = append(others, class)
 		}
 	}
+
 	all := slices.Concat(wanted, others)
 	return all[:min(len(all), identity.MaxChoices)]
 }

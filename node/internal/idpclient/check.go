@@ -19,21 +19,23 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Check asks an identity provider whether users can sign in there, and returns what stands in the way, as
-// sentences for an administrator. hosts are those at which users may reach the sign-in host, with their
-// ports; one that the provider sends users back to is enough. secret is the client secret; empty: it is not
-// tried. Check changes nothing, and takes as long as ctx.
+// Check tests whether users can sign in with an identity provider, and returns any problems as sentences for
+// an administrator. hosts lists the addresses at which users may reach the sign-in host, including ports; the
+// provider needs to accept only one of them as a redirect URI. secret is the client secret, which is tested
+// unless it is empty. Check has no side effects, and ctx limits how long it takes.
 func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string, secret string) []string {
 	p, err := discover(ctx, spec, "", newProviders(time.Now))
 	if err != nil {
 		return []string{"users cannot sign in, as far as the leader can tell: " + err.Error()}
 	}
 	defer p.HTTP.CloseIdleConnections()
+
 	if p.SAML != nil {
 		return checkSAML(spec, p.SAML, time.Now())
 	}
+
 	warnings := p.checkDocument(spec)
-	if len(warnings) == 0 && p.Keys != nil { // with HS256 it has none, and that is said
+	if len(warnings) == 0 && p.Keys != nil { // an HS256-only provider has no keys, and already has a warning
 		if err := p.Keys.Fetch(ctx); err != nil {
 			warnings = append(warnings, "users cannot sign in: its keys: "+err.Error())
 		}
@@ -42,14 +44,16 @@ func Check(ctx context.Context, spec *resource.IdentityProvider, hosts []string,
 		warnings = append(warnings, "users of every tenant can sign in: to allow only specific tenants, create "+
 			"one IdentityProvider per tenant, with the tenant's own issuer")
 	}
+
 	warning, back := p.checkSignInPage(ctx, hosts)
 	if warning != "" {
 		warnings = append(warnings, warning)
 	}
+
 	if secret == "" {
 		return warnings
 	}
-	// Providers authenticate the client before they look at the code.
+	// A dummy code is enough to test the secret, because providers authenticate the client first.
 	_, err = p.tokens(ctx, secret, grant{"check", back, oauth2.GenerateVerifier()})
 	if e, answered := errors.AsType[*tokenError](err); answered && e.wrongClient() {
 		warnings = append(warnings, "users cannot sign in: "+e.Error()+": check oidc.client_id and the secret "+
@@ -64,6 +68,7 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 	if d == nil {
 		return nil
 	}
+
 	lacks := func(offered []string, needed ...string) bool {
 		return len(offered) > 0 &&
 			!slices.ContainsFunc(offered, func(o string) bool { return slices.Contains(needed, o) })
@@ -71,6 +76,7 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 	warn := func(format string, offered []string) {
 		warnings = append(warnings, fmt.Sprintf(format, fmt.Sprintf("%.200q", strings.Join(offered, ", "))))
 	}
+
 	if lacks(d.Algorithms, p.algorithms...) {
 		warn("users cannot sign in: it signs ID tokens only with %s: choose a signing key (RSA, ECDSA or Ed25519) "+
 			"at the provider", d.Algorithms)
@@ -89,7 +95,8 @@ func (p *Provider) checkDocument(spec *resource.IdentityProvider) (warnings []st
 	return warnings
 }
 
-// checkSignInPage tries the redirect address of each host, until the provider takes one, and returns that.
+// checkSignInPage tries each host's redirect URI until the provider accepts one, and returns that URI along
+// with any warning.
 func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning, back string) {
 	for _, host := range hosts {
 		back = "https://" + host + PathCallback
@@ -108,7 +115,8 @@ func (p *Provider) checkSignInPage(ctx context.Context, hosts []string) (warning
 		": register it with the provider, and check oidc.client_id", back
 }
 
-// signInFault explains an OAuth error of the sign-in page; empty if it does not keep users from signing in.
+// signInFault explains an OAuth error code from the authorization endpoint. It returns "" if the error does
+// not prevent users from signing in.
 func (p *Provider) signInFault(code string) string {
 	switch code {
 	case "invalid_scope":
@@ -121,17 +129,17 @@ func (p *Provider) signInFault(code string) string {
 	return ""
 }
 
-// signInAnswer is what a provider says to a sign-in without a browser. If it neither refuses nor returns, the
-// answer does not show whether it knows the redirect address.
+// signInAnswer is a provider's response to an authorization request made without a browser. If neither
+// refused nor returns is set, the response does not show whether the redirect URI is registered.
 type signInAnswer struct {
 	refused bool
-	returns bool   // it redirects to the address
-	code    string // the OAuth error that it sends back: login_required if all is well
+	returns bool   // the provider redirected to the redirect URI
+	code    string // the OAuth error in the redirect; normally login_required
 	status  int
-	date    time.Time // zero: it has none
+	date    time.Time // from the Date header; zero if missing
 }
 
-// askSignInPage begins a sign-in with a redirect address. It follows no redirect.
+// askSignInPage sends an authorization request with the given redirect URI. It does not follow redirects.
 func (p *Provider) askSignInPage(ctx context.Context, address string) (a signInAnswer, err error) {
 	verifier := oauth2.GenerateVerifier()
 	to := p.oauth("", address).AuthCodeURL("check", oauth2.S256ChallengeOption(verifier),
@@ -140,6 +148,7 @@ func (p *Provider) askSignInPage(ctx context.Context, address string) (a signInA
 	if err != nil {
 		return a, fault.New(fault.Unavailable, "authorization_endpoint: not a valid URL")
 	}
+
 	client := *p.HTTP
 	client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	answer, err := client.Do(r)
@@ -147,17 +156,19 @@ func (p *Provider) askSignInPage(ctx context.Context, address string) (a signInA
 		return a, err
 	}
 	defer answer.Body.Close()
+
 	a.status = answer.StatusCode
 	a.date, _ = http.ParseTime(answer.Header.Get("Date"))
 	switch a.status {
 	case http.StatusBadRequest, http.StatusUnauthorized, http.StatusForbidden:
 		a.refused = true
-	case http.StatusOK: // Entra ID says it in a page (https://learn.microsoft.com/troubleshoot/entra/entra-id)
+	// Entra ID reports the error in a page (https://learn.microsoft.com/troubleshoot/entra/entra-id).
+	case http.StatusOK:
 		page, err := io.ReadAll(answer.Body)
 		a.refused = err == nil && bytes.Contains(page, []byte("AADSTS50011"))
 	default:
 		if at, err := url.Parse(answer.Header.Get("Location")); err == nil {
-			a.refused = at.Path == "/signin/oauth/error" // Google leads to a page that says it
+			a.refused = at.Path == "/signin/oauth/error" // Google redirects to an error page
 			a.returns, a.code = at.Scheme+"://"+at.Host+at.Path == address, at.Query().Get("error")
 		}
 	}

@@ -10,10 +10,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-// checkSAML returns what will not work with these settings and this metadata.
+// checkSAML returns warnings about a SAML provider's settings and metadata.
 func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time) (warnings []string) {
 	s := spec.SAML
 	warn := func(format string, args ...any) { warnings = append(warnings, fmt.Sprintf(format, args...)) }
+
 	switch until := p.ValidUntil(); {
 	case p.Expired(now):
 		warn("users cannot sign in: its metadata has expired")
@@ -24,7 +25,9 @@ func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time)
 	for _, why := range p.Skipped() {
 		warn("a metadata entry was skipped: %s", why)
 	}
-	// Providers list transient alone and send another format, so the list says nothing without a setting.
+
+	// Some providers list only the transient format but send another, so check the list only if a format is
+	// configured.
 	listed := p.NameIDFormats()
 	if s.NameIDFormat != "" && s.NameIDFormat != "unspecified" && len(listed) > 0 &&
 		!slices.Contains(listed, s.NameIDFormatURI()) {
@@ -39,6 +42,7 @@ func checkSAML(spec *resource.IdentityProvider, p *saml.Provider, now time.Time)
 		warn("saml.ca has no effect without saml.metadata_url: SAML responses are verified with the keys in " +
 			"the metadata")
 	}
+
 	o := spec.OIDC
 	for _, field := range []struct {
 		name, advice string

@@ -15,27 +15,28 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The caps on what an id token says, beyond which it is refused or, where only people read it, left out.
+// Limits on ID token claims. Values over a limit are rejected, or dropped if they are only for display.
 const (
 	MaxSubject = 255 // OpenID Connect Core 1.0 §2
 	maxEmail   = 254
 	maxName    = 256
-	maxGroups  = 20_000 // Microsoft Graph names 11,000
+	maxGroups  = 20_000 // Microsoft Graph returns up to 11,000
 	maxGroup   = 256
 	maxAMR     = 8
 
 	defaultGroupsClaim = "groups"
 	defaultEmailClaim  = "email"
 
-	// noSeparator, as groups_separator, leaves each name as it was sent. iapmesh setup writes it.
+	// noSeparator is the groups_separator value that disables splitting of group names. "iapmesh setup" writes
+	// it.
 	noSeparator = "\x1f"
 )
 
-// Claims is a verified token's payload, with its names as they are written: encoding/json would fold their
-// case.
+// Claims is a verified token's payload. It is a map so that claim names stay case-sensitive, because
+// encoding/json ignores case when it decodes into a struct.
 type Claims map[string]json.RawMessage
 
-// OwnerOf is what the names of users and groups begin with.
+// OwnerOf returns the prefix for user and group names: the provider, followed by the tenant if there is one.
 func OwnerOf(provider, tenant string) string {
 	if tenant == "" {
 		return provider
@@ -43,7 +44,7 @@ func OwnerOf(provider, tenant string) string {
 	return provider + "/" + tenant
 }
 
-// ParseClaims reads an object of claims.
+// ParseClaims parses a JSON object of claims.
 func ParseClaims(payload []byte) (Claims, error) {
 	var c Claims
 	if err := json.Unmarshal(payload, &c); err != nil || c == nil {
@@ -52,9 +53,9 @@ func ParseClaims(payload []byte) (Claims, error) {
 	return c, nil
 }
 
-// identityOf makes an identity of a verified token's claims. tenant is the part of the provider to which the
-// user belongs; empty if it has no such parts. noGroups says why the identity's groups are not known: the
-// user is signed in all the same, and policies that ask for groups refuse them.
+// identityOf builds an identity from a verified token's claims. tenant is the user's tenant, or empty if the
+// provider is not multi-tenant. noGroups explains why the identity's groups are unknown. Such a user is still
+// signed in, but policies that need groups deny them.
 func (c Claims) identityOf(provider, tenant string, spec *resource.OIDC) (
 	id identity.Identity, noGroups, err error,
 ) {
@@ -63,6 +64,7 @@ func (c Claims) identityOf(provider, tenant string, spec *resource.OIDC) (
 		return id, nil, fault.New(fault.Unauthenticated, "claims: sub has %d bytes, must have 1 to %d",
 			len(sub), MaxSubject)
 	}
+
 	owner := OwnerOf(provider, tenant)
 	id = identity.Identity{
 		Subject: owner + "/" + sub, Email: c.address(cmp.Or(spec.EmailClaim, defaultEmailClaim)), Name: c.name(),
@@ -74,6 +76,7 @@ func (c Claims) identityOf(provider, tenant string, spec *resource.OIDC) (
 	if id.AuthTime.IsZero() {
 		id.AuthTime = c.Time("iat")
 	}
+
 	if id.Groups, noGroups = c.groups(owner, spec); noGroups != nil {
 		id.GroupsUnknown = true
 	}
@@ -83,8 +86,8 @@ func (c Claims) identityOf(provider, tenant string, spec *resource.OIDC) (
 	return id, noGroups, nil
 }
 
-// find returns a claim, also one within others: realm_access.roles. A name may hold dots itself. Of a list of
-// objects it returns the list of their members.
+// find returns the claim at a dotted path, such as realm_access.roles. A claim name may itself contain dots.
+// For a path through a list of objects, find returns a list with that member of each object.
 func (c Claims) find(path string) json.RawMessage {
 	if raw := c[path]; raw != nil && string(raw) != "null" {
 		return raw
@@ -105,18 +108,21 @@ func within(raw json.RawMessage, path string) json.RawMessage {
 	if json.Unmarshal(raw, &inner) == nil {
 		return inner.find(path)
 	}
+
 	var list []Claims
 	if json.Unmarshal(raw, &list) != nil {
 		return nil
 	}
+
 	found := make([]json.RawMessage, 0, len(list))
 	for _, item := range list {
 		member := item.find(path)
 		if member == nil {
-			return nil // to leave one out could let its members pass a deny
+			return nil // omitting a group could let its members bypass a deny rule
 		}
 		found = append(found, member)
 	}
+
 	joined, err := json.Marshal(found)
 	if err != nil {
 		return nil
@@ -124,7 +130,7 @@ func within(raw json.RawMessage, path string) json.RawMessage {
 	return joined
 }
 
-// Text is a claim that is a string; empty for any other.
+// Text returns a string claim, or "" if the claim is missing or has another type.
 func (c Claims) Text(name string) string {
 	var s string
 	if json.Unmarshal(c[name], &s) != nil {
@@ -133,7 +139,8 @@ func (c Claims) Text(name string) string {
 	return s
 }
 
-// Time is a claim that is a number of seconds since 1970; zero for any other.
+// Time returns a claim that holds a Unix time in seconds, or the zero time if the claim is missing or
+// invalid.
 func (c Claims) Time(name string) time.Time {
 	var n json.Number
 	if json.Unmarshal(c[name], &n) != nil {
@@ -146,7 +153,7 @@ func (c Claims) Time(name string) time.Time {
 	return time.Unix(int64(seconds), 0)
 }
 
-// says reports whether a claim is true, or a text or number that means it.
+// isTrue reports whether a claim is true or 1, with or without quotes.
 func (c Claims) says(name string) bool {
 	raw := strings.ToLower(strings.Trim(string(c[name]), `"`))
 	return raw == "true" || raw == "1"
@@ -161,8 +168,9 @@ func (c Claims) name() string {
 	return ""
 }
 
-// groups are those of one claim, sorted, each once. An error says why they are not known. A claim that is not
-// there is no proof that the user is in no group: that may be what lets them in.
+// groups returns the groups in the groups claim, sorted and deduplicated, or an error that explains why they
+// are unknown. A missing claim is an error, because treating it as an empty list could let the user bypass a
+// deny rule.
 func (c Claims) groups(owner string, spec *resource.OIDC) ([]string, error) {
 	claim := cmp.Or(spec.GroupsClaim, defaultGroupsClaim)
 	if err := c.complete(claim); err != nil {
@@ -183,7 +191,8 @@ func (c Claims) groups(owner string, spec *resource.OIDC) ([]string, error) {
 	return names, nil
 }
 
-// unsplit returns the claim of groups as one group, if it is a text that groups splits at its commas.
+// unsplit returns the groups claim as a single group name if it is a string that the groups method splits at
+// commas, and otherwise "".
 func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 	var text string
 	if json.Unmarshal(c.find(cmp.Or(spec.GroupsClaim, defaultGroupsClaim)), &text) != nil ||
@@ -194,9 +203,9 @@ func (c Claims) unsplit(owner string, spec *resource.OIDC) string {
 	return owner + "/" + text
 }
 
-// complete refuses claims of which the provider says that the groups are elsewhere. Entra ID leaves the
-// groups of a user who is in more than 200 out of the token (OpenID Connect Core 1.0 §5.6.2, distributed
-// claims).
+// checkComplete returns an error if the provider indicates that the groups must be fetched from elsewhere.
+// Entra ID omits the groups from the token if the user is in more than 200 (OpenID Connect Core 1.0 §5.6.2,
+// distributed claims).
 func (c Claims) complete(claim string) error {
 	elsewhere, err := c.distributes(claim)
 	if elsewhere || err == nil && c.says("hasgroups") {
@@ -206,7 +215,7 @@ func (c Claims) complete(claim string) error {
 	return err
 }
 
-// distributes reports whether the provider names another source for a claim.
+// distributes reports whether a claim is a distributed claim, whose value is at another source.
 func (c Claims) distributes(claim string) (bool, error) {
 	var elsewhere map[string]json.RawMessage
 	if raw, there := c["_claim_names"]; there && json.Unmarshal(raw, &elsewhere) != nil {
@@ -220,9 +229,9 @@ func (c Claims) distributes(claim string) (bool, error) {
 	return false, nil
 }
 
-// groupNames reads what providers send as groups: a list of names, numbers or objects; one of these alone; a
-// list in a text; or an object that has the groups as its keys, as ZITADEL's roles. With a separator, each
-// name may be several.
+// groupNames parses the formats in which providers send groups: a list of strings, numbers or objects; a
+// single such value; a list encoded in a string; or an object keyed by group, like ZITADEL's roles. If
+// separator is set, each name is also split at it.
 func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 	var list []json.RawMessage
 	var byName Claims
@@ -233,7 +242,8 @@ func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 		return groupNames(json.RawMessage(text), separator)
 	case json.Unmarshal(raw, &text) == nil && separator != "":
 		list = []json.RawMessage{raw}
-	case json.Unmarshal(raw, &text) == nil && !strings.Contains(text, "="): // unlike cn=eng,ou=groups, of LDAP
+	// A string with "=" is an LDAP name such as cn=eng,ou=groups, and must not be split.
+	case json.Unmarshal(raw, &text) == nil && !strings.Contains(text, "="):
 		return splitGroups(strings.Trim(text, "[]"), ","), nil
 	case json.Unmarshal(raw, &byName) == nil:
 		for name, about := range byName {
@@ -246,6 +256,7 @@ func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 	default:
 		list = []json.RawMessage{raw}
 	}
+
 	if len(list) > maxGroups {
 		return nil, tooManyGroups(fault.New(fault.Unauthenticated, "%d groups, at most %d", len(list), maxGroups))
 	}
@@ -264,7 +275,7 @@ func groupNames(raw json.RawMessage, separator string) ([]string, error) {
 	return names, nil
 }
 
-// splitGroups returns the names in a list that is one text.
+// splitGroups splits a string that holds a list of group names.
 func splitGroups(list, separator string) []string {
 	if separator == noSeparator {
 		return []string{list}
@@ -279,35 +290,39 @@ func splitGroups(list, separator string) []string {
 	return names
 }
 
-// groupName is one group of a list: a text, a whole number, or an object with a name or an id.
+// groupName returns the name of one entry in a list of groups. The entry is a string, an integer, or an
+// object with a name or an ID.
 func groupName(raw json.RawMessage) (string, error) {
 	var name string
-	if json.Unmarshal(raw, &name) == nil { // null is no group
+	if json.Unmarshal(raw, &name) == nil { // null yields "", which means no group
 		return name, nil
 	}
+
 	var about Claims
 	if json.Unmarshal(raw, &about) == nil {
 		for _, key := range []string{"name", "value", "id"} {
 			member := about[key]
-			if len(member) == 0 || strings.ContainsAny(string(member[:1]), "{n") { // null
+			// Skip missing members, objects and null.
+			if len(member) == 0 || strings.ContainsAny(string(member[:1]), "{n") {
 				continue
 			}
 			if name, err := groupName(member); name != "" || err != nil {
 				return name, err
 			}
-			break // an empty name must not count as no group
+			break // an empty name is an error, not the absence of a group
 		}
 		return "", fault.New(fault.Unauthenticated,
 			"a group is an object without a name: say which member counts, as in groups_claim: groups.title")
 	}
+
 	if n, err := strconv.ParseInt(string(raw), 10, 64); err == nil {
 		return strconv.FormatInt(n, 10), nil
 	}
 	return "", fault.New(fault.Unauthenticated, "group %.60q: want a text, a number or an object", raw)
 }
 
-// qualify puts their owner before the names of groups: the provider, and its tenant if it has many. It
-// returns them sorted, each once, and never nil.
+// qualify prefixes group names with their owner, which is the provider and any tenant. The result is sorted,
+// deduplicated and never nil.
 func qualify(owner string, names []string) ([]string, error) {
 	out := make([]string, 0, len(names))
 	for _, n := range names {
@@ -323,7 +338,7 @@ func qualify(owner string, names []string) ([]string, error) {
 	return slices.Compact(out), nil
 }
 
-// amr is how the user proved who they are (RFC 8176).
+// amr returns the methods with which the user authenticated (RFC 8176).
 func (c Claims) amr() []string {
 	var all []json.RawMessage
 	if json.Unmarshal(c["amr"], &all) != nil {
@@ -337,7 +352,7 @@ func (c Claims) amr() []string {
 		}
 		if len(out) < maxAMR {
 			out = append(out, m)
-		} else if m == "mfa" { // rules ask for this one
+		} else if m == "mfa" { // always keep "mfa", because rules depend on it
 			out[maxAMR-1] = m
 		}
 	}
@@ -348,7 +363,8 @@ func unprintable(c rune) bool {
 	return c < ' ' || c >= 0x7f && c < 0xa0 || c == '\u2028' || c == '\u2029' || c == '\ufeff'
 }
 
-// Plain cuts what a stranger wrote down to what can be shown: letters, digits and a few signs.
+// Plain makes untrusted text safe to display. It keeps only ASCII letters, digits, '_', '-' and '.', and
+// truncates the result to n bytes.
 func Plain(s string, n int) string {
 	s = strings.Map(func(c rune) rune {
 		if c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '_' || c == '-' ||

@@ -28,21 +28,22 @@ const (
 	PathSAMLSignOut = "/.iapmesh/saml/sign_out"
 )
 
-// Attempt is what a provider was asked in one sign-in.
+// Attempt holds the parameters sent to a provider for one sign-in.
 type Attempt struct {
 	Provider string
-	Digest   string // of the provider's specification: a code goes back to nobody else
-	Verifier string // PKCE
+	// Digest identifies the provider's configuration, so that a code is never sent to a different provider.
+	Digest   string
+	Verifier string // PKCE code verifier
 	Nonce    string
-	Redirect string // the redirect URI, port and all
+	Redirect string // the redirect URI, including the port
 	Prompt   string
-	Offline  bool // it is asked for a refresh token
+	Offline  bool // request a refresh token
 
-	ACR []string // it is asked for one of these classes of authentication, the preferred one first
-	MFA bool     // it is asked for several factors, if there is no ACR and a way to ask is known
+	ACR []string // acceptable authentication classes, most preferred first
+	MFA bool     // request MFA, if ACR is empty and there is a known way to do so
 }
 
-// Client is the mesh as a client of identity providers.
+// Client signs users in with identity providers, refreshes their sign-ins and tracks providers' failures.
 type Client struct {
 	providers   *providers
 	secrets     secrets
@@ -56,35 +57,37 @@ type Client struct {
 	lastOversized sync.Map // provider name to the subject of the last oversized ID token
 }
 
-// New makes a Client.
+// New returns a new Client.
 func New(secrets secrets, logger *slog.Logger, now func() time.Time) *Client {
 	return &Client{providers: newProviders(now), secrets: secrets, logger: logger, now: now,
 		failures: failures{byProvider: map[string]*Failure{}}}
 }
 
-// Provider returns a provider, discovered. Unavailable: it does not answer, or not as a provider does.
+// Provider returns the provider for spec, running discovery if necessary. It returns Unavailable if the
+// provider does not respond or its response is invalid.
 func (c *Client) Provider(ctx context.Context, spec *resource.IdentityProvider) (*Provider, error) {
 	return c.providers.get(ctx, spec)
 }
 
-// Patience is how much longer than usual a provider may take.
+// Patience returns the extra time that is added to the timeouts of provider requests.
 func (c *Client) Patience() time.Duration { return c.providers.patience }
 
-// SetPatience is for tests, before the first use: a busy machine may stop for seconds in a handshake.
+// SetPatience extends the timeouts of provider requests by d. It is for tests, where a busy machine may stall
+// for seconds during a handshake, and must be called before the client is used.
 func (c *Client) SetPatience(d time.Duration) { c.providers.patience = d }
 
-// AuthURL is where a browser asks an OAuth provider for a code.
+// AuthURL returns the URL of the OAuth authorization request for an attempt.
 func (p *Provider) AuthURL(a Attempt, state string) string {
 	options := []oauth2.AuthCodeOption{oauth2.S256ChallengeOption(a.Verifier), oidc.Nonce(a.Nonce)}
 	options = append(options, p.askClass(a)...)
 	prompt := a.Prompt
-	if prompt == PromptReauthenticate { // with max_age, the id token must have auth_time
+	if prompt == PromptReauthenticate { // max_age obliges the provider to send auth_time
 		seconds := strconv.Itoa(int(p.maxAge / time.Second))
 		prompt, options = PromptLogin, append(options, oauth2.SetAuthURLParam("max_age", seconds))
 	}
 	if !a.Offline {
 		p = p.Online()
-	} else if p.product == resource.Google { // it gives a refresh token only when the user consents
+	} else if p.product == resource.Google { // Google issues refresh tokens only with consent
 		prompt, options = strings.TrimSpace(prompt+" consent"), append(options, oauth2.AccessTypeOffline)
 	}
 	if prompt != "" {
@@ -93,8 +96,8 @@ func (p *Provider) AuthURL(a Attempt, state string) string {
 	return p.oauth("", a.Redirect).AuthCodeURL(state, options...)
 }
 
-// expectedProvider returns the provider to which an attempt went, if the reply comes from that provider
-// and its configuration has not changed.
+// expectedProvider returns the provider to which an attempt was sent. It fails if the reply comes from
+// another provider or the provider's configuration has changed.
 func (c *Client) expectedProvider(
 	ctx context.Context, view *state.View, a Attempt, query url.Values,
 ) (*Provider, error) {
@@ -107,7 +110,7 @@ func (c *Client) expectedProvider(
 	if err != nil {
 		return nil, err
 	}
-	// With one redirect URI for all providers, one of them could pass off another's code as its own (RFC 9207).
+	// All providers share one redirect URI, so check the issuer to prevent mix-up attacks (RFC 9207).
 	iss := query["iss"]
 	if len(iss) > 1 || len(iss) == 0 && p.sendsIss || len(iss) == 1 && !p.callsItself(iss[0]) {
 		return nil, fault.New(fault.Invalid, "callback: it does not come from provider %s", a.Provider)
@@ -115,9 +118,9 @@ func (c *Client) expectedProvider(
 	return p, nil
 }
 
-// redeem changes a code into a verified identity. It retries briefly if the provider is rate limiting
-// requests, and then returns an error that wraps a *RateLimitError. Beside an error, the Proof has at most
-// the subject and the refresh token that the provider has issued.
+// redeem exchanges a code for a verified identity. If the provider is rate limiting requests, it retries
+// briefly and then returns an error that wraps a *RateLimitError. On error, the Proof holds at most the
+// subject and the refresh token that the provider issued.
 func (c *Client) redeem(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, code string,
 ) (Proof, error) {
@@ -131,7 +134,7 @@ func (c *Client) redeem(
 	found, err := c.exchange(ctx, view, watch.attach(p), a, code)
 	if err == nil {
 		err = found.checkAddress(view)
-		// A visitor can cause a withheldError, by asking for fewer scopes.
+		// Do not count a withheldError as a failure, because any visitor can cause it by requesting fewer scopes.
 		if err != nil && !errors.As(err, new(withheldError)) {
 			c.failed(ctx, view, p.Name, cause{stepUser, certain, err})
 		}
@@ -156,25 +159,30 @@ func (c *Client) exchange(
 	if p.SAML != nil {
 		return c.readSAML(ctx, view, p, a, code)
 	}
+
 	if code == "" || len(code) > maxCode {
 		return none, fault.New(fault.Unauthenticated, "provider %s: its code has %d bytes, which is too long",
 			p.Name, len(code))
 	}
+
 	secret, err := c.secretOf(view, p)
 	if err != nil {
 		c.failed(ctx, view, p.Name, cause{stepToken, certain, err})
 		return none, err
 	}
+
 	tokens, err := p.tokens(ctx, secret, grant{code, a.Redirect, a.Verifier})
 	if err != nil {
 		c.exchangeFailed(ctx, view, p, err)
 		return none, p.codeError(a, err)
 	}
+
 	if p.github != "" {
 		found, err := p.askGitHub(ctx, tokens.AccessToken)
 		found.APIToken = cmp.Or(tokens.RefreshToken, tokens.AccessToken)
 		return found, err
 	}
+
 	found, err := p.read(ctx, c.logger, &a, tokens, c.now())
 	if oversized, ok := errors.AsType[*OversizedTokenError](err); ok {
 		c.countOversized(ctx, view, p, oversized)

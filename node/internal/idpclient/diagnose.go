@@ -25,10 +25,10 @@ const (
 	trySignIn = "sign in once with a browser"
 )
 
-// Diagnose checks without a user that a provider answers, knows the redirect address, and accepts the client
-// secret. hosts are as for Check, and not empty. Unlike Check, it also says what it could not prove, and it
-// contacts no other host than the one that the configuration names. A finding that stops all sign-ins
-// shows in Failures.
+// Diagnose checks, without a user, that a provider responds, knows the redirect URI, and accepts the client
+// secret. hosts is the same as for Check, and must not be empty. Unlike Check, Diagnose also reports what it
+// could not verify, and contacts only the host named in the configuration. A finding that breaks all sign-ins
+// appears in Failures.
 func (c *Client) Diagnose(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider, hosts []string,
 ) []*iapmeshv1.Check {
@@ -51,12 +51,13 @@ func (c *Client) diagnose(
 		if spec.OIDC.ClientSecret.Secret != "" {
 			out = append(out, area.NotChecked(aboutSecret(spec.Name), why, "fix that first"))
 		}
-		if c.providers.has(spec) != nil { // sign-ins go on by what the node has read before
+		if c.providers.has(spec) != nil { // sign-ins continue with the cached discovery result
 			return out, verdict{unknown: true}
 		}
 		return out, verdict{err: errors.New(out[0].Cause), passing: true}
 	}
 	defer p.HTTP.CloseIdleConnections()
+
 	if p.SAML != nil {
 		var v verdict
 		if p.SAML.Expired(c.now()) {
@@ -64,8 +65,9 @@ func (c *Client) diagnose(
 		}
 		return diagnoseSAML(spec, p, c.now()), v
 	}
+
 	d := &diagnosis{Client: c, p: p, back: "https://" + hosts[0] + PathCallback}
-	if p.doc != nil { // GitHub has none: its sign-in page shows that it answers
+	if p.doc != nil { // GitHub has no discovery document; the redirect check covers it
 		d.document(ctx, spec)
 	}
 	d.redirect(ctx, hosts)
@@ -83,7 +85,8 @@ func aboutRedirect(p string) health.Topic {
 }
 func aboutSecret(p string) health.Topic { return about(diag.CheckClientSecret, "client secret at ", p) }
 
-// inTime is the text of an error, with a plain word for a deadline.
+// errorText returns an error's message without the request URL, and with "timed out" in place of a context
+// deadline error.
 func inTime(err error) string {
 	return strings.ReplaceAll(fetch.WithoutAddress(err).Error(), context.DeadlineExceeded.Error(),
 		"timed out")
@@ -107,31 +110,31 @@ func diagnoseSAML(spec *resource.IdentityProvider, p *Provider, now time.Time) [
 		"only a real sign-in shows whether the mesh is registered with a SAML provider", trySignIn)}
 }
 
-// diagnosis is one run for an OAuth provider.
+// diagnosis holds the state of one Diagnose run for an OAuth provider.
 type diagnosis struct {
 	*Client
 	p       *Provider
-	back    string // the redirect address
+	back    string // the redirect URI
 	checks  []*iapmeshv1.Check
 	verdict verdict
 }
 
 func (d *diagnosis) add(c *iapmeshv1.Check) { d.checks = append(d.checks, c) }
 
-// lasting adds a finding by which all sign-ins fail until somebody repairs it.
+// addPermanent adds a finding that breaks all sign-ins until an administrator fixes it.
 func (d *diagnosis) lasting(object health.Topic, cause, remedy string) {
 	d.add(area.Finding(object, cause, remedy))
 	d.verdict.stops(errors.New(cause), false)
 }
 
-// passing adds a finding by which all sign-ins fail now.
+// addTransient adds a finding that breaks all sign-ins now, but may resolve itself.
 func (d *diagnosis) passing(object health.Topic, cause, remedy string) {
 	d.add(area.Finding(object, cause, remedy))
 	d.verdict.stops(errors.New(cause), true)
 }
 
-// elsewhere reports whether an endpoint is on a host that the configuration does not name. Then the object is
-// not checked.
+// external reports whether an endpoint is on a host that the configuration does not name. If so, it records
+// the object as not checked.
 func (d *diagnosis) elsewhere(object health.Topic, endpoint string) bool {
 	at, issuer := fetch.HTTPS(endpoint), fetch.HTTPS(d.p.OIDC.Issuer)
 	if at == nil || issuer == nil {
@@ -168,12 +171,13 @@ func (d *diagnosis) document(ctx context.Context, spec *resource.IdentityProvide
 	d.add(area.OK(name, "its discovery document and its signing keys can be fetched"))
 }
 
-// redirect tries the address of each host, until the provider does not refuse one.
+// redirect tries each host's redirect URI until it finds one that the provider does not reject.
 func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 	object := aboutRedirect(d.p.Name)
 	if d.elsewhere(object, d.p.endpoint.AuthURL) {
 		return
 	}
+
 	proved := true
 	for _, host := range hosts {
 		back := "https://" + host + PathCallback
@@ -184,9 +188,10 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 			return
 		}
 		if a.refused {
-			proved = proved && a.status != http.StatusForbidden // a firewall may refuse the node, and no browser
+			proved = proved && a.status != http.StatusForbidden // a firewall may block the node but not browsers
 			continue
 		}
+
 		d.back = back
 		switch why := d.p.signInFault(a.code); {
 		case a.status >= http.StatusInternalServerError || a.status == http.StatusNotFound:
@@ -206,6 +211,7 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 		d.clock(a.date)
 		return
 	}
+
 	cause := "the provider rejects the redirect URI " + d.back
 	d.add(area.Finding(object, cause,
 		"register this redirect URI with the provider, and check oidc.client_id"))
@@ -214,7 +220,8 @@ func (d *diagnosis) redirect(ctx context.Context, hosts []string) {
 	}
 }
 
-// clock compares the node's clock with the time of an answer. It finds a whole mesh that is wrong.
+// clock compares the node's clock with the time in a provider's response. This detects a mesh in which all
+// clocks are equally wrong.
 func (d *diagnosis) clock(theirs time.Time) {
 	object := about(diag.CheckClock, "clock of ", d.p.Name)
 	switch off := d.now().Sub(theirs).Abs(); {
@@ -229,8 +236,9 @@ func (d *diagnosis) clock(theirs time.Time) {
 	}
 }
 
-// secret sends a code that no provider has issued. That the provider then complains of the code proves the
-// secret only if it complains of the client when the secret is wrong.
+// secret tests the client secret by redeeming an invalid code. If the provider rejects the code rather than
+// the client, the secret is correct, provided that the provider does reject the client when the secret is
+// wrong.
 func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 	object, stored := aboutSecret(d.p.Name), d.p.OIDC.ClientSecret.Secret
 	store := "copy the client secret from the provider, and store it: " + phrase.SetSecret(stored)
@@ -239,9 +247,11 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 		d.add(area.Finding(object, "the node cannot read the secret "+err.Error(), store))
 		return
 	}
+
 	if d.elsewhere(object, d.p.endpoint.TokenURL) {
 		return
 	}
+
 	for _, g := range d.p.invalidGrants(d.back) {
 		_, err = d.p.tokens(ctx, secret, g)
 		switch e, answered := errors.AsType[*tokenError](err); {
@@ -264,8 +274,8 @@ func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 		" is correct", trySignIn))
 }
 
-// checksClientFirst reports whether the provider refuses a wrong secret before it looks at the grant. It asks
-// only until it has an answer, because providers may lock a client that sends many wrong secrets.
+// checksClientFirst reports whether the provider rejects a wrong secret before it validates the grant. The
+// result is cached, because providers may lock out a client that sends many wrong secrets.
 func (d *diagnosis) checksClientFirst(ctx context.Context, g grant) bool {
 	inBody := d.p.secretInBody.Load()
 	key := fmt.Sprint(d.p.Digest, d.p.endpoint.TokenURL, inBody, g.verifier == "")

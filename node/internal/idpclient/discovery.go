@@ -12,8 +12,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fetch"
 )
 
-// anyTenant is in the issuer of Entra ID for accounts of many tenants (common, organizations). Each ID token
-// names the tenant of its user in this place
+// anyTenant is the placeholder in Entra ID's issuer for multi-tenant applications (common, organizations). In
+// each ID token, the user's tenant replaces it
 // (https://learn.microsoft.com/entra/identity-platform/access-tokens#multitenant-applications).
 const anyTenant = "{tenantid}"
 
@@ -36,17 +36,18 @@ type discovery struct {
 	Classes       []string `json:"acr_values_supported"`
 }
 
-// UnmarshalJSON leaves out the entries that have another type than the standard's.
+// UnmarshalJSON implements json.Unmarshaler. It ignores fields whose type differs from the standard's.
 func (d *discovery) UnmarshalJSON(document []byte) error {
 	type fields discovery
-	err := json.Unmarshal(document, (*fields)(d)) // it goes on after a wrong type
+	err := json.Unmarshal(document, (*fields)(d)) // decoding continues after a type error
 	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok && wrong.Field != "" {
 		return nil
 	}
 	return err
 }
 
-// fetchDiscovery returns the document of an issuer, if it is that issuer's. Its errors are Unavailable.
+// fetchDiscovery fetches an issuer's discovery document and verifies that it belongs to that issuer. Its
+// errors are Unavailable.
 func fetchDiscovery(ctx context.Context, client *http.Client, issuer string) (*discovery, error) {
 	at, doc := strings.TrimSuffix(issuer, "/")+"/.well-known/openid-configuration", &discovery{}
 	if err := fetch.JSON(ctx, client, at, doc); err != nil {
@@ -64,8 +65,8 @@ func fetchDiscovery(ctx context.Context, client *http.Client, issuer string) (*d
 	return doc, nil
 }
 
-// sameIssuer reports whether a discovery document's issuer is the one that was configured. A slash at the end
-// makes no difference: many people leave it out. A document for any tenant must come from the same host.
+// sameIssuer reports whether a discovery document's issuer matches the configured issuer. It ignores a
+// trailing slash, which people often omit. A multi-tenant issuer must be on the same host.
 func sameIssuer(configured, found string) bool {
 	if strings.TrimSuffix(configured, "/") == strings.TrimSuffix(found, "/") {
 		return true
@@ -75,12 +76,14 @@ func sameIssuer(configured, found string) bool {
 		strings.Contains(b.Path, "/"+anyTenant)
 }
 
-// Issued reports whether an issuer is this provider, and for which tenant, if it has many.
+// Issued reports whether issuer identifies this provider. For a multi-tenant provider, it also returns the
+// tenant.
 func (p *Provider) Issued(issuer string) (tenant string, ok bool) {
 	before, after, many := strings.Cut(p.Issuer, anyTenant)
 	if !many {
 		return "", strings.TrimSuffix(issuer, "/") == strings.TrimSuffix(p.Issuer, "/") ||
-			p.Issuer == "https://accounts.google.com" && issuer == "accounts.google.com" // as its docs say
+			// Google documents both forms of its issuer.
+			p.Issuer == "https://accounts.google.com" && issuer == "accounts.google.com"
 	}
 	tenant, ok = strings.CutPrefix(issuer, before)
 	if ok {
@@ -89,7 +92,8 @@ func (p *Provider) Issued(issuer string) (tenant string, ok bool) {
 	return tenant, ok && tenant != "" && len(tenant) <= 64 && Plain(tenant, 64) == tenant
 }
 
-// callsItself reports whether a provider may name an issuer as itself before it is known who signs in.
+// isOwnIssuer reports whether the provider may identify itself as issuer in a callback, before the user's
+// tenant is known.
 func (p *Provider) callsItself(issuer string) bool {
 	_, ok := p.Issued(issuer)
 	return ok || issuer == p.Issuer || issuer == p.OIDC.Issuer

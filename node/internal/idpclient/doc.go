@@ -1,11 +1,14 @@
-// Package idpclient is the mesh as a client of identity providers: OpenID Connect, GitHub and SAML. It
-// discovers a provider, says where a browser asks it, verifies its answer, and asks it later whether the
-// sign-in still holds. Applications and the console both pass a provider's reply to [Client.Interpret].
+// Package idpclient is the mesh's client for OpenID Connect, GitHub and SAML identity providers. It discovers
+// a provider, builds the browser's sign-in request, verifies the response, and later checks that the sign-in
+// is still valid. Application and console sign-ins both pass a provider's reply to [Client.Interpret].
 //
-// Invariants. Tokens and secrets go to the provider's own endpoints alone, over HTTPS, and never into an
-// error. Groups that cannot be read for certain are not known; they are never an empty list. An
-// address that a failed call could not tell is not "no address": see Proof.checkAddress.
+// The package maintains these invariants:
 //
-// It leaves to others the browser and its cookies (node/login), when to ask again (node/signins), and what
-// providers report by themselves (node/internal/idpevents).
+//   - Tokens and secrets are sent only to the provider's own endpoints, over HTTPS, and never appear in
+//     errors.
+//   - Groups that cannot be read reliably are unknown, never an empty list.
+//   - A failed lookup of an email address is not treated as the user having none; see Proof.checkAddress.
+//
+// Other packages handle the browser and its cookies (node/login), schedule rechecks (node/signins), and
+// process the events that providers send (node/internal/idpevents).
 package idpclient

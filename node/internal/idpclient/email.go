@@ -14,17 +14,17 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// withheldError says that a provider does not tell this client something, so that asking again is of no use.
+// withheldError means that a provider withholds some information from this client, so retrying will not help.
 type withheldError struct{ error }
 
 func (e withheldError) Unwrap() error { return e.error }
 
-// checkAddress refuses a proof that has no address only because a call has failed. A session cannot say
-// that its address is not known, and a forbid would take it for a user without one. Each sign-in and each
-// renewal passes here.
+// checkAddress rejects a proof that lacks an email address only because a call failed. A session cannot mark
+// its address as unknown, so a forbid rule would treat the user as having none. Every sign-in and renewal
+// goes through this check.
 //
-// Some providers never tell the address, such as a GitHub App without the permission. Their users sign in as
-// long as nothing depends on it.
+// Some providers never reveal the address, such as a GitHub App without that permission. Their users can sign
+// in as long as no rule or block depends on the address.
 func (f *Proof) checkAddress(view *state.View) error {
 	withheld := errors.As(f.noAddress, new(withheldError))
 	if f.noAddress == nil || withheld && !needsAddress(view, f.Who.Provider()) {
@@ -34,8 +34,9 @@ func (f *Proof) checkAddress(view *state.View) error {
 		f.Who.Provider(), f.noAddress)
 }
 
-// needsAddress reports whether a user of a provider could pass a rule or a block by having no address. Only
-// blocks of its own accounts count: one for all providers must not lock out a provider without addresses.
+// needsAddress reports whether a provider's user could bypass a rule or a block by having no email address.
+// Only blocks of that provider's accounts count, so that a block covering all providers does not lock out a
+// provider that sends no addresses.
 func needsAddress(view *state.View, provider string) bool {
 	for account, r := range view.Keyring.Revocations[keyring.RevokeSubject] {
 		if r.Block && r.Addresses != "" && strings.HasPrefix(account, provider+"/") {
@@ -45,8 +46,8 @@ func needsAddress(view *state.View, provider string) bool {
 	return view.Config.Policy.ReadsAddress()
 }
 
-// noteDistributedAddress notes that claims name another source for an address that is missing (OpenID Connect
-// Core 1.0 §5.6.2). The mesh asks no such source.
+// noteDistributedAddress marks a missing email address as unknown if it is a distributed claim (OpenID
+// Connect Core 1.0 §5.6.2). The mesh does not fetch distributed claims.
 func (f *Proof) noteDistributedAddress(c Claims, spec *resource.OIDC) {
 	if f.noAddress != nil || f.Who.Email+f.Who.UnverifiedEmail != "" {
 		return
@@ -57,7 +58,8 @@ func (f *Proof) noteDistributedAddress(c Claims, spec *resource.OIDC) {
 	}
 }
 
-// address is the e-mail address in a claim, if it is one. Some providers send a list of them.
+// address returns the email address in a claim, or "" if it is not valid. If the provider sends a list, it
+// uses the first entry.
 func (c Claims) address(claim string) string {
 	var email string
 	if raw := c.find(claim); json.Unmarshal(raw, &email) != nil {
@@ -75,8 +77,8 @@ func (c Claims) address(claim string) string {
 	return email
 }
 
-// deniesEmail reports whether the provider says that the claim email is not verified: by the standard's
-// claim, by that of Entra ID, or by that of Google's older API. They say nothing about other claims.
+// deniesEmail reports whether the provider marks the email claim as unverified, using the standard claim or
+// its equivalent in Entra ID or Google's older API. These flags apply only to the email claim.
 func (c Claims) deniesEmail() bool {
 	return slices.ContainsFunc([]string{"email_verified", "xms_edov", "verified_email"}, func(name string) bool {
 		_, said := c[name]
@@ -84,23 +86,23 @@ func (c Claims) deniesEmail() bool {
 	})
 }
 
-// vouchesForEmail reports whether the claim email counts. If the provider says nothing, it does, unless the
-// provider has many tenants: the administrators of a foreign one can write any address there
+// vouchesForEmail reports whether the email claim can be trusted. Without a verification flag, it is trusted
+// unless the provider is multi-tenant, because another tenant's administrators can set any address
 // (https://learn.microsoft.com/entra/identity-platform/migrate-off-email-claim-authorization).
 func (c Claims) vouchesForEmail(tenant string) bool {
 	return !c.deniesEmail() && (tenant == "" || c.says("xms_edov"))
 }
 
-// identityOf is that of Claims, with what only this provider's claims mean.
+// identityOf is like Claims.identityOf, but also applies the rules specific to this provider.
 func (p *Provider) identityOf(c Claims, tenant string) (id identity.Identity, noGroups, err error) {
 	id, noGroups, err = c.identityOf(p.Name, tenant, &p.OIDC)
-	// A private Google account can have any address that its owner could once read, such as that of a former
-	// employer (https://developers.google.com/identity/gsi/web/guides/verify-google-id-token).
+	// A personal Google account can have any address that its owner once controlled, such as an address at a
+	// former employer (https://developers.google.com/identity/gsi/web/guides/verify-google-id-token).
 	if p.product == resource.Google && c.Text("hd") == "" &&
 		!strings.HasSuffix(strings.ToLower(id.Email), "@gmail.com") {
 		distrustEmail(&id)
 	}
-	if tenant == "" { // each tenant could choose any name
+	if tenant == "" { // with multiple tenants, any tenant could claim any account name
 		id.Claims = p.claimsOf(c.only)
 	}
 	return id, noGroups, err

@@ -17,20 +17,22 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Anybody can begin a sign-in, and come back with a wrong code, an error or a forged SAML response. So only
-// those failures count for a warning that a provider and a configuration without faults never give.
+// Anyone can start a sign-in and return with a wrong code, an error or a forged SAML response. A failure
+// therefore counts toward a warning only if it cannot happen with a healthy provider and a correct
+// configuration.
 
 const (
-	failuresToWarn = 3         // in a row
-	forgetFailures = time.Hour // after the last one
+	failuresToWarn = 3         // consecutive failures
+	forgetFailures = time.Hour // measured from the last failure
 )
 
-// evidence says what a failure shows.
+// evidence is a bit set that describes what a provider's failures prove.
 type evidence int
 
 const (
-	// The client was refused with one method of authentication, and then the code with the other. A visitor can
-	// cause this with a client that has only the other method, until the node has learned that.
+	// basicRefused and postRefused mean that the provider rejected the client with that authentication method,
+	// and then rejected the code with the other method. If the client supports only the other method, a visitor
+	// can cause this until the node has learned the right method.
 	basicRefused evidence = 1 << iota
 	postRefused
 	undiscovered
@@ -38,32 +40,34 @@ const (
 	certain = basicRefused | postRefused
 )
 
-// cause is what is known of one failure.
+// cause describes a single failure.
 type cause struct {
 	step  step
 	shows evidence
 	err   error
 }
 
-// Failure says that sign-ins with a provider keep failing.
+// Failure describes a provider whose sign-ins keep failing.
 type Failure struct {
 	Provider string
 	Since    time.Time
-	Err      error // of the last one
+	Err      error // the most recent error
 
 	count      int
-	step       step // of the last one
+	step       step // the step that failed most recently
 	last       time.Time
-	evidence   evidence // of all
-	digest     string   // of its specification
-	ciphertext []byte   // of its client secret
+	evidence   evidence // accumulated over all failures
+	digest     string   // SpecDigest of the provider's configuration
+	ciphertext []byte   // the provider's encrypted client secret
 
-	// With stepDiagnosis: the hosts that doctor has tried, and the setting that they are made of.
+	// hosts and signInHost are set for stepDiagnosis. They hold the hosts that doctor tried, and the sign-in
+	// host setting from which they were derived.
 	hosts      []string
 	signInHost string
 }
 
-// holds reports whether the failures still say something about the next sign-in.
+// applies reports whether the failures are recent and the provider's configuration in view is unchanged, so
+// that they still predict the next sign-in.
 func (f *Failure) holds(view *state.View, now time.Time) bool {
 	spec, settings := view.Config.Providers[f.Provider], view.Config.Settings
 	if f.step == stepDiagnosis && (settings == nil || settings.SignInHost != f.signInHost) {
@@ -73,8 +77,8 @@ func (f *Failure) holds(view *state.View, now time.Time) bool {
 		bytes.Equal(ciphertextOf(view, spec), f.ciphertext)
 }
 
-// followSecret makes a new secret end the warning of a refused one only until the next Retry, which is due at
-// once. The new secret may be wrong, too.
+// followSecret handles a change of the client secret after it was rejected. The new secret may be wrong too,
+// so the warning is only suspended until the next Retry, which becomes due immediately.
 func (f *Failure) followSecret(view *state.View, now time.Time) {
 	spec := view.Config.Providers[f.Provider]
 	if spec == nil || f.step != stepClient && f.step != stepDiagnosis || now.Sub(f.last) >= forgetFailures {
@@ -85,7 +89,7 @@ func (f *Failure) followSecret(view *state.View, now time.Time) {
 	}
 }
 
-// conclusive reports whether no visitor can have caused the failures.
+// conclusive reports whether the failures cannot have been caused by a visitor.
 func (f *Failure) conclusive() bool { return f.evidence != basicRefused && f.evidence != postRefused }
 
 func ciphertextOf(view *state.View, spec *resource.IdentityProvider) []byte {
@@ -101,13 +105,13 @@ type failures struct {
 	byProvider map[string]*Failure // guarded by mu
 }
 
-// unusableToken is an ID token that the provider has just issued, and that is not valid for any user.
+// unusableToken is the error for a freshly issued ID token that would be invalid for any user.
 type unusableToken struct{ error }
 
 func (e unusableToken) Unwrap() error { return e.error }
 
-// notByVisitor reports whether an error of the token endpoint cannot come from the code that a visitor has
-// sent. Strange codes make some providers answer 500, and some firewalls 403.
+// notByVisitor reports whether a token endpoint error cannot have been caused by the code that a visitor
+// sent. Malformed codes make some providers respond with 500, and some firewalls with 403.
 func notByVisitor(err error) bool {
 	e, answered := errors.AsType[*tokenError](err)
 	if !answered {
@@ -116,8 +120,8 @@ func notByVisitor(err error) bool {
 	return e.wrongClient() || e.status >= http.StatusBadGateway && e.status <= http.StatusGatewayTimeout
 }
 
-// warningOf is an error of the token endpoint for every administrator to read. It leaves out the provider's
-// description, which may repeat what a visitor has sent.
+// warningOf converts a token endpoint error into a warning that is safe to show to all administrators. It
+// omits the provider's description, which may echo a visitor's input.
 func (p *Provider) warningOf(err error) error {
 	e, answered := errors.AsType[*tokenError](err)
 	switch {
@@ -132,7 +136,7 @@ func (p *Provider) warningOf(err error) error {
 		p.OIDC.ClientID, p.OIDC.ClientSecret.Secret, e.code)
 }
 
-// exchangeFailed counts an error of the token endpoint, unless any visitor can cause it.
+// exchangeFailed counts a token endpoint error as a failure, unless any visitor could have caused it.
 func (c *Client) exchangeFailed(ctx context.Context, view *state.View, p *Provider, err error) {
 	switch e, _ := errors.AsType[*tokenError](err); {
 	case notByVisitor(err):
@@ -145,14 +149,15 @@ func (c *Client) exchangeFailed(ctx context.Context, view *state.View, p *Provid
 	}
 }
 
-// failed counts a sign-in that has failed, unless the visitor has broken it off.
+// failed counts a failed sign-in, unless the visitor canceled it.
 func (c *Client) failed(ctx context.Context, view *state.View, provider string, why cause) {
 	if ctx.Err() != nil || view.Config.Providers[provider] == nil {
 		return
 	}
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
-	// What doctor has found says more, and no visitor may replace it by a failure that the next retry ends.
+	// A finding by doctor is more informative, and a visitor must not be able to replace it with a failure that
+	// the next retry clears.
 	if f := c.failures.byProvider[provider]; f != nil && f.step == stepDiagnosis && f.holds(view, c.now()) &&
 		why.shows != certain {
 		return
@@ -160,7 +165,7 @@ func (c *Client) failed(ctx context.Context, view *state.View, provider string, 
 	c.count(view, provider, why)
 }
 
-// count adds a failure of a provider that the view has. The caller holds c.failures.mu.
+// count records a failure for a provider, which must exist in view. The caller must hold c.failures.mu.
 func (c *Client) count(view *state.View, provider string, why cause) *Failure {
 	spec, now := view.Config.Providers[provider], c.now()
 	f := c.failures.byProvider[provider]
@@ -173,7 +178,8 @@ func (c *Client) count(view *state.View, provider string, why cause) *Failure {
 	return f
 }
 
-// worked forgets the failures of a provider. A discovery ends only those of discovery.
+// clearFailures forgets a provider's failures after a success. If discovery is true, only discovery
+// succeeded, so only discovery failures are cleared.
 func (c *Client) worked(provider string, discovery bool) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
@@ -182,7 +188,7 @@ func (c *Client) worked(provider string, discovery bool) {
 	}
 }
 
-// Begin is Provider for a user who begins a sign-in.
+// Begin is like Provider, but also tracks discovery failures. Call it when a user starts a sign-in.
 func (c *Client) Begin(
 	ctx context.Context, view *state.View, spec *resource.IdentityProvider,
 ) (*Provider, error) {
@@ -195,9 +201,9 @@ func (c *Client) Begin(
 	return p, nil
 }
 
-// Failures lists by name the providers with which the last three sign-ins have failed, or one and its Retry,
-// or with which Diagnose has proved that all fail. A sign-in or a Retry that works, a new secret or a change
-// of the provider ends that.
+// Failures returns the failing providers, sorted by name. A provider is failing if the last three sign-ins
+// failed, if one sign-in and its Retry failed, or if Diagnose showed that all sign-ins will fail. A
+// successful sign-in or Retry, a new secret, or a change to the provider's configuration clears the failure.
 func (c *Client) Failures(view *state.View) (out []Failure) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()

@@ -21,11 +21,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-const maxGitHubPages = 20 // of 100 addresses, organizations or teams each
+const maxGitHubPages = 20 // each page has up to 100 addresses, organizations or teams
 
-// newGitHub is GitHub, or a GitHub Enterprise Server, as its documentation describes it
-// (https://docs.github.com/apps/oauth-apps/building-oauth-apps/authorizing-oauth-apps): it has no discovery
-// document and no id tokens.
+// newGitHub returns the Provider for GitHub or a GitHub Enterprise Server. GitHub has no discovery document
+// or ID tokens, so the endpoints come from its documentation
+// (https://docs.github.com/apps/oauth-apps/building-oauth-apps/authorizing-oauth-apps).
 func newGitHub(p *resource.IdentityProvider, digest string, client *http.Client) *Provider {
 	host := strings.TrimSuffix(p.OIDC.Issuer, "/")
 	out := &Provider{Name: p.Name, Digest: digest, OIDC: p.OIDC, HTTP: client, special: p.Special(),
@@ -41,21 +41,23 @@ func newGitHub(p *resource.IdentityProvider, digest string, client *http.Client)
 	return out
 }
 
-// askGitHub asks GitHub's API who the user of an access token is. Their groups are the names of their
-// organizations, and ORGANIZATION/TEAM.
+// askGitHub fetches the identity of an access token's user from GitHub's API. The user's groups are their
+// organizations, and their teams in the form ORGANIZATION/TEAM.
 func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, error) {
 	api := gitHubAPI{Provider: p, accessToken: accessToken}
 	var user struct {
-		ID    int64  `json:"id"` // the login can change, and then be another's
+		ID    int64  `json:"id"` // stable, unlike the login, which can pass to another user
 		Login string `json:"login"`
 		Name  string `json:"name"`
 	}
+
 	if _, err := api.get(ctx, p.github+"/user", &user); err != nil {
 		return Proof{}, fmt.Errorf("provider %s: ask GitHub for the user: %w", p.Name, err)
 	}
 	if user.ID <= 0 {
 		return Proof{}, fault.New(fault.Unauthenticated, "provider %s: GitHub names no user", p.Name)
 	}
+
 	said := map[string]any{"sub": strconv.FormatInt(user.ID, 10), "name": user.Name,
 		"preferred_username": user.Login}
 	primary, noEmails := api.primaryEmail(ctx)
@@ -66,6 +68,7 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 	if noGroups == nil {
 		said[defaultGroupsClaim] = groups
 	}
+
 	payload, err := json.Marshal(said)
 	if err != nil {
 		return Proof{}, fault.New(fault.Internal, "provider %s: %w", p.Name, err)
@@ -74,6 +77,7 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 	if err != nil {
 		return Proof{}, err
 	}
+
 	found := Proof{interrupted: noEmails != nil || noGroups != nil, noAddress: noEmails}
 	found.Who, found.NoGroups, err = c.identityOf(p.Name, "", &resource.OIDC{})
 	if noGroups != nil {
@@ -82,21 +86,21 @@ func (p *Provider) askGitHub(ctx context.Context, accessToken string) (Proof, er
 	return found, err
 }
 
-// gitHubAPI are the calls of one sign-in.
+// gitHubAPI makes the GitHub API calls for one sign-in.
 type gitHubAPI struct {
 	*Provider
 	accessToken string
-	whole       bool // an answer that leaves something out is an error
+	whole       bool // treat partial results as an error
 }
 
-// gitHubEmail is one of a user's addresses.
+// gitHubEmail is one of a user's email addresses.
 type gitHubEmail struct {
 	Email    string `json:"email"`
 	Primary  bool   `json:"primary"`
 	Verified bool   `json:"verified"`
 }
 
-// primaryEmail returns the zero value if the user has none.
+// primaryEmail returns the user's primary email address, or the zero value if they have none.
 func (a gitHubAPI) primaryEmail(ctx context.Context) (gitHubEmail, error) {
 	all, err := gitHubList[gitHubEmail](ctx, a, "/user/emails")
 	if i := slices.IndexFunc(all, func(e gitHubEmail) bool { return e.Primary }); i >= 0 {
@@ -108,12 +112,13 @@ func (a gitHubAPI) primaryEmail(ctx context.Context) (gitHubEmail, error) {
 // groups returns the user's organizations and teams.
 func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
 	type group struct {
-		Login        string `json:"login"` // of an organization
-		Slug         string `json:"slug"`  // of a team
+		Login        string `json:"login"` // set for an organization
+		Slug         string `json:"slug"`  // set for a team
 		Organization struct {
 			Login string `json:"login"`
 		} `json:"organization"`
 	}
+
 	groups := []string{}
 	a.whole = true
 	for _, list := range []string{"/user/orgs", "/user/teams"} {
@@ -134,7 +139,7 @@ func (a gitHubAPI) groups(ctx context.Context) ([]string, error) {
 	return groups, nil
 }
 
-// gitHubList reads all pages of a list, or none.
+// gitHubList fetches all pages of a list. It never returns a partial list.
 func gitHubList[T any](ctx context.Context, a gitHubAPI, path string) (all []T, err error) {
 	next := a.github + path + "?per_page=100"
 	for range maxGitHubPages {
@@ -155,12 +160,13 @@ func gitHubList[T any](ctx context.Context, a gitHubAPI, path string) (all []T, 
 
 var nextPage = lazy.MustCompile(`<([^<>]+)>; *rel="next"`) // RFC 8288
 
-// get reads an answer, and returns the address of the next page, if there is one.
+// get fetches a URL, decodes the JSON response, and returns the URL of the next page, if any.
 func (a gitHubAPI) get(ctx context.Context, address string, into any) (next string, err error) {
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, address, http.NoBody)
 	if err != nil {
 		return "", fault.New(fault.Unavailable, "address of the next page: not understood")
 	}
+
 	r.Header.Set("Authorization", "Bearer "+a.accessToken)
 	r.Header.Set("Accept", "application/vnd.github+json")
 	r.Header.Set("User-Agent", "iapmesh") // GitHub refuses requests without one
@@ -169,6 +175,7 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 		return "", fmt.Errorf("%w: %w", signins.ErrNoAnswer, fetch.WithoutAddress(err))
 	}
 	defer answer.Body.Close()
+
 	if answer.StatusCode != http.StatusOK {
 		return "", gitHubError(answer)
 	}
@@ -177,9 +184,11 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 		return "", fault.New(fault.Unauthenticated, "%s leaves out organizations that need SAML single "+
 			"sign-on: the user must sign in to them at GitHub first", r.URL.Path)
 	}
+
 	if err := json.NewDecoder(answer.Body).Decode(into); err != nil {
 		return "", fault.New(fault.Unavailable, "%s: answer not understood", r.URL.Path)
 	}
+
 	if m := nextPage.FindStringSubmatch(answer.Header.Get("Link")); m != nil {
 		to, err := url.Parse(m[1])
 		if err != nil || to.Scheme != "https" || to.Host != r.URL.Host {
@@ -190,20 +199,20 @@ func (a gitHubAPI) get(ctx context.Context, address string, into any) (next stri
 	return "", nil
 }
 
-// gitHubError tells a token that has ended, or a suspended account, from a fault. GitHub also answers 403 to
-// a client that has used up its rate limit.
+// gitHubError converts an error response, distinguishing an expired or revoked token or a suspended account
+// from other failures. Status 403 alone is not enough, because GitHub also uses it for rate limiting.
 func gitHubError(answer *http.Response) error {
 	var said struct {
 		Message string `json:"message"`
 	}
-	_ = json.NewDecoder(answer.Body).Decode(&said) // a page has no message
+	_ = json.NewDecoder(answer.Body).Decode(&said) // an HTML error page has no message
 	path, status := answer.Request.URL.Path, answer.StatusCode
 	if status == http.StatusUnauthorized ||
 		status == http.StatusForbidden && strings.Contains(said.Message, "suspended") {
 		return fault.New(fault.Unauthenticated, "%w: %s answers %d", errTokenRefused, path, status)
 	}
 	err := fault.New(fault.Unavailable, "%s answers %d", path, status)
-	// The token lacks the scope, or the GitHub App the permission.
+	// These responses mean that the token lacks a scope, or that the GitHub App lacks a permission.
 	if status == http.StatusNotFound ||
 		status == http.StatusForbidden && strings.Contains(said.Message, "not accessible") {
 		return withheldError{err}
@@ -211,10 +220,10 @@ func gitHubError(answer *http.Response) error {
 	return err
 }
 
-// isGitHubRefreshToken tells the refresh token of a GitHub App from an access token, by its prefix.
+// isGitHubRefreshToken reports whether token is a GitHub App's refresh token rather than an access token.
 func isGitHubRefreshToken(token string) bool { return strings.HasPrefix(token, "ghr_") }
 
-// gitHubRevocation is the request that deletes an access token
+// gitHubRevocation builds the request that deletes an access token
 // (https://docs.github.com/rest/apps/oauth-applications#delete-an-app-token).
 func (p *Provider) gitHubRevocation(ctx context.Context, secret, token string) (*http.Request, error) {
 	body, err := json.Marshal(map[string]string{"access_token": token})

@@ -20,13 +20,13 @@ import (
 )
 
 const (
-	// maxGroupBytes bounds the groups that a session keeps, with their quotes and commas: the token must fit
-	// into four cookies.
+	// maxGroupBytes limits the size of a session's groups, including JSON quotes and commas, so that the token
+	// fits in four cookies.
 	maxGroupBytes = 8 << 10
 	maxGraphPages = 20
 )
 
-// askGraph asks Microsoft Graph for the groups that the id token leaves out.
+// askGraph fetches the groups that the ID token omits from Microsoft Graph.
 func (f *Proof) askGraph(ctx context.Context, p *Provider, accessToken string) {
 	ids, err := p.memberObjects(ctx, accessToken)
 	if err == nil {
@@ -39,16 +39,17 @@ func (f *Proof) askGraph(ctx context.Context, p *Provider, accessToken string) {
 	f.Who.Groups, f.Who.GroupsUnknown, f.fromGraph, f.NoGroups = ids, false, true, nil
 }
 
-// memberObjects returns the ids of all groups and roles that the user of an access token is in, also through
-// other groups (https://learn.microsoft.com/graph/api/directoryobject-getmemberobjects: at most 11,000, and
-// an error for who is in more). The token goes to the host of the settings alone: the address that an id
-// token names may be anybody's, and is that of an API which no longer exists.
+// memberObjects returns the IDs of all groups and roles that an access token's user is in, including
+// transitively. The API returns at most 11,000 and fails beyond that
+// (https://learn.microsoft.com/graph/api/directoryobject-getmemberobjects). The token is sent only to the
+// configured host, because the URL in an ID token could point anywhere, and normally refers to a retired API.
 func (p *Provider) memberObjects(ctx context.Context, accessToken string) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, p.HTTP.Timeout)
 	defer cancel()
 	host := strings.TrimSuffix(p.OIDC.MicrosoftGraph, "/") + "/"
 	method, address, question := http.MethodPost, host+
 		"v1.0/me/getMemberObjects", `{"securityEnabledOnly":false}`
+
 	ids := []string{}
 	for range maxGraphPages {
 		r, err := http.NewRequestWithContext(ctx, method, address, strings.NewReader(question))
@@ -60,6 +61,7 @@ func (p *Provider) memberObjects(ctx context.Context, accessToken string) ([]str
 		if question != "" {
 			r.Header.Set("Content-Type", "application/json")
 		}
+
 		page, err := p.memberPage(r)
 		if err != nil {
 			return nil, err
@@ -67,6 +69,7 @@ func (p *Provider) memberObjects(ctx context.Context, accessToken string) ([]str
 		if ids = append(ids, page.Value...); len(ids) > maxGroups {
 			return nil, tooManyGroups(fault.New(fault.Unavailable, "more than %d groups", maxGroups))
 		}
+
 		if page.Next == "" {
 			return ids, nil
 		}
@@ -78,7 +81,7 @@ func (p *Provider) memberObjects(ctx context.Context, accessToken string) ([]str
 	return nil, tooManyGroups(fault.New(fault.Unavailable, "more than %d pages", maxGraphPages))
 }
 
-// memberPage is one answer of getMemberObjects.
+// memberPage is one page of a getMemberObjects response.
 type memberPage struct {
 	Value []string `json:"value"`
 	Next  string   `json:"@odata.nextLink"`
@@ -91,27 +94,29 @@ func (p *Provider) memberPage(r *http.Request) (memberPage, error) {
 		return page, err
 	}
 	defer answer.Body.Close()
+
 	if answer.StatusCode != http.StatusOK {
 		var refused struct {
 			Error struct {
 				Code string `json:"code"`
 			} `json:"error"`
 		}
-		_ = json.NewDecoder(answer.Body).Decode(&refused) // the status says enough
+		_ = json.NewDecoder(answer.Body).Decode(&refused) // best effort; the status code is enough
 		err := fault.New(fault.Unavailable, "it answers %d %s", answer.StatusCode, Plain(refused.Error.Code, 64))
 		if refused.Error.Code == "Directory_ResultSizeLimitExceeded" {
 			return page, tooManyGroups(err)
 		}
 		return page, withStatus(answer.StatusCode, err)
 	}
+
 	if err := json.NewDecoder(answer.Body).Decode(&page); err != nil || page.Value == nil {
 		return page, fault.New(fault.Unavailable, "its answer has no list of groups")
 	}
 	return page, nil
 }
 
-// KeepGroups returns the user as the session is to know them: with all their groups or, where these are too
-// many, with those that policies name. An error is why their groups are not known.
+// KeepGroups returns the identity to store in the session. It keeps all of the user's groups or, if there are
+// too many, only the groups that policies name. A non-nil error explains why the groups are unknown.
 func KeepGroups(
 	ctx context.Context, view *state.View, logger *slog.Logger, found Proof,
 ) (identity.Identity, error) {
@@ -156,7 +161,8 @@ func KeepGroups(
 	return who, why
 }
 
-// withCheckedGroups records in an identity which of the named groups it has an answer for.
+// withCheckedGroups returns who, annotated with the groups named by policies for which its membership is
+// known.
 func (f *Proof) withCheckedGroups(set *policy.Set, who identity.Identity) identity.Identity {
 	format, filtered := f.groupFormat(), who.GroupsAmong != ""
 
@@ -181,8 +187,8 @@ func (f *Proof) groupFormat() identity.GroupFormat {
 	return identity.GroupFormat{Tenant: f.tenant != "", ObjectID: f.fromGraph}
 }
 
-// namesUnsplit reports whether policies name a group with a comma that the mesh has split into several: a
-// deny would let its members pass.
+// namesUnsplit reports whether policies name a group whose name contains a comma and was split into several
+// groups. Members of that group would otherwise bypass a deny rule.
 func (f *Proof) namesUnsplit(set *policy.Set) bool {
 	if f.unsplit == "" || f.NoGroups != nil {
 		return false
@@ -223,7 +229,7 @@ func acceptsStrictDigest(view *state.View) bool {
 	return true
 }
 
-// groupBytes is what groups take in a token, before it is encoded.
+// groupBytes returns the size of groups in a token, before base64 encoding.
 func groupBytes(groups []string) int {
 	n := 0
 	for _, g := range groups {

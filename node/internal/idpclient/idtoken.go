@@ -18,18 +18,20 @@ const (
 	maxParsedToken = 1 << 20   // bytes; a larger token is not even verified
 )
 
-// verify returns the claims of an id token that came from the token endpoint, and the tenant of its user, if
-// the provider has many. a is nil for a token that came by a refresh token: that names no nonce, and its
-// times say nothing more than that it came this moment.
+// verify verifies an ID token from the token endpoint. It returns the claims and, for a multi-tenant
+// provider, the user's tenant. a is nil for a token obtained by a refresh. Such a token has no nonce, and its
+// timestamps are not checked, because it has only just been received.
 func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken string, now time.Time) (
 	c Claims, tenant string, err error,
 ) {
 	if raw == "" || len(raw) > maxParsedToken {
 		return nil, "", fault.New(fault.Unauthenticated, "id token of %d bytes", len(raw))
 	}
+
 	payload := &plainClaims{KeySet: p.Keys}
 	token, err := oidc.NewVerifier(p.Issuer, payload, &oidc.Config{
-		ClientID: p.OIDC.ClientID, SupportedSigningAlgs: p.algorithms, SkipIssuerCheck: true, // see below
+		// The issuer is checked below.
+		ClientID: p.OIDC.ClientID, SupportedSigningAlgs: p.algorithms, SkipIssuerCheck: true,
 		Now: func() time.Time { return now.Add(-keyring.Skew) }, SkipExpiryCheck: a == nil,
 	}).Verify(ctx, raw)
 	if fault.Is(payload.err, fault.Unavailable) {
@@ -38,10 +40,11 @@ func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken stri
 	if err != nil {
 		return nil, "", unusableToken{fault.New(fault.Unauthenticated, "%w", fetch.WithoutAddress(err))}
 	}
+
 	c = payload.claims
 	tenant, ours := p.Issued(token.Issuer)
-	// What go-oidc leaves to its caller (OpenID Connect Core 1.0 §3.1.3.7). Further audiences do no harm: the
-	// token came from the provider itself, for this attempt's nonce.
+	// Run the checks that go-oidc leaves to its caller (OpenID Connect Core 1.0 §3.1.3.7). Additional audiences
+	// are harmless, because the token came directly from the provider for this attempt's nonce.
 	switch _, named := c["azp"]; {
 	case !ours:
 		return nil, "", fault.New(fault.Unauthenticated, "issuer %.200q, want %.200q", token.Issuer, p.Issuer)
@@ -54,6 +57,7 @@ func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken stri
 	case c.Text("sub") != token.Subject:
 		return nil, "", fault.New(fault.Unauthenticated, "the id token has two subjects")
 	}
+
 	if token.AccessTokenHash != "" {
 		if err := token.VerifyAccessToken(accessToken); err != nil {
 			return nil, "", fault.New(fault.Unauthenticated, "%w", err)
@@ -62,12 +66,12 @@ func (p *Provider) verify(ctx context.Context, a *Attempt, raw, accessToken stri
 	return c, tenant, nil
 }
 
-// plainClaims keeps the claims of the token that it verifies, and hides those about distributed claims from
-// go-oidc, which refuses tokens that name a claim's source without its address.
+// plainClaims is an oidc.KeySet that saves the claims of the token it verifies. It hides distributed claims
+// from go-oidc, which rejects tokens that name a claim source without an endpoint.
 type plainClaims struct {
 	oidc.KeySet
 	claims Claims
-	err    error // of the KeySet: go-oidc keeps only its text
+	err    error // the KeySet's error, of which go-oidc keeps only the message
 }
 
 // VerifySignature implements oidc.KeySet.

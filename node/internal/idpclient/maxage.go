@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// The endings of authorization endpoints by which products are known without a preset.
+// Authorization endpoint suffixes that identify a product when no preset is configured.
 const (
 	authentikEndpoint = "/application/o/authorize/"
 	oktaEndpoint      = "/v1/authorize"
@@ -27,22 +27,23 @@ const oktaMetadataWait = 3 * time.Second
 func (p *Provider) reauthenticationAge(ctx context.Context) time.Duration {
 	switch {
 	case p.hasContexts():
-		// Entra ID is reported to end its tokens max_age after auth_time, which is when the user typed the password
-		// (keycloak/keycloak#46078; AzureAD/microsoft-authentication-library-for-python#444 and #455). So the value
-		// must outlast a sign-in with a slow second factor, which may take 10 minutes.
+		// Entra ID reportedly expires its tokens max_age after auth_time, which is when the user typed the
+		// password (keycloak/keycloak#46078; AzureAD/microsoft-authentication-library-for-python#444 and #455).
+		// The value must therefore outlast a sign-in with a slow second factor, which may take 10 minutes.
 		return 15 * time.Minute
 
 	case strings.HasSuffix(p.doc.Authorization, authentikEndpoint):
-		// authentik ignores 0, and honours prompt=login once per session (providers/oauth2/views/authorize.py). It
+		// authentik ignores 0, and honors prompt=login once per session (providers/oauth2/views/authorize.py). It
 		// checks max_age again when the browser returns from the login, so 1 would loop on a slow network.
 		return 15 * time.Second
 
 	case p.product == resource.Authelia:
-		// With 0, Authelia still wants a login after the login (RequestFormRequiresLogin in internal/oidc/util.go).
+		// With 0, Authelia asks for another login right after the user has logged in (RequestFormRequiresLogin in
+		// internal/oidc/util.go).
 		return time.Second
 
 	case p.product == "okta", strings.HasSuffix(p.doc.Authorization, oktaEndpoint):
-		// Identity Engine takes 0, and Classic Engine needs 1
+		// Okta Identity Engine accepts 0, but Classic Engine needs 1
 		// (developer.okta.com/docs/guides/step-up-authentication).
 		if !p.isOktaIdentityEngine(ctx) {
 			return time.Second
@@ -51,7 +52,8 @@ func (p *Provider) reauthenticationAge(ctx context.Context) time.Duration {
 	return 0
 }
 
-// isOktaIdentityEngine asks for the public metadata of an Okta organization. It is false after an error.
+// isOktaIdentityEngine reports whether an Okta organization uses Identity Engine, according to its public
+// metadata. It returns false on error.
 func (p *Provider) isOktaIdentityEngine(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, oktaMetadataWait)
 	defer cancel()

@@ -76,7 +76,7 @@ func (d *diagnosis) groupsScope(view *state.View) {
 
 // OversizedTokenError means that an ID token is valid, but exceeds the size limit.
 type OversizedTokenError struct {
-	Subject string // verified
+	Subject string // the user, from the verified token
 	size    int
 }
 

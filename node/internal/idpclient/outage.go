@@ -14,19 +14,20 @@ import (
 )
 
 const (
-	outageProbeTimeout = 3 * time.Second // the leader waits as long for the check of a sign-in
+	outageProbeTimeout = 3 * time.Second // matches the leader's timeout for checking a sign-in
 	outageProbeLife    = 5 * time.Second // how long a probe's result is reused
 )
 
-// outageProbe is the last probe of one provider. Callers hold mu while they probe, so that they share a call.
+// outageProbe is the result of a provider's last probe. Callers hold mu while probing, so that concurrent
+// callers share one probe.
 type outageProbe struct {
 	mu   sync.Mutex
 	at   time.Time
 	down bool
 }
 
-// IsDown reports whether a call from this node to an OAuth provider has just failed in a way that would
-// fail every sign-in. Without a recent result, it makes a call, which involves no user's account.
+// IsDown reports whether an OAuth provider is failing in a way that would break every sign-in, as seen from
+// this node. Unless it has a recent result, it probes the provider, without involving any user's account.
 func (c *Client) IsDown(ctx context.Context, view *state.View, provider string) bool {
 	spec := view.Config.Providers[provider]
 	if spec == nil || spec.UsesSAML() || view.Config.Settings == nil {
@@ -69,7 +70,7 @@ func (c *Client) probeOutage(ctx context.Context, view *state.View, spec *resour
 	switch {
 	case !answered:
 		return errors.Is(err, signins.ErrNoAnswer)
-	case response.status == http.StatusInternalServerError: // some providers respond so to an invalid code
+	case response.status == http.StatusInternalServerError: // some providers return 500 for an invalid code
 		return discoveryFails(ctx, spec)
 	}
 	return response.status >= http.StatusBadGateway

@@ -5,10 +5,12 @@ import (
 	"strings"
 )
 
-// maxAccountClaim is twice the longest name of an account, so that a refusal can show what is wrong with one.
+// maxAccountClaim is twice the maximum length of an account name, so that a refusal can still show an invalid
+// name.
 const maxAccountClaim = 64
 
-// claimsOf is identity.Identity.Claims. It leaves out what is no short text, and changes nothing.
+// claimsOf returns the provider's account claims for identity.Identity.Claims. It omits values that are not
+// short, printable strings, and never alters a value.
 func (p *Provider) claimsOf(value func(name string) string) (claims map[string]string) {
 	for _, name := range p.accountClaims {
 		text := value(name)
@@ -23,7 +25,8 @@ func (p *Provider) claimsOf(value func(name string) string) (claims map[string]s
 	return claims
 }
 
-// only returns a claim that is a text, or a list of one, as an attribute of LDAP is; otherwise nothing.
+// singleValue returns a claim that is a string or a one-element list of strings, as LDAP attributes are.
+// Otherwise it returns "".
 func (c Claims) only(name string) string {
 	var text string
 	var list []string

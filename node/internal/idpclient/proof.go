@@ -13,25 +13,25 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// Proof is what a provider says of a user, verified.
+// Proof is the verified information that a provider returned about a user.
 type Proof struct {
 	Who       identity.Identity
-	tenant    string // of the provider, if it has many
-	NoGroups  error  // why who.Groups are not known
-	noAddress error  // why it is not known whether the user has an e-mail address
-	fromGraph bool   // who.Groups are object ids from Microsoft Graph
-	unsplit   string // who.Groups as one group, if they came as one text with commas
-	// interrupted says that a further call for the groups or the address has failed, without a refusal.
+	tenant    string // the user's tenant, for a multi-tenant provider
+	NoGroups  error  // why Who.Groups is unknown
+	noAddress error  // why the user's email address is unknown
+	fromGraph bool   // Who.Groups holds object IDs from Microsoft Graph
+	unsplit   string // the original group name, if it was split at commas
+	// interrupted is true if a follow-up call for the groups or email address failed without being refused.
 	interrupted bool
 	IDToken     string
 	AuthTime    time.Time // auth_time or AuthnInstant, never iat; zero if the provider sent none
 
-	RefreshToken string // empty if the provider gave none
-	APIToken     string // GitHub: what takes the place of a refresh token
-	Session      string // the provider's own id of the user's session there; empty if it names none
+	RefreshToken string // empty if the provider issued none
+	APIToken     string // used in place of a refresh token for GitHub
+	Session      string // the provider's session ID; empty if it sent none
 }
 
-// read makes an identity of what the token endpoint answered. a is nil for the answer to a refresh token.
+// read builds a Proof from the token endpoint's response. a is nil for the response to a refresh.
 func (p *Provider) read(
 	ctx context.Context, logger *slog.Logger, a *Attempt, tokens *oauth2.Token, now time.Time,
 ) (Proof, error) {
@@ -40,6 +40,7 @@ func (p *Provider) read(
 	if err != nil {
 		return Proof{}, fmt.Errorf("provider %s: %w", p.Name, err)
 	}
+
 	found := Proof{IDToken: raw, tenant: tenant, RefreshToken: tokens.RefreshToken,
 		AuthTime: c.Time("auth_time")}
 	if sid := c.Text("sid"); len(sid) <= signins.MaxProviderSession {
@@ -48,16 +49,19 @@ func (p *Provider) read(
 	if found.Who, found.NoGroups, err = p.identityOf(c, tenant); err != nil {
 		return Proof{}, err
 	}
+
 	// The size is checked after verification, so that the refusal can be audited with the user's name.
 	if len(raw) > maxIDToken {
 		return Proof{}, fault.New(fault.Unauthenticated, "provider %s: %w", p.Name,
 			&OversizedTokenError{Subject: found.Who.Subject, size: len(raw)})
 	}
+
 	if a != nil { // a refresh never changes how the user has authenticated
 		found.Who.ACR = p.classesOf(c, a.ACR)
 		p.InferMFA(&found.Who)
 	}
 	found.unsplit = c.unsplit(OwnerOf(p.Name, tenant), &p.OIDC)
+
 	if found.NoGroups != nil && p.OIDC.MicrosoftGraph != "" {
 		found.askGraph(ctx, p, tokens.AccessToken)
 		found.interrupted = fault.Is(found.NoGroups, fault.Unavailable)
@@ -67,6 +71,7 @@ func (p *Provider) read(
 		logger.WarnContext(ctx, "the userinfo endpoint did not tell what the id token leaves out", "provider",
 			p.Name, "error", err)
 	}
+
 	found.noteDistributedAddress(c, &p.OIDC)
 	return found, nil
 }

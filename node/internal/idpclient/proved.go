@@ -8,36 +8,38 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// What doctor finds at a provider counts like the failures of users. The node then repeats doctor's checks
-// until they no longer find it.
+// A finding by "iapmesh doctor" counts toward a provider's warning, like users' failed sign-ins. The node
+// then repeats the checks until the finding is gone.
 
-// verdict is what a diagnosis says of the next sign-in at this node.
+// verdict is a diagnosis's prediction for the next sign-in at this node.
 type verdict struct {
-	err     error // why it fails; nil: no reason was found
-	passing bool  // err may be over in a moment, so it needs a second try
-	unknown bool  // the checks did not get far enough
+	err     error // why the sign-in will fail; nil if no problem was found
+	passing bool  // err may be temporary, so a retry must confirm it
+	unknown bool  // the checks were inconclusive
 }
 
-// stops notes a finding by which all sign-ins fail. The first that lasts counts.
+// noteFailure records a finding that breaks all sign-ins. It keeps the first finding, except that a permanent
+// finding replaces a transient one.
 func (v *verdict) stops(err error, passing bool) {
 	if v.err == nil || v.passing && !passing {
 		v.err, v.passing = err, passing
 	}
 }
 
-// inUse reports whether users of a route sign in with the provider.
+// inUse reports whether any route accepts sign-ins from the provider.
 func inUse(view *state.View, provider string) bool {
 	return view.Config != nil && view.Config.Settings != nil &&
 		slices.ContainsFunc(view.Config.Routes, func(r *resource.Route) bool { return r.Takes(provider) })
 }
 
-// diagnosed begins or ends the failure of a provider by the verdict of a run of doctor.
+// recordDiagnosis records or clears a provider's failure according to the verdict of a doctor run.
 func (c *Client) diagnosed(
 	ctx context.Context, view *state.View, provider string, hosts []string, v verdict,
 ) {
 	if ctx.Err() != nil || v.unknown || !inUse(view, provider) {
 		return
 	}
+
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
 	if v.err == nil {
@@ -46,6 +48,7 @@ func (c *Client) diagnosed(
 		}
 		return
 	}
+
 	f := c.count(view, provider, cause{stepDiagnosis, certain, v.err})
 	f.hosts, f.signInHost = hosts, view.Config.Settings.SignInHost
 	if !v.passing {
@@ -53,7 +56,8 @@ func (c *Client) diagnosed(
 	}
 }
 
-// diagnoseAgain is tryStep for a failure that doctor has found.
+// diagnoseAgain repeats the diagnosis for a failure that doctor found. It implements tryStep for
+// stepDiagnosis.
 func (c *Client) diagnoseAgain(ctx context.Context, view *state.View, f Failure) cause {
 	if !inUse(view, f.Provider) {
 		return cause{}

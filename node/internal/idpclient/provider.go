@@ -27,65 +27,67 @@ import (
 	"github.com/iapmesh/iapmesh/node/saml"
 )
 
-// How providers are talked to.
+// Timeouts and cache lifetimes for calls to providers.
 const (
 	exchangeFor    = 15 * time.Second
 	rediscoverEach = time.Hour
-	failureFor     = 2 * time.Second // a provider that is down is not asked again by every user
+	failureFor     = 2 * time.Second // how long a failed discovery is cached, to spare a provider that is down
 )
 
-// SigningAlgorithms are those that an id token may be signed with: all asymmetric, SHA-1 and none left out.
+// SigningAlgorithms lists the algorithms accepted for ID tokens. They are all asymmetric, and exclude SHA-1
+// and "none".
 var SigningAlgorithms = []string{
 	oidc.RS256, oidc.RS384, oidc.RS512, oidc.PS256, oidc.PS384, oidc.PS512, oidc.ES256, oidc.ES384, oidc.ES512,
 	oidc.EdDSA,
-} // never written
+} // read-only
 
-// Provider is a provider as discovered, for one state of its specification.
+// Provider is a discovered identity provider, for one version of its configuration.
 type Provider struct {
 	Name       string
-	Digest     string // of the specification
+	Digest     string // SpecDigest of the configuration
 	OIDC       resource.OIDC
 	HTTP       *http.Client
-	Keys       *jwks.Cache // nil: it does not use OpenID Connect
-	Issuer     string      // as its discovery document writes it
-	userInfo   string      // URL; empty: it has none
-	revocation string      // URL (RFC 7009); empty: refresh tokens are not revoked
+	Keys       *jwks.Cache // nil unless the provider uses OpenID Connect
+	Issuer     string      // exactly as in the discovery document
+	userInfo   string      // URL of the userinfo endpoint, if any
+	revocation string      // URL (RFC 7009); if empty, refresh tokens are not revoked
 	endpoint   oauth2.Endpoint
 	algorithms []string
 	product    string     // see resource.IdentityProvider.Product
-	doc        *discovery // nil: it has none
-	// secretInBody says how the client authenticates: client_secret_post, or else client_secret_basic. With
-	// eitherMethod, the provider's answers decide. Never nil.
+	doc        *discovery // nil if there is no discovery document
+	// secretInBody selects the client authentication method: client_secret_post if true, and otherwise
+	// client_secret_basic. If eitherMethod is set, it is learned from the provider's responses. It is never
+	// nil.
 	secretInBody *atomic.Bool
 	eitherMethod bool
 	special      resource.Preset
-	github       string         // address of GitHub's API; empty: it is not GitHub
-	SAML         *saml.Provider // nil: the provider does not use SAML
+	github       string         // base URL of GitHub's API; empty for other providers
+	SAML         *saml.Provider // nil unless the provider uses SAML
 	Attributes   resource.SAML
-	sendsIss     bool // the callback names the issuer (RFC 9207)
+	sendsIss     bool // callbacks include the iss parameter (RFC 9207)
 	prompts      []string
-	Offline      bool // it is asked for offline access
+	Offline      bool // sign-ins request offline access
 	fetched      time.Time
 
 	background *http.Client  // for refreshes
 	maxAge     time.Duration // see reauthenticationAge
 
-	endSessionURL *url.URL // nil: the provider has none
+	endSessionURL *url.URL // nil if the provider has no end_session_endpoint
 	accountClaims []string // see resource.IdentityProvider.AccountClaims
 	mfaClasses    []string // see resource.IdentityProvider.MFAACR
 }
 
-// failed is a discovery that went wrong lately.
+// failed is a cached discovery error.
 type failed struct {
 	digest string
 	err    error
 	until  time.Time
 }
 
-// providers discovers identity providers when they are first needed, and remembers them.
+// providers discovers identity providers on first use and caches them.
 type providers struct {
 	now      func() time.Time
-	patience time.Duration // by which a provider may take longer; 0 but in tests
+	patience time.Duration // added to request timeouts; nonzero only in tests
 	flight   singleflight.Group
 
 	mu     sync.Mutex
@@ -97,9 +99,9 @@ func newProviders(now func() time.Time) *providers {
 	return &providers{now: now, known: map[string]*Provider{}, failed: map[string]failed{}}
 }
 
-// SpecDigest names a state of a provider's specification.
+// SpecDigest returns a hash that identifies a version of a provider's configuration.
 func SpecDigest(p *resource.IdentityProvider) string {
-	spec, _ := json.Marshal(p.OIDC) // strings all of it
+	spec, _ := json.Marshal(p.OIDC) // cannot fail: it holds only plain values
 	if p.UsesSAML() {
 		spec, _ = json.Marshal(p.SAML)
 	}
@@ -109,12 +111,13 @@ func SpecDigest(p *resource.IdentityProvider) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// get returns a provider, discovered. Unavailable: it does not answer, or not as a provider does.
+// get returns the provider for p, running discovery if necessary. It returns Unavailable if the provider does
+// not respond or its response is invalid.
 func (ps *providers) get(ctx context.Context, p *resource.IdentityProvider) (*Provider, error) {
 	return ps.since(ctx, p, rediscoverEach)
 }
 
-// has returns a provider if it was ever discovered, and otherwise nil.
+// cached returns the provider if it was ever discovered with this configuration, and otherwise nil.
 func (ps *providers) has(p *resource.IdentityProvider) *Provider {
 	ps.mu.Lock()
 	defer ps.mu.Unlock()
@@ -124,7 +127,7 @@ func (ps *providers) has(p *resource.IdentityProvider) *Provider {
 	return nil
 }
 
-// since is get for a provider that was discovered within a time.
+// getFresh is like get, but repeats discovery if the cached provider is older than within.
 func (ps *providers) since(
 	ctx context.Context, p *resource.IdentityProvider, within time.Duration,
 ) (*Provider, error) {
@@ -132,6 +135,7 @@ func (ps *providers) since(
 	ps.mu.Lock()
 	known, lately := ps.known[p.Name], ps.failed[p.Name]
 	ps.mu.Unlock()
+
 	if known != nil && known.Digest != digest {
 		known = nil
 	}
@@ -141,7 +145,8 @@ func (ps *providers) since(
 	if lately.digest == digest && now.Before(lately.until) {
 		return known.orElse(lately.err)
 	}
-	// Other requests wait for the same discovery, so it does not end with the request that began it.
+
+	// Concurrent requests share one discovery, so it must not be canceled with the request that started it.
 	done := ps.flight.DoChan(p.Name+"/"+digest, func() (any, error) {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), exchangeFor+ps.patience)
 		defer cancel()
@@ -166,6 +171,7 @@ func (ps *providers) since(
 		ps.known[p.Name] = found
 		return found, nil
 	})
+
 	select {
 	case <-ctx.Done():
 		return known.orElse(fault.New(fault.Unavailable, "discover provider %s: %w", p.Name, context.Cause(ctx)))
@@ -177,7 +183,8 @@ func (ps *providers) since(
 	}
 }
 
-// orElse is the provider as it was known before, for one that cannot be discovered again just now.
+// orElse returns the previously discovered provider p as a fallback after a failed discovery, or err if p is
+// nil.
 func (p *Provider) orElse(err error) (*Provider, error) {
 	if p == nil {
 		return nil, err
@@ -192,12 +199,14 @@ func discover(
 	if err != nil {
 		return nil, err
 	}
+
 	if p.UsesSAML() {
 		return discoverSAML(ctx, p, digest, client)
 	}
 	if p.Preset == resource.GitHub {
 		return newGitHub(p, digest, client), nil
 	}
+
 	doc, err := fetchDiscovery(ctx, client, p.OIDC.Issuer)
 	if err != nil {
 		return nil, err
@@ -209,6 +218,7 @@ func discover(
 		product: p.Product(), doc: doc, secretInBody: &atomic.Bool{}}
 	out.Offline = p.AsksOffline() &&
 		(p.OIDC.AccessType != "" || slices.Contains(doc.Scopes, oidc.ScopeOfflineAccess))
+
 	if out.product == "" && strings.HasSuffix(doc.Authorization, "/api/oidc/authorization") {
 		out.product = resource.Authelia
 	}
@@ -220,13 +230,15 @@ func discover(
 	case resource.Google:
 		out.special.OneGrant = true
 	case resource.Dex:
-		// Only attempts whose refresh token is kept may request one. The console's would replace the user's token.
+		// Request a refresh token only in attempts that store it. A token issued to the console would replace the
+		// user's token.
 		out.Offline = out.Offline || slices.Contains(p.OIDC.Scopes, oidc.ScopeOfflineAccess)
 		out.OIDC.Scopes = slices.DeleteFunc(slices.Clone(p.OIDC.Scopes),
 			func(s string) bool { return s == oidc.ScopeOfflineAccess })
-	case resource.Keycloak: // its offline tokens outlast a sign-out there
+	case resource.Keycloak: // Keycloak's offline tokens survive a sign-out at Keycloak
 		out.special.OneGrant = out.special.OneGrant && !out.Offline
 	}
+
 	if fetch.HTTPS(doc.UserInfo) != nil {
 		out.userInfo = doc.UserInfo
 	}
@@ -237,6 +249,7 @@ func discover(
 		doc.EndSession = strings.TrimSuffix(doc.Issuer, "/") + "/" + out.special.SignOut
 	}
 	out.endSessionURL = fetch.HTTPS(doc.EndSession)
+
 	if doc.Scopes != nil && !slices.Contains(doc.Scopes, "groups") {
 		out.special.Scopes = slices.DeleteFunc(slices.Clone(out.special.Scopes),
 			func(s string) bool { return s == "groups" })
@@ -247,8 +260,9 @@ func discover(
 		}
 	}
 	if len(out.algorithms) == 0 {
-		out.algorithms = []string{oidc.RS256} // which each provider must support (OpenID Connect Core 1.0 §15.1)
+		out.algorithms = []string{oidc.RS256} // every provider must support it (OpenID Connect Core 1.0 §15.1)
 	}
+
 	listed := func(method string) bool {
 		return doc.AuthMethods == nil || slices.Contains(doc.AuthMethods, method)
 	}
@@ -261,14 +275,14 @@ func discover(
 // SharesRefreshToken reports whether a new refresh token replaces the token of the user's other sign-ins.
 func (p *Provider) SharesRefreshToken() bool { return p.product == resource.Dex }
 
-// Online is the provider for an attempt that does not ask for offline access.
+// Online returns a copy of the provider that does not request offline access.
 func (p *Provider) Online() *Provider {
 	online := *p
 	online.Offline = false
 	return &online
 }
 
-// oauth is the provider as the oauth2 package knows it.
+// oauth returns the provider's oauth2.Config.
 func (p *Provider) oauth(secret, redirect string) *oauth2.Config {
 	scopes := p.OIDC.Scopes
 	if len(scopes) == 0 {
@@ -277,7 +291,7 @@ func (p *Provider) oauth(secret, redirect string) *oauth2.Config {
 	if len(scopes) == 0 {
 		scopes = []string{oidc.ScopeOpenID, oidc.ScopeEmail, oidc.ScopeProfile}
 		if p.OIDC.MicrosoftGraph != "" {
-			scopes = append(scopes, "User.Read") // which getMemberObjects asks for
+			scopes = append(scopes, "User.Read") // required by getMemberObjects
 		}
 	}
 	if p.Offline && p.product != resource.Google && !slices.Contains(scopes, oidc.ScopeOfflineAccess) {

@@ -17,23 +17,24 @@ import (
 )
 
 const (
-	// refreshFor limits each request of a refresh. It is long because the provider may already have rotated the
-	// token, and no user waits for the answer.
+	// refreshFor is the timeout for each request of a refresh. It is long because the provider may already have
+	// rotated the token, and no user is waiting for the response.
 	refreshFor = time.Minute
 
-	// A sign-in repeats rate-limited requests this often, and waits this long in total.
+	// A sign-in retries rate-limited requests up to signInRetries times, and waits at most signInWait in total.
 	signInRetries = 3
 	signInWait    = 10 * time.Second
 
 	longestRetryAfter = 24 * time.Hour
 
-	// longestReset bounds a plausible reset time. Beyond it, the header has another unit or a clock is wrong.
+	// longestReset is the longest plausible time until a rate limit resets. A larger value means that the
+	// header uses another unit or a clock is wrong.
 	longestReset = 10 * time.Minute
 )
 
 var errGatewayTimeout = errors.New("a request has timed out at its gateway (status 504)")
 
-// RateLimitError says that a provider has answered 429, or another status whose headers ask to slow down.
+// RateLimitError means that a provider responded with 429, or with another status and rate limit headers.
 type RateLimitError struct {
 	status int
 	delay  time.Duration
@@ -43,10 +44,11 @@ func (e *RateLimitError) Error() string {
 	return fmt.Sprintf("it is rate limiting requests (status %d)", e.status)
 }
 
-// RetryAfter returns how long the provider has asked to wait, or 0 if it did not say.
+// RetryAfter returns the delay that the provider requested, or 0 if it specified none.
 func (e *RateLimitError) RetryAfter() time.Duration { return e.delay }
 
-// rateLimitOf returns nil unless a response asks to slow down. Its body does not matter.
+// rateLimitOf returns a RateLimitError if a response's status and headers indicate rate limiting, and
+// otherwise nil.
 func rateLimitOf(r *http.Response, now time.Time, github bool) *RateLimitError {
 	delay := parseRetryAfter(r.Header, now)
 	limited := false
@@ -69,8 +71,8 @@ func rateLimitOf(r *http.Response, now time.Time, github bool) *RateLimitError {
 	return &RateLimitError{r.StatusCode, delay}
 }
 
-// parseRetryAfter reads seconds or a date (RFC 9110 §10.2.3). It returns 0 for a missing or malformed header,
-// and otherwise between a second and longestRetryAfter.
+// parseRetryAfter parses the Retry-After header as seconds or a date (RFC 9110 §10.2.3). It returns 0 for a
+// missing or malformed header, and otherwise a delay between one second and longestRetryAfter.
 func parseRetryAfter(h http.Header, now time.Time) time.Duration {
 	value := h.Get("Retry-After")
 	seconds, err := strconv.ParseUint(value, 10, 32)
@@ -112,16 +114,16 @@ func providerTime(h http.Header, now time.Time) time.Time {
 	return now
 }
 
-// overloadWatch sends the requests of one sign-in or refresh, and notices an overloaded provider at any of
-// its endpoints.
+// overloadWatch is an http.RoundTripper for the requests of one sign-in or refresh. It detects rate limiting
+// and timeouts at any of the provider's endpoints.
 type overloadWatch struct {
 	client *http.Client // each attempt gets this client's full timeout
 	now    func() time.Time
 	github bool // set by attach
 
 	mu      sync.Mutex
-	retries int           // how many rate-limited requests may still be repeated
-	waited  time.Duration // for retries so far
+	retries int           // remaining retries for rate-limited requests
+	waited  time.Duration // total time spent waiting to retry
 	limited *RateLimitError
 	timeout error
 }
@@ -132,7 +134,7 @@ func (w *overloadWatch) attach(p *Provider) *Provider {
 	watched := *p
 	watched.HTTP = &http.Client{
 		Transport: w, CheckRedirect: w.client.CheckRedirect,
-		Timeout: w.client.Timeout + signInWait, // also bounds all pages of a user's groups
+		Timeout: w.client.Timeout + signInWait, // also limits the total time for paging through groups
 	}
 	return &watched
 }
@@ -151,7 +153,7 @@ func (w *overloadWatch) RoundTrip(r *http.Request) (*http.Response, error) {
 		if !retry {
 			return response, nil
 		}
-		_, _ = io.Copy(io.Discard, response.Body) // keeps the connection; the client limits the size
+		_, _ = io.Copy(io.Discard, response.Body) // drain to reuse the connection; the client limits the size
 		response.Body.Close()
 		if err := wait.Sleep(r.Context(), delay); err != nil {
 			return nil, err
@@ -174,7 +176,8 @@ func (w *overloadWatch) noteError(err error) {
 	}
 }
 
-// noteResponse reports whether to repeat a request, and when.
+// noteResponse records any rate limit or gateway timeout in a response, and reports whether and when to
+// retry.
 func (w *overloadWatch) noteResponse(r *http.Response) (delay time.Duration, retry bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -21,14 +21,14 @@ import (
 )
 
 // Refresh implements signins.Provider (OpenID Connect Core 1.0 §12). GitHub's OAuth apps have no refresh
-// tokens; their access tokens do not expire, and take that place.
+// tokens, so their non-expiring access tokens are used instead.
 func (c *Client) Refresh(
 	ctx context.Context, view *state.View, subject, token string,
 ) (signins.Answer, error) {
 	var none signins.Answer
 	name := identity.Identity{Subject: subject}.Provider()
 	p, secret, err := c.withSecret(ctx, view, name)
-	if fault.Is(err, fault.Unavailable) { // whoever the user is
+	if fault.Is(err, fault.Unavailable) { // this failure affects all users
 		err = fmt.Errorf("%w: %w", signins.ErrNoAnswer, err)
 	}
 	if err != nil {
@@ -38,8 +38,8 @@ func (c *Client) Refresh(
 	watch := &overloadWatch{client: p.background, now: c.now}
 	answer, err := c.refresh(ctx, view, watch.attach(p), refreshRequest{subject, token, secret})
 
-	// An overloaded provider is having an outage, even if only a request for groups or the address has failed.
-	// The refresh token may have been rotated before that.
+	// Treat an overloaded provider as an outage, even if only the request for groups or the email address
+	// failed. The refresh token may already have been rotated by then, so return the new token.
 	rotated := signins.Answer{RefreshToken: answer.RefreshToken}
 	switch limited, timeout := watch.overload(); {
 	case fault.Is(err, fault.Unauthenticated):
@@ -68,30 +68,34 @@ func (c *Client) refresh(
 	if err != nil {
 		return none, fault.New(fault.Unavailable, "identity provider %s: %w", name, err)
 	}
+
 	found, err := c.readRefreshed(ctx, p, subject, tokens)
 	switch {
 	case errors.Is(err, errTokenRefused):
 		return none, fault.New(fault.Unauthenticated, "identity provider %s: %w", name, err)
-	case err != nil: // what cannot be read is no refusal, and the old refresh token may be used up
+	case err != nil: // an unreadable response is not a refusal, and the old refresh token may be spent
 		return signins.Answer{RefreshToken: tokens.RefreshToken}, fault.Wrap(fault.Unavailable, err)
 	case found.Who.Subject != subject:
 		return none, fault.New(fault.Unauthenticated, "identity provider %s answers for another user", name)
 	}
+
 	answer := signins.Answer{RefreshToken: cmp.Or(tokens.RefreshToken, token), Interrupted: found.interrupted,
 		AddressUnknown: found.checkAddress(view) != nil}
 	c.setGroupsCause(p, &found)
-	answer.Identity, _ = KeepGroups(ctx, view, c.logger, found) // which logs why the groups are not known
+	answer.Identity, _ = KeepGroups(ctx, view, c.logger, found) // KeepGroups logs the error
 	return answer, nil
 }
 
-// readRefreshed makes an identity of the answer. Where that has no id token, the userinfo endpoint tells.
+// readRefreshed builds a Proof from the response to a refresh. If the response has no ID token, it calls the
+// userinfo endpoint.
 func (c *Client) readRefreshed(
 	ctx context.Context, p *Provider, subject string, tokens *oauth2.Token,
 ) (Proof, error) {
 	switch raw, _ := tokens.Extra("id_token").(string); {
 	case p.github != "":
 		return p.askGitHub(ctx, tokens.AccessToken)
-	case raw != "" && (p.product != resource.Authelia || p.userInfo == ""): // its ID tokens repeat old claims
+	// Authelia's refreshed ID tokens repeat stale claims, so prefer its userinfo endpoint.
+	case raw != "" && (p.product != resource.Authelia || p.userInfo == ""):
 		return p.read(ctx, c.logger, nil, tokens, c.now())
 	case p.userInfo == "":
 		return Proof{Who: identity.Identity{Subject: subject, GroupsUnknown: true},
@@ -131,7 +135,7 @@ func echoesIDToken(c Claims, scopes []string) bool {
 	return c.find("auth_time") != nil && c.Text("email")+c.Text("name")+c.Text("preferred_username") == ""
 }
 
-// withSecret returns a provider, discovered, and our secret there.
+// withSecret returns the named provider and the mesh's client secret for it.
 func (c *Client) withSecret(ctx context.Context, view *state.View, name string) (*Provider, string, error) {
 	spec := view.Config.Providers[name]
 	if spec == nil {
@@ -160,13 +164,14 @@ func (c *Client) Revoke(ctx context.Context, view *state.View, subject, token st
 		return nil
 	}
 	status, err := p.revoke(r, err)
-	if status == http.StatusUnauthorized && p.eitherMethod { // a new leader does not know the method yet
+	if status == http.StatusUnauthorized && p.eitherMethod { // a new leader has not learned the auth method yet
 		_, err = p.revoke(p.oauthRevocation(ctx, secret, token, !p.secretInBody.Load()))
 	}
 	return err
 }
 
-// revoke sends a request, unless it could not be made.
+// revoke sends a revocation request. notMade is the error from building the request; if it is not nil,
+// nothing is sent.
 func (p *Provider) revoke(r *http.Request, notMade error) (status int, err error) {
 	if notMade != nil {
 		return 0, fault.New(fault.Unavailable, "revocation_endpoint: not a valid URL")
@@ -182,7 +187,7 @@ func (p *Provider) revoke(r *http.Request, notMade error) (status int, err error
 	return status, nil
 }
 
-// oauthRevocation is the request of RFC 7009 §2.1.
+// oauthRevocation builds a token revocation request (RFC 7009 §2.1).
 func (p *Provider) oauthRevocation(
 	ctx context.Context, secret, token string, inBody bool,
 ) (*http.Request, error) {
@@ -193,6 +198,7 @@ func (p *Provider) oauthRevocation(
 			form.Set("client_secret", secret)
 		}
 	}
+
 	r, err := http.NewRequestWithContext(ctx, http.MethodPost, p.revocation, strings.NewReader(form.Encode()))
 	if err != nil {
 		return nil, err

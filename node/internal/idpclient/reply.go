@@ -10,8 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// Outcome is the meaning of a provider's reply. At most one of Retry and Refusal is set. If neither is, the
-// user has signed in.
+// Outcome is the result of interpreting a provider's reply. At most one of Retry and Refusal is set. If
+// neither is, the user has signed in.
 type Outcome struct {
 	// Provider is nil if the refusal's reason is Mismatch or Unreachable.
 	Provider *Provider

@@ -14,8 +14,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// retryAfter is the time between two attempts of a node at a provider with which sign-ins fail. One
-// failed sign-in and one such attempt make a warning.
+// retryAfter is the interval at which a node retries a failing provider. One failed sign-in followed by one
+// failed retry raises a warning.
 const retryAfter = 30 * time.Second
 
 // step is the part of a sign-in that has failed.
@@ -23,17 +23,17 @@ type step int
 
 const (
 	stepDiscovery step = iota
-	stepToken          // the token endpoint does not answer
-	stepClient         // it refuses the client's credentials
-	stepKeys           // those that verify ID tokens
-	stepUser           // it cannot be tried without a user
-	stepDiagnosis      // doctor has found it
+	stepToken          // the token endpoint does not respond
+	stepClient         // the token endpoint rejects the client's credentials
+	stepKeys           // the keys that verify ID tokens cannot be fetched
+	stepUser           // a step that cannot be retried without a user
+	stepDiagnosis      // a failure found by "iapmesh doctor"
 )
 
-// Retry repeats, without a user, the steps at which sign-ins have failed, if that is due. So a warning begins
-// and ends without further sign-ins. No user's account is involved.
+// Retry repeats the failed sign-in steps that are due for a retry, so that warnings are raised and cleared
+// without waiting for more sign-ins. It involves no user's account.
 func (c *Client) Retry(ctx context.Context, view *state.View) {
-	if view.Config.Settings == nil { // nobody signs in
+	if view.Config.Settings == nil { // sign-in is not configured
 		return
 	}
 	var trying sync.WaitGroup
@@ -64,7 +64,7 @@ func (c *Client) retry(ctx context.Context, view *state.View, f Failure) {
 	c.failures.mu.Lock()
 	defer c.failures.mu.Unlock()
 	switch present := c.failures.byProvider[f.Provider]; {
-	case present == nil || present.count != f.count: // a user has tried meanwhile
+	case present == nil || present.count != f.count: // a sign-in has changed the entry in the meantime
 	case why.err != nil:
 		present.count = max(present.count+1, failuresToWarn)
 		present.Err, present.step, present.last = why.err, why.step, c.now()
@@ -76,7 +76,8 @@ func (c *Client) retry(ctx context.Context, view *state.View, f Failure) {
 	}
 }
 
-// tryStep returns no error if the step works, or, with stepUser, if that is not known.
+// tryStep repeats a failed step. The returned cause has no error if the step works. If the result is
+// inconclusive, the cause has no error and its step is stepUser.
 func (c *Client) tryStep(ctx context.Context, view *state.View, f Failure) cause {
 	if f.step == stepDiagnosis {
 		return c.diagnoseAgain(ctx, view, f)
@@ -96,12 +97,13 @@ func (c *Client) tryStep(ctx context.Context, view *state.View, f Failure) cause
 	return cause{}
 }
 
-// tryTokenEndpoint sends a code that no provider has issued, as doctor does.
+// tryTokenEndpoint probes the token endpoint with an invalid code, as doctor does.
 func (c *Client) tryTokenEndpoint(ctx context.Context, view *state.View, p *Provider, failed step) cause {
 	secret, err := c.secretOf(view, p)
 	if err != nil {
 		return cause{stepToken, certain, err}
 	}
+
 	back := "https://" + view.Config.Settings.SignInHost + PathCallback
 	for _, g := range p.invalidGrants(back) {
 		_, err := p.tokens(ctx, secret, g)
@@ -118,7 +120,7 @@ func (c *Client) tryTokenEndpoint(ctx context.Context, view *state.View, p *Prov
 	return cause{step: stepUser}
 }
 
-// stepOf is the step at which a call of the token endpoint has failed.
+// stepOf returns the step to which a token endpoint error belongs.
 func stepOf(err error) step {
 	if e, answered := errors.AsType[*tokenError](err); answered && e.wrongClient() {
 		return stepClient
@@ -126,8 +128,8 @@ func stepOf(err error) step {
 	return stepToken
 }
 
-// invalidGrants are for trying the client's credentials without a user. Some providers look at a code before
-// the client, but not at a refresh token.
+// invalidGrants returns dummy grants for testing the client's credentials without a user. It includes a
+// refresh token, because some providers validate a code before the client, but a refresh token only after it.
 func (p *Provider) invalidGrants(back string) []grant {
 	grants := []grant{{"check", back, oauth2.GenerateVerifier()}}
 	if p.doc != nil && slices.Contains(p.doc.Grants, "refresh_token") {

@@ -17,8 +17,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// refetchEach is the shortest time between two reads of a provider's metadata because of an unknown signing
-// key.
+// refetchEach is the minimum interval between metadata fetches triggered by an unknown signing key.
 const refetchEach = time.Minute
 
 const maxRedirects = 5
@@ -42,8 +41,8 @@ func discoverSAML(
 		prompts: []string{PromptLogin}}, nil
 }
 
-// followingRedirects returns a client that follows redirects on the same host, as that of authentik's address
-// for metadata. The metadata says whose signatures count, so no other host may send it.
+// followingRedirects returns a client that follows redirects within the same host, which authentik's metadata
+// URL needs. The metadata determines which signing keys are trusted, so it must not come from another host.
 func followingRedirects(client *http.Client) *http.Client {
 	following := *client
 	following.CheckRedirect = func(r *http.Request, via []*http.Request) error {
@@ -51,7 +50,7 @@ func followingRedirects(client *http.Client) *http.Client {
 		switch {
 		case to.Scheme != "https" || to.User != nil || !strings.EqualFold(to.Hostname(), from.Hostname()) ||
 			cmp.Or(to.Port(), "443") != cmp.Or(from.Port(), "443"):
-			// Without the query, which may hold a secret.
+			// Omit the query from the error, because it may contain a secret.
 			return fault.New(fault.Unavailable, "it redirects to %.200q, and only redirects to https on the same "+
 				"host are followed", to.Scheme+"://"+to.Host+to.EscapedPath())
 		case len(via) > maxRedirects:
@@ -62,12 +61,13 @@ func followingRedirects(client *http.Client) *http.Client {
 	return &following
 }
 
-// SAMLMesh returns the mesh as a SAML service provider. Its entity ID has no port, because users may use
-// several.
+// SAMLMesh returns the mesh's SAML service provider configuration. Its entity ID has no port, because users
+// may connect on several ports.
 func (c *Client) SAMLMesh(view *state.View, port string) (saml.Mesh, error) {
 	host := "https://" + view.Config.Settings.SignInHost
 	m := saml.Mesh{EntityID: host + PathSAML, Callback: host + port + PathCallback,
 		SignOut: host + port + PathSAMLSignOut, Now: c.now()}
+
 	for _, name := range []string{keyring.SecretSAML, keyring.SecretSAMLNext} {
 		if view.Keyring.Secrets[keyring.GroupProxies+"/"+name] == nil {
 			continue
@@ -84,6 +84,7 @@ func (c *Client) SAMLMesh(view *state.View, port string) (saml.Mesh, error) {
 			m.Keys = append(m.Keys, key)
 		}
 	}
+
 	if len(m.Keys) == 0 {
 		return m, fault.New(fault.Unavailable, "the mesh has no SAML key yet: the leader makes one once an "+
 			"identity provider with saml is applied")
@@ -91,17 +92,17 @@ func (c *Client) SAMLMesh(view *state.View, port string) (saml.Mesh, error) {
 	return m, nil
 }
 
-// SAMLRequestID is the ID of the attempt's AuthnRequest.
+// SAMLRequestID returns the ID of the attempt's AuthnRequest.
 func (a Attempt) SAMLRequestID() string { return "_" + a.Nonce }
 
-// SAMLRequest is what a SAML provider is asked in an attempt.
+// SAMLRequest returns the authentication request to send to a SAML provider for an attempt.
 func (p *Provider) SAMLRequest(view *state.View, a Attempt, relayState string) saml.Request {
 	return saml.Request{ID: a.SAMLRequestID(), State: relayState, Force: a.Prompt != "",
 		Classes:      strings.Join(p.wantedClasses(a), " "),
 		NameIDFormat: view.WithNameIDFormat(p.Name, p.Attributes).NameIDFormatURI()}
 }
 
-// readSAML verifies a SAML provider's answer, and returns what it says about the user.
+// readSAML verifies a SAML provider's response, and returns the information about the user in it.
 func (c *Client) readSAML(
 	ctx context.Context, view *state.View, p *Provider, a Attempt, answer string,
 ) (Proof, error) {
@@ -110,8 +111,9 @@ func (c *Client) readSAML(
 		return Proof{}, err
 	}
 	m.Callback = a.Redirect
+
 	said, err := m.Read(p.SAML, answer, a.SAMLRequestID())
-	if saml.WrongKey(err) { // the provider may have a new one
+	if saml.WrongKey(err) { // the provider may have rotated its key
 		fresh, unread := c.providers.since(ctx, view.Config.Providers[a.Provider], refetchEach)
 		if unread == nil && fresh.SAML != p.SAML {
 			said, err = m.Read(fresh.SAML, answer, a.SAMLRequestID())
@@ -120,6 +122,7 @@ func (c *Client) readSAML(
 	if err != nil {
 		return Proof{}, fmt.Errorf("provider %s: %w", p.Name, err)
 	}
+
 	payload, err := said.Claims(&p.Attributes)
 	if err != nil {
 		return Proof{}, fmt.Errorf("provider %s: %w", p.Name, err)
@@ -128,6 +131,7 @@ func (c *Client) readSAML(
 	if err != nil {
 		return Proof{}, err
 	}
+
 	found := Proof{AuthTime: claims.Time("auth_time")}
 	spec := &resource.OIDC{GroupsSeparator: p.Attributes.GroupsSeparator}
 	if found.Who, found.NoGroups, err = claims.identityOf(p.Name, "", spec); err != nil {
@@ -139,6 +143,7 @@ func (c *Client) readSAML(
 		_, unread := said.Groups(&p.Attributes)
 		found.NoGroups = cmp.Or(unread, found.NoGroups)
 	}
+
 	session, err := json.Marshal(said.Session)
 	if err != nil {
 		return Proof{}, fault.New(fault.Internal, "provider %s: %w", p.Name, err)

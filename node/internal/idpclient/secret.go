@@ -10,12 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// secrets opens what the audience of the proxies holds; seal.Member is one.
+// secrets decrypts the secrets of the proxies' recipient group. seal.Member implements it.
 type secrets interface {
 	Open(s *keyring.Snapshot, group, name string) ([]byte, error)
 }
 
-// secretOf opens a provider's client secret; empty if it has none.
+// secretOf decrypts a provider's client secret. It returns "" if the provider has none.
 func (c *Client) secretOf(view *state.View, p *Provider) (string, error) {
 	secret, err := c.OpenSecret(view, p.OIDC.ClientSecret)
 	if err != nil {
@@ -24,7 +24,7 @@ func (c *Client) secretOf(view *state.View, p *Provider) (string, error) {
 	return secret, nil
 }
 
-// OpenSecret decrypts the secret that ref names; empty if it names none.
+// OpenSecret decrypts the secret that ref refers to. It returns "" if ref is empty.
 func (c *Client) OpenSecret(view *state.View, ref resource.SecretRef) (string, error) {
 	if ref.Secret == "" {
 		return "", nil

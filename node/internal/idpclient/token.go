@@ -19,19 +19,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// ErrOfflineAccess says that a user may not have the offline access that the attempt asked for. They may
+// ErrOfflineAccess means that the user is not allowed the offline access that the attempt requested. They may
 // still sign in without it.
 var ErrOfflineAccess = errors.New("offline access is not allowed")
 
-// tokenError is an answer of the token endpoint that has no tokens.
+// tokenError is a token endpoint response that contains no tokens.
 type tokenError struct {
 	status      int
-	code        string // of RFC 6749 §5.2; empty if the answer is no OAuth error, such as a firewall's page
-	description string // without the secrets of the request
-	// The provider refused the client just before, with the other method of authentication. That may have used
-	// up the code.
+	code        string // RFC 6749 §5.2 error code; empty for other responses, such as a firewall's page
+	description string // with the request's secrets redacted
+	// before is set if the provider had just rejected the client with the other authentication method. That
+	// request may have used up the code.
 	before *tokenError
-	inBody bool // the method of authentication
+	inBody bool // the request used client_secret_post
 }
 
 func (e *tokenError) Error() string {
@@ -44,7 +44,8 @@ func (e *tokenError) Error() string {
 	return fmt.Sprintf("its token endpoint answers %s (%.300s)", e.code, e.description)
 }
 
-// newTokenError reads an answer. Providers may repeat the secrets of the request in it.
+// newTokenError converts an error response and redacts secrets from it, because providers may echo the
+// request.
 func newTokenError(answer *oauth2.RetrieveError, secrets ...string) *tokenError {
 	e := &tokenError{status: answer.Response.StatusCode, code: answer.ErrorCode,
 		description: answer.ErrorDescription}
@@ -54,7 +55,7 @@ func newTokenError(answer *oauth2.RetrieveError, secrets ...string) *tokenError 
 			e.code, e.description = hide.Replace(e.code), hide.Replace(e.description)
 		}
 	}
-	if e.code == http.StatusText(e.status) { // web frameworks and gateways write this
+	if e.code == http.StatusText(e.status) { // generic text from a web framework or gateway, not an OAuth error
 		e.code = ""
 	} else if e.code != "" {
 		e.code = cmp.Or(Plain(e.code, 64), "error")
@@ -63,25 +64,26 @@ func newTokenError(answer *oauth2.RetrieveError, secrets ...string) *tokenError 
 	return e
 }
 
-// wrongClient reports whether the provider does not accept our client ID, our secret, or how we sent them.
+// wrongClient reports whether the provider rejected the client ID, the client secret or the authentication
+// method.
 func (e *tokenError) wrongClient() bool {
 	if e.status == http.StatusTooManyRequests {
 		return false
 	}
 
 	switch e.code {
-	case "invalid_client", "incorrect_client_credentials": // the second is GitHub's
+	case "invalid_client", "incorrect_client_credentials": // the second code is GitHub's
 		return true
-	case "unauthorized_client": // Keycloak's
+	case "unauthorized_client": // sent by Keycloak
 		return e.status == http.StatusUnauthorized
-	case "access_denied": // Auth0's
+	case "access_denied": // sent by Auth0
 		return e.status == http.StatusUnauthorized && e.description == "Unauthorized"
 	}
 	return false
 }
 
-// refuses reports whether the provider says no to this user. Every OAuth error does, unless it is about our
-// client or a passing fault: a wrong secret in an apply must not sign everybody out.
+// refuses reports whether the provider has refused this user. Every OAuth error counts as a refusal, unless
+// it concerns the client or is temporary, because applying a wrong client secret must not sign everyone out.
 func (e *tokenError) refuses() bool {
 	others := []string{"", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable"}
 	return !e.wrongClient() && !e.passing() && !slices.Contains(others, e.code)
@@ -91,17 +93,18 @@ func (e *tokenError) passing() bool {
 	return e.status >= http.StatusInternalServerError || e.status == http.StatusTooManyRequests
 }
 
-// grant is what is changed into tokens: a code or a refresh token.
+// grant is an authorization code or a refresh token, to be exchanged for tokens.
 type grant struct {
 	value    string
-	redirect string // of a code
-	verifier string // of a code; empty for a refresh token
+	redirect string // the code's redirect URI
+	verifier string // the code's PKCE verifier; empty for a refresh token
 }
 
-// tokens asks the token endpoint. Its error is a *tokenError, or signins.ErrNoAnswer.
+// tokens redeems a grant at the token endpoint. Its error is a *tokenError or signins.ErrNoAnswer.
 //
-// A provider may list two methods of client authentication, and hold each client to the one that it was
-// registered with. So the other one is tried after the client was refused: then the grant is still unused.
+// A provider may advertise two client authentication methods, but accept only the method that each client was
+// registered with. If the client is rejected, the grant is still unused, so tokens retries with the other
+// method.
 func (p *Provider) tokens(ctx context.Context, secret string, g grant) (*oauth2.Token, error) {
 	inBody := p.secretInBody.Load()
 	tokens, err := p.askTokens(ctx, secret, g, inBody)
@@ -110,7 +113,7 @@ func (p *Provider) tokens(ctx context.Context, secret string, g grant) (*oauth2.
 	}
 	tokens, again := p.askTokens(ctx, secret, g, !inBody)
 	second, answered := errors.AsType[*tokenError](again)
-	// invalid_request and 401 may only say that this method is wrong, too.
+	// invalid_request and 401 may just mean that the second method is wrong too, so return the first error.
 	if again != nil && (!answered || !second.refuses() || second.code == "invalid_request" ||
 		second.status == http.StatusUnauthorized) {
 		return nil, err
@@ -127,15 +130,18 @@ func (p *Provider) askTokens(
 ) (tokens *oauth2.Token, err error) {
 	ctx = oidc.ClientContext(ctx, p.HTTP)
 	config := p.oauth(secret, g.redirect)
-	config.Endpoint.AuthStyle = oauth2.AuthStyleInHeader // or x/oauth2 would try again after any error
+	// Without an explicit style, x/oauth2 retries after any error.
+	config.Endpoint.AuthStyle = oauth2.AuthStyleInHeader
 	if inBody {
 		config.Endpoint.AuthStyle = oauth2.AuthStyleInParams
 	}
+
 	if g.verifier == "" {
 		tokens, err = config.TokenSource(ctx, &oauth2.Token{RefreshToken: g.value}).Token()
 	} else {
 		tokens, err = config.Exchange(ctx, g.value, oauth2.VerifierOption(g.verifier))
 	}
+
 	if answer, ok := errors.AsType[*oauth2.RetrieveError](err); ok {
 		basic := base64.StdEncoding.EncodeToString(
 			[]byte(url.QueryEscape(config.ClientID) + ":" + url.QueryEscape(secret)))
@@ -147,20 +153,21 @@ func (p *Provider) askTokens(
 		e.inBody = inBody
 		return nil, e
 	}
+
 	if _, ok := errors.AsType[*url.Error](err); ok {
 		return nil, fmt.Errorf("%w: %w", signins.ErrNoAnswer, fetch.WithoutAddress(err))
 	}
-	if err != nil { // such as a page with status 200
+	if err != nil { // for example, an HTML page with status 200
 		return nil, &tokenError{status: http.StatusOK}
 	}
 	return tokens, nil
 }
 
-// minSecretGrant is the length from which a grant is hidden in errors: a shorter one is no secret, and may
-// occur in any word.
+// minSecretGrant is the minimum length of a grant that is redacted in errors. A shorter value is not a
+// secret, and could match part of any word.
 const minSecretGrant = 8
 
-// codeError is the error for a code that the provider did not take.
+// codeError returns the error for a failed exchange of an authorization code.
 func (p *Provider) codeError(a Attempt, err error) error {
 	e, answered := errors.AsType[*tokenError](err)
 	switch {
@@ -172,7 +179,7 @@ func (p *Provider) codeError(a Attempt, err error) error {
 	case e.before != nil:
 		return fault.New(fault.Unauthenticated, "provider %s: it refused the client (%s), and then the code: %w: "+
 			"if this happens again, check oidc.client_id and oidc.client_secret", p.Name, e.before.code, err)
-	case a.Offline && (e.code == "not_allowed" || e.code == "invalid_scope"): // the first is Keycloak's
+	case a.Offline && (e.code == "not_allowed" || e.code == "invalid_scope"): // not_allowed is sent by Keycloak
 		return fault.New(fault.Unauthenticated, "provider %s: %w: %w", p.Name, ErrOfflineAccess, err)
 	}
 	return fault.New(fault.Unauthenticated, "provider %s: it rejected the code: %w", p.Name, err)

@@ -16,10 +16,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/identity"
 )
 
-// askUserInfo completes an identity by what the userinfo endpoint says, if the id token c leaves out groups,
-// the e-mail address or a personal account, or if the provider must always be asked.
+// askUserInfo completes an identity from the userinfo endpoint. It makes the call only if the ID token's
+// claims c lack the groups, the email address or an account claim, or if the provider is configured to always
+// be asked.
 func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessToken string) (err error) {
-	// An address that counts for nothing, and groups that are too many for the token, are an answer.
+	// An untrusted email address, or groups that are too many for the token, do not count as missing.
 	noEmail := c.find(cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim)) == nil
 	noGroups := f.NoGroups != nil && p.OIDC.MicrosoftGraph == "" &&
 		c.complete(cmp.Or(p.OIDC.GroupsClaim, defaultGroupsClaim)) == nil
@@ -27,6 +28,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if p.userInfo == "" || !noEmail && !noGroups && !noClaim && !p.OIDC.AlwaysAskUserInfo {
 		return nil
 	}
+
 	defer func() {
 		if noEmail && err != nil {
 			f.noAddress = err
@@ -36,6 +38,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 				identity.WithGroupsCause(identity.GroupsUnavailable, f.NoGroups), err)
 		}
 	}()
+
 	more, err := p.fetchUserInfo(ctx, accessToken)
 	if p.OIDC.AlwaysAskUserInfo && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		defer func() {
@@ -50,6 +53,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if more.Text("sub") != c.Text("sub") { // OpenID Connect Core 1.0 §5.3.2
 		return fault.New(fault.Unauthenticated, "it speaks of another user")
 	}
+
 	who, why, err := p.identityOf(more, f.tenant)
 	if err != nil {
 		return err
@@ -61,6 +65,7 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 	if noEmail && c.deniesEmail() && cmp.Or(p.OIDC.EmailClaim, defaultEmailClaim) == defaultEmailClaim {
 		distrustEmail(&f.Who)
 	}
+
 	f.noteDistributedAddress(more, &p.OIDC)
 	f.Who.Name = cmp.Or(f.Who.Name, who.Name)
 	if noClaim && f.tenant == "" {
@@ -71,7 +76,9 @@ func (f *Proof) askUserInfo(ctx context.Context, p *Provider, c Claims, accessTo
 			return more.only(name)
 		})
 	}
-	if noGroups && groupsCause(why) != identity.GroupsNotSent { // otherwise, the ID token's error says more
+
+	// Otherwise the ID token's error is more informative.
+	if noGroups && groupsCause(why) != identity.GroupsNotSent {
 		f.Who.Groups, f.Who.GroupsUnknown, f.NoGroups = who.Groups, who.GroupsUnknown, why
 		f.unsplit = more.unsplit(OwnerOf(p.Name, f.tenant), &p.OIDC)
 	}
@@ -86,11 +93,13 @@ func (p *Provider) fetchUserInfo(ctx context.Context, accessToken string) (Claim
 		return nil, fault.New(fault.Unavailable, "address %.200q: not understood", p.userInfo)
 	}
 	r.Header.Set("Authorization", "Bearer "+accessToken)
+
 	answer, err := p.HTTP.Do(r) // follows no redirects, and reads at most a megabyte
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "%w", fetch.WithoutAddress(err))
 	}
 	defer answer.Body.Close()
+
 	if answer.StatusCode == http.StatusUnauthorized || answer.StatusCode == http.StatusForbidden &&
 		strings.Contains(answer.Header.Get("WWW-Authenticate"), "error=") { // RFC 6750 §3
 		return nil, fault.New(fault.Unauthenticated, "%w: it answers %d", withheldError{errTokenRefused},
@@ -102,6 +111,7 @@ func (p *Provider) fetchUserInfo(ctx context.Context, accessToken string) (Claim
 	if answer.StatusCode != http.StatusOK {
 		return nil, withStatus(answer.StatusCode, fault.New(fault.Unavailable, "it answers %d", answer.StatusCode))
 	}
+
 	body, err := io.ReadAll(answer.Body)
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "%w", err)

@@ -17,28 +17,28 @@ import (
 const (
 	watchEvery   = 20 * time.Second
 	watchTimeout = 10 * time.Second
-	missesToWarn = 2 // in a row
+	missesToWarn = 2 // consecutive failed probes
 )
 
-// Watch notices providers that are down. No sign-in shows that: a node sends the browser there by what it
-// knows already, and the browser never returns.
+// Watch probes identity providers to detect outages. Sign-ins do not reveal an outage, because a node
+// redirects the browser using cached endpoints, and the browser simply never returns.
 type Watch struct {
 	Views   *state.Source
-	Leading func() bool   // only the leader asks, however many nodes there are
-	Every   time.Duration // zero: 20 s
+	Leading func() bool   // only the leader probes, regardless of the number of nodes
+	Every   time.Duration // probe interval; defaults to 20s
 
 	mu     sync.Mutex
 	missed map[string]miss // by provider; guarded by mu
 }
 
-// miss is how a provider has failed the last rounds.
+// miss describes a provider's consecutive failed probes.
 type miss struct {
 	count int
 	since time.Time
 	err   error
 }
 
-// Run asks the providers until ctx ends.
+// Run probes the providers periodically until ctx is canceled.
 func (w *Watch) Run(ctx context.Context) error {
 	for range wait.Ticks(ctx, cmp.Or(w.Every, watchEvery)) {
 		w.round(ctx)
@@ -72,7 +72,8 @@ func CanAsk(spec *resource.IdentityProvider) bool {
 	return spec.SAML.MetadataURL != "" || !spec.UsesSAML() && spec.Preset != resource.GitHub
 }
 
-// watched are the providers of routes that can be asked.
+// watched returns the providers that routes use and that can be probed. It returns nil unless this node is
+// the leader.
 func (w *Watch) watched() (specs []*resource.IdentityProvider) {
 	v := w.Views.Load()
 	if v == nil || !w.Leading() {
@@ -103,7 +104,7 @@ func AskDiscovery(ctx context.Context, spec *resource.IdentityProvider) error {
 	return err
 }
 
-// Warnings are about the providers that have failed the last rounds.
+// Warnings returns a warning for each provider that has failed its recent probes.
 func (w *Watch) Warnings() (out []*iapmeshv1.Warning) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	// attemptCookie holds a browser's newest attempt. Nodes of 0.5 and earlier read only this cookie.
+	// attemptCookie holds a browser's newest attempt. Nodes running version 0.5 or earlier read only this
+	// cookie.
 	attemptCookie = "__Host-iapmesh_console_attempt"
 	attemptLife   = 10 * time.Minute
 

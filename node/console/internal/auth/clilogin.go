@@ -24,20 +24,20 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// This file has the browser's part of "iapmesh admin login" (docs/decisions/0119):
+// This file implements the browser side of "iapmesh admin login" (docs/decisions/0119):
 //
 //  1. The CLI generates a key, and opens adminsession.PathLogin with the key's ID.
-//  2. The user signs in at the provider, even if they have a console session. The result is a pending login
-//     for that key, in a cookie of its own.
-//  3. The user confirms, and the browser carries a code to the CLI.
+//  2. The user signs in at the provider, even if they have a console session.
+//  3. The console stores a pending login for that key in a separate cookie.
+//  4. The user confirms, and the browser delivers a code to the CLI.
 //
-// Confirming stores nothing. Otherwise, a link with a stranger's key would be enough to get a profile.
+// Confirming stores nothing. Otherwise, an attacker could get a profile by sending a link with their own key.
 
 const (
 	pendingCookie = "__Host-iapmesh_console_cli"
 	pendingLife   = 5 * time.Minute
 	codeLife      = time.Minute
-	shownCodeLife = 3 * time.Minute // the user has to copy it
+	shownCodeLife = 3 * time.Minute // longer, because the user has to copy the code
 )
 
 // pendingLogin is a session whose key is not registered yet. It is signed first as a cookie and, once the
@@ -86,8 +86,8 @@ func (r cliRequest) address() string {
 
 func (r cliRequest) loopback() string { return "http://127.0.0.1:" + r.port }
 
-// offerToCancelCLI adds a link that stops a waiting CLI to the page of a refused sign-in. The CLI does not
-// stop by itself, because the user can still try again or choose another account.
+// offerToCancelCLI adds a link to the page of a refused sign-in that cancels the waiting CLI. The CLI does
+// not stop by itself, because the user can still try again or choose another account.
 func offerToCancelCLI(m *page.Message, back string) {
 	request, ok := parseCLIRequest(back)
 	if !ok || request.port == "" {
@@ -141,7 +141,7 @@ func (h *Handler) cliLogin(r *web.Request) {
 	}
 }
 
-// setPendingLogin remembers in the browser who has signed in for a CLI.
+// setPendingLogin sets the cookie that records who has signed in for a CLI.
 func (h *Handler) setPendingLogin(r *web.Request, s *session.Session) error {
 	// The blank proof reserves space, so that the code fits whenever this cookie does.
 	cookie, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypePending,
@@ -160,7 +160,8 @@ func (h *Handler) setPendingLogin(r *web.Request, s *session.Session) error {
 	return nil
 }
 
-// pendingSession returns nil unless this browser has just signed in for the CLI's key.
+// pendingSession returns the session in the pending login cookie. It returns nil unless this browser has just
+// signed in for the CLI's key.
 func pendingSession(r *web.Request, request cliRequest) *session.Session {
 	var p pendingLogin
 	if session.Open(r.View, session.TypePending, cookie(r, pendingCookie), &p) != nil ||

@@ -37,7 +37,7 @@ const (
 
 // loginError is a failed CLI login whose logged cause can be more detailed than the client's error.
 type loginError struct {
-	error                   // for the client
+	error                   // returned to the client
 	who   identity.Identity // zero if the client is unauthenticated
 	cause string
 }
@@ -137,8 +137,8 @@ func verifyCode(r *web.Request, code, proof, key string) (*iapmeshv1.BeginAdminS
 	return &iapmeshv1.BeginAdminSessionRequest{Session: record}, nil
 }
 
-// verifyToken does not tell the client which Services and rules exist, because anyone can get a token from a
-// public CI platform.
+// verifyToken verifies a Service's login token. Its errors do not reveal which Services and rules exist,
+// because anyone can get a token from a public CI platform.
 func (h *Handler) verifyToken(
 	r *web.Request, l adminsession.TokenLogin,
 ) (*iapmeshv1.BeginAdminSessionRequest, error) {
@@ -168,7 +168,7 @@ func (h *Handler) verifyToken(
 	return nil, failure
 }
 
-// registerLogin has the leader store the session, and returns the client's profile.
+// registerLogin asks the leader to store the session, and returns the client's profile.
 func (h *Handler) registerLogin(
 	r *web.Request, req *iapmeshv1.BeginAdminSessionRequest,
 ) (adminsession.Grant, error) {
@@ -238,5 +238,5 @@ func writeJSON[T adminsession.Options | adminsession.Grant | problemDocument](
 	w.Header().Set("Cache-Control", "no-store")
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.WriteHeader(status)
-	_ = json.NewEncoder(w).Encode(body) // it fails only if the client has disconnected
+	_ = json.NewEncoder(w).Encode(body) // fails only if the client has disconnected
 }

@@ -19,8 +19,8 @@ const maxExpiredForms = 4
 
 var expiredFormPage = lazy.Parse(page.Parse, web.MustRead(files, "expiredform"))
 
-// refuseForm answers a form that was posted without a valid session. The user signs in again in another tab,
-// and then resubmits the form from this one.
+// refuseForm responds to a form that was posted without a valid session. The user signs in again in another
+// tab, and then resubmits the form from this one.
 //
 // The node stores nothing, and signing in submits nothing. The second submission is an ordinary same-origin
 // POST, so its session, role and resource versions are all checked again.
@@ -32,7 +32,8 @@ func (h *Handler) refuseForm(r *web.Request, why error) {
 		return
 	}
 
-	// Only a cookie that a control node has signed can be expired, so a stranger's input is never read.
+	// ErrExpired implies a cookie signed by a control node, so input from unauthenticated clients is never
+	// read.
 	if errors.Is(why, adminsession.ErrExpired) && tryAcquire(h.expiredForms) {
 		defer func() { <-h.expiredForms }()
 		if returnForm(r, signIn) {

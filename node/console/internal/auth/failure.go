@@ -17,16 +17,16 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// refuseSignIn refuses a request that no rate limit has admitted, and whose user is unknown. Anyone can send
-// any number of these, so they are not audited, and the logger drops repeated lines.
+// refuseSignIn refuses a request from an unknown user that has not passed a rate limit. Anyone can send any
+// number of these, so they are not audited, and the logger drops repeated lines.
 func (h *Handler) refuseSignIn(r *web.Request, err error, back string) {
 	m, status := h.explainRefusal(r, identity.Identity{}, err, back)
 	logAnonymousFailure(r, m.Request, err)
 	m.Write(r.Writer, status, "sign_in_failed")
 }
 
-// refuseCallback refuses a callback that the rate limit has admitted. Refusals logs and audits each one with
-// the request ID that the page shows. who is zero if the user is unknown, and a is zero if the attempt is.
+// refuseCallback refuses a callback that has passed the rate limit. Each refusal is logged and audited with
+// the request ID that the page shows. who and a are zero if the user or the attempt is unknown.
 func (h *Handler) refuseCallback(r *web.Request, who identity.Identity, err error, a attempt) {
 	if refusal, ok := errors.AsType[*idpclient.Refusal](err); ok {
 		who.Subject = refusal.Subject
@@ -42,7 +42,8 @@ func (h *Handler) refuseCallback(r *web.Request, who identity.Identity, err erro
 	if who.Subject == "" {
 		logAnonymousFailure(r, m.Request, err)
 
-		// Strangers must not be able to write admin records, and only proxies may write sign-in records.
+		// Unauthenticated clients must not be able to create admin records, and only proxies may write sign-in
+		// records.
 		record.Kind = audit.KindRefusals
 		record.Refusals = &audit.Span{Count: 1, Reason: record.Reason, From: record.Time, To: record.Time}
 		if provider := a.Question.Attempt.Provider; provider != "" {

@@ -10,7 +10,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// missingGroupsError is a sign-in without groups by a user whom a group could have given a role.
+// missingGroupsError means that a user signed in without any groups, although a group could have given them a
+// role.
 type missingGroupsError struct {
 	reason string // for the audit log
 	advice string // for the user

@@ -75,7 +75,7 @@ func adminGroups(r *web.Request, who identity.Identity) []string {
 	return resource.AdminEntries(r.View.Config).Matching(r.View.Config.Policy, &who).Groups()
 }
 
-// admit refuses a user who cannot become an administrator, however they authenticate.
+// admit returns an error if the user cannot be an administrator, regardless of how they authenticated.
 func admit(r *web.Request, who identity.Identity, verified revision.Revision) error {
 	if err := r.View.Keyring.Closed(); err != nil {
 		return err
@@ -125,7 +125,7 @@ func (h *Handler) reportSignIn(
 
 	withRoles := adminGroups(r, who)
 
-	// The error only says that the groups are recorded as unknown.
+	// Ignore the error, which only explains why the groups are recorded as unknown.
 	who, _ = idpclient.KeepGroups(r.Context(), r.View, r.Logger, idpclient.Proof{Who: who})
 	if who.GroupsAmong != "" { // only the groups that policies name were kept
 		who.Groups = slices.Compact(slices.Sorted(slices.Values(slices.Concat(who.Groups, withRoles))))
@@ -143,7 +143,7 @@ func (h *Handler) reportSignIn(
 	return h.cfg.ReportSignIn(ctx, in)
 }
 
-// setSession gives the browser its cookie, once the sign-in is in the audit log.
+// setSession records the sign-in in the audit log, and then sets the session cookie.
 func (h *Handler) setSession(r *web.Request, who identity.Identity, s *session.Session) error {
 	token, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypeSession, s)
 	if err != nil {
@@ -164,7 +164,7 @@ func (h *Handler) setSession(r *web.Request, who identity.Identity, s *session.S
 	return nil
 }
 
-// requirementError is a sign-in that does not meet console.mfa, console.acr or console.devices, or that
+// requirementError means that a sign-in does not satisfy console.mfa, console.acr or console.devices, or
 // exceeds a limit.
 type requirementError struct {
 	title, advice string // for the user
@@ -195,7 +195,8 @@ func checkAuthentication(r *web.Request, who identity.Identity) error {
 			"first.", fault.New(fault.Denied, "console.mfa: the provider's amr is %.200q", who.AMR))
 	}
 
-	// A session ends when its MFA is too old, so ask for a new one unless a useful amount of time is left.
+	// A session expires when its MFA becomes too old, so require fresh MFA unless a useful amount of time is
+	// left.
 	limit, age := time.Duration(console.MFA), r.Now().Sub(who.AuthTime)
 	if limit != 0 && (age > limit-min(limit, adminsession.MaxLife)/2 || age < -keyring.Skew) {
 		return refuse("did not confirm that you have just signed in. Sign out there, then try again.",
@@ -218,7 +219,7 @@ func acceptedClasses(r *web.Request, who identity.Identity) []string {
 }
 
 // requiredDevice verifies the client certificate of this connection against console.devices. It returns nil
-// if no device is required. The TLS handshake ended on this node, so no header and no proxy is involved.
+// if no device is required. This node terminates TLS, so no header or proxy is involved.
 func requiredDevice(r *web.Request) (*identity.Device, error) {
 	authorities := r.View.Config.Settings.Console.Devices
 	if len(authorities) == 0 {

@@ -100,10 +100,12 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 			Write(r.Writer, http.StatusRequestURITooLong, "sign_in_failed")
 		return
 	}
+
 	back = web.LocalPath(back)
 	if len(back) > maxReturn {
 		back = cookies.KeepAddress(r.Writer, pathReturn, back)
 	}
+
 	providers := r.View.Config.Settings.Console.Providers()
 	if _, forCLI := parseCLIRequest(back); forCLI || len(providers) == 0 {
 		providers = resource.AdminEntries(r.View.Config).Providers() // including the editors' providers
@@ -111,6 +113,7 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 	if len(providers) == 1 {
 		provider = providers[0]
 	}
+
 	if !slices.Contains(providers, provider) {
 		m := page.Message{Title: "How do you want to sign in?"}
 		if len(providers) == 0 {
@@ -122,6 +125,7 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 		m.Write(r.Writer, http.StatusOK, "sign_in_choose")
 		return
 	}
+
 	q, err := h.cfg.Login.NewQuestion(r.Context(), r.View, provider, "https://"+r.Host, choose)
 	if err != nil {
 		h.refuseSignIn(r, err, back)
@@ -132,7 +136,8 @@ func (h *Handler) beginSignIn(r *web.Request, back, provider string, choose bool
 
 func (h *Handler) askProvider(r *web.Request, q login.Question, back string) {
 	if _, err := requiredDevice(r); err != nil {
-		// This connection may be older than console.devices. The next handshake asks for a certificate.
+		// This connection may predate console.devices. Close it, so that the next handshake requests a
+		// certificate.
 		r.Writer.Header().Set("Connection", "close")
 	}
 
@@ -164,7 +169,7 @@ func (h *Handler) finishSignIn(r *web.Request) {
 
 	if err == nil {
 		verified := r.View.Revision
-		r.View = r.Views.Load() // talking to the provider took time
+		r.View = r.Views.Load() // the view may have changed during the provider call
 		err = h.beginSession(r, who, verified, a.Return)
 	}
 
@@ -181,8 +186,8 @@ func (h *Handler) finishSignIn(r *web.Request) {
 	r.Redirect(a.Return)
 }
 
-// followUp returns a new request for the provider, if one could fix err: with a prompt that the provider
-// supports, or for a reauthentication. Each kind is tried only once, to prevent a redirect loop.
+// followUp returns a new request for the provider if that could fix err, either by using a prompt that the
+// provider supports or by reauthenticating. Each kind is tried only once, to prevent a redirect loop.
 func (h *Handler) followUp(r *web.Request, asked login.Question, err error) (next login.Question, ok bool) {
 	if r.View.Config.Settings == nil {
 		return next, false
@@ -237,8 +242,8 @@ var signOutPage = lazy.Parse(page.Parse, `{{define "title"}}Sign out of the cons
 {{define "body"}}<h1>Sign out of the console?</h1><p>You are signed in as <strong>{{.}}</strong>.</p>
 <form method="post" action="`+adminsession.PathSignOut+`"><button>Sign out</button></form>{{end}}`) // never written
 
-// confirmSignOut shows a form, because a link must not sign anybody out. It never starts a sign-in, which the
-// identity provider could complete without asking the user.
+// confirmSignOut shows a form, because merely following a link must not sign a user out. It never starts a
+// sign-in, which the identity provider could complete without asking the user.
 func confirmSignOut(r *web.Request) {
 	s, err := session.Verify(r.View, cookie(r, session.Cookie), r.Now())
 	if err != nil {
