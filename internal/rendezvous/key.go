@@ -2,18 +2,18 @@ package rendezvous
 
 import "hash/fnv"
 
-// Key stands for a node where thousands are ranked: a rank takes two multiplications. Nodes of different
-// releases must agree on ranks, so the numbers never change.
+// Key is a hash of a node ID for ranking thousands of nodes cheaply, with two multiplications per rank. Nodes
+// of different releases must agree on ranks, so the hash functions must never change.
 type Key uint64
 
 // KeyOf returns the key of the node with this id.
 func KeyOf(id string) Key {
 	h := fnv.New64a()
-	_, _ = h.Write([]byte(id)) // it never fails
+	_, _ = h.Write([]byte(id)) // never fails
 	return Key(mix(h.Sum64()))
 }
 
-// Rank is lowest for the server that k prefers.
+// Rank returns k's rank for a server. The server with the lowest rank is preferred.
 func (k Key) Rank(server Key) uint64 { return mix(uint64(k ^ server)) }
 
 // mix is the last step of SplitMix64.

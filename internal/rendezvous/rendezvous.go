@@ -1,5 +1,5 @@
-// Package rendezvous spreads nodes evenly over the servers that they can choose from, by rendezvous hashing.
-// When a server goes, its nodes spread over all others, and no other node moves.
+// Package rendezvous distributes nodes evenly across servers using rendezvous hashing. When a server is
+// removed, its nodes spread across the remaining servers, and no other node moves.
 package rendezvous
 
 import (
@@ -9,10 +9,10 @@ import (
 	"slices"
 )
 
-// Node is one that chooses, or one that can be chosen.
+// Node identifies either a client that chooses a server, or a server.
 type Node struct{ ID, Region string }
 
-// Sort puts servers into the order in which self prefers them: those of its region first.
+// Sort sorts servers in self's order of preference, with servers in its own region first.
 func Sort[T any](servers []T, self Node, nodeOf func(T) Node) {
 	slices.SortFunc(servers, func(a, b T) int {
 		x, y := nodeOf(a), nodeOf(b)

@@ -4,8 +4,8 @@ package requirement
 
 import "github.com/iapmesh/iapmesh/internal/text/lazy"
 
-// generated matches exactly the texts of configedit.Require, and captures the route.
-var generated = lazy.MustCompile( // never written
+// generated matches exactly the policies that configedit.Require writes, and captures the route name.
+var generated = lazy.MustCompile( // read-only
 	`^@id\("[^"]+"\)\nforbid \(principal, action, resource == Route::"([^"]+)"\)\n` +
 		`(?:when \{ context\.http\.under\.contains\("(?:[^"\\]|\\.)+"\) \}\n)?` +
 		`unless \{ context\.session(?: has mfaAge && context\.session\.mfaAge <= duration|\.devices\.contains)` +

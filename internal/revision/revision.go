@@ -1,9 +1,9 @@
-// Package revision names a state of the mesh: (epoch, term, index), compared in that order. Revocation,
-// staleness fences, rollouts and watermarks speak of revisions, because clocks differ between machines and
-// revisions do not.
+// Package revision identifies a version of the mesh's state by (epoch, term, index), compared in that order.
+// Revocations, staleness fences, rollouts and watermarks use revisions instead of timestamps, because clocks
+// differ between machines.
 //
-// It is a package of its own because the domain (keyring, policy) must speak of revisions without knowing an
-// engine.
+// It is a separate package so that the domain packages (keyring, policy) can use revisions without depending
+// on a storage engine.
 package revision
 
 import (
@@ -15,19 +15,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Revision names a state. Epoch grows on restore, recovery and change of engine; Index with each commit, with
-// gaps. The zero Revision is before every state.
+// Revision identifies a version of the state. Epoch increases on a restore, a recovery or a change of storage
+// engine. Index increases with each commit, and may have gaps. The zero Revision precedes every state.
 //
-// Term is the leader's whose commit made the state. Two leaders can write different commits under one index,
-// if a control node forgot what it had stored: the commit of the later leader then counts as later. 0 means
-// that the term is not known, as with etcd; then the index decides.
+// Term is the term of the leader that committed the state. If a control node loses stored data, two leaders
+// can write different commits at the same index, and the later leader's commit is then ordered later. A Term
+// of 0 means that the term is unknown, as with etcd, and only the index is compared.
 type Revision struct {
 	Epoch uint64 `json:"epoch"`
 	Term  uint64 `json:"term,omitempty"`
 	Index uint64 `json:"index"`
 }
 
-// Compare orders revisions: negative if r is before o.
+// Compare returns -1 if r is before o, +1 if it is after o, and 0 if both identify the same state.
 func (r Revision) Compare(o Revision) int {
 	if c := cmp.Compare(r.Epoch, o.Epoch); c != 0 {
 		return c
@@ -38,27 +38,28 @@ func (r Revision) Compare(o Revision) int {
 	return cmp.Compare(r.Index, o.Index)
 }
 
-// Same reports whether r and o name one state. == is stricter: it also tells a known term from one that is
-// not known.
+// Same reports whether r and o identify the same state. Unlike ==, it treats an unknown term as equal to any
+// term.
 func (r Revision) Same(o Revision) bool { return r.Compare(o) == 0 }
 
-// Before reports whether r names an earlier state than o.
+// Before reports whether r identifies an earlier state than o.
 func (r Revision) Before(o Revision) bool { return r.Compare(o) < 0 }
 
 // MayFollow reports whether an event can have happened after another one, given the revisions of the states
 // in which they were decided. It is false if the event's revision is not known.
 func MayFollow(event, other Revision) bool { return !event.IsZero() && !event.Before(other) }
 
-// IsZero reports whether r names no state.
+// IsZero reports whether r is the zero Revision, which identifies no state.
 func (r Revision) IsZero() bool { return r == Revision{} }
 
-// String is epoch.index, such as 1.42: for people and logs.
+// String formats r as epoch.index, such as 1.42, for display and logs.
 func (r Revision) String() string { return fmt.Sprintf("%d.%d", r.Epoch, r.Index) }
 
-// Exact is epoch.term.index, such as 1.7.42, or String if the term is not known: for programs.
+// Exact formats r as epoch.term.index, such as 1.7.42, for machine use. If the term is unknown, it is the
+// same as String.
 func (r Revision) Exact() string { return string(r.AppendExact(nil)) }
 
-// AppendExact appends Exact to b.
+// AppendExact appends the result of [Revision.Exact] to b.
 func (r Revision) AppendExact(b []byte) []byte {
 	b = append(strconv.AppendUint(b, r.Epoch, 10), '.')
 	if r.Term != 0 {
@@ -67,7 +68,7 @@ func (r Revision) AppendExact(b []byte) []byte {
 	return strconv.AppendUint(b, r.Index, 10)
 }
 
-// Parse reads what String or Exact wrote.
+// Parse parses the output of [Revision.String] or [Revision.Exact].
 func Parse(s string) (Revision, error) {
 	var r Revision
 	fields := []*uint64{&r.Epoch, &r.Index}

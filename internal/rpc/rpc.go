@@ -1,5 +1,5 @@
-// Package rpc has what callers of gRPC services share: a connection that finds its server for each call, and
-// the loop that reads a stream.
+// Package rpc provides helpers for gRPC clients: a connection that selects a server for each call, and a loop
+// that reads a stream.
 package rpc
 
 import (
@@ -10,10 +10,11 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Func is one call on a connection. It passes the options on.
+// Func performs one RPC on a connection. It must pass the call options to the RPC.
 type Func = func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error
 
-// Conn lets a generated client use a function that finds a server, such as the leader, and runs a call there.
+// Conn adapts a function that finds a server, such as the leader, and runs a call on it, for use by generated
+// gRPC clients.
 type Conn func(context.Context, Func) error
 
 // Invoke implements grpc.ClientConnInterface.
@@ -23,8 +24,8 @@ func (c Conn) Invoke(ctx context.Context, method string, req, resp any, more ...
 	})
 }
 
-// NewStream implements grpc.ClientConnInterface. The stream outlives the function, so use it only with one
-// that passes its context on unchanged. A stream does not follow the leader.
+// NewStream implements grpc.ClientConnInterface. The stream outlives the call to c, so c must pass its
+// context through unchanged. The stream does not follow leader changes.
 func (c Conn) NewStream(
 	ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption,
 ) (s grpc.ClientStream, err error) {
@@ -35,7 +36,7 @@ func (c Conn) NewStream(
 	return s, err
 }
 
-// Receive reads a stream to its end, or until each fails.
+// Receive calls each for every message in a stream. It stops at the end of the stream or at the first error.
 func Receive[M any](s interface{ Recv() (*M, error) }, each func(*M) error) error {
 	for {
 		m, err := s.Recv()

@@ -7,14 +7,14 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// How often one proxy may ask the leader to store a sign-in.
+// The rate limit on a proxy's requests to store a sign-in at the leader.
 const (
 	keepSignInEvery = 20 * time.Millisecond
 	keepSignInBurst = 5000
 )
 
 // ownRecord limits the calls with which a node updates its own record or keys.
-var ownRecord = Limit{10 * time.Second, 60} // never written
+var ownRecord = Limit{10 * time.Second, 60} // read-only
 
 // rows indexes the table on first use, because most CLI commands never read it.
 var rows = sync.OnceValue(func() map[string]Row {
@@ -25,7 +25,8 @@ var rows = sync.OnceValue(func() map[string]Row {
 	return index
 })
 
-// table is never written. A row for nodes that mutates without a Limit says what limits its writes instead.
+// table is read-only. If nodes can call a mutating RPC that has no Limit, a comment explains what limits its
+// writes instead.
 var table = []struct {
 	method string
 	row    Row
@@ -35,11 +36,12 @@ var table = []struct {
 	{"ClusterService/ListMembers", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
 	{"ClusterService/WatchRollout", Row{Role: keyring.Viewer, Editors: true}},
 
-	// It makes nodes send requests, some with client secrets.
+	// Diagnose makes nodes send outbound requests, some of which contain client secrets.
 	{"DoctorService/Diagnose", Row{Role: keyring.Operator, AnsweredBy: AnyNode}},
 	{"WebhookService/TestWebhook", Row{Role: keyring.Operator}},
 
-	// An operator must never get a key: whoever chooses a provisioning key's successor can join nodes with it.
+	// An operator must never obtain a key. Anyone who chooses a provisioning key's successor can join nodes
+	// with it.
 	{"KeyService/ListKeys", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
 	{"KeyService/GetKey", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
 	{"KeyService/IssueKey", Row{Mutates: true, Role: keyring.Owner}},
@@ -49,7 +51,8 @@ var table = []struct {
 	{"KeyService/ResumeKey", Row{Mutates: true, Role: keyring.Operator}},
 	// One person can have several accounts, and must not count as the second administrator.
 	{"KeyService/ApproveKey", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
-	// The rotating node generates the successor, and stores it where an owner has configured.
+	// This is safe for operators, because the rotating node generates the successor and stores it in a location
+	// that an owner configured.
 	{"RotationService/RequestKeyRotation", Row{Mutates: true, Role: keyring.Operator}},
 	{"RotationService/ScheduleKey", Row{Mutates: true, Role: keyring.Owner}},
 
@@ -78,14 +81,16 @@ var table = []struct {
 	{"RevocationService/LiftRevocation", Row{Mutates: true, Role: keyring.Operator}},
 	// Revoking a node or a signing key needs an owner: see neededRole in node/control.
 	{"RevocationService/Revoke", Row{Mutates: true, Role: keyring.Operator}},
-	// The signer's role counts (keyring.Snapshot.CheckDenial). Proxies verify the signature, and do not know
-	// sessions. Nodes forward denials to each other, and each denial is written once.
+	// The denial is authorized by its signer's role (keyring.Snapshot.CheckDenial). It needs a stored profile
+	// because proxies verify the signature and do not know about sessions. Nodes forward denials to each other,
+	// and each denial is written once.
 	{"RevocationService/Deny",
 		Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true, AnsweredBy: AnyNode, Nodes: true}},
 
 	{"AdminService/ListAdmins", Row{Role: keyring.Viewer, Editors: true, AnsweredBy: AnyNode}},
 	{"AdminService/RevokeAdmin", Row{Mutates: true, Role: keyring.Owner}},
-	// With these, a session could turn an hour of access into 90 days. A viewer renews only their own profile.
+	// These need a stored profile, or a session could turn an hour of access into 90 days. A viewer can renew
+	// only their own profile.
 	{"AdminService/IssueAdmin", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	{"AdminService/RenewAdmin", Row{Mutates: true, Role: keyring.Viewer, StoredProfile: true}},
 
@@ -103,7 +108,8 @@ var table = []struct {
 	// Enabling a feature rules out a rollback.
 	{"FeatureService/EnableFeature", Row{Mutates: true, Role: keyring.Owner}},
 	{"ControlService/TransferLeadership", Row{Mutates: true, Role: keyring.Operator}},
-	// Nobody can sign in during a migration, so an expired session could neither finish nor undo it.
+	// Users cannot sign in during a migration, so an administrator whose session expired could neither finish
+	// nor undo it.
 	{"ControlService/EndWrites", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	{"MigrationService/ExportSignIns", Row{Role: keyring.Owner}},
 	{"HistoryService/GetLostCommits", Row{Role: keyring.Viewer}},
@@ -112,7 +118,8 @@ var table = []struct {
 	{"SnapshotService/GetRestoration", Row{Role: keyring.Viewer}},
 	// A snapshot holds every shared secret.
 	{"SnapshotService/Save", Row{Role: keyring.Owner}},
-	// Proxies verify a restore's signature, and do not know sessions. A restore also ends all sessions.
+	// These need a stored profile because proxies verify a restore's signature and do not know about sessions.
+	// A restore also ends all sessions.
 	{"SnapshotService/Restore", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	{"SnapshotService/ConfirmRestoration", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 
@@ -130,7 +137,7 @@ var table = []struct {
 	{"RecordingService/ReadRecording", Row{Role: keyring.Owner, AnsweredBy: AnyNode}},
 	{"AuditLossService/ListAcceptedLosses", Row{Role: keyring.Viewer}},
 	{"AuditLossService/AcceptLoss", Row{Mutates: true, Role: keyring.Owner}},
-	// It only repairs an index, which is derived from the log.
+	// CheckIndex is not marked as mutating, because it only repairs an index that is derived from the log.
 	{"AuditIndexService/CheckIndex", Row{Role: keyring.Viewer, AnsweredBy: AnyNode}},
 
 	// The remaining RPCs are not for administrators.
@@ -147,15 +154,17 @@ var table = []struct {
 	{"MeshService/Confirm", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
 	{"MeshService/Renew", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
 	{"MeshService/Leave", Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
-	// keyring.MaxSessionKeys verify at a time, and keyring.ForgetSigningKeys limits the destroyed ones.
+	// At most keyring.MaxSessionKeys keys are valid at a time, and keyring.ForgetSigningKeys limits how many
+	// destroyed keys are kept.
 	{"MeshService/AnnounceSigningKey",
 		Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
 	{"MeshService/Follow", Row{Nodes: true, Private: true, Entrance: Mesh}},
 	// Reports stay in the leader's memory, except for addresses.
 	{"MeshService/Report", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
-	// It needs an administrator's signature, and writes once.
+	// CommitDenial requires an administrator's signature, and writes each denial once.
 	{"MeshService/CommitDenial", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
-	// Only for keys that the node rotates, when they are due, and keyring.MaxProposals for each key.
+	// These apply only to keys that the node rotates and that are due, with at most keyring.MaxProposals per
+	// key.
 	{"MeshService/ProposeSuccessor",
 		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 200}, Entrance: Mesh}},
 	{"MeshService/CompleteRotation",
@@ -164,10 +173,10 @@ var table = []struct {
 	// node/signins also limits the sign-ins of each node.
 	{"MeshService/KeepSignIn",
 		Row{Mutates: true, Nodes: true, Limit: Limit{keepSignInEvery, keepSignInBurst}}},
-	// It writes one record of limited size for each sign-in.
+	// UseGrant writes one record of limited size per sign-in.
 	{"GrantService/UseGrant", Row{Mutates: true, Nodes: true, Limit: Limit{keepSignInEvery, keepSignInBurst}}},
-	// It writes at most what a provider answers. A private node can renew only on its own hosts, and needs the
-	// secret of a user's cookie to get a token.
+	// RenewSession writes no more than the identity provider returns. A private node can renew sessions only
+	// for its own hosts, and needs the secret from a user's cookie to obtain a token.
 	{"MeshService/RenewSession", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
 	// Anyone can send these requests to a proxy. Other limits apply to what they change.
 	{"MeshService/ServeProvider", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Millisecond, 1000}}},
@@ -180,13 +189,13 @@ var table = []struct {
 	{"AccessRequestService/AnswerAccessRequest",
 		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
 
-	// Only aggregators can call it. Searches have a separate limit in node/control.
+	// Only aggregators can call RecordReading. Searches have a separate limit in node/control.
 	{"ReadingService/RecordReading", Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 600}}},
 
-	// Only control nodes can call the rest.
+	// Only control nodes can call the remaining RPCs.
 	{"MeshService/BeforeVote", Row{Nodes: true}},
 	{"MeshService/HandIn", Row{Mutates: true, Nodes: true}},
-	// It needs a provisioning key, whose uses are counted.
+	// RelayJoin requires a provisioning key, whose uses are counted.
 	{"MeshService/RelayJoin", Row{Mutates: true, Nodes: true}},
 	// Each call adds an administrator.
 	{"OwnerRecoveryService/RecoverOwner", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Minute, 5}}},

@@ -1,8 +1,8 @@
-// Package rpctable has one row for each RPC of the API. A row says who can call the RPC, which node answers
-// it, and whether it changes state.
+// Package rpctable has one row for each RPC of the API. A row specifies who can call the RPC, which node
+// serves it, and whether it changes state.
 //
 // Servers and clients both read the table, so it does not depend on server libraries. The zero Row grants
-// nothing. Rules that depend on the request, such as the role for a dry run, stay with the interceptors in
+// nothing. Rules that depend on the request, such as the role for a dry run, are in the interceptors in
 // node/control. See docs/adding-an-rpc.md.
 package rpctable
 
@@ -16,37 +16,38 @@ import (
 
 // Row holds the rules of one RPC.
 type Row struct {
-	// Mutates reports whether a call can change something that outlasts it: the replicated state, sign-ins,
-	// stored audit logs, the leadership or a user's connection. Auditing a read does not count.
+	// Mutates reports whether a call can make a lasting change to the replicated state, sign-ins, stored audit
+	// logs, the leadership or a user's connection. Writing the audit record of a read does not count.
 	Mutates bool
 
 	// Role is the lowest role that an administrator needs. It is empty if the RPC is not for administrators.
 	Role keyring.AdminRole
-	// StoredProfile refuses short-lived sessions, whatever their role.
+	// StoredProfile requires a stored profile, and rejects short-lived sessions regardless of their role.
 	StoredProfile bool
-	// Editors admits the editors of any zone, whatever their role. The handler must limit what they can
+	// Editors allows the editors of any zone, regardless of their role. The handler must limit what they can
 	// change and see.
 	Editors bool
-	// AnsweredBy says whether an administrator's call needs the leader.
+	// AnsweredBy specifies whether an administrator's call needs the leader.
 	AnsweredBy Answerer
 
-	// Nodes admits unary calls from other nodes on a control node's mesh protocol. The handler may require a
+	// Nodes allows unary calls from other nodes over a control node's mesh protocol. The handler may require a
 	// node role. Joins and audit shipping have their own servers, which do not read this field.
 	Nodes bool
-	// Limit is how often each node can make the call. Every node stores what is written, and each commit costs
-	// the leader and its quorum, so a compromised node must not be able to write without limit.
+	// Limit is the per-node rate limit for the call. Every node stores each write, and each commit loads the
+	// leader and its quorum, so a compromised node must not be able to write without limit.
 	Limit Limit
-	// Private also admits private nodes. The call must be about the caller itself, or need a proof that the
-	// caller cannot forge. Streams bypass the interceptor, so a stream must refuse private nodes itself.
+	// Private also allows private nodes. The call must be about the caller itself, or require a proof that the
+	// caller cannot forge. Streams bypass the interceptor, so a stream handler must reject private nodes
+	// itself.
 	Private bool
 	// Entrance is the protocol on which a dial_out proxy can make the call through the tunnel endpoint.
 	Entrance Protocol
 }
 
-// Answerer says which nodes answer an administrator's call.
+// Answerer specifies which nodes serve an administrator's call.
 type Answerer int
 
-// The answerers.
+// The values of Answerer.
 const (
 	Leader    Answerer = iota // other nodes refer the caller to the leader
 	AnyNode                   // any node that has the service, even without a leader
@@ -62,7 +63,7 @@ type Limit struct {
 // Protocol is one of the gRPC protocols that the tunnel endpoint carries. The zero value is none.
 type Protocol string
 
-// The protocols, which stand for peer.ProtoJoin, peer.ProtoMesh and peer.ProtoAudit.
+// The protocols correspond to peer.ProtoJoin, peer.ProtoMesh and peer.ProtoAudit.
 const (
 	Join  Protocol = "join"
 	Mesh  Protocol = "mesh"

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The body: length ‖ header (JSON) ‖ n ‖ n entries (key, value, epoch, index) ‖ digest(32). Numbers and
-// lengths are uvarints.
+// The body has the layout: length ‖ header (JSON) ‖ n ‖ n entries (key, value, epoch, index) ‖ digest(32).
+// Numbers and lengths are uvarints.
 
 func encode(w io.Writer, s *Snapshot) error {
 	header, err := json.Marshal(s.Header)
@@ -26,19 +26,23 @@ func encode(w io.Writer, s *Snapshot) error {
 			len(header),
 			len(s.Entries), maxHeader, MaxEntries)
 	}
+
 	sum := NewSum()
 	b := append(binary.AppendUvarint(nil, uint64(len(header))), header...)
 	b = binary.AppendUvarint(b, uint64(len(s.Entries)))
+
 	total, last := len(b), ""
 	for i, e := range s.Entries {
 		if e.Key <= last && i > 0 || e.Key == "" || len(e.Key) > store.MaxKey || len(e.Value) > store.MaxBytes {
 			return fault.New(fault.Internal, "entry %.80q must not follow %.80q", e.Key, last)
 		}
 		last = e.Key
+
 		b = append(binary.AppendUvarint(b, uint64(len(e.Key))), e.Key...)
 		b = append(binary.AppendUvarint(b, uint64(len(e.Value))), e.Value...)
 		b = binary.AppendUvarint(binary.AppendUvarint(b, e.Revision.Epoch), e.Revision.Index)
 		sum.Add(e)
+
 		if _, err := w.Write(b); err != nil {
 			return err
 		}
@@ -47,6 +51,7 @@ func encode(w io.Writer, s *Snapshot) error {
 		}
 		b = b[:0]
 	}
+
 	digest := sum.Digest()
 	_, err = w.Write(append(b, digest[:]...))
 	return err
@@ -58,6 +63,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 	if in.err != nil {
 		return nil, in.err
 	}
+
 	s := &Snapshot{}
 	d := json.NewDecoder(bytes.NewReader(header))
 	d.DisallowUnknownFields()
@@ -68,10 +74,12 @@ func decode(r io.Reader) (*Snapshot, error) {
 		len(s.OpeningKey) != 32 {
 		return nil, fault.New(fault.Invalid, "header: the mesh, the revision or the key provider is missing")
 	}
+
 	count := in.uvarint()
 	if count > MaxEntries {
 		return nil, fault.New(fault.Invalid, "too many entries (%d; the limit is %d)", count, MaxEntries)
 	}
+
 	sum, last := NewSum(), ""
 	for range count {
 		e := Entry{Key: string(in.bytes(store.MaxKey)), Value: in.bytes(store.MaxBytes)}
@@ -86,6 +94,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 		sum.Add(e)
 		s.Entries = append(s.Entries, e)
 	}
+
 	var digest [32]byte
 	if in.full(digest[:]); in.err != nil {
 		return nil, in.err
@@ -93,6 +102,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 	if got := sum.Digest(); subtle.ConstantTimeCompare(got[:], digest[:]) != 1 {
 		return nil, fault.New(fault.Invalid, "its entries do not match its digest: the file was changed")
 	}
+
 	if _, err := in.r.ReadByte(); !errors.Is(err, io.EOF) {
 		if err == nil {
 			err = fault.New(fault.Invalid, "unexpected data after its last entry")
@@ -102,7 +112,7 @@ func decode(r io.Reader) (*Snapshot, error) {
 	return s, nil
 }
 
-// bodyReader keeps its first error, after which it returns zeros.
+// bodyReader decodes the body. After the first error, it keeps that error and returns zero values.
 type bodyReader struct {
 	r   *bufio.Reader
 	err error
@@ -138,7 +148,8 @@ func (b *bodyReader) bytes(limit uint64) []byte {
 	if b.err != nil {
 		return nil
 	}
-	// As much as is there, not as much as it says.
+
+	// Do not trust a large declared length. Allocate only as much as is actually read.
 	if buffered := uint64(b.r.Buffered()); n > buffered && n > chunkSize {
 		out, err := io.ReadAll(io.LimitReader(b.r, int64(n)))
 		if err == nil && uint64(len(out)) < n {
@@ -150,6 +161,7 @@ func (b *bodyReader) bytes(limit uint64) []byte {
 		}
 		return out
 	}
+
 	out := make([]byte, n)
 	b.full(out)
 	return out

@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// migrate converts the entries of a snapshot of release 0.1. The file stays as it is.
+// migrate converts the entries of a release 0.1 snapshot in memory. It does not modify the file.
 func (s *Snapshot) migrate() error {
 	result, err := migrate.Convert(s.Entries, s.Revision, migrate.Keys{Old: s.openGroup, New: s.openGroup})
 	s.Entries, s.Notes = result.Entries, result.Notes

@@ -1,19 +1,20 @@
-// Package snapshotfile is the file that a snapshot of the mesh is kept in. Its one job is that what is read
-// is what was written: whole, by this program, opened by a key that its owner kept.
+// Package snapshotfile implements the file format for snapshots of the mesh. It guarantees that a snapshot
+// that is read is complete and unmodified, was written by this program, and was decrypted with a key that its
+// owner kept.
 //
 //	magic "IAPMESH SNAPSHOT" ‖ version(1) ‖ length(4) ‖ envelope ‖ chunks, each length(4) ‖ sealed
 //
-// The version is 2 if the state has the record FormatKey, and 1 if not. Their layout is the same. Release 0.2
-// refuses version 2, so it never restores a state that it would misread.
+// The version is 2 if the state contains the FormatKey record, and 1 otherwise. Both versions have the same
+// layout. Release 0.2 rejects version 2, so it never restores a state that it would misread.
 //
-// The envelope is keyring/seal's: a data key of this file, wrapped by one or more key providers. Each chunk
-// holds 64 KiB of the body, the last less, sealed by XAES-256-GCM; its associated data binds the envelope,
-// the chunk's number and whether it is the last, so that none can be changed, left out, exchanged or taken
-// from another file. The body is a header, the entries in key order, and a digest of them. Sizes are checked
-// before anything is allocated.
+// The envelope (see keyring/seal) holds the file's data key, wrapped by one or more key providers. Each chunk
+// holds 64 KiB of the body, except that the last may be shorter, and is sealed with XAES-256-GCM. A chunk's
+// associated data binds the envelope, the chunk's number and whether it is the last, so chunks cannot be
+// modified, dropped, reordered or copied from another file. The body consists of a header, the entries in key
+// order, and their digest. Sizes are checked before anything is allocated.
 //
-// The header holds the private key that opens the mesh's secrets: whoever opens the file can be the mesh.
-// What a snapshot means, and how it is restored, is for others.
+// The header holds the private key that decrypts the mesh's secrets, so anyone who can decrypt the file can
+// impersonate the mesh. Other packages interpret and restore snapshots.
 package snapshotfile
 
 import (
@@ -39,10 +40,10 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// The bounds of a snapshot.
+// Size limits of a snapshot.
 const (
 	MaxEntries = 1 << 20
-	MaxBytes   = 512 << 20 // of the body
+	MaxBytes   = 512 << 20 // maximum size of the body
 	maxHeader  = 8 << 20
 	chunkSize  = 64 << 10
 )
@@ -55,7 +56,7 @@ const (
 	newestVersion = 2
 )
 
-// FormatKey is the key of the record in which a state tells its own format.
+// FormatKey is the key of the record that stores the state's format.
 const FormatKey = "meta/format"
 
 // Entry is one record of the state.
@@ -66,10 +67,10 @@ type Snapshot struct {
 	Header
 	Entries []Entry  // in key order
 	Digest  [32]byte // SHA-256 of the file; set by Open and Create
-	Notes   []string // of the migration, if release 0.1 wrote the file; set by Open
+	Notes   []string // migration notes for a release 0.1 file; set by Open
 }
 
-// Version is that of the snapshot's file.
+// Version returns the file format version for the snapshot.
 func (s *Snapshot) Version() byte {
 	if slices.ContainsFunc(s.Entries, func(e Entry) bool { return e.Key == FormatKey }) {
 		return newestVersion
@@ -77,14 +78,14 @@ func (s *Snapshot) Version() byte {
 	return plainVersion
 }
 
-// Header says what a snapshot is of.
+// Header holds a snapshot's metadata and keys.
 type Header struct {
 	Mesh        string            `json:"mesh"`
 	TrustDomain string            `json:"trust_domain"`
 	Revision    revision.Revision `json:"revision"`
 	TakenAt     time.Time         `json:"taken_at"`
 	By          string            `json:"by"`
-	OpeningKey  []byte            `json:"opening_key"` // private; opens recipient groups
+	OpeningKey  []byte            `json:"opening_key"` // the private key that decrypts Groups
 	Groups      []AudienceWrap    `json:"audiences"`
 }
 
@@ -95,7 +96,7 @@ type AudienceWrap struct {
 	Wrapped []byte `json:"wrapped"`
 }
 
-// NewOpeningKey makes the key pair to which a snapshot's secrets are opened.
+// NewOpeningKey generates the key pair to which a snapshot's recipient group keys are encrypted.
 func NewOpeningKey() (private, public []byte, err error) {
 	k, err := seal.GenerateSealingKey()
 	if err != nil {
@@ -105,20 +106,20 @@ func NewOpeningKey() (private, public []byte, err error) {
 	return private, k.PublicKey(), err
 }
 
-// sealer is keyring/seal's.
+// sealer encrypts and decrypts chunks. Package keyring/seal provides the implementation.
 type sealer interface {
 	Seal(plaintext, context []byte) ([]byte, error)
 	Open(sealed, context []byte) ([]byte, error)
 }
 
-// Create writes a snapshot into a new file, mode 0600, sealed by the key providers; it sets Digest. Conflict:
-// the file is there already.
+// Create writes a snapshot to a new file with mode 0600, sealed by the key providers, and sets s.Digest. It
+// returns a Conflict error if the file already exists.
 func Create(ctx context.Context, path string, providers seal.Directory, s *Snapshot) error {
 	return CreateFrom(ctx, path, providers, func() (*Snapshot, error) { return s, nil })
 }
 
-// CreateFrom is [Create] for a snapshot that has yet to be fetched. It calls fetch only after the key
-// providers and the directory have proved usable, because the mesh counts each fetched snapshot as a backup.
+// CreateFrom is like [Create], but obtains the snapshot from fetch. It calls fetch only after verifying that
+// the key providers and the directory are usable, because the mesh counts each fetched snapshot as a backup.
 func CreateFrom(
 	ctx context.Context, path string, providers seal.Directory, fetch func() (*Snapshot, error),
 ) error {
@@ -128,12 +129,14 @@ func CreateFrom(
 		}
 		return fault.New(fault.Invalid, "snapshot: %w", err)
 	}
+
 	dir := filepath.Dir(path)
 	providers.Path = dir
 	envelope, sealer, err := providers.NewEnvelope(ctx)
 	if err != nil {
 		return fmt.Errorf("snapshot %s: %w", path, err)
 	}
+
 	f, err := atomicfile.Create(path)
 	if err != nil {
 		return fault.New(fault.Invalid, "snapshot: %w", err)
@@ -156,9 +159,9 @@ func CreateFrom(
 	return nil
 }
 
-// Open reads a snapshot and proves that it is whole. The key providers are where its key lies now; those that
-// the file names are tried, too. Invalid: it is no snapshot, or not the one that was written. Unavailable: no
-// key provider opens it.
+// Open reads a snapshot and verifies its integrity. It tries the given key providers as well as the providers
+// named in the file. It returns an Invalid error if the file is not a snapshot or was modified, and an
+// Unavailable error if no key provider can decrypt it.
 func Open(ctx context.Context, path string, providers seal.Directory) (*Snapshot, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -191,7 +194,7 @@ func write(w io.Writer, envelope []byte, sealer sealer, s *Snapshot) error {
 	return out.seal(out.buffer, true)
 }
 
-// read reads a whole file.
+// read decrypts and verifies a complete snapshot file.
 func read(r io.Reader, open func(envelope []byte) (sealer, error)) (*Snapshot, error) {
 	sum := sha256.New()
 	r = io.TeeReader(r, sum)
@@ -203,6 +206,7 @@ func read(r io.Reader, open func(envelope []byte) (sealer, error)) (*Snapshot, e
 	if err := fileformat.Check(uint64(head[len(magic)]), newestVersion); err != nil {
 		return nil, err
 	}
+
 	size := binary.BigEndian.Uint32(head[len(magic)+1:])
 	if size == 0 || size > seal.MaxEnvelope {
 		return nil, fault.New(fault.Invalid, "its envelope has %d bytes, expected 1 to %d", size, seal.MaxEnvelope)
@@ -211,21 +215,25 @@ func read(r io.Reader, open func(envelope []byte) (sealer, error)) (*Snapshot, e
 	if _, err := io.ReadFull(r, envelope); err != nil {
 		return nil, fault.New(fault.Invalid, "it is truncated")
 	}
+
 	sealer, err := open(envelope)
 	if err != nil {
 		return nil, err
 	}
+
 	in := &chunkReader{r: r, sealer: sealer, bound: bound(append(head, envelope...))}
 	s, err := decode(in)
 	if err != nil {
 		return nil, err
 	}
+
 	if !in.last || len(in.rest) > 0 {
 		return nil, fault.New(fault.Invalid, "unexpected data after its last entry")
 	}
 	if _, err := io.ReadFull(r, make([]byte, 1)); !errors.Is(err, io.EOF) {
 		return nil, fault.New(fault.Invalid, "unexpected data after its end")
 	}
+
 	s.Digest = [32]byte(sum.Sum(nil))
 	return s, nil
 }
@@ -235,7 +243,7 @@ func bound(head []byte) []byte {
 	return append([]byte(chunkContext), sum[:]...)
 }
 
-// place is the associated data of a chunk.
+// chunkAAD returns the associated data of a chunk.
 func place(bound []byte, number uint64, last bool) []byte {
 	out := binary.BigEndian.AppendUint64(bytes.Clone(bound), number)
 	if last {
@@ -254,7 +262,7 @@ type chunkWriter struct {
 
 func (c *chunkWriter) Write(p []byte) (int, error) {
 	c.buffer = append(c.buffer, p...)
-	for len(c.buffer) > chunkSize { // one that is just full may be the last
+	for len(c.buffer) > chunkSize { // hold back an exactly full chunk, which may be the last
 		if err := c.seal(c.buffer[:chunkSize], false); err != nil {
 			return 0, err
 		}
@@ -273,7 +281,7 @@ func (c *chunkWriter) seal(plain []byte, last bool) error {
 	return err
 }
 
-// chunkReader yields the body, of chunks that are proved before a byte of them is read.
+// chunkReader reads the decrypted body. It authenticates each chunk before returning any of its bytes.
 type chunkReader struct {
 	r      io.Reader
 	sealer sealer
@@ -308,10 +316,12 @@ func (c *chunkReader) next() error {
 		return fault.New(fault.Invalid, "chunk %d has %d bytes, expected %d to %d", c.number, n, seal.Overhead,
 			chunkSize+seal.Overhead)
 	}
+
 	sealed := make([]byte, n)
 	if _, err := io.ReadFull(c.r, sealed); err != nil {
 		return fault.New(fault.Invalid, "it is truncated in chunk %d", c.number)
 	}
+
 	plain, err := c.sealer.Open(sealed, place(c.bound, c.number, false))
 	if err != nil {
 		if plain, err = c.sealer.Open(sealed, place(c.bound, c.number, true)); err != nil {
@@ -322,6 +332,7 @@ func (c *chunkReader) next() error {
 	if len(plain) != chunkSize && !c.last {
 		return fault.New(fault.Invalid, "chunk %d has %d bytes and is not the last", c.number, len(plain))
 	}
+
 	c.number++
 	if c.total += len(plain); c.total > MaxBytes {
 		return fault.New(fault.Invalid, "it has more than %d bytes", MaxBytes)
@@ -330,14 +341,14 @@ func (c *chunkReader) next() error {
 	return nil
 }
 
-// Sum digests entries one by one, as a snapshot's trailer has it: for each, key and value after their
-// lengths, epoch and index.
+// Sum incrementally computes the digest of entries that a snapshot's trailer stores. It hashes each entry's
+// length-prefixed key and value, followed by its epoch and index.
 type Sum struct {
 	h     hash.Hash
 	count uint64
 }
 
-// NewSum makes a Sum that begins with these entries.
+// NewSum returns a Sum to which the given entries have been added.
 func NewSum(entries ...Entry) *Sum {
 	s := &Sum{h: sha256.New()}
 	for _, e := range entries {
@@ -346,7 +357,7 @@ func NewSum(entries ...Entry) *Sum {
 	return s
 }
 
-// Add adds an entry.
+// Add adds an entry to the digest.
 func (s *Sum) Add(e Entry) {
 	b := binary.BigEndian.AppendUint32(nil, uint32(len(e.Key)))
 	b = append(b, e.Key...)
@@ -358,8 +369,8 @@ func (s *Sum) Add(e Entry) {
 	s.count++
 }
 
-// Count is how many entries were added.
+// Count returns the number of entries added.
 func (s *Sum) Count() uint64 { return s.count }
 
-// Digest is of those that were added.
+// Digest returns the digest of the entries added so far.
 func (s *Sum) Digest() [32]byte { return [32]byte(s.h.Sum(nil)) }

@@ -1,13 +1,14 @@
-// Package system has the calls that differ between Unix and Windows.
+// Package system wraps the system calls that differ between Unix and Windows.
 //
-// Windows has only the commands of users, and no node. What only a node needs fails there, or does nothing.
+// Windows supports only the user commands, and cannot run a node. Functions that only nodes need fail or do
+// nothing there.
 package system
 
 import (
 	"os/exec"
 )
 
-// KillWithChildren has the end of a command's context also kill the processes that it has started.
+// KillWithChildren configures cmd so that canceling its context also kills its child processes.
 func KillWithChildren(cmd *exec.Cmd) {
 	OwnProcessGroup(cmd)
 	cmd.Cancel = func() error { return killGroup(cmd.Process) }

@@ -11,15 +11,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OwnProcessGroup keeps the signals of the terminal, such as Ctrl-C, from a command.
+// OwnProcessGroup runs cmd in its own process group, so that it does not receive terminal signals such as
+// Ctrl-C.
 func OwnProcessGroup(cmd *exec.Cmd) { cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} }
 
 func killGroup(p *os.Process) error { return syscall.Kill(-p.Pid, syscall.SIGKILL) }
 
-// Writable returns nil if this user can make files in a directory.
+// Writable returns nil if the current user can create files in dir.
 func Writable(dir string) error { return unix.Access(dir, unix.W_OK|unix.X_OK) }
 
-// Owner returns the user and the group of a file, if the system has numbers for them.
+// Owner returns a file's UID and GID. It returns false if they are unavailable.
 func Owner(info fs.FileInfo) (uid, gid int, ok bool) {
 	stat, ok := info.Sys().(*syscall.Stat_t)
 	if !ok {
@@ -31,10 +32,10 @@ func Owner(info fs.FileInfo) (uid, gid int, ok bool) {
 // Shared reports whether other users have access to the file at path, which info describes.
 func Shared(_ string, info fs.FileInfo) bool { return info.Mode().Perm()&0o077 != 0 }
 
-// Unshare is the command after which only its owner has access to a file.
+// Unshare returns the shell command that restricts a file to its owner.
 func Unshare(path string) string { return "chmod 600 " + path }
 
-// Lock locks a file or a directory against other processes. It does not wait.
+// Lock takes a shared or exclusive advisory lock on a file or directory. It does not block.
 func Lock(f *os.File, shared bool) error {
 	if shared {
 		return unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB)
@@ -42,13 +43,13 @@ func Lock(f *os.File, shared bool) error {
 	return unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
 }
 
-// Unlock ends Lock.
+// Unlock releases a lock taken by [Lock].
 func Unlock(f *os.File) error { return unix.Flock(int(f.Fd()), unix.LOCK_UN) }
 
-// SyncDir makes the names in a directory durable.
+// SyncDir flushes a directory's entries to disk.
 func SyncDir(dir *os.File) error { return dir.Sync() }
 
-// NothingToRead reports whether a socket is open, and has received nothing that was not read.
+// NothingToRead reports whether a socket is open and has no unread data.
 func NothingToRead(fd uintptr) bool {
 	var b [1]byte
 	_, _, err := syscall.Recvfrom(int(fd), b[:], syscall.MSG_PEEK|syscall.MSG_DONTWAIT)

@@ -11,35 +11,36 @@ import (
 	"golang.org/x/sys/windows"
 )
 
-// OwnProcessGroup keeps Ctrl-C from a command.
+// OwnProcessGroup runs cmd in its own process group, so that it does not receive Ctrl-C.
 func OwnProcessGroup(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &windows.SysProcAttr{CreationFlags: windows.CREATE_NEW_PROCESS_GROUP}
 }
 
 func killGroup(p *os.Process) error { return p.Kill() }
 
-// Writable is only for nodes.
+// Writable is unsupported on Windows, because only nodes need it.
 func Writable(string) error { return errors.ErrUnsupported }
 
-// Owner returns false: users have no numbers.
+// Owner always returns false, because Windows has no numeric user IDs.
 func Owner(fs.FileInfo) (uid, gid int, ok bool) { return 0, 0, false }
 
-// everybody are the groups in which all users of a computer are.
+// everybody lists the well-known groups that include all users of a computer.
 var everybody = []windows.WELL_KNOWN_SID_TYPE{
 	windows.WinWorldSid, windows.WinAuthenticatedUserSid, windows.WinBuiltinUsersSid, windows.WinInteractiveSid,
 }
 
-// Shared reports whether the access control list of a file lets all users read it, or cannot be read. Its
-// mode says nothing.
+// Shared reports whether a file's access control list lets all users read it. It also returns true if the
+// list cannot be read. The file mode is meaningless on Windows.
 func Shared(path string, _ fs.FileInfo) bool {
 	security, err := windows.GetNamedSecurityInfo(path, windows.SE_FILE_OBJECT, windows.DACL_SECURITY_INFORMATION)
 	if err != nil {
 		return true
 	}
 	list, _, err := security.DACL()
-	if err != nil || list == nil { // without a list, everybody may do everything
+	if err != nil || list == nil { // a nil DACL grants everyone full access
 		return true
 	}
+
 	for i := range uint32(list.AceCount) {
 		var entry *windows.ACCESS_ALLOWED_ACE
 		if windows.GetAce(list, i, &entry) != nil {
@@ -55,19 +56,19 @@ func Shared(path string, _ fs.FileInfo) bool {
 	return false
 }
 
-// Unshare is the command after which only its owner has access to a file.
+// Unshare returns the shell command that restricts a file to its owner.
 func Unshare(path string) string {
 	return `icacls "` + path + `" /inheritance:r /grant:r "` + os.Getenv("USERNAME") + `:F"`
 }
 
-// Lock is only for nodes and administrators.
+// Lock is unsupported on Windows, because only nodes and administrators need it.
 func Lock(*os.File, bool) error { return errors.ErrUnsupported }
 
-// Unlock ends Lock.
+// Unlock is unsupported on Windows, like [Lock].
 func Unlock(*os.File) error { return errors.ErrUnsupported }
 
 // SyncDir does nothing: Windows cannot sync a directory.
 func SyncDir(*os.File) error { return nil }
 
-// NothingToRead is only for nodes.
+// NothingToRead always returns false on Windows, because only nodes need it.
 func NothingToRead(uintptr) bool { return false }

@@ -20,11 +20,11 @@ import (
 // For unusual encodings, the proxy applies known decoding steps in every order, because a fixed list would
 // miss chains of servers.
 
-// Anybody can send a path, so the work for one is bounded. An ordinary file name has fewer than ten
+// Anyone can send a path, so the work per path is limited. An ordinary file name has fewer than ten
 // decodings.
 const (
 	maxDecodings    = 64
-	maxDecodedBytes = 64 << 10 // of all decodings together
+	maxDecodedBytes = 64 << 10 // total for all decodings
 )
 
 // Ambiguous reports whether the route's application may decode the path to something other than Clean or
@@ -38,7 +38,7 @@ func (t Path) Ambiguous(r *resource.Route) bool {
 	case t.forms&formSemicolon != 0 && t.forms&separators != 0:
 		return true // Tomcat removes parameters before it decodes, and other servers afterwards
 	default:
-		return t.percent && r.Permits(nameEncodedPercent) // it may contain %u0061
+		return t.percent && r.Permits(nameEncodedPercent) // the path may contain an escape such as %u0061
 	}
 }
 
@@ -74,7 +74,7 @@ func (t Path) Decodings(r *resource.Route) ([]string, error) {
 			add(step(queue[i]))
 		}
 		if !utf8.ValidString(queue[i]) || strings.Contains(queue[i], `\`) {
-			continue // no rule can name this path, and the steps above have queued the forms that a rule can
+			continue // rules cannot match this form, and its matchable forms are already queued
 		}
 
 		path, err := canonical(queue[i])
@@ -89,7 +89,8 @@ func (t Path) Decodings(r *resource.Route) ([]string, error) {
 	return decodings, nil
 }
 
-// canonical removes the empty segments of a decoded path, and refuses what Parse refuses after one decoding.
+// canonical removes the empty segments of a decoded path, and rejects whatever Parse would reject after one
+// decoding.
 func canonical(decoded string) (string, error) {
 	const again = "if a server decodes it again or in another character set"
 
@@ -107,7 +108,7 @@ func canonical(decoded string) (string, error) {
 // unescape decodes each %XX, and the %uXXXX of IIS and JavaScript. It keeps any other percent sign.
 func unescape(path string) string { return decodeEscapes(path, false) }
 
-// unescapeExceptSlashes is unescape for a server that keeps %2F and %5C within a segment.
+// unescapeExceptSlashes is like unescape, but keeps %2F and %5C, as some servers do.
 func unescapeExceptSlashes(path string) string { return decodeEscapes(path, true) }
 
 func decodeEscapes(path string, keepSlashes bool) string {
@@ -201,7 +202,7 @@ func allAsLatin1(path string) string {
 // withoutInvalid drops invalid bytes, like Python's errors="ignore".
 func withoutInvalid(path string) string { return strings.ToValidUTF8(path, "") }
 
-// upToInvalid ends a path at its first invalid byte, like iconv.
+// upToInvalid truncates a path at its first invalid byte, like iconv.
 func upToInvalid(path string) string {
 	for i, r := range path {
 		if r == utf8.RuneError && !strings.HasPrefix(path[i:], string(utf8.RuneError)) {
@@ -248,7 +249,7 @@ func firstOverlong(s string) (r rune, size int) {
 		continued = continued && !utf8.RuneStart(s[i])
 	}
 
-	// Without continuation bytes, this is usually a letter of Latin-1 and the text that follows it.
+	// Without continuation bytes, this is usually a Latin-1 letter followed by ordinary text.
 	if length := utf8.RuneLen(r); length < 0 || length >= size || !continued && (r < ' ' || r > '~') {
 		return 0, 0
 	}

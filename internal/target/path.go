@@ -1,8 +1,8 @@
-// Package target reads the path of a request as a proxy does, and predicts a proxy's answer to it.
+// Package target parses request paths the way a proxy does, and predicts a proxy's response to a request.
 //
-// Proxies and all that predict their answers parse by [Parse], refuse by the functions that [Screen] calls,
-// and decide by resource.Configuration.Decide. It does no I/O. Sessions, headers and bodies are for others to
-// check.
+// Proxies, and all code that predicts their responses, parse with [Parse], reject requests with the functions
+// that [Screen] calls, and decide with resource.Configuration.Decide. The package does no I/O, and does not
+// check sessions, headers or bodies.
 package target
 
 import (
@@ -28,34 +28,37 @@ const (
 	formNonUTF8
 )
 
-// nameEncodedPercent is formEncodedPercent in a route's allow_paths.
+// nameEncodedPercent is the name of formEncodedPercent in a route's allow_paths.
 const nameEncodedPercent = "encoded_percent"
 
-// formDescriptions are in the order of resource.PathForms. Never written.
+// formDescriptions describes each form, in the order of resource.PathForms. It is read-only.
 var formDescriptions = [...]string{"an encoded slash (%2F)", "an empty segment (//)", "a semicolon",
 	`a backslash (%5C)`, "an encoded percent sign before two hex digits (%25XX)",
 	"bytes that are not valid UTF-8"}
 
-// Path is a request's path in the readings that an application may have of it.
+// Path is a request path, together with the ways in which an application may interpret it.
 type Path struct {
-	Raw   string // as it came, without the query: what is forwarded
-	Clean string // decoded, parameters and empty segments folded away: what is evaluated and recorded
-	// With %2F, %5C and parameters kept, for an application that does not fold them; evaluated too unless empty.
+	Raw string // as received, without the query; forwarded upstream
+	// Clean is the decoded path without parameters and empty segments. Policies evaluate it, and the audit log
+	// records it.
+	Clean string
+	// Literal is like Clean, but keeps %2F, %5C and parameters, as some applications do. Policies also evaluate
+	// it, unless it is empty.
 	Literal string
 	forms   uint8
 	percent bool // the decoded path contains a percent sign
 }
 
-// RecordedPaths name the details of an audit record that hold the paths of a request beside its Clean one:
-// Literal, and both readings of where a WebDAV request copies or moves to. All must be allowed.
-var RecordedPaths = [3]string{"literal_path", "destination_path", "literal_destination_path"} // never written
+// RecordedPaths lists the audit record detail keys for a request's paths other than Clean: the Literal path,
+// and both forms of a WebDAV copy or move destination. All of these paths must be allowed.
+var RecordedPaths = [3]string{"literal_path", "destination_path", "literal_destination_path"} // read-only
 
-// RecordedRawPaths name the details of an audit record that hold the Raw form of an Ambiguous path: first the
-// request's own path, then where a WebDAV request copies or moves to.
-var RecordedRawPaths = [2]string{"raw_path", "raw_destination_path"} // never written
+// RecordedRawPaths lists the audit record detail keys for the Raw form of an Ambiguous path: first the
+// request's own path, and then a WebDAV copy or move destination.
+var RecordedRawPaths = [2]string{"raw_path", "raw_destination_path"} // read-only
 
-// Parse reads the path of a request line. It refuses what two parsers could read differently, except for the
-// forms that a route may permit: the caller must also ask RefusedBy.
+// Parse parses the path of a request target. It rejects paths that two parsers could interpret differently,
+// except for the forms that a route may permit. The caller must therefore also call [Path.RefusedBy].
 func Parse(uri string) (Path, error) {
 	raw, _, _ := strings.Cut(uri, "?")
 	switch {
@@ -65,9 +68,10 @@ func Parse(uri string) (Path, error) {
 		return Path{}, fault.New(fault.Invalid, "path: it has %d bytes, %d are allowed", len(raw), maxPath)
 	case strings.Contains(uri, "#"):
 		return Path{}, fault.New(fault.Invalid, "request target: must not contain a fragment")
-	case strings.Contains(uri, " "): // HTTP/2 has no request line that it would end
+	case strings.Contains(uri, " "): // possible in HTTP/2, which has no request line
 		return Path{}, fault.New(fault.Invalid, "request target: must not contain a space")
 	}
+
 	plain := true
 	for i := range len(raw) {
 		switch c := raw[i]; {
@@ -80,8 +84,9 @@ func Parse(uri string) (Path, error) {
 	if plain {
 		return Path{Raw: raw, Clean: raw}, nil
 	}
+
 	if strings.HasPrefix(raw, "//") {
-		// Forwarded by url.URL.RawPath (see setURL), which takes valid encodings alone.
+		// Such a path is forwarded using url.URL.RawPath (see setURL), which accepts only valid encodings.
 		if path, err := url.PathUnescape(raw); err != nil ||
 			(&url.URL{Path: path, RawPath: raw}).EscapedPath() != raw {
 			return Path{}, fault.New(fault.Invalid, "path: its encoding is not valid (RFC 3986)")
@@ -90,7 +95,7 @@ func Parse(uri string) (Path, error) {
 	return fold(raw)
 }
 
-// fold decodes a path once, notes its forms, and sets Clean and Literal.
+// fold decodes a path once, records its forms, and sets Clean and Literal.
 func fold(raw string) (Path, error) {
 	t := Path{Raw: raw}
 	folded, literal := make([]byte, 0, len(raw)), make([]byte, 0, len(raw))
@@ -100,18 +105,20 @@ func fold(raw string) (Path, error) {
 			folded, literal = append(folded, c), append(literal, c)
 			continue
 		}
+
 		if i+2 >= len(raw) || !HexDigit(raw[i+1]) || !HexDigit(raw[i+2]) {
 			return Path{}, fault.New(fault.Invalid, "path: contains a %% without two hex digits")
 		}
 		c = unhex(raw[i+1])<<4 | unhex(raw[i+2])
 		i += 2
+
 		switch {
 		case c < ' ' || c == 0x7f:
 			return Path{}, fault.New(fault.Invalid, "path: contains the byte %#02x, encoded", c)
 		case c == '/':
 			t.forms |= formEncodedSlash
 			literal = append(literal, "%2F"...)
-		case c == '\\': // Windows takes it for a slash
+		case c == '\\': // Windows treats a backslash as a slash
 			t.forms |= formBackslash
 			literal = append(literal, "%5C"...)
 			c = '/'
@@ -157,7 +164,8 @@ func fold(raw string) (Path, error) {
 	return t, nil
 }
 
-// segments drops empty segments and, if it cuts, parameters; it refuses dot segments, with parameters too.
+// segments removes empty segments from a path, and also parameters if cut is true. It rejects dot segments,
+// even if they have parameters.
 func segments(path string, cut bool) (string, uint8, error) {
 	var forms uint8
 	var b strings.Builder
@@ -166,7 +174,7 @@ func segments(path string, cut bool) (string, uint8, error) {
 	for {
 		whole, after, more := strings.Cut(rest, "/")
 		name, _, parameters := strings.Cut(whole, ";")
-		switch bare := strings.Trim(name, " "); { // Windows does not see the spaces
+		switch bare := strings.Trim(name, " "); { // Windows ignores these spaces
 		case bare == "." || bare == "..":
 			return "", 0, fault.New(fault.Invalid, "path: contains a dot segment")
 		case parameters && name == "":
@@ -176,12 +184,14 @@ func segments(path string, cut bool) (string, uint8, error) {
 			rest = after
 			continue
 		}
+
 		if parameters {
 			forms |= formSemicolon
 		}
 		if !cut {
 			name = whole
 		}
+
 		b.WriteByte('/')
 		b.WriteString(name)
 		if !more {
@@ -191,7 +201,7 @@ func segments(path string, cut bool) (string, uint8, error) {
 	}
 }
 
-// RefusedBy says why the route does not take the path; nil if it does.
+// RefusedBy returns an error if the route does not accept the path.
 func (t Path) RefusedBy(r *resource.Route) error {
 	if err := t.checkForms(r); err != nil {
 		return err
@@ -222,7 +232,7 @@ func (t Path) checkForms(r *resource.Route) error {
 	for i, name := range resource.PathForms() {
 		switch {
 		case t.forms&(1<<i) == 0 || r.Permits(name):
-		case 1<<i >= formEncodedPercent && (r.MCP != nil || r.Kubernetes != nil): // they cannot permit it
+		case 1<<i >= formEncodedPercent && (r.MCP != nil || r.Kubernetes != nil): // these routes cannot permit it
 			return fault.New(fault.Invalid, "path: contains %s", formDescriptions[i])
 		default:
 			return fault.New(fault.Invalid, "path: contains %s. For the administrator: if the application needs "+
@@ -247,8 +257,8 @@ func unhex(c byte) byte {
 	return c - '0'
 }
 
-// Prefixes returns the path below which a route's pages are for users, and for the application; without a
-// final slash.
+// Prefixes returns a route's external path prefix, which users see, and its internal prefix, which the
+// application sees. Neither has a trailing slash.
 func Prefixes(r *resource.Route) (outside, inside string) {
 	outside, inside = strings.TrimSuffix(r.Path, "/"), r.UpstreamPath
 	if strings.HasSuffix(r.Redirect, "/") {
@@ -260,14 +270,15 @@ func Prefixes(r *resource.Route) (outside, inside string) {
 	return outside, strings.TrimSuffix(inside, "/")
 }
 
-// Inside returns the path that the application gets instead of t.Raw. It returns false if some
-// application could read it as another page than the one that was decided about: what is replaced must be
-// whole segments in every reading, and the rest must stay below upstream_path.
+// Inside rewrites t.Raw to the path that the application receives. It returns false if an application could
+// interpret the result as a different page from the one that was authorized. The replaced prefix must consist
+// of whole segments in every interpretation, and the rest must stay under upstream_path.
 func Inside(r *resource.Route, t Path) (string, bool) {
 	from, to := Prefixes(r)
 	if from == to {
 		return t.Raw, true
 	}
+
 	n := strings.Count(from, "/")
 	segments := strings.SplitN(t.Raw, "/", n+2)
 	if len(segments) <= n {
@@ -276,23 +287,26 @@ func Inside(r *resource.Route, t Path) (string, bool) {
 	if begin, err := url.PathUnescape(strings.Join(segments[:n+1], "/")); err != nil || begin != from {
 		return "", false
 	}
+
 	rest := ""
 	if len(segments) > n+1 {
 		rest = "/" + segments[n+1]
 	}
-	// A second slash would make a host name of the next segment.
+
+	// A leading double slash would turn the next segment into a host name.
 	if next, err := url.PathUnescape(rest); err != nil || strings.HasPrefix(next, "//") ||
 		strings.HasPrefix(next, `/\`) {
 		return "", false
 	}
+
 	if !staysInside(r, t.Clean) {
 		return "", false
 	}
 	return cmp.Or((&url.URL{Path: to}).EscapedPath()+rest, "/"), true
 }
 
-// staysInside reports whether a decoded path remains below upstream_path once the route has replaced its
-// prefix, even for an application that takes other characters for dots.
+// staysInside reports whether a decoded path remains under upstream_path after the route replaces its prefix,
+// even for an application that treats other characters as dots.
 func staysInside(r *resource.Route, path string) bool {
 	from, to := Prefixes(r)
 	if from == to || to == "" {
@@ -303,7 +317,7 @@ func staysInside(r *resource.Route, path string) bool {
 	return ok && Below(policy.Fold(to+rest), policy.Fold(to))
 }
 
-// SplitOrigin splits a URL before its path.
+// SplitOrigin splits a URL into its origin and its path.
 func SplitOrigin(at string) (origin, path string) {
 	if at == "" || at[0] == '/' {
 		return "", at
@@ -313,7 +327,7 @@ func SplitOrigin(at string) (origin, path string) {
 	return at[:end], at[end:]
 }
 
-// Below reports whether a path begins with the segments of a prefix, which has no final slash.
+// Below reports whether path equals prefix or is under it. prefix must not have a trailing slash.
 func Below(path, prefix string) bool {
 	return strings.HasPrefix(path, prefix) && (len(path) == len(prefix) || path[len(prefix)] == '/')
 }

@@ -13,15 +13,15 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// Prediction is what proxies would decide about a request.
+// Prediction is the decision that proxies would make for a request.
 type Prediction struct {
 	policy.Decision
 	Route   *resource.Route
-	Request policy.Request // as the policies got it for this decision
-	Stale   bool           // it is refused only because the view is older than the route allows
+	Request policy.Request // the request as the policies evaluated it
+	Stale   bool           // denied only because the view is older than the route allows
 }
 
-// EveryRegion is hasProxy for a caller that does not know the nodes.
+// EveryRegion is a hasProxy function that always returns true, for callers that do not know the nodes.
 func EveryRegion(string) bool { return true }
 
 // Route finds the route of a host and a request target, such as /a%20b?c. The error is NotFound if a proxy
@@ -32,12 +32,14 @@ func Route(c *resource.Configuration, host, uri string) (*resource.Route, Path, 
 	if err != nil {
 		return nil, t, fmt.Errorf(refused, err)
 	}
+
 	route := c.Match(host, t.Clean)
 	if route == nil {
 		return nil, t, fault.New(fault.NotFound, "no route has host %s and path %s: a node would "+
 			"respond with 404", host,
 			t.Clean)
 	}
+
 	if err := t.RefusedBy(route); err != nil {
 		return nil, t, fmt.Errorf(refused, err)
 	}
@@ -52,15 +54,16 @@ func Route(c *resource.Configuration, host, uri string) (*resource.Route, Path, 
 
 // otherReadings returns Literal and the Decodings of a path that the route has not refused.
 func (t Path) otherReadings(route *resource.Route) []string {
-	decodings, _ := t.Decodings(route) // RefusedBy has returned the error
+	decodings, _ := t.Decodings(route) // RefusedBy has already checked the error
 	if t.Literal == "" {
 		return decodings
 	}
 	return append([]string{t.Literal}, decodings...)
 }
 
-// Decide answers a request for a clean path of a route as the proxies on its way do, if their views are
-// fresh. hasProxy is that of resource.Configuration.DecideAcrossRegions.
+// Decide returns the decision that the proxies on a request's path would make, assuming fresh views. The
+// request's path must be clean and belong to the route. See resource.Configuration.DecideAcrossRegions for
+// hasProxy.
 func Decide(
 	c *resource.Configuration, route *resource.Route, r policy.Request, hasProxy func(region string) bool,
 ) policy.Decision {
@@ -78,8 +81,8 @@ func refusal(why string) policy.Decision {
 	return policy.Decision{Refused: true, Reason: "refused: " + why}
 }
 
-// Memberships sorts the temporary groups of a user into those that count, and those that do not, because the
-// user is not among their requesters.
+// Memberships splits a user's temporary groups into valid and void memberships. A membership is void if the
+// user is not among the group's requesters.
 func Memberships(c *resource.Configuration, who *identity.Identity) (held, void []string) {
 	for _, group := range who.Temporary {
 		if c.MayAsk(who, strings.TrimPrefix(group, identity.TemporaryPrefix)) {
@@ -91,8 +94,9 @@ func Memberships(c *resource.Configuration, who *identity.Identity) (held, void 
 	return held, void
 }
 
-// Predict decides a request as the proxies on its way do. It takes the path and the route from uri, and has
-// the errors of [Route] and [Screen]. hasProxy is that of resource.Configuration.DecideAcrossRegions.
+// Predict returns the decision that the proxies on a request's path would make. It derives the path and the
+// route from uri, and returns the errors of [Route] and [Screen]. See
+// resource.Configuration.DecideAcrossRegions for hasProxy.
 func Predict(
 	c *resource.Configuration, r policy.Request, uri string, hasProxy func(region string) bool,
 ) (*Prediction, error) {
@@ -103,8 +107,10 @@ func Predict(
 	if err := Screen(c, r.Method, r.Host, t.Clean); err != nil {
 		return nil, err
 	}
+
 	var void []string
 	r.Principal.Temporary, void = Memberships(c, &r.Principal)
+
 	r.Path = t.Clean
 	d := Decide(c, route, r, hasProxy)
 	for _, path := range t.otherReadings(route) { // all must be allowed
@@ -113,6 +119,7 @@ func Predict(
 			d = Decide(c, route, r, hasProxy)
 		}
 	}
+
 	if !d.Allow && len(void) > 0 {
 		d.Reason += "; the user is not among the requesters of " + strings.Join(void, " or ")
 	}
@@ -120,6 +127,7 @@ func Predict(
 	if stale {
 		d = tooOld(route)
 	}
+
 	route.Address(&r)
 	r.Region = cmp.Or(d.OtherRegion, r.Region)
 	return &Prediction{Decision: d, Route: route, Request: r, Stale: stale}, nil
@@ -129,10 +137,10 @@ func tooOld(route *resource.Route) policy.Decision {
 	return refusal("the route allows no view older than " + time.Duration(route.MaxStaleness).String())
 }
 
-// testProvider is the identity provider of a test's user that names none.
+// testProvider is the default identity provider for users in policy tests.
 const testProvider = "test"
 
-// ForTests decides the requests of policy tests. A test may write the route's name instead of a host.
+// ForTests returns the decider for policy tests. A test may specify a route's name instead of a host.
 func ForTests(c *resource.Configuration) policy.TestDecider {
 	return func(r policy.Request, rawPath string) policy.Decision {
 		route := c.Route(r.Route)
@@ -140,6 +148,7 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 			len(route.IdentityProviders) > 0 {
 			r.Principal.Subject = route.IdentityProviders[0] + strings.TrimPrefix(r.Principal.Subject, testProvider)
 		}
+
 		r.Host = strings.ToLower(r.Host)
 		if !c.HasRoute(r.Host, func(o *resource.Route) bool { return o == route }) {
 			r.Host = route.Example(route.Hosts[0])
@@ -147,6 +156,7 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 		if rawPath != "" {
 			rawPath = asSent(route, &r, rawPath)
 		}
+
 		if rawPath != "" && (route.TCPPort() != "" || Below(r.Path, strings.TrimSuffix(route.Path, "/"))) {
 			got, err := Predict(c, r, rawPath, EveryRegion)
 			if err != nil {
@@ -154,6 +164,7 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 			}
 			return got.Decision
 		}
+
 		r.Principal.Temporary, _ = Memberships(c, &r.Principal)
 		d := decideAnywhere(c, route, r)
 		if d.Allow && route.RefusesAge(r.KeyringAge) {
@@ -163,8 +174,8 @@ func ForTests(c *resource.Configuration) policy.TestDecider {
 	}
 }
 
-// asSent changes the request of a test into what a client sends, and returns its path. A test may write any
-// usual method for a connection to a TCP application, and for the call of a tool.
+// asSent rewrites a test's request to what a client would send, and returns its path. This lets a test use
+// any ordinary method for a TCP connection or a tool call.
 func asSent(route *resource.Route, r *policy.Request, rawPath string) string {
 	port := route.TCPPort()
 	switch {
@@ -181,8 +192,8 @@ func asSent(route *resource.Route, r *policy.Request, rawPath string) string {
 	return r.Path
 }
 
-// decideAnywhere is Decide also for an address that no proxy gives to the route. A test then asks only what
-// the route would say.
+// decideAnywhere is like Decide, but also accepts an address that a proxy would not match to the route. In
+// that case, it evaluates only the route's own rules.
 func decideAnywhere(c *resource.Configuration, route *resource.Route, r policy.Request) policy.Decision {
 	if c.Match(r.Host, r.Path) == route {
 		return Decide(c, route, r, EveryRegion)

@@ -11,12 +11,12 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// This file has what a proxy refuses by the method, the address or the tool, whatever the policies say. A
-// proxy calls each function at its own step; Screen and Decide call them all.
+// This file holds the checks by which a proxy rejects a method, address or tool regardless of policy. A proxy
+// calls each function at the appropriate step, while Screen and Decide call them all.
 
-// ServesMethod refuses what is spelled otherwise than any registered method, besides those that are for
-// proxies: an application that does not distinguish letter case would take "delete" for the DELETE that a
-// policy forbids.
+// ServesMethod reports whether proxies accept an HTTP method. It rejects CONNECT, TRACE and TRACK, and any
+// method with characters other than uppercase letters, "-" and "_". Otherwise, a case-insensitive application
+// would treat "delete" as a DELETE that a policy forbids.
 func ServesMethod(method string) bool {
 	for i := range len(method) {
 		if c := method[i]; (c < 'A' || c > 'Z') && c != '-' && c != '_' {
@@ -26,7 +26,8 @@ func ServesMethod(method string) bool {
 	return method != http.MethodConnect && method != http.MethodTrace && method != "TRACK"
 }
 
-// IsHostName reports whether a host, without port and final dot, has the length and the characters of a name.
+// IsHostName reports whether host has a valid length and valid characters for a host name. It must not
+// include a port or a trailing dot.
 func IsHostName(host string) bool {
 	for i := range len(host) {
 		if c := host[i]; !(c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '-' ||
@@ -37,12 +38,13 @@ func IsHostName(host string) bool {
 	return host != "" && len(host) <= 253
 }
 
-// IsOwn reports whether a path is the mesh's own, on every host.
+// IsOwn reports whether a path is reserved for the mesh on every host.
 func IsOwn(path string) bool {
 	return strings.HasPrefix(path, "/.") && (Below(path, "/.iapmesh") || Below(path, "/.well-known/iapmesh"))
 }
 
-// Reserved reports whether an address is the mesh's own, so that no web application gets requests for it.
+// Reserved reports whether a host and path are reserved for the mesh, so that requests for them never reach
+// an application.
 func Reserved(c *resource.Configuration, host, path string) bool {
 	return IsOwn(path) || c.Settings.ForSignIn(host) || IsMCPMetadata(c, host, path)
 }
@@ -51,10 +53,10 @@ func Reserved(c *resource.Configuration, host, path string) bool {
 const (
 	oauthMetadata    = "/.well-known/oauth-"
 	issuerMetadata   = oauthMetadata + "authorization-server"
-	ResourceMetadata = oauthMetadata + "protected-resource" // the path of the resource follows
+	ResourceMetadata = oauthMetadata + "protected-resource" // followed by the resource's path
 )
 
-// IsMCPMetadata reports whether the mesh answers at a path with the OAuth metadata of an MCP route.
+// IsMCPMetadata reports whether the mesh serves an MCP route's OAuth metadata at this host and path.
 func IsMCPMetadata(c *resource.Configuration, host, path string) bool {
 	if !strings.HasPrefix(path, oauthMetadata) {
 		return false
@@ -70,7 +72,7 @@ func HasMCP(c *resource.Configuration, host string) bool {
 	return !c.Settings.ForSignIn(host) && c.HasRoute(host, func(r *resource.Route) bool { return r.MCP != nil })
 }
 
-// MCPRoute returns the MCP route at an escaped path, which may be empty; nil if there is none.
+// MCPRoute returns the MCP route at an escaped path, or nil if there is none. The path may be empty.
 func MCPRoute(c *resource.Configuration, host, path string) *resource.Route {
 	path = cmp.Or(path, "/")
 	at, err := Parse(path)
@@ -83,7 +85,7 @@ func MCPRoute(c *resource.Configuration, host, path string) *resource.Route {
 	return nil
 }
 
-// MCPMethods are the methods of HTTP that MCP uses, as the header Allow lists them.
+// MCPMethods lists the HTTP methods that MCP uses, formatted for the Allow header.
 const MCPMethods = "GET, POST, DELETE"
 
 // IsMCPMethod reports whether a method is one of MCPMethods.
@@ -93,15 +95,16 @@ func IsMCPMethod(method string) bool {
 
 const maxTool = 256 // bytes
 
-// IsToolName refuses what an MCP server might trim, cut or replace. Go decodes half a surrogate pair as
-// RuneError, and JavaScript keeps it.
+// IsToolName reports whether s is a safe tool name. It rejects names that an MCP server might trim, truncate
+// or alter. For example, Go decodes a lone surrogate as RuneError, while JavaScript keeps it.
 func IsToolName(s string) bool {
 	return s != "" && len(s) <= maxTool && s == strings.TrimSpace(s) &&
 		!strings.ContainsFunc(s, func(r rune) bool { return r == utf8.RuneError || !unicode.IsPrint(r) })
 }
 
-// Screen returns an error of kind Invalid if a proxy would ask no policy about a request with this method,
-// host and clean path. A connection to a TCP application has the method CONNECT, and the path of its route.
+// Screen returns an Invalid error if a proxy would handle a request with this method, host and clean path
+// without evaluating any policy. A connection to a TCP application uses the CONNECT method and its route's
+// path.
 func Screen(c *resource.Configuration, method, host, path string) error {
 	port, tunnel := strings.CutPrefix(path, resource.TunnelPrefix)
 	switch {
@@ -118,7 +121,7 @@ func Screen(c *resource.Configuration, method, host, path string) error {
 	return nil
 }
 
-// screenCall says why a request cannot be one to an MCP server; empty if it can.
+// screenCall returns the reason why a request is not valid for an MCP server, or "" if it is valid.
 func screenCall(method, tool string) string {
 	switch {
 	case !IsMCPMethod(method):

@@ -5,15 +5,15 @@ import (
 	"net"
 )
 
-// Guard keeps other users of a computer away from a port where "iapmesh connect" waits for the clients of
-// one protocol. A route with a gateway needs one, because its server asks the client for no password.
+// Guard protects a local port of "iapmesh connect" from other users of the same computer, for one protocol. A
+// route with a gateway needs a Guard, because the gateway does not ask the client for a password.
 type Guard interface {
-	// Admit has a client log in, before anything of it goes to the mesh: at once, or when the result is first
-	// read. After an error, c is closed, and the client has been told or has left.
+	// Admit authenticates a client before any of its data is sent to the mesh, either immediately or on the
+	// first read from the result. On error, c is closed, and the client has been notified or has disconnected.
 	Admit(c net.Conn) (Guarded, error)
-	// Credentials is the line that tells the user how a client logs in. It has a secret.
+	// Credentials returns a line that tells the user how to log in with a client. It contains a secret.
 	Credentials() string
-	// Environment tells a program how it logs in.
+	// Environment returns the environment variables with which a client program logs in.
 	Environment() Environment
 }
 
@@ -23,12 +23,12 @@ var ErrPassword = errors.New("a program on this computer sent a wrong password")
 // Guarded is a connection that a Guard has admitted.
 type Guarded interface {
 	Conn
-	// Finish closes the connection after its tunnel has ended, and tells the client the error if it still can.
+	// Finish closes the connection after its tunnel has ended, and reports the error to the client if possible.
 	Finish(error)
 }
 
-// ServerReset is the reason in the Close frame of a gateway whose server has reset an idle connection. That
-// is no fault: MariaDB does it after wait_timeout. An older client prints the text.
+// ServerReset is the reason in a gateway's Close frame when its server has reset an idle connection. This is
+// normal; for example, MariaDB does it after wait_timeout. Older clients print the reason as is.
 const ServerReset = "the server has reset the idle connection"
 
 // Resetter is a Guarded that can pass a ServerReset on to its client.
@@ -39,6 +39,6 @@ type Resetter interface {
 
 // Environment is a change to the environment of a program.
 type Environment struct {
-	Set   []string // NAME=value
-	Unset []string // names
+	Set   []string // variables to set, as NAME=value
+	Unset []string // names of variables to remove
 }

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// Pipe is net.Pipe for a gateway behind a tunnel: the tunnel's end can say that it has sent everything, and
-// still read.
+// Pipe is like net.Pipe, for connecting a gateway to a tunnel. The tunnel's end supports half-close, so it
+// can finish writing and still read.
 func Pipe() (gateway net.Conn, tunnel Conn) {
 	gatewayReads, tunnelWrites := net.Pipe()
 	tunnelReads, gatewayWrites := net.Pipe()
@@ -29,8 +29,8 @@ func (e pipeEnd) SetDeadline(t time.Time) error {
 	return errors.Join(e.SetReadDeadline(t), e.SetWriteDeadline(t))
 }
 
-// SetReadDeadline does not fail because the other end has sent everything.
+// SetReadDeadline implements net.Conn. It succeeds even if the other end has finished writing.
 func (e pipeEnd) SetReadDeadline(t time.Time) error {
-	_ = e.Conn.SetReadDeadline(t) // Read no longer waits then
+	_ = e.Conn.SetReadDeadline(t) // fails only after a close, when Read no longer blocks
 	return nil
 }

@@ -1,12 +1,12 @@
-// Package tunnel carries a TCP connection over a WebSocket. Both ends use it: the node that has a connection
-// to the application, and the user's command line that has one to the user's program.
+// Package tunnel carries a TCP connection over a WebSocket. It is used by both ends: the node, which is
+// connected to the application, and the CLI, which is connected to the user's program.
 //
-// Binary messages carry the bytes. The text message "end" says that this end has sent everything; it still
-// receives. An empty text message keeps load balancers and NAT from closing an idle connection. We send no
-// pings, because a slow receiver could not answer them in time. A text message that begins with "note " is a
-// line for the user: see TakesNotes.
+// Binary messages carry the data. The text message "end" signals a half-close: the sender has finished
+// sending, but still receives. An empty text message keeps load balancers and NATs from closing an idle
+// connection. Pings are not used, because a slow receiver could not respond to them in time. A text message
+// that starts with "note " is a line to show to the user; see TakesNotes.
 //
-// It leaves to others who may open a tunnel (node/proxy).
+// Package node/proxy decides who may open a tunnel.
 package tunnel
 
 import (
@@ -28,10 +28,10 @@ const (
 	maxNote    = idleBuffer - len(note) - 1
 	keepAlive  = 30 * time.Second
 	bufferSize = 32 << 10
-	idleBuffer = 1 << 10 // while little is sent
+	idleBuffer = 1 << 10 // buffer size while there is little traffic
 )
 
-// fit returns the buffer for what comes after a message of n bytes.
+// fit grows or shrinks the buffer for the next message, based on the size n of the last one.
 func fit(buffer []byte, n int) []byte {
 	switch {
 	case n >= idleBuffer && len(buffer) == idleBuffer:
@@ -42,25 +42,25 @@ func fit(buffer []byte, n int) []byte {
 	return buffer
 }
 
-// Conn is the connection that is carried; *net.TCPConn is one. Close must end a Read that waits.
+// Conn is the tunneled connection, such as a *net.TCPConn. Close must unblock a pending Read.
 type Conn interface {
 	io.ReadWriteCloser
 	CloseWrite() error
 }
 
-// Activity is told when a Tunnel begins to pass on data, and when the receiver has taken it. The calls of the
-// two directions overlap. Keep-alives are not reported.
+// Activity is notified when a Tunnel starts forwarding data, and when the receiver has accepted that data.
+// Calls for the two directions may overlap. Keep-alives are not reported.
 type Activity interface {
 	Begin()
 	End()
 }
 
-// Tunnel is one. The counts do not contain what the WebSocket itself adds.
+// Tunnel copies data between a WebSocket and a Conn. Its byte counts exclude WebSocket framing.
 type Tunnel struct {
 	WebSocket *websocket.Conn
 	Conn      Conn
-	// Lost is called when nothing more can be sent. Run notices that only after Conn has taken all that came
-	// before, which it may never do. It may be nil, and may be called more than once.
+	// Lost is called when the WebSocket can no longer send. Run notices this only after Conn has accepted all
+	// earlier data, which may never happen. Lost may be nil, and may be called more than once.
 	Lost func()
 	// Activity may be nil.
 	Activity Activity
@@ -68,17 +68,18 @@ type Tunnel struct {
 	Received atomic.Int64 // bytes from the WebSocket
 	Sent     atomic.Int64
 
-	last atomic.Bool // all has been sent, or is on its way
+	last atomic.Bool // Conn has reached EOF, so nothing more will be sent
 }
 
-// ErrLost says that the WebSocket ended too early. It comes with a websocket.CloseError if the other end said
-// why.
+// ErrLost indicates that the WebSocket closed prematurely. The returned error also wraps a
+// websocket.CloseError if the other end gave a reason.
 var ErrLost = errors.New("the other end of the tunnel was lost")
 
-// Run copies until both ends have sent everything, and closes both. An error that is not ErrLost is Conn's. A
-// broken connection is reset, so that nobody takes a part for the whole.
+// Run copies data until both ends have finished sending, and then closes both connections. Any error other
+// than ErrLost comes from Conn. On failure, Conn is reset, so that its peer does not mistake truncated data
+// for complete data.
 func (t *Tunnel) Run() error {
-	t.WebSocket.SetReadLimit(-1) // messages are passed on while they arrive
+	t.WebSocket.SetReadLimit(-1) // messages are streamed, so they need no size limit
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer t.Conn.Close()
@@ -89,7 +90,7 @@ func (t *Tunnel) Run() error {
 	running.Go(func() { t.keepOpen(stop) })
 	running.Go(func() { t.receive(ended) })
 	running.Go(func() { t.send(ended) })
-	for range 2 { // directions
+	for range 2 { // one result per direction
 		if err := <-ended; err != nil {
 			if c, ok := t.Conn.(interface{ SetLinger(seconds int) error }); ok {
 				_ = c.SetLinger(0)
@@ -101,15 +102,16 @@ func (t *Tunnel) Run() error {
 
 			why := &Ended{websocket.StatusInternalError, Broken}
 			_ = errors.As(err, &why)
-			_ = t.WebSocket.Close(why.Code, why.Reason) // unless that is what broke
+			_ = t.WebSocket.Close(why.Code, why.Reason) // fails if the WebSocket itself broke
 			return err
 		}
 	}
-	_ = t.WebSocket.Close(websocket.StatusNormalClosure, "") // the other end may have been faster
+	_ = t.WebSocket.Close(websocket.StatusNormalClosure, "") // the other end may have closed first
 	return nil
 }
 
-// passOnReset reports whether the other end has closed with ServerReset, and if so tells a Resetter.
+// passOnReset reports whether the other end closed with ServerReset. If so, and Conn is a Resetter, it also
+// calls Reset.
 func (t *Tunnel) passOnReset(err error) bool {
 	closed, _ := errors.AsType[websocket.CloseError](err)
 	if closed.Reason != ServerReset {
@@ -122,10 +124,11 @@ func (t *Tunnel) passOnReset(err error) bool {
 	return true
 }
 
-// Broken is the reason in the Close frame of an end whose connection broke.
+// Broken is the reason in the Close frame that an end sends when its Conn fails.
 const Broken = "broken"
 
-// Ended is an error of Conn that has the tunnel close with another reason than Broken.
+// Ended is an error that a Conn can return to close the tunnel with a specific code and reason instead of
+// Broken.
 type Ended struct {
 	Code   websocket.StatusCode
 	Reason string
@@ -133,29 +136,30 @@ type Ended struct {
 
 func (e *Ended) Error() string { return e.Reason }
 
-// HeaderGateways is a header of the request for a tunnel. It lists the schemes with a gateway for
-// which the client keeps other users of its computer out. These applications need no password.
+// HeaderGateways is a header in a tunnel request. It lists the gateway schemes for which the client guards
+// its local port against other users of the computer. Applications with these schemes require no password.
 const HeaderGateways = "X-Iapmesh-Gateways"
 
-// WhichGateway in HeaderGateways asks for the route's scheme instead of a tunnel. The answer has it in the
-// same header, unless it is tcp.
+// WhichGateway, as the value of HeaderGateways, requests the route's scheme instead of a tunnel. The response
+// returns the scheme in the same header, unless it is tcp.
 const WhichGateway = "?"
 
-// TakesNotes in HeaderGateways says that the client's Conn is a NoteTaker. An older client would take a note
-// for a fault. It is in this header, because older nodes on the way pass no other on.
+// TakesNotes, as a value in HeaderGateways, indicates that the client's Conn is a NoteTaker. An older client
+// would treat a note as an error. It is sent in this header because older nodes on the path forward no other
+// header.
 const TakesNotes = "notes"
 
-// NoteTaker is a Conn that shows the user what the other end says by Note.
+// NoteTaker is a Conn that shows the user the lines that the other end sends with [Tunnel.Note].
 type NoteTaker interface{ TakeNote(line string) }
 
-// Note sends a line for the user, outside the connection that is carried.
+// Note sends an out-of-band line of text for the user.
 func (t *Tunnel) Note(line string) {
 	text := note + strings.ToValidUTF8(line[:min(len(line), maxNote)], "")
-	_ = t.WebSocket.Write(context.Background(), websocket.MessageText, []byte(text)) // Run notices a loss
+	_ = t.WebSocket.Write(context.Background(), websocket.MessageText, []byte(text)) // Run detects a failure
 }
 
-// receive reports the end of what the other end sends, and whatever happens to the WebSocket: if writing to
-// it fails, the reason can still be read.
+// receive copies messages from the WebSocket to Conn. It reports the other end's half-close and all WebSocket
+// errors on ended, because the close reason can still be read after a write has failed.
 func (t *Tunnel) receive(ended chan<- error) {
 	buffer := make([]byte, idleBuffer)
 	for all := false; ; {
@@ -167,8 +171,9 @@ func (t *Tunnel) receive(ended chan<- error) {
 			ended <- fmt.Errorf("%w: %w", ErrLost, err)
 			return
 		}
+
 		if kind == websocket.MessageText {
-			n, _ := io.ReadFull(message, buffer[:idleBuffer]) // after a longer one, Reader fails
+			n, _ := io.ReadFull(message, buffer[:idleBuffer]) // a longer message fails the next Reader call
 			line, isNote := strings.CutPrefix(string(buffer[:n]), note)
 			if taker, takes := t.Conn.(NoteTaker); isNote && takes {
 				taker.TakeNote(line)
@@ -178,6 +183,7 @@ func (t *Tunnel) receive(ended chan<- error) {
 			}
 			continue
 		}
+
 		size := 0
 		for err == nil {
 			var n int
@@ -206,6 +212,7 @@ func (t *Tunnel) send(ended chan<- error) {
 			t.Sent.Add(int64(n))
 			buffer = fit(buffer, n)
 		}
+
 		switch {
 		case errors.Is(err, io.EOF):
 			t.last.Store(true)
@@ -248,7 +255,7 @@ func (t *Tunnel) keepOpen(stop <-chan struct{}) {
 			return
 		case <-tick.C:
 			err := t.WebSocket.Write(context.Background(), websocket.MessageText, nil)
-			if err != nil && !t.last.Load() { // otherwise the other end may have finished, and Conn gets the rest
+			if err != nil && !t.last.Load() { // after EOF, the other end may have finished while Conn drains
 				t.lose()
 			}
 		}

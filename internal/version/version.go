@@ -1,5 +1,5 @@
-// Package version says which version and commit this program is. It relies on no git tag: the release comes
-// from the source, and the commit from the linker or from what the go command recorded.
+// Package version reports this binary's version and commit. It does not rely on git tags. The release comes
+// from the source, and the commit comes from the linker or from the go command's build information.
 package version
 
 import (
@@ -13,16 +13,16 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// A test holds both against the file RELEASES. CONTRIBUTING.md says when they change.
+// A test checks both constants against the RELEASES file. CONTRIBUTING.md explains when they change.
 const (
 	lastRelease = "0.6" // the last line of RELEASES
-	thisRelease = ""    // set only in the commit that is a release, which RELEASES cannot name yet
+	thisRelease = ""    // set only in the release commit, which RELEASES cannot list yet
 )
 
 // stamp is "COMMIT,UNIX_TIME,MODIFIED". The Makefile and release.sh set it to what tools/stamp.sh prints.
 var stamp string //nolint:gochecknoglobals // the linker sets nothing else
 
-// Build describes a program.
+// Build describes the version of a binary.
 type Build struct {
 	// Version is a semantic version of at most 64 bytes. A release is v0.3.0. A later commit has a Go
 	// pseudo-version, which sorts after the release and before the next:
@@ -34,7 +34,7 @@ type Build struct {
 	Modified bool
 }
 
-// Current describes this program.
+// Current returns the Build of the running binary.
 func Current() Build {
 	info, _ := debug.ReadBuildInfo()
 	return describe(lastRelease, thisRelease, originOf(stamp, info))
@@ -59,12 +59,14 @@ var (
 
 func originOf(stamp string, info *debug.BuildInfo) origin {
 	if m := stampFormat.FindStringSubmatch(stamp); m != nil {
-		seconds, _ := strconv.ParseInt(m[2], 10, 64) // the pattern has checked it
+		seconds, _ := strconv.ParseInt(m[2], 10, 64) // validated by stampFormat
 		return origin{m[1], time.Unix(seconds, 0), m[3] == "true"}
 	}
+
 	if info == nil {
 		return origin{}
 	}
+
 	settings := map[string]string{}
 	for _, s := range info.Settings {
 		settings[s.Key] = s.Value
@@ -72,6 +74,7 @@ func originOf(stamp string, info *debug.BuildInfo) origin {
 	if at, err := time.Parse(time.RFC3339, settings["vcs.time"]); err == nil && settings["vcs"] == "git" {
 		return origin{settings["vcs.revision"], at, settings["vcs.modified"] == "true"}
 	}
+
 	// `go install MODULE@COMMIT` records the commit only in the version of the module.
 	if m := pseudoVersion.FindStringSubmatch(info.Main.Version); m != nil {
 		if at, err := time.Parse(pseudoTime, m[1]); err == nil {
@@ -98,14 +101,16 @@ func describe(last, this string, o origin) Build {
 	return b
 }
 
-// semantic turns a release, 0.2 or 0.2.1, into v0.2.0 or v0.2.1, and adds to the last number.
+// semantic converts a release such as 0.2 or 0.2.1 to v0.2.0 or v0.2.1, and increases the patch number by
+// add.
 func semantic(release string, add int) string {
 	parts := append(strings.Split(release, "."), "0")
 	patch, _ := strconv.Atoi(parts[2]) // a test checks the constants
 	return "v" + parts[0] + "." + parts[1] + "." + strconv.Itoa(patch+add)
 }
 
-// PreviousRelease is the release before this program, such as "0.2". Their nodes can run together.
+// PreviousRelease is the release that precedes this binary, such as "0.2". Nodes of both versions can run in
+// the same mesh.
 const PreviousRelease = lastRelease
 
 // AfterPreviousRelease reports whether a [Build.Version] is newer than [PreviousRelease]. It returns false

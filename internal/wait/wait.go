@@ -1,4 +1,4 @@
-// Package wait has the pauses of loops that run until their context ends: sleep, ticks and backoff.
+// Package wait provides context-aware sleeps, tickers and backoff for long-running loops.
 package wait
 
 import (
@@ -8,10 +8,11 @@ import (
 	"time"
 )
 
-// Sleep returns nil after d, or the error of ctx if that ends first.
+// Sleep waits for d and returns nil, or returns ctx.Err() if ctx is done first.
 func Sleep(ctx context.Context, d time.Duration) error { return For(ctx, time.After(d)) }
 
-// For returns nil when c yields or is closed, or the error of ctx if that ends first.
+// For waits until it receives from c or c is closed, and returns nil. It returns ctx.Err() if ctx is done
+// first.
 func For[T any](ctx context.Context, c <-chan T) error {
 	select {
 	case <-c:
@@ -21,12 +22,13 @@ func For[T any](ctx context.Context, c <-chan T) error {
 	}
 }
 
-// Ticks runs a loop after each interval, until ctx ends. Like a ticker, it drops ticks for a slow loop.
+// Ticks returns an iterator that yields after each interval until ctx is done. Like time.Ticker, it drops
+// ticks if the loop is slow.
 func Ticks(ctx context.Context, interval time.Duration) func(yield func() bool) {
 	return ticks(ctx, interval, false)
 }
 
-// NowAndTicks is Ticks with a first turn at once, even if ctx has ended.
+// NowAndTicks is like Ticks, but also yields once immediately, even if ctx is already done.
 func NowAndTicks(ctx context.Context, interval time.Duration) func(yield func() bool) {
 	return ticks(ctx, interval, true)
 }
@@ -45,8 +47,8 @@ func ticks(ctx context.Context, interval time.Duration, now bool) func(yield fun
 	}
 }
 
-// ChangesAndTicks is like NowAndTicks, but also runs the loop after each change. changed returns a channel
-// that signals the next change. It is called before each turn, so a change during a turn is not missed.
+// ChangesAndTicks is like NowAndTicks, but also yields after each change. changed returns a channel that
+// signals the next change. It is called before each iteration, so a change during an iteration is not missed.
 func ChangesAndTicks(
 	ctx context.Context, changed func() <-chan struct{}, interval time.Duration,
 ) func(yield func() bool) {
@@ -65,7 +67,7 @@ func ChangesAndTicks(
 	}
 }
 
-// Signal wakes whoever waits on a channel with room for one. It never blocks.
+// Signal does a non-blocking send on c, which should have a buffer of one, to wake its receiver.
 func Signal(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -73,7 +75,7 @@ func Signal(c chan<- struct{}) {
 	}
 }
 
-// Backoff is a pause between attempts that doubles from First to Max.
+// Backoff is an exponential backoff whose pause doubles from First up to Max.
 type Backoff struct {
 	First, Max time.Duration
 
@@ -90,10 +92,10 @@ func (b *Backoff) Next() time.Duration {
 	return pause
 }
 
-// Reset goes back to First.
+// Reset sets the pause back to First.
 func (b *Backoff) Reset() { b.grown = 0 }
 
-// Jitter returns between half of d and d, so that nodes do not act at the same moment.
+// Jitter returns a random duration between d/2 and d, so that nodes do not act at the same moment.
 func Jitter(d time.Duration) time.Duration {
 	return d/2 + rand.N(d/2+1) //nolint:gosec // spreads load, keeps no secret
 }

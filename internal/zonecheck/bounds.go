@@ -15,7 +15,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// outOfBounds returns the parts of a route that its zone does not list.
+// outOfBounds returns the parts of a route that its zone does not permit.
 func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) {
 	refuse := func(field, value, what string, permitted []string) {
 		found.add(field, "Zone/%s does not permit %.100q (permitted %s: %s)", r.Zone, value, what, list(permitted))
@@ -72,7 +72,7 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 }
 
 // Findings tells an owner which routes a change leaves outside their zone's bounds and which Ingresses it
-// opens, and warns about a risky delegation. It is silent about resources that the change does not concern.
+// opens, and warns about a risky delegation. It ignores resources that the change does not affect.
 func Findings(before, after *resource.Configuration, nodes []*keyring.Node) (out finding.List) {
 	if len(after.DelegatedZones) == 0 {
 		return nil

@@ -87,7 +87,7 @@ func (x routeIndex) foreignRoute(e endpoint, zone string) string {
 	return ""
 }
 
-// hostRoute returns a read-only route of a zone that has a host as its host or audience, or "".
+// hostRoute returns a read-only route in a zone that uses host as one of its hosts or as its audience, or "".
 func (x routeIndex) hostRoute(host, zone string) string {
 	for _, other := range x.readOnly[zone] {
 		// A host is also the audience of its routes' assertions.
@@ -100,7 +100,8 @@ func (x routeIndex) hostRoute(host, zone string) string {
 	return ""
 }
 
-// firstConflict returns a route with which an editable route conflicts, or "", and what the two share.
+// firstConflict returns a route that conflicts with an editable route, and a description of what they share.
+// It returns empty strings if there is none.
 func (x routeIndex) firstConflict(r *resource.Route) (other, shared string) {
 	for _, u := range r.Upstreams {
 		if name := x.foreignRoute(endpointOf(u), r.Zone); name != "" {

@@ -20,7 +20,8 @@ type groupUse struct {
 	denied      bool
 }
 
-// groupsOf returns the groups of users that a route names. The groups of Services are in no session.
+// groupsOf returns the user groups that a route's rules refer to. It omits the groups of Services, which
+// never appear in sessions.
 func groupsOf(r *resource.Route) (uses []groupUse) {
 	add := func(field string, rules []policy.Item, denied bool) {
 		for i, rule := range rules {
@@ -66,7 +67,7 @@ func (c *change) checkNewGroups(r *resource.Route) (found violations) {
 // user's groups, which makes those groups unknown. And dc=com can match enough groups to overflow a
 // session.
 func hasListSyntax(group string) bool {
-	const tenantSize = 36 // of the UUID in PROVIDER/TENANT/GROUP
+	const tenantSize = 36 // length of the UUID in PROVIDER/TENANT/GROUP
 	padded := func(name string) bool { return strings.Trim(name, " \u00a0'") != name }
 
 	_, name, _ := strings.Cut(group, "/")

@@ -67,7 +67,8 @@ func Openings(before, after *resource.Configuration) (out []Opening) {
 	return out
 }
 
-// followsZone reports whether the controller may have given a route these providers of its zone.
+// followsZone reports whether the Ingress controller may have copied these identity providers to a route from
+// its zone.
 func followsZone(c *resource.Configuration, r *resource.Route, providers []string) bool {
 	omitted := func(provider string) bool { return !r.Takes(provider) }
 	return IsIngressRoute(r) && len(r.Upstreams) > 0 && Editable(c, r) &&
@@ -104,8 +105,8 @@ func mayAdmit(policies *policy.Set, r *resource.Route, provider string) bool {
 	return false
 }
 
-// sampleUsers returns users of a provider: one whom a route's policies do not name, one in all of the groups
-// that they name, and one for each user, address, domain and group that they name.
+// sampleUsers returns representative users of a provider: one that the route's policies do not mention, one
+// in all of the groups that they mention, and one for each user, address, domain and group that they mention.
 func sampleUsers(policies *policy.Set, route, provider string) []identity.Identity {
 	stranger := identity.Identity{Subject: provider + "/anybody", Email: "anybody@example.invalid"}
 	users, member := []identity.Identity{stranger}, stranger

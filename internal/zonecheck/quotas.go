@@ -8,8 +8,8 @@ import (
 
 const defaultMaxRoutes = 100
 
-// These quotas keep one team from exhausting the mesh's limits. A zone gets them once for each 100 of its
-// max_routes, rounded up.
+// These quotas keep one team from exhausting the mesh's limits. They are multiplied by the zone's max_routes
+// divided by 100, rounded up.
 const (
 	quotaBytes      = 2 << 20
 	quotaHosts      = 400

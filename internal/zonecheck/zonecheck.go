@@ -25,8 +25,8 @@ import (
 )
 
 const (
-	maxErrors = 50 // in one refusal
-	maxListed = 10 // names in one message
+	maxErrors = 50 // maximum errors in one refusal
+	maxListed = 10 // maximum names in one message
 )
 
 // Request is a change that a caller who is not an owner wants to make.

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Gaps lists what a configuration leaves out.
+// Gaps lists the parts of a configuration that this version cannot evaluate.
 type Gaps []*Gap
 
 // Affecting returns the gaps that affect one of the hosts.

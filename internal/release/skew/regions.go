@@ -10,8 +10,9 @@ import (
 
 var cedarRegion = lazy.MustCompile(`\bRegion\s*::\s*"([a-z0-9][a-z0-9.-]*)"`)
 
-// Regions returns the sorted regions with which a client compiles stored documents. A zone's editor cannot
-// list the nodes, and gets the regions that the policies name, which the leader has checked.
+// Regions returns the sorted regions that a client needs to compile stored documents. A zone editor cannot
+// list nodes, so if nodes is empty, Regions returns the regions that the policies refer to, which the leader
+// has validated.
 func Regions(nodes []*iapmeshv1.NodeStatus, docs []resource.Document) (regions []string) {
 	for _, n := range nodes {
 		regions = append(regions, n.Node.Region)

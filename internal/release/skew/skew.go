@@ -18,7 +18,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Advice tells the user how to close a gap.
+// Advice tells the user how to resolve a gap.
 const Advice = "Use the iapmesh version that the mesh runs."
 
 // Gap is a part of the stored configuration that this version cannot evaluate.
@@ -26,7 +26,7 @@ type Gap struct {
 	Ref resource.Ref // zero if the configuration does not compile, and no single resource is the cause
 
 	cause error
-	hosts []string // of a route
+	hosts []string // the route's hosts, if the resource is a route
 }
 
 // Name returns the resource, such as "Route/wiki", or "the configuration".

@@ -16,7 +16,7 @@ type jsonSchema struct {
 	Items       *jsonSchema           `json:"items"`
 }
 
-// Chart lists the values of a Helm chart by its values.schema.json.
+// Chart returns the surface of a Helm chart's values, given its values.schema.json.
 func Chart(schema []byte) (Surface, error) {
 	var root jsonSchema
 	if err := json.Unmarshal(schema, &root); err != nil {
@@ -27,7 +27,7 @@ func Chart(schema []byte) (Surface, error) {
 }
 
 func (s Surface) addChartValue(path string, value jsonSchema, definitions map[string]jsonSchema) error {
-	const maxPath = 1000 // only a definition that contains itself gets there
+	const maxPath = 1000 // only a recursive definition reaches this length
 	if ref := value.Ref; ref != "" {
 		var ok bool
 		value, ok = definitions[strings.TrimPrefix(ref, "#/definitions/")]
@@ -35,6 +35,7 @@ func (s Surface) addChartValue(path string, value jsonSchema, definitions map[st
 			return fmt.Errorf("read the schema of the chart: cannot resolve %s", ref)
 		}
 	}
+
 	s.Offers[path] = value.Type
 	for _, choice := range value.Enum {
 		s.Offers[path+" = "+string(choice)] = ""
@@ -44,6 +45,7 @@ func (s Surface) addChartValue(path string, value jsonSchema, definitions map[st
 			return err
 		}
 	}
+
 	if value.Items != nil {
 		return s.addChartValue(path+"[]", *value.Items, definitions)
 	}

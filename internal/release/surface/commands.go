@@ -8,10 +8,11 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Needs returns the arguments of a command, optional ones in brackets, and the flags that it requires.
+// Needs returns a command's arguments, with optional arguments in brackets, and its required flags.
 type Needs func(*cobra.Command) (arguments []string, flags []*pflag.Flag)
 
-// Commands lists all commands with their aliases, arguments and flags, hidden ones too.
+// Commands returns the surface of all commands, including hidden ones, with their aliases, arguments and
+// flags.
 func Commands(root *cobra.Command, needs Needs) Surface {
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd()
@@ -30,6 +31,7 @@ func (s Surface) addCommand(path string, cmd *cobra.Command, needs Needs) {
 			s.Offers[path+" -"+f.Shorthand] = "--" + f.Name
 		}
 	})
+
 	arguments, flags := needs(cmd)
 	for i, argument := range arguments {
 		name := fmt.Sprintf("%s, argument %d", path, i+1)
@@ -41,6 +43,7 @@ func (s Surface) addCommand(path string, cmd *cobra.Command, needs Needs) {
 	for _, f := range flags {
 		s.Requires[path+" --"+f.Name] = path
 	}
+
 	for _, sub := range cmd.Commands() {
 		for _, name := range append([]string{sub.Name()}, sub.Aliases...) {
 			s.addCommand(path+" "+name, sub, needs)
@@ -48,8 +51,8 @@ func (s Surface) addCommand(path string, cmd *cobra.Command, needs Needs) {
 	}
 }
 
-// OfferObjectType adds the names of a type that "iapmesh get" lists. described says whether "iapmesh
-// describe" shows more than the columns of the list.
+// OfferObjectType adds the names of an object type that "iapmesh get" lists. described indicates whether
+// "iapmesh describe" shows more than the list's columns.
 func (s Surface) OfferObjectType(names []string, described bool) {
 	for _, name := range names {
 		s.Offers["iapmesh get "+name] = ""

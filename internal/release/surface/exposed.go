@@ -5,13 +5,13 @@ import (
 	"strings"
 )
 
-// ExposedTypes lists the fields and methods of the types of a module's internal packages that its importable
-// packages expose. Other programs use them without an import, and apidiff compares only their names.
+// ExposedTypes returns the fields and methods of the internal types that a module's importable packages
+// expose. Other programs can use these types without importing them, but apidiff compares only their names.
 func ExposedTypes(module string, importable []*types.Package) Surface {
 	return walkTypes(module, importable).Surface
 }
 
-// walkTypes visits every type of the module that the exported names of the packages lead to.
+// walkTypes visits every type of the module that is reachable from the packages' exported names.
 func walkTypes(module string, importable []*types.Package) typeWalk {
 	w := typeWalk{New(), module, map[*types.TypeName]bool{}}
 	for _, pkg := range importable {
@@ -89,7 +89,7 @@ func (w typeWalk) visitNamed(t *types.Named) {
 	}
 }
 
-// offerType lists a type with its fields and methods.
+// offerType adds a type with its fields and methods to s.
 func (s Surface) offerType(name string, t types.Type) {
 	for _, member := range members(t) {
 		s.Offers[name+"."+member.Name()] = typeText(member.Type())
@@ -130,7 +130,7 @@ func members(t types.Type) (all []types.Object) {
 	return all
 }
 
-// typeText leaves out the names of a function's parameters, which may change.
+// typeText formats a type. It omits a function's parameter names, because renaming them is compatible.
 func typeText(t types.Type) string {
 	if f, ok := t.(*types.Signature); ok {
 		unnamed := func(tuple *types.Tuple) *types.Tuple {

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Fields lists the fields of YAML files as internal/text/strictyaml reads them into these types, by the name
-// of each file. It also lists the names that the fields have in JSON, in which resources are stored.
+// Fields returns the surface of YAML files, given the type that internal/text/strictyaml decodes each named
+// file into. It includes each field's JSON name, because resources are stored as JSON.
 func Fields(files map[string]reflect.Type) Surface {
 	s := New()
 	for name, t := range files {
@@ -17,7 +17,7 @@ func Fields(files map[string]reflect.Type) Surface {
 	return s
 }
 
-// addValue adds a value and all below it. outer are the types that contain it.
+// addValue adds a value and its nested values. outer lists the enclosing types, to stop at recursive types.
 func (s Surface) addValue(path string, t reflect.Type, outer []reflect.Type) {
 	if t.Kind() == reflect.Pointer {
 		t = t.Elem()
@@ -26,10 +26,12 @@ func (s Surface) addValue(path string, t reflect.Type, outer []reflect.Type) {
 		s.Offers[path] = "text: " + t.Name()
 		return
 	}
+
 	s.Offers[path] = t.Kind().String()
 	if slices.Contains(outer, t) {
 		return
 	}
+
 	outer = append(outer, t)
 	switch t.Kind() {
 	case reflect.Slice:

@@ -14,11 +14,11 @@ import (
 	"strings"
 )
 
-// Metrics lists the metrics that the source of a module declares, with their types and labels. It reads the
-// source because a running node shows only the metrics of its roles, and many only after an event.
+// Metrics returns the metrics that a module's source declares, with their types and labels. It parses the
+// source because a running node exposes only the metrics for its roles, and many only after an event.
 //
 // A name or label must be a constant of its package, or a parameter of a function that is called with
-// constants. Anything else is an error, so that no metric is left out in silence.
+// constants. Anything else is an error, so that no metric is silently omitted.
 func Metrics(module fs.FS) (Surface, error) {
 	fset := token.NewFileSet()
 	packages := map[string][]*ast.File{}
@@ -32,6 +32,7 @@ func Metrics(module fs.FS) (Surface, error) {
 		case entry.IsDir() || path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go"):
 			return nil
 		}
+
 		text, err := fs.ReadFile(module, name)
 		if err != nil {
 			return err
@@ -43,6 +44,7 @@ func Metrics(module fs.FS) (Surface, error) {
 	if err != nil {
 		return Surface{}, err
 	}
+
 	s := New()
 	var problems []error
 	for _, files := range packages {
@@ -55,12 +57,12 @@ func Metrics(module fs.FS) (Surface, error) {
 	return s, errors.Join(problems...)
 }
 
-// declaration is the place where a metric gets its name: its options, or a call of NewDesc.
+// declaration is the source location that names a metric, either an options literal or a call to NewDesc.
 type declaration struct {
-	files []*ast.File // of its package
-	stack []ast.Node  // from its file down to it
+	files []*ast.File // all files of the package
+	stack []ast.Node  // the path from the file's root to the declaration
 
-	kind   string     // counter, gauge, …; empty if it cannot be told
+	kind   string     // counter, gauge, etc.; empty if unknown
 	name   []ast.Expr // namespace, subsystem and name; each may be nil
 	labels []ast.Expr // lists or maps; each may be nil
 }
@@ -95,6 +97,7 @@ func declarations(files []*ast.File) (found []declaration) {
 			default:
 				return true
 			}
+
 			d.files, d.stack = files, append(slices.Clone(stack), n)
 			found = append(found, d)
 			return true
@@ -103,7 +106,7 @@ func declarations(files []*ast.File) (found []declaration) {
 	return found
 }
 
-// ofPrometheus returns X for prometheus.X, whatever the file calls that package.
+// ofPrometheus returns X if n is prometheus.X, even if the file imports that package under another name.
 func ofPrometheus(file *ast.File, n ast.Node) string {
 	selector, ok := n.(*ast.SelectorExpr)
 	if !ok {
@@ -135,7 +138,8 @@ func field(literal *ast.CompositeLit, name string) ast.Expr {
 	return nil
 }
 
-// collectedKind is the type of the metrics that the collectors of a file send, if all have the same.
+// collectedKind returns the type of the metrics that a file's collectors emit, or "" unless there is exactly
+// one type.
 func collectedKind(file *ast.File) string {
 	kinds := map[string]bool{}
 	for n := range ast.Preorder(file) {
@@ -149,7 +153,8 @@ func collectedKind(file *ast.File) string {
 	return slices.Collect(maps.Keys(kinds))[0]
 }
 
-// addTo adds the metric, or one for each call of the function that it is in.
+// addTo adds the metric to s. If its name or labels depend on function parameters, addTo adds one metric for
+// each call of that function.
 func (d declaration) addTo(s Surface) error {
 	if d.kind == "" {
 		return errors.New("cannot tell the type of this metric: pass its options directly to the constructor, " +
@@ -181,6 +186,7 @@ func (d declaration) add(s Surface, known scope) error {
 			parts = append(parts, part)
 		}
 	}
+
 	for _, e := range d.labels {
 		names, ok := known.labels(e)
 		if !ok {
@@ -188,6 +194,7 @@ func (d declaration) add(s Surface, known scope) error {
 		}
 		labels = append(labels, names...)
 	}
+
 	slices.Sort(labels)
 	s.Offers[strings.Join(parts, "_")] = d.kind + "{" + strings.Join(labels, ",") + "}"
 	return nil
@@ -216,10 +223,12 @@ func (d declaration) calls() (calls []scope) {
 	if signature == nil {
 		return nil
 	}
+
 	var parameters []*ast.Ident
 	for _, group := range signature.Params.List {
 		parameters = append(parameters, group.Names...)
 	}
+
 	for _, caller := range callers {
 		for n := range ast.Preorder(caller) {
 			if call, ok := n.(*ast.CallExpr); ok && isName(call.Fun, name) {
@@ -255,10 +264,10 @@ func (d declaration) function() (name string, signature *ast.FuncType, callers [
 	return "", nil, nil
 }
 
-// scope has the values of constants and parameters.
+// scope maps the names of constants and parameters to their values.
 type scope map[string]ast.Expr
 
-// without keeps a name from standing for itself.
+// without returns a copy of s without name, which prevents a name from resolving to itself.
 func (s scope) without(name string) scope {
 	rest := maps.Clone(s)
 	delete(rest, name)

@@ -11,7 +11,7 @@ import (
 // Moves describes the released types that have become aliases of types in other packages. That is compatible,
 // but apidiff reports it as a change, and does not compare the members of such types.
 type Moves struct {
-	names   map[string]string // the released name for both the old and the new name, each as PATH.NAME
+	names   map[string]string // maps both old and new names to the released name, as PATH.NAME
 	was, is Surface           // the moved types and their constants, under the released names
 }
 
@@ -55,7 +55,8 @@ var (
 	typeChange = regexp.MustCompile(`^- \.(/[^.]+)\.\S+: changed from (.+) to (.+)$`)
 )
 
-// restore gives the moved types in a text their released names. Unqualified names belong to pkg.
+// restore replaces the names of moved types in text with their released names. Unqualified names belong to
+// pkg.
 func (m Moves) restore(pkg, text string) (restored string, hasMoved bool) {
 	restored = typeName.ReplaceAllStringFunc(text, func(name string) string {
 		released := cmp.Or(m.names[name], m.names[pkg+"."+name])
@@ -85,7 +86,7 @@ func (m Moves) Breaks(module string, findings []string) []string {
 	return breaks
 }
 
-// Rename extends the release's ExportedNames with the names that the members of moved types have now.
+// Rename returns the release's ExportedNames, plus the current names of the members of moved types.
 func (m Moves) Rename(module string, released []string) []string {
 	all := slices.Clone(released)
 	for is, was := range m.names {

@@ -1,9 +1,10 @@
-// Package surface lists what a version of iapmesh offers to the scripts, files and programs of its users, and
-// finds what a later version takes away. Both lists are derived from source or programs, never kept by hand.
-// It compares names and types, not behaviour. The command in compare/ uses it for `make check`.
+// Package surface lists the interfaces that a version of iapmesh offers to users' scripts, files and
+// programs, and detects breaking changes in a later version. The lists are derived from source code or
+// binaries, never maintained by hand. The package compares names and types, not behavior. The command in
+// compare/ uses it for `make check`.
 //
-// That command compiles this package into the released program, too. So it imports only the standard library
-// and cobra.
+// That command also compiles this package into the released program, so the package imports only the standard
+// library and cobra.
 package surface
 
 import (
@@ -11,18 +12,19 @@ import (
 	"slices"
 )
 
-// Surface is one part of what a version offers, such as its commands.
+// Surface is one part of a version's public interface, such as its commands.
 type Surface struct {
-	// Offers has the type of each thing, by a name such as "iapmesh get --watch". The type may be empty.
+	// Offers maps the name of each item, such as "iapmesh get --watch", to its type. The type may be empty.
 	Offers map[string]string
-	// Requires has what users must give, and to what: "iapmesh apply --file" to "iapmesh apply".
+	// Requires maps each required item to the item that requires it, such as "iapmesh apply --file" to "iapmesh
+	// apply".
 	Requires map[string]string
 }
 
 // New returns an empty surface.
 func New() Surface { return Surface{Offers: map[string]string{}, Requires: map[string]string{}} }
 
-// Breaks lists, sorted, what worked with the released version and does not work with the current one.
+// Breaks returns the sorted breaking changes between the released version and the current one.
 func Breaks(released, current Surface) []string {
 	var breaks []string
 	for name, was := range released.Offers {

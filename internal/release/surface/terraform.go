@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// block is a block, an attribute or a nested type in what `terraform providers schema -json` prints. See
+// block is a block, an attribute or a nested type in the output of `terraform providers schema -json`. See
 // https://developer.hashicorp.com/terraform/cli/commands/providers/schema.
 type block struct {
 	Block       *block           `json:"block"`
@@ -28,7 +28,8 @@ type block struct {
 	WriteOnly bool `json:"write_only"`
 }
 
-// Provider lists the resources, data sources and attributes in what `terraform providers schema -json` prints.
+// Provider returns the resources, data sources and attributes in the output of `terraform providers schema
+// -json`.
 func Provider(schema []byte) (Surface, error) {
 	var printed struct {
 		Providers map[string]struct {
@@ -41,6 +42,7 @@ func Provider(schema []byte) (Surface, error) {
 	if err := json.Unmarshal(schema, &printed); err != nil {
 		return Surface{}, fmt.Errorf("read the schema of the provider: %w", err)
 	}
+
 	s := New()
 	for _, p := range printed.Providers {
 		s.addBlock("provider", p.Provider)
@@ -57,7 +59,7 @@ func Provider(schema []byte) (Surface, error) {
 
 func (s Surface) addBlock(path string, b block) {
 	var compact bytes.Buffer
-	_ = json.Compact(&compact, b.Type) // it was parsed before, or is empty
+	_ = json.Compact(&compact, b.Type) // b.Type is either valid JSON or empty
 	kind, content := compact.String()+b.NestingMode, b
 	switch {
 	case b.NestedType != nil:
@@ -69,12 +71,14 @@ func (s Surface) addBlock(path string, b block) {
 			kind, content = nested.NestingMode, nested
 		}
 	}
-	if b.Sensitive { // an output with it fails unless it is sensitive, too
+
+	if b.Sensitive { // an output that uses the value must also be marked sensitive
 		kind += ", sensitive"
 	}
 	if b.WriteOnly {
 		kind += ", write-only"
 	}
+
 	s.Offers[path] = kind
 	if b.Required || b.Optional {
 		s.Offers[path+", as an argument"] = ""
@@ -82,6 +86,7 @@ func (s Surface) addBlock(path string, b block) {
 	if b.Computed {
 		s.Offers[path+", as a result"] = ""
 	}
+
 	for _, children := range []map[string]block{content.Attributes, content.BlockTypes} {
 		for name, child := range children {
 			s.addBlock(path+"."+name, child)
@@ -92,24 +97,27 @@ func (s Surface) addBlock(path string, b block) {
 	}
 }
 
-// These rely on listKeys of the provider.
+// These patterns match the descriptions that the provider's listKeys function generates.
 var (
 	keysFollow = regexp.MustCompile(`(A list of objects|An object) (?:with these keys:\n|without keys\.)`)
 	keyLine    = regexp.MustCompile("(?m)^  - `([a-z0-9_.]+)` \\(([A-Za-z ]+)(, required)?\\)")
 )
 
-// describedKeys reads a dynamic attribute that checks its keys by itself as the nested type that it stands
-// for. Only its description has them. Any other dynamic attribute is a change of type.
+// describedKeys reconstructs the nested type of a dynamic attribute that validates its own keys. The keys
+// appear only in the attribute's description. It returns false for any other dynamic attribute, which is then
+// reported as a type change.
 func describedKeys(description string) (nested block, ok bool) {
 	head := keysFollow.FindStringSubmatch(description)
 	if head == nil {
 		return block{}, false
 	}
+
 	nested = block{NestingMode: "single", Attributes: map[string]block{}}
 	if head[1] == "A list of objects" {
 		nested.NestingMode = "list"
 	}
-	objects := map[string]block{"": nested} // by what the names of their keys begin with
+
+	objects := map[string]block{"": nested} // keyed by the path prefix of the object's keys
 	for _, m := range keyLine.FindAllStringSubmatch(description, -1) {
 		key := block{Required: m[3] != "", Optional: m[3] == ""}
 		if mode := map[string]string{"Object": "single", "List of Object": "list"}[m[2]]; mode != "" {
@@ -118,6 +126,7 @@ func describedKeys(description string) (nested block, ok bool) {
 		} else {
 			key.Type = json.RawMessage(typeInJSON(m[2]))
 		}
+
 		last := strings.LastIndex(m[1], ".") + 1
 		if parent, ok := objects[m[1][:last]]; ok {
 			parent.Attributes[m[1][last:]] = key
@@ -134,7 +143,7 @@ func typeInJSON(name string) string {
 	return fmt.Sprintf("%q", strings.Replace(strings.ToLower(name), "boolean", "bool", 1))
 }
 
-// These rely on the layout of `terraform fmt`.
+// These patterns assume that files are formatted with `terraform fmt`.
 var (
 	moduleBlock = regexp.MustCompile(`(?ms)^(variable|output) "([^"]+)" \{(?:[^\n]*\}$|.*?^\})`)
 	hasDefault  = regexp.MustCompile(`(?m)(^  |" \{ )default +=`)
@@ -146,12 +155,14 @@ func Modules(dir fs.FS) (Surface, error) {
 	if err != nil {
 		return Surface{}, err
 	}
+
 	s := New()
 	for _, file := range files {
 		text, err := fs.ReadFile(dir, file)
 		if err != nil {
 			return Surface{}, err
 		}
+
 		module := "module " + path.Dir(file)
 		s.Offers[module] = ""
 		for _, m := range moduleBlock.FindAllStringSubmatch(string(text), -1) {

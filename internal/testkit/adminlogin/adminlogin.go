@@ -1,5 +1,5 @@
-// Package adminlogin takes the steps of "iapmesh admin login" one at a time against a test mesh, so that tests
-// can put other events between them. It spells the wire format out, and so notices when that changes.
+// Package adminlogin runs the steps of "iapmesh admin login" individually against a test mesh, so that tests
+// can interleave other events. It hard-codes the wire format, so that a change to the format fails the tests.
 package adminlogin
 
 import (
@@ -25,19 +25,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/nodetest"
 )
 
-// Command is the login command that the profiles print when their session has ended.
+// Command is the login command that a profile suggests when its session has ended.
 const Command = "iapmesh admin login " + nodetest.ConsoleHost
 
 // Login is one run of the command, with its own key.
 type Login struct {
 	Browser *dev.Browser
-	At      *nodetest.Region // whose console it uses
+	At      *nodetest.Region // the region whose console is used
 
 	mesh *nodetest.Mesh
 	key  ed25519.PrivateKey
 }
 
-// New begins a login with a new browser.
+// New starts a login with a new browser.
 func New(mesh *nodetest.Mesh, at *nodetest.Region) *Login {
 	return &Login{Browser: mesh.Browser(), At: at, mesh: mesh,
 		key: ed25519.NewKeyFromSeed(derive.Random(ed25519.SeedSize))}
@@ -48,7 +48,7 @@ func (l *Login) URL() string {
 	return l.At.Console("/cli/login?key=" + keyring.AdminID(l.key.Public().(ed25519.PublicKey)))
 }
 
-// Person takes all steps for a user.
+// Person runs the complete login for a user.
 func (l *Login) Person(ctx context.Context, user string) (*profile.Profile, error) {
 	code, err := l.Code(ctx, user)
 	if err != nil {
@@ -78,7 +78,8 @@ func (l *Login) Code(ctx context.Context, user string) (string, error) {
 	return match[1], nil
 }
 
-// Confirm opens an address, signs in, confirms, and returns the last page. An error quotes the refusing page.
+// Confirm opens address, signs in, submits the confirmation form, and returns the final page. If there is no
+// such form, the error includes the page's content.
 func (l *Login) Confirm(ctx context.Context, address, user string) (string, error) {
 	page, err := l.Browser.SignIn(ctx, address, user, l.mesh.Password(user))
 	if err != nil {
@@ -102,9 +103,9 @@ func (l *Login) Confirm(ctx context.Context, address, user string) (string, erro
 	return content(page), nil
 }
 
-// content returns a response's body, without the head of a page.
+// content returns a response's body, skipping everything up to the first <h1>.
 func content(resp *http.Response) string {
-	body, _ := io.ReadAll(resp.Body) // a test fails on the missing text
+	body, _ := io.ReadAll(resp.Body) // on error, the test fails because text is missing
 	before, after, _ := strings.Cut(string(body), "<h1>")
 	return cmp.Or(after, before)
 }

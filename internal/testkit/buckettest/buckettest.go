@@ -1,5 +1,5 @@
-// Package buckettest gives a test S3-compatible object storage on 127.0.0.1, which it can make fail. Under
-// `make e2e-apps` that is a real SeaweedFS. Otherwise it is an imitation in memory, so that the same tests
+// Package buckettest provides S3-compatible object storage on 127.0.0.1 for tests, with fault injection.
+// Under `make e2e-apps` it runs a real SeaweedFS. Otherwise it uses an in-memory fake, so that the same tests
 // run in `make test`.
 package buckettest
 
@@ -12,7 +12,7 @@ import (
 	"testing"
 )
 
-// The bucket that the storage has, and the only credentials that it accepts.
+// The storage's only bucket, and the only credentials that it accepts.
 const (
 	Bucket          = "audit"
 	AccessKeyID     = "test-key"
@@ -22,14 +22,14 @@ const (
 // Storage is object storage with one empty bucket.
 type Storage struct {
 	Endpoint            string // http://127.0.0.1:PORT
-	KeyFile, SecretFile string // they hold the credentials
-	Real                bool   // it is SeaweedFS
+	KeyFile, SecretFile string // files that contain the credentials
+	Real                bool   // true for SeaweedFS, false for the fake
 
 	fails    atomic.Pointer[func(*http.Request) bool]
 	requests atomic.Int64
 }
 
-// Start starts the storage. It ends with the test.
+// Start starts the storage, and stops it when the test ends.
 func Start(t testing.TB) *Storage {
 	t.Helper()
 	s := &Storage{KeyFile: File(t, AccessKeyID), SecretFile: File(t, SecretAccessKey)}
@@ -49,13 +49,13 @@ func Start(t testing.TB) *Storage {
 	return s
 }
 
-// Fail breaks the connection of each request that is selected, from now on.
+// Fail aborts the connection of every later request for which selected returns true.
 func (s *Storage) Fail(selected func(*http.Request) bool) { s.fails.Store(&selected) }
 
-// SetDown begins or ends an outage.
+// SetDown starts or ends a simulated outage.
 func (s *Storage) SetDown(down bool) { s.Fail(func(*http.Request) bool { return down }) }
 
-// Requests counts the requests so far.
+// Requests returns the number of requests received so far.
 func (s *Storage) Requests() int64 { return s.requests.Load() }
 
 // File writes a private file, and returns its path.

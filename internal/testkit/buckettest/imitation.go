@@ -13,11 +13,11 @@ import (
 	"time"
 )
 
-// pageSize is small, so that most listings have several pages. S3 may return fewer keys than were asked for.
+// pageSize is small, so that most listings span several pages. S3 may return fewer keys than requested.
 const pageSize = 20
 
-// imitation answers PutObject, GetObject, DeleteObject and ListObjectsV2 of
-// https://docs.aws.amazon.com/AmazonS3/latest/API/. Of a signature it checks only the id of the key.
+// fakeS3 implements PutObject, GetObject, DeleteObject and ListObjectsV2 from
+// https://docs.aws.amazon.com/AmazonS3/latest/API/. It checks only the access key ID, not the signature.
 type imitation struct {
 	mu      sync.Mutex
 	objects map[string][]byte
@@ -26,6 +26,7 @@ type imitation struct {
 func (m *imitation) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	bucket, key, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
 	body, err := io.ReadAll(r.Body)
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	content, exists := m.objects[key]
@@ -60,12 +61,14 @@ func (m *imitation) list(w http.ResponseWriter, prefix, after string) {
 		Key  string
 		Size int
 	}
+
 	var page struct {
 		XMLName               xml.Name `xml:"ListBucketResult"`
 		IsTruncated           bool
 		NextContinuationToken string `xml:",omitempty"`
 		Contents              []object
 	}
+
 	for _, key := range slices.Sorted(maps.Keys(m.objects)) {
 		if key <= after || !strings.HasPrefix(key, prefix) {
 			continue

@@ -15,18 +15,19 @@ import (
 	"time"
 )
 
-// startSeaweedFS starts the program, makes the bucket, and returns a proxy to its S3 port. Without the flags,
-// it would listen on the machine's public address.
+// startSeaweedFS starts SeaweedFS, creates the bucket, and returns a reverse proxy to its S3 port. Its flags
+// keep SeaweedFS from listening on the machine's public address.
 func startSeaweedFS(t testing.TB, weed string) http.Handler {
 	t.Helper()
 	if _, err := os.Stat(weed); err != nil {
 		t.Skipf("conda-forge's seaweedfs is missing: %v", err)
 	}
-	dir, err := os.MkdirTemp("", "weed") // the path of a socket must be short
+	dir, err := os.MkdirTemp("", "weed") // Unix socket paths must be short
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
+
 	identities := File(t, fmt.Sprintf(`{"identities": [{"name": "test", "actions": ["Read", "Write", "List"],
 		"credentials": [{"accessKey": %q, "secretKey": %q}]}]}`, AccessKeyID, SecretAccessKey))
 	args := []string{
@@ -35,15 +36,17 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 		"-filer", "-filer.localSocket=" + dir + "/filer.sock", "-s3", "-s3.config=" + identities,
 		"-s3.localSocket=" + dir + "/s3.sock", "-s3.port.iceberg=0",
 	}
+
 	addresses := map[string]string{}
 	for _, flag := range []string{"master.port", "master.port.grpc", "volume.port", "volume.port.grpc",
 		"filer.port", "filer.port.grpc", "s3.port", "s3.port.grpc"} {
 		port := reservePort(t)
 		args, addresses[flag] = append(args, fmt.Sprintf("-%s=%d", flag, port)), fmt.Sprint("127.0.0.1:", port)
-		if server, ok := strings.CutSuffix(flag, ".port.grpc"); ok { // no flag moves this socket
+		if server, ok := strings.CutSuffix(flag, ".port.grpc"); ok { // this socket's path is fixed
 			t.Cleanup(func() { os.Remove(fmt.Sprintf("/tmp/seaweedfs-%s-grpc-%d.sock", server, port)) })
 		}
 	}
+
 	output, err := os.Create(filepath.Join(dir, "output"))
 	if err != nil {
 		t.Fatal(err)
@@ -59,7 +62,8 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 		cmd.Process.Kill()
 		cmd.Wait()
 	})
-	// The filer makes the bucket with the first file in it.
+
+	// Writing the first file through the filer creates the bucket.
 	probe := "http://" + addresses["filer.port"] + "/buckets/" + Bucket + "/probe"
 	for _, step := range []struct {
 		method, url string
@@ -74,13 +78,14 @@ func startSeaweedFS(t testing.TB, weed string) http.Handler {
 			t.Fatalf("SeaweedFS does not start: %v\n%s", err, text)
 		}
 	}
+
 	return &httputil.ReverseProxy{ErrorLog: log.New(io.Discard, "", 0), Rewrite: func(r *httputil.ProxyRequest) {
-		r.Out.URL.Scheme, r.Out.URL.Host = "http", addresses["s3.port"] // the header Host stays: it is signed
+		r.Out.URL.Scheme, r.Out.URL.Host = "http", addresses["s3.port"] // keep the signed Host header
 	}}
 }
 
-// reservePort binds a port until the test ends, and does not listen. Linux then gives it to nobody who asks
-// for a free one, but lets a server listen on it.
+// reservePort binds a port without listening on it, until the test ends. Linux then does not assign it as a
+// free port, but still lets a server listen on it.
 func reservePort(t testing.TB) int {
 	t.Helper()
 	fd, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
@@ -100,7 +105,7 @@ func reservePort(t testing.TB) int {
 	return bound.(*syscall.SockaddrInet4).Port
 }
 
-// await repeats a request until its response has a status.
+// await repeats a request until the response has the given status.
 func await(method, url string, status int) error {
 	client := &http.Client{Timeout: time.Minute, Transport: &http.Transport{DisableKeepAlives: true}}
 	tick := time.NewTicker(100 * time.Millisecond)

@@ -1,5 +1,5 @@
-// Package cedartest lets tests walk over the Cedar schema of the mesh, so that a new attribute cannot be
-// forgotten.
+// Package cedartest lets tests iterate over the mesh's Cedar schema, so that they cannot miss a new
+// attribute.
 package cedartest
 
 import (
@@ -23,6 +23,7 @@ func Attributes(t *testing.T) (all []string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var walk func(string, resolved.IsType)
 	walk = func(path string, is resolved.IsType) {
 		all = append(all, path)
@@ -41,6 +42,7 @@ func Attributes(t *testing.T) (all []string) {
 			walk(path+"."+string(name), attribute.Type)
 		}
 	}
+
 	for _, action := range s.Actions {
 		if to := action.AppliesTo; to != nil {
 			all = append(all, "action")
@@ -53,6 +55,7 @@ func Attributes(t *testing.T) (all []string) {
 			}
 		}
 	}
+
 	slices.Sort(all)
 	return slices.Compact(all)
 }

@@ -1,4 +1,4 @@
-// Package certtest makes certificates with chosen dates.
+// Package certtest generates test certificates with a given validity period.
 package certtest
 
 import (
@@ -22,7 +22,7 @@ type Certificate struct {
 	PEM, KeyPEM string
 }
 
-// New makes a certificate that was issued age ago, and expires after left. Either may be negative.
+// New returns a certificate that has been valid for age, and remains valid for left. Either may be negative.
 func New(name string, age, left time.Duration) Certificate {
 	key := must.Get(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	now := time.Now()

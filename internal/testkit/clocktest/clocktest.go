@@ -1,5 +1,5 @@
-// Package clocktest makes the readings of a wall clock that has jumped, for tests. Time.Add cannot: it also
-// moves the monotonic part, so that the time seems to have passed.
+// Package clocktest simulates wall clock jumps in tests. Time.Add cannot do this, because it also moves the
+// monotonic reading, so the time appears to have elapsed.
 package clocktest
 
 import (
@@ -8,13 +8,14 @@ import (
 	"unsafe"
 )
 
-// Jump moves only the wall clock of a reading of time.Now, as a time server does, or a machine that sleeps.
-// The result must be before the year 2157.
+// Jump moves only the wall clock reading of a time.Now result, as an NTP step or a system suspend would. The
+// result must be before the year 2157.
 func Jump(t time.Time, d time.Duration) time.Time {
 	if d == 0 {
 		return t
 	}
-	// The first two fields of time.Time. The second one is the monotonic part, if there is one.
+	// fields mirrors the first two fields of time.Time. The second holds the monotonic reading, if there is
+	// one.
 	type fields struct {
 		_         uint64
 		monotonic int64
@@ -27,21 +28,21 @@ func Jump(t time.Time, d time.Duration) time.Time {
 	return moved
 }
 
-// Clock stands still unless a test moves it.
+// Clock is a fake clock that only advances when a test moves it.
 type Clock struct {
 	start       time.Time
 	ran, jumped atomic.Int64
 }
 
-// New makes a Clock that shows the present time. It does not work under testing/synctest.
+// New returns a Clock set to the current time. It does not work under testing/synctest.
 func New() *Clock { return &Clock{start: time.Now()} }
 
-// Now reads the clock.
+// Now returns the clock's current time.
 func (c *Clock) Now() time.Time {
 	return Jump(c.start.Add(time.Duration(c.ran.Load())), time.Duration(c.jumped.Load()))
 }
 
-// Run lets time pass while the machine runs.
+// Run advances both the wall clock and the monotonic clock by d.
 func (c *Clock) Run(d time.Duration) { c.ran.Add(int64(d)) }
 
 // Jump moves only the wall clock.

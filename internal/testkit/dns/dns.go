@@ -1,4 +1,5 @@
-// Package dns is a name server for tests. It gives all names the same addresses, which the test can change.
+// Package dns is a DNS server for tests. It resolves every name to the same addresses, which the test can
+// change.
 package dns
 
 import (
@@ -12,15 +13,15 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Server answers over UDP on loopback.
+// Server is a DNS server that listens on a loopback UDP port.
 type Server struct {
 	conn      net.PacketConn
-	addresses atomic.Pointer[[]netip.Addr] // nil: it fails
+	addresses atomic.Pointer[[]netip.Addr] // if nil, queries fail with SERVFAIL
 	failing   atomic.Pointer[string]       // see FailName
 	asked     atomic.Int64
 }
 
-// Listen makes a Server that fails until Set is called. Run answers.
+// Listen returns a Server that responds with SERVFAIL until Set is called. Call Run to serve queries.
 func Listen(ctx context.Context) (*Server, error) {
 	c, err := (&net.ListenConfig{}).ListenPacket(ctx, "udp", "127.0.0.1:0")
 	if err != nil {
@@ -29,7 +30,7 @@ func Listen(ctx context.Context) (*Server, error) {
 	return &Server{conn: c}, nil
 }
 
-// Set sets the addresses of all names; none: there are no such names.
+// Set sets the addresses for all names. Without any addresses, the server responds with NXDOMAIN.
 func (s *Server) Set(addresses ...string) {
 	all := make([]netip.Addr, len(addresses))
 	for i, a := range addresses {
@@ -38,26 +39,27 @@ func (s *Server) Set(addresses ...string) {
 	s.addresses.Store(&all)
 }
 
-// Fail has the server answer that it failed.
+// Fail makes the server respond to all queries with SERVFAIL.
 func (s *Server) Fail() { s.addresses.Store(nil) }
 
-// FailName has the server answer SERVFAIL for one name, such as "app.example.com.", until the next call.
+// FailName makes the server respond with SERVFAIL for one name, such as "app.example.com.". Each call
+// replaces the previous name.
 func (s *Server) FailName(name string) { s.failing.Store(&name) }
 
-// Asked is how many questions have come.
+// Asked returns the number of queries received.
 func (s *Server) Asked() int64 { return s.asked.Load() }
 
-// Resolver asks only this server.
+// Resolver returns a resolver that queries only this server.
 func (s *Server) Resolver() *net.Resolver {
 	return &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "udp", s.conn.LocalAddr().String())
 	}}
 }
 
-// Close ends Run.
+// Close stops the server and causes Run to return.
 func (s *Server) Close() error { return s.conn.Close() }
 
-// Run answers until Close is called.
+// Run serves queries until Close is called.
 func (s *Server) Run() {
 	for buf := make([]byte, 1500); ; {
 		n, from, err := s.conn.ReadFrom(buf)
@@ -71,7 +73,7 @@ func (s *Server) Run() {
 		s.asked.Add(1)
 		s.answer(&m)
 		if out, err := m.Pack(); err == nil {
-			_, _ = s.conn.WriteTo(out, from) // who gets no answer asks again
+			_, _ = s.conn.WriteTo(out, from) // the client retries if this fails
 		}
 	}
 }
@@ -79,6 +81,7 @@ func (s *Server) Run() {
 func (s *Server) answer(m *dnsmessage.Message) {
 	q := m.Questions[0]
 	m.Response, m.RecursionAvailable, m.Additionals = true, true, nil
+
 	addresses, failing := s.addresses.Load(), s.failing.Load()
 	switch {
 	case addresses == nil, failing != nil && *failing == q.Name.String():
@@ -88,6 +91,7 @@ func (s *Server) answer(m *dnsmessage.Message) {
 		m.RCode = dnsmessage.RCodeNameError
 		return
 	}
+
 	for _, a := range *addresses {
 		head := dnsmessage.ResourceHeader{Name: q.Name, Class: q.Class, TTL: 1}
 		switch {

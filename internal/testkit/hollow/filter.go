@@ -13,26 +13,26 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Numbers of fields in the messages of MeshService.Follow.
+// Protobuf field numbers in the messages of MeshService.Follow.
 const (
-	changeField  = 1 // of FollowResponse
-	entriesField = 3 // of Change
-	keyField     = 1 // of Entry
+	changeField  = 1 // in FollowResponse
+	entriesField = 3 // in Change
+	keyField     = 1 // in Entry
 )
 
-// filter is the gRPC codec of a node's stream of changes. It drops the records that the node does not need
-// before they are decoded, and counts what has arrived.
+// filter is the gRPC codec for a node's change stream. It drops the records that the node does not need
+// before decoding them, and counts the traffic received.
 type filter struct {
-	bytes   atomic.Int64 // of changes, with the records that were dropped
+	bytes   atomic.Int64 // total size of changes, including dropped records
 	commits atomic.Int64
-	resets  atomic.Int64 // whole states
-	all     bool         // it drops nothing
+	resets  atomic.Int64 // number of full states received
+	all     bool         // keep all records
 
 	mu    sync.Mutex
 	paths map[string]bool // guarded by mu
 }
 
-// keep lets a record pass from now on. Those of the mesh itself and of its CAs always do.
+// keep adds a record to the set that passes the filter. The mesh record and the CA records always pass.
 func (f *filter) keep(path string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -60,11 +60,13 @@ func (f *filter) Unmarshal(data mem.BufferSlice, v any) error {
 	if number != changeField {
 		return proto.Unmarshal(raw, response)
 	}
+
 	thin := protowire.AppendTag(nil, changeField, protowire.BytesType)
 	thin = protowire.AppendBytes(thin, f.thin(change))
 	if err := proto.Unmarshal(append(thin, rest...), response); err != nil {
 		return err
 	}
+
 	f.bytes.Add(int64(len(raw)))
 	if c := response.GetChange(); !c.GetReset_() {
 		f.commits.Add(1)
@@ -97,7 +99,7 @@ func (f *filter) keeps(key []byte) bool {
 	return f.all || f.paths[string(key)] || bytes.HasPrefix(key, []byte(state.PrefixAuthority))
 }
 
-// needed is thin for entries that are decoded already.
+// needed is like thin, for entries that are already decoded.
 func (f *filter) needed(entries []*iapmeshv1.Entry) (out []*iapmeshv1.Entry) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -109,8 +111,9 @@ func (f *filter) needed(entries []*iapmeshv1.Entry) (out []*iapmeshv1.Entry) {
 	return out
 }
 
-// nextField splits the first field off a message. value is nil unless the field has a length. A message that
-// is malformed counts as one field with the number 0, so that the decoder gets it and reports it.
+// nextField splits the first field off an encoded message. value is nil unless the field is length-delimited.
+// A malformed message is treated as a single field with number 0, so that it reaches the decoder, which
+// reports the error.
 func nextField(message []byte) (number protowire.Number, value, rest []byte) {
 	number, kind, tag := protowire.ConsumeTag(message)
 	if tag < 0 {

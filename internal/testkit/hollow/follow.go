@@ -12,10 +12,10 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// pingsSpared is of how many pings a node sends one, unless the pool says otherwise: see Pool.PingAlways.
+// pingRatio makes a node send only every third ping, unless Pool.PingAlways is enabled.
 const pingsSpared = 3
 
-// follower is the client by which a node follows. It decodes through the node's filter.
+// follower is a MeshServiceClient that decodes the Follow stream with the node's filter.
 type follower struct {
 	iapmeshv1.MeshServiceClient
 	*node
@@ -33,14 +33,14 @@ func (f follower) Follow(
 		nil
 }
 
-// following is one stream of changes.
+// followStream is a node's stream of changes.
 type following struct {
 	iapmeshv1.MeshService_FollowClient
-	headStart  *iapmeshv1.Change // a whole state that Recv has yet to return; nil: none
+	headStart  *iapmeshv1.Change // a shared full state for Recv to return first, or nil
 	pingAlways *atomic.Bool
 }
 
-// Send asks for the changes after the head start, and leaves pings out.
+// Send requests only the changes after headStart, and drops most pings.
 func (f *following) Send(req *iapmeshv1.FollowRequest) error {
 	if start := req.GetStart(); start != nil && f.headStart != nil {
 		start.After, start.Scope = f.headStart.Revision, f.headStart.Scope
@@ -51,7 +51,7 @@ func (f *following) Send(req *iapmeshv1.FollowRequest) error {
 	return f.MeshService_FollowClient.Send(req)
 }
 
-// Recv returns the head start first.
+// Recv returns headStart first, if it is set, and then the stream's messages.
 func (f *following) Recv() (*iapmeshv1.FollowResponse, error) {
 	whole := f.headStart
 	if whole == nil {
@@ -61,8 +61,8 @@ func (f *following) Recv() (*iapmeshv1.FollowResponse, error) {
 	return &iapmeshv1.FollowResponse{Message: &iapmeshv1.FollowResponse_Change{Change: whole}}, nil
 }
 
-// shareState has the first of a region's nodes fetch the whole state for all of them. If each did so itself,
-// 5,000 nodes would send 20 GB through two cores.
+// shareState fetches the full state through a region's first node, and shares it with all nodes in the
+// region. If each node fetched its own copy, 5,000 nodes would push 20 GB through two cores.
 func shareState(ctx context.Context, region []*run) error {
 	whole, err := region[0].fetchState(ctx)
 	if err != nil {
@@ -82,12 +82,14 @@ func (p *parts) fetchState(ctx context.Context) (*iapmeshv1.Change, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	stream, err := client.Follow(ctx)
 	if err != nil {
 		return nil, fault.FromStatus(err)
 	}
 	start := &iapmeshv1.FollowRequest_Start{Start: &iapmeshv1.FollowStart{MeshId: p.id.MeshID}}
-	_ = stream.Send(&iapmeshv1.FollowRequest{Message: start}) // if it fails, Recv says why
+	_ = stream.Send(&iapmeshv1.FollowRequest{Message: start}) // if this fails, Recv returns the error
+
 	var entries []*iapmeshv1.Entry
 	for {
 		m, err := stream.Recv()

@@ -7,14 +7,15 @@ import (
 	"sync/atomic"
 )
 
-const maxHandshakes = 16 // of a pool, at the same time
+const maxHandshakes = 16 // concurrent handshakes per pool
 
-// handshakes has an element for each TLS handshake that a pool is making. Real nodes compute theirs on their
-// own machines. If thousands in one process began at once, each would time out before it had its share of the
-// cores, and begin again.
+// handshakes is a semaphore that limits a pool's concurrent TLS handshakes. Real nodes do this work on their
+// own machines. If thousands of nodes in one process started at once, each would time out waiting for CPU
+// time, and retry.
 type handshakes chan struct{}
 
-// dial connects when it is the caller's turn, which lasts until the caller's half of the handshake is done.
+// dial waits for a semaphore slot and then connects. The slot is held until the client's side of the
+// handshake is done.
 func (h handshakes) dial(ctx context.Context, dialer *net.Dialer, network, address string) (net.Conn, error) {
 	select {
 	case h <- struct{}{}:
@@ -29,14 +30,15 @@ func (h handshakes) dial(ctx context.Context, dialer *net.Dialer, network, addre
 	return &shaking{Conn: conn, done: sync.OnceFunc(func() { <-h })}, nil
 }
 
-// shaking is a connection that has a turn at first.
+// handshakeConn is a connection that holds a semaphore slot during its handshake.
 type shaking struct {
 	net.Conn
 	done   func()
 	writes atomic.Int64
 }
 
-// Write ends the turn at the second call: a client of TLS 1.3 writes its hello, and then all the rest.
+// Write releases the slot on the second call, because a TLS 1.3 client writes its ClientHello and then the
+// rest of its handshake.
 func (s *shaking) Write(p []byte) (int, error) {
 	if s.writes.Add(1) == 2 {
 		s.done()
@@ -44,7 +46,7 @@ func (s *shaking) Write(p []byte) (int, error) {
 	return s.Conn.Write(p)
 }
 
-// Close ends the turn, too.
+// Close releases the slot and closes the connection.
 func (s *shaking) Close() error {
 	s.done()
 	return s.Conn.Close()

@@ -1,12 +1,12 @@
-// Package hollow runs thousands of proxies in one process, to measure what a large mesh costs its control
-// nodes and aggregators: see docs/decisions/0082.
+// Package hollow runs thousands of simulated proxies in one process, to measure the load that a large mesh
+// puts on its control nodes and aggregators. See docs/decisions/0082.
 //
-// A hollow node has its own keys, address and connections. It joins, follows, reports, rotates its session
-// key and ships its audit log with the code of a real node, so those at the other end cannot tell it from an
-// idle proxy. It gets each change, but decodes only a few records, so its view does not grow with the mesh.
-// It serves no users, listens only for sites (Pool.HoldSpares), and takes no part in gossip.
+// A hollow node has its own keys, address and connections. It uses a real node's code to join, follow,
+// report, rotate its session key and ship its audit log, so its peers cannot distinguish it from an idle
+// proxy. It receives every change but decodes only a few records, so its view does not grow with the mesh. It
+// serves no users, listens only for sites (Pool.HoldSpares), and does not gossip.
 //
-// It leaves to others: the real nodes, and a directory in memory for the few files of each node.
+// The caller provides the real nodes, and an in-memory directory for each hollow node's few files.
 package hollow
 
 import (
@@ -33,13 +33,13 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Spec says who a node is.
+// Spec describes a hollow node.
 type Spec struct {
 	Name, Region string
-	Address      netip.Addr // of this machine; the node's connections come from there
+	Address      netip.Addr // the local source address for the node's connections
 	Key          string     // the provisioning key
-	DialOut      bool       // it is a site
-	WholeView    bool       // it decodes all records: see site.go
+	DialOut      bool       // the node is a site (a proxy with dial_out)
+	WholeView    bool       // the node decodes all records; see site.go
 }
 
 // node is one hollow node that has joined.
@@ -52,17 +52,17 @@ type node struct {
 	logger    *slog.Logger
 
 	mesh       Mesh
-	handshakes handshakes   // of the pool
-	questions  handshakes   // the same, for dialToAsk
+	handshakes handshakes   // shared by the pool
+	questions  handshakes   // a separate semaphore for dialToAsk
 	mayAsk     *atomic.Bool // see Pool.LetAsk
 	pingAlways *atomic.Bool // see Pool.PingAlways
 	asks       atomic.Int64 // calls of dialToAsk
 
-	headStart atomic.Pointer[iapmeshv1.Change] // see shareState; nil: none
+	headStart atomic.Pointer[iapmeshv1.Change] // set by shareState; may be nil
 }
 
-// join also confirms the join. So a mesh can grow while no hollow node follows it: else each join would
-// cost as much as there are nodes.
+// join enrolls the node and confirms the join without starting it. This lets the mesh grow while no hollow
+// node is following. Otherwise, the cost of each join would be proportional to the number of nodes.
 func (n *node) join(ctx context.Context, s Spec) error {
 	n.dialsOut, n.filter.all = s.DialOut, s.WholeView
 	secret, err := keyring.ParseSecret(s.Key)
@@ -74,6 +74,7 @@ func (n *node) join(ctx context.Context, s Spec) error {
 	if err != nil {
 		return err
 	}
+
 	member, err := n.id.Member()
 	if err != nil {
 		return err
@@ -91,6 +92,7 @@ func (n *node) join(ctx context.Context, s Spec) error {
 	if err != nil {
 		return err
 	}
+
 	contact := identity.Contact{Certificate: e.Certificate.Leaf.Raw, Bundle: e.Certificate.Certificate[1:]}
 	for _, c := range e.ControlNodes {
 		n.filter.keep(state.NodePath(c.NodeId))
@@ -100,6 +102,7 @@ func (n *node) join(ctx context.Context, s Spec) error {
 	if err := n.id.Enroll(e.NodeID, e.MeshID, e.TrustDomain, e.Revision, contact); err != nil {
 		return err
 	}
+
 	n.filter.keep(state.NodePath(e.NodeID))
 	n.filter.keep(state.NodePath(n.mesh.Aggregator))
 	n.filter.keep(state.SigningKeyPath(session.KIDOf(n.id.SessionKey().Public().(ed25519.PublicKey))))
@@ -117,7 +120,7 @@ func (n *node) confirm(ctx context.Context) error {
 	return err
 }
 
-// leave is `iapmesh leave`.
+// leave is the equivalent of `iapmesh leave`.
 func (n *node) leave(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
@@ -127,8 +130,8 @@ func (n *node) leave(ctx context.Context) error {
 	return nil
 }
 
-// dial connects from the node's own address: control nodes limit what comes from one address, and each
-// address has its own range of ports.
+// dial connects from the node's own address, because control nodes apply per-address limits, and each address
+// has its own range of ephemeral ports.
 func (n *node) dial(ctx context.Context, network, address string) (net.Conn, error) {
 	return n.handshakes.dial(ctx, n.netDialer(), network, address)
 }
@@ -137,8 +140,9 @@ func (n *node) netDialer() *net.Dialer {
 	return &net.Dialer{LocalAddr: &net.TCPAddr{IP: n.address.AsSlice()}}
 }
 
-// dialToAsk connects to ask a control node whether this node was removed, or the mesh was restored. A
-// pool asks one question at a time: more would keep its nodes from the answers that end their questions.
+// dialToAsk connects to a control node to check whether this node was removed or the mesh was restored. A
+// pool runs one check at a time, because more would delay the leader responses that make the checks
+// unnecessary.
 func (n *node) dialToAsk(ctx context.Context, network, address string) (net.Conn, error) {
 	n.asks.Add(1)
 	if !n.mayAsk.Load() || len(n.questions) > 0 {

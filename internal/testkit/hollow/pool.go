@@ -22,20 +22,20 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// FilesPerNode is how many files and connections a node has open at most: five files, a connection to the
-// aggregator and to each of three control nodes, and three more while it asks them for its status.
+// FilesPerNode is the maximum number of file descriptors that a node uses: five files, one connection to the
+// aggregator, one to each of three control nodes, and three more while it checks its status with them.
 const FilesPerNode = 12
 
-// atOnce is how many nodes of a pool join or start at the same time.
+// parallelism is the number of nodes in a pool that join or start concurrently.
 const atOnce = 4
 
-// Mesh says where the real nodes are.
+// Mesh identifies the real nodes that hollow nodes connect to.
 type Mesh struct {
 	ControlNodes []string // addresses
-	Aggregator   string   // the id of the only one
+	Aggregator   string   // the ID of the mesh's only aggregator
 }
 
-// Pool holds the hollow nodes of one process. Stop must be called for those that run.
+// Pool holds the hollow nodes of one process. Call Stop to shut down the running nodes.
 type Pool struct {
 	dir        string
 	logger     *slog.Logger
@@ -49,24 +49,24 @@ type Pool struct {
 	runs  map[string]*run  // by name; guarded by mu
 }
 
-// NewPool makes a pool without nodes. Each node gets a folder in dir.
+// NewPool returns an empty pool. Each node gets a subdirectory of dir.
 func NewPool(dir string, logger *slog.Logger) *Pool {
 	return &Pool{dir: dir, logger: logger, handshakes: make(handshakes, maxHandshakes),
 		questions: make(handshakes, 1), nodes: map[string]*node{}, runs: map[string]*run{}}
 }
 
-// run is a node that was started, and not stopped.
+// run is a node that has been started and not yet stopped.
 type run struct {
 	*parts
 	stop  context.CancelFunc
 	ended chan struct{}
-	err   error                        // after ended
+	err   error                        // valid after ended is closed
 	site  atomic.Pointer[reverse.Site] // see KeepSpares
 
-	released bool // by Follow; guarded by the pool's mu
+	released bool // set by Follow; guarded by Pool.mu
 }
 
-// Join makes new nodes, which do not run yet.
+// Join creates nodes and enrolls them in the mesh, without starting them.
 func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	return each(ctx, specs, func(ctx context.Context, s Spec) error {
 		n := &node{directory: seal.Directory{Path: filepath.Join(p.dir, s.Name)}, address: s.Address,
@@ -82,9 +82,10 @@ func (p *Pool) Join(ctx context.Context, mesh Mesh, specs []Spec) error {
 	})
 }
 
-// Start runs all nodes that do not run. It returns once the leader has answered each. They do not follow until
-// Follow: the leader notes in commits that they are back, and all that follow would get each of these.
-// meshSize is the number of nodes in all pools, which a real node would take from its view.
+// Start starts all stopped nodes, and returns once the leader has responded to each. The nodes do not follow
+// the state until Follow is called, because the leader commits each node's return, and every follower would
+// receive all of these commits. meshSize is the number of nodes in all pools, which a real node would read
+// from its view.
 func (p *Pool) Start(ctx context.Context, meshSize int) error {
 	p.mu.Lock()
 	stopped := slices.DeleteFunc(slices.Collect(maps.Values(p.nodes)),
@@ -110,7 +111,8 @@ func (p *Pool) start(ctx context.Context, n *node, meshSize int) error {
 	return r.await(ctx, func(s Status) bool { return !s.Answered.IsZero() })
 }
 
-// Follow lets the nodes follow that were started since its last call. It returns once each has the state.
+// Follow lets the nodes started since the last call follow the state. It returns once each node has the
+// state.
 func (p *Pool) Follow(ctx context.Context) error {
 	p.mu.Lock()
 	waiting := map[string][]*run{} // by region
@@ -121,9 +123,10 @@ func (p *Pool) Follow(ctx context.Context) error {
 		}
 	}
 	p.mu.Unlock()
+
 	for _, region := range waiting {
 		awaitRest(ctx)
-		if len(region) > 1 { // a node that comes alone costs what a real one does
+		if len(region) > 1 { // a single node fetches the state itself, like a real node
 			if err := shareState(ctx, region); err != nil {
 				return err
 			}
@@ -158,16 +161,18 @@ func (r *run) await(ctx context.Context, holds func(Status) bool) error {
 	return fmt.Errorf("start %s: %w", r.id.Name, ctx.Err())
 }
 
-// LetAsk says whether nodes that lack a recent answer ask each control node if they were removed, or the
-// mesh was restored, as real nodes do. Each question is a TLS handshake. At first they only count these: a
-// hollow node also lacks answers while it waits for a core, and then the handshakes make all wait longer.
+// LetAsk sets whether nodes without a recent response from the leader ask each control node if they were
+// removed or the mesh was restored, as real nodes do. Each check costs a TLS handshake. By default, nodes
+// only count these checks, because a hollow node also misses responses while waiting for CPU time, and the
+// handshakes would then slow all nodes further.
 func (p *Pool) LetAsk(may bool) { p.mayAsk.Store(may) }
 
-// PingAlways says whether nodes ask for the age of their view each second, as real nodes do. At first they ask
-// each third second: pings are most of what an idle mesh costs, and would leave no core for what is measured.
+// PingAlways sets whether nodes ping every second to learn the age of their view, as real nodes do. By
+// default they ping every three seconds, because pings dominate the cost of an idle mesh and would leave no
+// CPU time for the workload being measured.
 func (p *Pool) PingAlways(always bool) { p.pingAlways.Store(always) }
 
-// Stop ends all nodes. They stay members of the mesh.
+// Stop stops all nodes. They remain members of the mesh.
 func (p *Pool) Stop() {
 	p.mu.Lock()
 	runs := slices.Collect(maps.Values(p.runs))
@@ -181,7 +186,7 @@ func (p *Pool) Stop() {
 	}
 }
 
-// Leave stops a node if it runs, and removes it from the mesh.
+// Leave stops a node if it is running, and removes it from the mesh.
 func (p *Pool) Leave(ctx context.Context, name string) error {
 	n, err := p.drop(name)
 	if err != nil {
@@ -190,7 +195,7 @@ func (p *Pool) Leave(ctx context.Context, name string) error {
 	return n.leave(ctx)
 }
 
-// Forget stops a node if it runs, and does not tell the mesh.
+// Forget stops a node if it is running, and drops it from the pool without notifying the mesh.
 func (p *Pool) Forget(name string) error {
 	_, err := p.drop(name)
 	return err
@@ -212,24 +217,24 @@ func (p *Pool) drop(name string) (*node, error) {
 	return n, nil
 }
 
-// Status is what a node that was started knows.
+// Status is the current state of a started node.
 type Status struct {
 	Name       string
-	Ended      string            // why it has ended by itself; empty while it runs
-	Revision   revision.Revision // of its view
-	Leader     string            // the id that the control node which it follows has named
-	Answered   time.Time         // when a leader last answered its report
-	SessionKey string            // the id of the one that signs
-	BoundKey   string            // the id of its provisioning key
-	Issuer     string            // the key id of the CA that has issued its certificate
-	Shipped    bool              // the aggregator has acknowledged its whole audit log
-	Bytes      int64             // of all changes that it has received, without the framing of gRPC and TLS
-	Messages   int64             // changes that it has received; one can replace several empty commits
-	Asks       int64             // connections that it has wanted for questions: see LetAsk
-	Resets     int64             // how often it has received the whole state
+	Ended      string            // why the node exited on its own; empty while it runs
+	Revision   revision.Revision // revision of the node's view
+	Leader     string            // leader ID reported by the control node being followed
+	Answered   time.Time         // when a leader last responded to the node's report
+	SessionKey string            // ID of the active session key
+	BoundKey   string            // ID of the node's provisioning key
+	Issuer     string            // key ID of the CA that issued the node's certificate
+	Shipped    bool              // the aggregator has acknowledged the entire audit log
+	Bytes      int64             // size of all changes received, excluding gRPC and TLS framing
+	Messages   int64             // changes received; one may replace several empty commits
+	Asks       int64             // attempted dials for status checks; see LetAsk
+	Resets     int64             // number of full states received
 }
 
-// Statuses has one for each node that was started, in no order.
+// Statuses returns the status of each started node, in no particular order.
 func (p *Pool) Statuses() []Status {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -246,6 +251,7 @@ func (r *run) status() Status {
 		Shipped: end.Size > 0 && end.Stored == end.Size, Bytes: r.filter.bytes.Load(),
 		Asks: r.asks.Load(), Messages: r.filter.commits.Load(), Resets: r.filter.resets.Load(),
 		Issuer: string(r.cert.Certificate().Leaf.AuthorityKeyId)}
+
 	s.Leader, _ = r.replica.Leader()
 	if view := r.Snapshot(); view != nil {
 		if own := view.Nodes[r.id.NodeID]; own != nil {
@@ -257,6 +263,7 @@ func (r *run) status() Status {
 			}
 		}
 	}
+
 	select {
 	case <-r.ended:
 		s.Ended = errors.Join(errors.New("it has ended"), r.err).Error()

@@ -10,11 +10,11 @@ import (
 const (
 	nap        = 5 * time.Millisecond
 	overslept  = 50 * time.Millisecond
-	restWithin = 10 * time.Second // other programs may keep the cores busy for ever
+	restWithin = 10 * time.Second // other processes may keep the CPU busy indefinitely
 )
 
-// awaitRest returns when the process has caught up with its work, which shows in that it wakes up in time.
-// Nodes that start faster than that would keep those that run from their reports.
+// awaitIdle waits until the process has caught up with its work, which it detects by waking from short sleeps
+// on time. Starting nodes any faster would delay the reports of running nodes.
 func awaitRest(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, restWithin)
 	defer cancel()

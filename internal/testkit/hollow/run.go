@@ -28,11 +28,11 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// patience replaces the timeouts of a few seconds. Thousands of nodes share the cores with those that answer
-// them, so a node would take its own wait for a core for a fault of the other side.
+// slowTimeout replaces the usual timeouts of a few seconds. Thousands of nodes share CPU cores with their
+// servers, so a node would otherwise mistake its own wait for CPU time for a server failure.
 const patience = time.Minute
 
-// parts are one run of a node, put together as package node does it.
+// parts holds the components of a running node, assembled as in package node.
 type parts struct {
 	*node
 	meshSize   int
@@ -53,7 +53,7 @@ type parts struct {
 	shipper    *ship.Shipper
 }
 
-// assemble makes all parts. Then run must run.
+// assemble creates all components. The caller must then call run.
 func (n *node) assemble(meshSize int) (*parts, error) {
 	p := &parts{node: n, meshSize: meshSize, started: time.Now(), version: version.Current().Version,
 		features: feature.All().Names(), follows: make(chan struct{})}
@@ -68,23 +68,24 @@ func (n *node) assemble(meshSize int) (*parts, error) {
 	return p, nil
 }
 
-// run returns when ctx ends or the mesh has removed the node.
+// run runs the node until ctx is canceled or the mesh removes the node.
 func (p *parts) run(ctx context.Context) error {
 	defer p.link.Close()
 	g, ctx := errgroup.WithContext(ctx)
 	for _, run := range []func(context.Context) error{
 		p.source.Run, p.membership.Run, p.keys.Run, p.shipper.Run, p.onceFollowing(p.replica.Run),
-		p.onceFollowing(p.spool.Run), // without a view it cannot ship, and would sign a checkpoint each second
+		// Without a view, the spool cannot be shipped and would sign a checkpoint every second.
+		p.onceFollowing(p.spool.Run),
 	} {
 		g.Go(func() error { return run(ctx) })
 	}
 	return g.Wait()
 }
 
-// onceFollowing delays a part until Pool.Follow.
+// onceFollowing delays a component's run function until Pool.Follow is called.
 func (p *parts) onceFollowing(run func(context.Context) error) func(context.Context) error {
 	return func(ctx context.Context) error {
-		_ = wait.For(ctx, p.follows) // if ctx has ended, run only closes the part
+		_ = wait.For(ctx, p.follows) // if ctx is canceled, run only cleans up
 		return run(ctx)
 	}
 }
@@ -146,7 +147,7 @@ func (p *parts) stayMember() (err error) {
 	return err
 }
 
-// describe has the fields that an idle proxy reports.
+// describe returns a report with the fields that an idle proxy sends.
 func (p *parts) describe() *iapmeshv1.NodeReport {
 	end := p.spool.End()
 	r := &iapmeshv1.NodeReport{
@@ -200,7 +201,7 @@ func (p *parts) record() (err error) {
 	return nil
 }
 
-// aggregators names the one aggregator of the mesh, once the node has a view.
+// aggregators returns the mesh's only aggregator, once it appears in the node's view.
 func (p *parts) aggregators(ctx context.Context) ([]string, error) {
 	_, err := p.source.Wait(ctx, func(v *state.View) bool { return v.Keyring.Nodes[p.mesh.Aggregator] != nil })
 	return []string{p.mesh.Aggregator}, err

@@ -7,8 +7,8 @@ import (
 	"github.com/iapmesh/iapmesh/audit/spool"
 )
 
-// segment is a file of a spool that leaves holes for the zeros with which the spool fills it. So it takes
-// one page of memory, and not the size of a segment.
+// segment is a sparse spool file. It leaves holes where the spool preallocates zeros, so it uses one page of
+// memory instead of a full segment.
 type segment struct{ *os.File }
 
 func openSegment(path string, flag int) (spool.File, error) {

@@ -18,11 +18,11 @@ import (
 	"github.com/iapmesh/iapmesh/internal/wait"
 )
 
-// Nodes keep, hold and relay spare connections with the code of a real node. For this they need the records of
-// all others, so they share the view of the one node of their pool that has Spec.WholeView.
+// Hollow nodes use a real node's code to maintain, hold and relay spare connections. That code needs the
+// records of all nodes, so they share the view of the one node in their pool that has Spec.WholeView set.
 
-// Freeze is for nodes that run and do not follow yet. It fetches the whole view, and then ends all that they
-// do. They can still hold and keep spare connections, which are then all that they cost.
+// Freeze fetches the full view and then stops all background work of the nodes, which must be running but not
+// yet following. Frozen nodes can still hold and maintain spare connections, which are then their only cost.
 func (p *Pool) Freeze(ctx context.Context) error {
 	all := p.running()
 	whole, err := withAllRecords(all)
@@ -51,7 +51,8 @@ func withAllRecords(all []*run) (*run, error) {
 	return all[i], nil
 }
 
-// HoldSpares has the nodes that run and are no sites listen on their mesh port, until they stop.
+// HoldSpares makes the running nodes that are not sites accept spare connections on their mesh port until
+// they stop.
 func (p *Pool) HoldSpares(ctx context.Context) error {
 	return p.withWholeView(ctx, false, func(_ context.Context, r *run, n reverse.Node) error {
 		hub, err := reverse.NewHub(n, true, nil)
@@ -62,8 +63,8 @@ func (p *Pool) HoldSpares(ctx context.Context) error {
 	})
 }
 
-// KeepSpares has the sites that run connect to their relays, until they stop. It returns once each has all its
-// connections. A site answers each request with 204.
+// KeepSpares makes the running sites stay connected to their relays until they stop. It returns once each
+// site has all its connections. A site responds to every request with 204.
 func (p *Pool) KeepSpares(ctx context.Context) error {
 	return p.withWholeView(ctx, true, func(ctx context.Context, r *run, n reverse.Node) error {
 		awaitRest(ctx)
@@ -84,7 +85,7 @@ func (p *Pool) KeepSpares(ctx context.Context) error {
 	})
 }
 
-// Unconnected says which connections the sites lack now; nil if none.
+// Unconnected returns an error if any site is currently missing a connection.
 func (p *Pool) Unconnected() error {
 	for _, r := range p.running() {
 		if site := r.site.Load(); site != nil {
@@ -101,7 +102,7 @@ func unconnected(site *reverse.Site) error {
 	if len(links) == 0 {
 		return errors.New("it connects to no node")
 	}
-	return links[0].Err // those that fail come first
+	return links[0].Err // failing links are sorted first
 }
 
 func (p *Pool) running() []*run {
@@ -110,7 +111,7 @@ func (p *Pool) running() []*run {
 	return slices.Collect(maps.Values(p.runs))
 }
 
-// withWholeView gives a mesh port to each site, or to each other node, and calls start.
+// withWholeView opens a mesh port and calls start for each site or, if sites is false, for each other node.
 func (p *Pool) withWholeView(
 	ctx context.Context, sites bool, start func(context.Context, *run, reverse.Node) error,
 ) error {
@@ -119,20 +120,23 @@ func (p *Pool) withWholeView(
 	if err != nil {
 		return err
 	}
+
 	planner := &reverse.Planner{}
 	all = slices.DeleteFunc(all, func(r *run) bool { return r.dialsOut != sites })
 	return each(ctx, all, func(ctx context.Context, r *run) error {
-		// A site has this listener only because a port needs one.
+		// A site has this listener only because peer.NewPort requires one.
 		l, err := net.Listen("tcp", netip.AddrPortFrom(r.address, 7443).String())
 		if err != nil {
 			return err
 		}
+
 		n := reverse.Node{ID: r.id.NodeID, Views: whole.source, Planner: planner, Logger: r.logger,
 			Patience: patience}
 		if n.Port, err = peer.NewPort(peer.Config{Listener: l, Identity: r.cert, Trust: whole}); err != nil {
 			return errors.Join(err, l.Close())
 		}
 		r.beside(n.Port.Run)
+
 		from := &net.Dialer{LocalAddr: &net.TCPAddr{IP: r.address.AsSlice()}}
 		n.Dialer, err = peer.NewDialer(peer.DialConfig{Identity: r.cert, Trust: whole, NetDial: from.DialContext,
 			Timeout: patience})
@@ -143,7 +147,7 @@ func (p *Pool) withWholeView(
 	})
 }
 
-// beside runs another part until the node ends.
+// spawn runs an additional component in the background until the node stops.
 func (r *run) beside(part func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	go func() {

@@ -10,9 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// frame is what a device reads or writes at once: a virtio_net_hdr, followed by an IP packet. With TCP
-// segmentation offload, one frame stands for up to 45 packets, which saves most of the system calls. TCP still
-// counts its congestion window in packets of 1,500 bytes, so slow start takes as long as on a real network.
+// frame is the unit that a device reads or writes: a virtio_net_hdr followed by an IP packet. With TCP
+// segmentation offload, one frame represents up to 45 packets, which saves most system calls. TCP still
+// measures its congestion window in 1,500-byte packets, so slow start takes as long as on a real network.
 type frame []byte
 
 const (
@@ -28,7 +28,7 @@ const (
 	tcpFIN, tcpPSH = 0x01, 0x08
 )
 
-// destination returns the zero address unless the frame holds an IPv4 packet.
+// destination returns the frame's IPv4 destination, or the zero address if it is not an IPv4 packet.
 func (f frame) destination() netip.Addr {
 	if len(f) < virtioHeader+ipHeader || f[virtioHeader]>>4 != 4 {
 		return netip.Addr{}
@@ -36,7 +36,8 @@ func (f frame) destination() netip.Addr {
 	return netip.AddrFrom4([4]byte(f[virtioHeader+ipDestination:]))
 }
 
-// survivors calls lost once for each packet that the frame stands for, and returns the remaining packets.
+// survivors calls lost once for each packet in the frame, and returns frames with the packets that were not
+// lost.
 func (f frame) survivors(lost func() bool) []frame {
 	if f[virtioGSOType] == unix.VIRTIO_NET_HDR_GSO_NONE {
 		if lost() {
@@ -93,7 +94,7 @@ func (f frame) part(start, end int) frame {
 	return p
 }
 
-// checksum is the Internet checksum (RFC 1071) of an even number of bytes.
+// checksum returns the Internet checksum (RFC 1071) of an even number of bytes.
 func checksum(header []byte) uint16 {
 	var sum uint32
 	for word := range slices.Chunk(header, 2) {

@@ -15,20 +15,21 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// device is the name of the network device that each host has beside lo.
+// device is the name of each host's network interface, in addition to lo.
 const device = "wan0"
 
 // Host is one host of a Network.
 type Host struct {
 	name, region string
 	address      atomic.Pointer[netip.Addr]
-	namespace    *os.File // /proc/…/ns/net: the namespace lives while this is open
-	device       *os.File // what the host sends and receives
+	namespace    *os.File // /proc/…/ns/net; holding it open keeps the namespace alive
+	device       *os.File // the TUN device that carries the host's packets
 }
 
 func newHost(p Place) (*Host, error) {
 	h := &Host{name: p.Name, region: p.Region}
 	h.address.Store(&p.Address)
+
 	err := onThread(func() error {
 		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
 			return fmt.Errorf("make network namespace: %w", err)
@@ -45,6 +46,7 @@ func newHost(p Place) (*Host, error) {
 		}
 		return setAddress(p.Address)
 	})
+
 	if err != nil {
 		h.close()
 		return nil, err
@@ -52,7 +54,8 @@ func newHost(p Place) (*Host, error) {
 	return h, nil
 }
 
-// Open returns the host of a network namespace that exists already, such as /proc/PID/ns/net. It is in no Network.
+// Open returns a Host for an existing network namespace, such as /proc/PID/ns/net. The host belongs to no
+// Network.
 func Open(namespace string) (*Host, error) {
 	f, err := os.Open(namespace)
 	return &Host{namespace: f}, err
@@ -68,16 +71,17 @@ func (h *Host) close() {
 
 func (h *Host) is(name string) bool { return name == "*" || name == h.name || name == h.region }
 
-// Address is the host's address now.
+// Address returns the host's current address.
 func (h *Host) Address() netip.Addr { return *h.address.Load() }
 
-// Move gives the host another address. Connections by the old one break.
+// Move changes the host's address. Connections that use the old address break.
 func (h *Host) Move(to netip.Addr) error {
 	h.address.Store(&to)
 	return h.Do(func() error { return setAddress(to) })
 }
 
-// Do runs f on this host: sockets that it opens and processes that it starts are the host's.
+// Do runs f in the host's network namespace. Sockets that f opens and processes that it starts belong to the
+// host.
 func (h *Host) Do(f func() error) error {
 	return onThread(func() error {
 		if err := unix.Setns(int(h.namespace.Fd()), unix.CLONE_NEWNET); err != nil {
@@ -102,7 +106,7 @@ func (h *Host) Listen(port int) (l net.Listener, err error) {
 // Dial connects from this host to an IP address and port.
 func (h *Host) Dial(ctx context.Context, network, addr string) (c net.Conn, err error) {
 	if _, err := netip.ParseAddrPort(addr); err != nil {
-		return nil, err // a name would be looked up by other threads, on the real host
+		return nil, err // a name would be resolved by other threads, outside the namespace
 	}
 	err = h.Do(func() error {
 		c, err = (&net.Dialer{}).DialContext(ctx, network, addr)
@@ -111,7 +115,7 @@ func (h *Host) Dial(ctx context.Context, network, addr string) (c net.Conn, err 
 	return c, err
 }
 
-// onThread runs f on a thread that may change its namespace, and puts the thread back.
+// onThread runs f on a locked OS thread, and then restores the thread's network namespace.
 func onThread(f func() error) error {
 	done := make(chan error)
 	go func() {
@@ -123,8 +127,9 @@ func onThread(f func() error) error {
 			return
 		}
 		defer home.Close()
+
 		err = f()
-		// A thread that cannot go home stays locked, and so ends with this goroutine.
+		// If the namespace cannot be restored, the thread stays locked, so it exits with this goroutine.
 		if unix.Setns(int(home.Fd()), unix.CLONE_NEWNET) == nil {
 			runtime.UnlockOSThread()
 		}
@@ -135,7 +140,7 @@ func onThread(f func() error) error {
 
 func threadNamespace() string { return fmt.Sprintf("/proc/self/task/%d/ns/net", unix.Gettid()) }
 
-// openDevice makes this thread's namespace a device whose packets are read and written here.
+// openDevice creates a TUN device in the current thread's network namespace.
 func openDevice() (*os.File, error) {
 	fd, err := unix.Open("/dev/net/tun", unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
 	if err != nil {
@@ -156,7 +161,7 @@ func openDevice() (*os.File, error) {
 	return os.NewFile(uintptr(fd), device), nil
 }
 
-// setAddress gives this thread's device an address; all hosts share 10.0.0.0/8.
+// setAddress assigns an address to the device in the current thread's namespace. All hosts share 10.0.0.0/8.
 func setAddress(a netip.Addr) error {
 	if err := configure(device, unix.SIOCSIFADDR,
 		func(r *unix.Ifreq) error { return r.SetInet4Addr(a.AsSlice()) }); err != nil {
@@ -176,7 +181,7 @@ func setUp(name string) error {
 	})
 }
 
-// configure is netdevice(7).
+// configure performs a netdevice(7) ioctl on the named interface.
 func configure(name string, request uint, set func(*unix.Ifreq) error) error {
 	r, err := unix.NewIfreq(name)
 	if err != nil {

@@ -1,11 +1,11 @@
 //go:build linux
 
-// Package hosts makes several hosts of one machine, so that a test can run real nodes on a network that it
-// breaks. Each host is a network namespace with one address. The Network carries the packets between them,
-// delays them, and loses those that its rules name.
+// Package hosts simulates several hosts on one machine, so that a test can run real nodes on a network with
+// injected faults. Each host is a network namespace with one address. The Network forwards packets between
+// hosts, delays them, and drops them according to its rules.
 //
-// It needs root and /dev/net/tun. Nothing outside of the namespaces is touched, and they end with the
-// process. It knows nothing of the mesh.
+// The package needs root and /dev/net/tun. It changes nothing outside its namespaces, which disappear when
+// the process exits. It does not depend on the mesh.
 package hosts
 
 import (
@@ -22,35 +22,36 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Rule breaks the way from one host to another, in this direction only. From and To are a host's name, a
-// region, or "*".
+// Rule drops packets in one direction between hosts. From and To are each a host name, a region, or "*".
 type Rule struct {
 	From, To string
-	Loss     float64 // the share of packets that is lost: 1 for all
+	Loss     float64 // fraction of packets to drop; 1 drops all
 }
 
-// Cut separates two hosts or regions, in both directions.
+// Cut returns rules that partition two hosts or regions in both directions.
 func Cut(a, b string) []Rule { return Lose(a, b, 1) }
 
-// Lose loses a share of the packets between two hosts or regions, in both directions.
+// Lose returns rules that drop a fraction of the packets between two hosts or regions, in both directions.
 func Lose(a, b string, share float64) []Rule { return []Rule{{a, b, share}, {b, a, share}} }
 
-// Network connects hosts. Run carries the packets.
+// Network connects hosts. Call Run to forward packets.
 type Network struct {
-	// Delay is how long a packet takes from one region to another; nil for no delay. Set it before Run.
+	// Delay returns the one-way latency between two regions. If nil, there is no delay. Set it before calling
+	// Run.
 	Delay func(from, to string) time.Duration
 
 	hosts []*Host
 	rules atomic.Pointer[[]Rule]
 }
 
-// Place says where a host is.
+// Place specifies a host's name, region and address.
 type Place struct {
 	Name, Region string
 	Address      netip.Addr // in 10.0.0.0/8
 }
 
-// New makes the hosts. The error is Unavailable if this machine or user cannot make network namespaces.
+// New creates the hosts. It returns an Unavailable error if this machine or user cannot create network
+// namespaces.
 func New(places ...Place) (*Network, error) {
 	n := &Network{}
 	n.Break()
@@ -65,14 +66,14 @@ func New(places ...Place) (*Network, error) {
 	return n, nil
 }
 
-// Close removes the hosts. Processes that still run there keep a network without a way out.
+// Close removes the hosts. Processes that are still running on them lose all connectivity.
 func (n *Network) Close() {
 	for _, h := range n.hosts {
 		h.close()
 	}
 }
 
-// Host finds a host by its name; nil if there is none.
+// Host returns the host with the given name, or nil if there is none.
 func (n *Network) Host(name string) *Host {
 	if i := slices.IndexFunc(n.hosts, func(h *Host) bool { return h.name == name }); i >= 0 {
 		return n.hosts[i]
@@ -80,13 +81,13 @@ func (n *Network) Host(name string) *Host {
 	return nil
 }
 
-// Break replaces the rules. Without a rule, the network is whole again.
+// Break replaces the current rules. Calling it without rules heals the network.
 func (n *Network) Break(rules ...[]Rule) {
 	all := slices.Concat(rules...)
 	n.rules.Store(&all)
 }
 
-// Run carries packets until ctx ends.
+// Run forwards packets until ctx is canceled.
 func (n *Network) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, h := range n.hosts {
@@ -97,11 +98,12 @@ func (n *Network) Run(ctx context.Context) error {
 		n.Close()
 		return nil
 	})
-	_ = g.Wait() // reading from a device that was closed
+	_ = g.Wait() // ignore the expected errors from reading closed devices
 	return nil
 }
 
-// forward carries what a host sends. Each destination has its own queue, so that packets keep their order.
+// forward delivers the packets that a host sends. Each destination has its own queue, so that packets stay in
+// order.
 func (n *Network) forward(ctx context.Context, g *errgroup.Group, from *Host) error {
 	queues := map[*Host]*delayQueue{}
 	buf := make(frame, maxFrame)
@@ -127,7 +129,7 @@ func (n *Network) forward(ctx context.Context, g *errgroup.Group, from *Host) er
 
 		for _, f := range buf[:size].survivors(func() bool { return n.loses(from, to) }) {
 			if delay == 0 {
-				_, _ = to.device.Write(f) // a host whose queue is full loses packets, as any does
+				_, _ = to.device.Write(f) // a full receive queue drops the packet, as on a real host
 			} else {
 				queues[to].add(ctx, f, delay)
 			}

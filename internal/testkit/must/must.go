@@ -1,4 +1,4 @@
-// Package must ends a test when a step of its setup fails.
+// Package must fails a test when a setup step returns an error.
 package must
 
 import (

@@ -24,19 +24,19 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// Terminal is a signed-in CLI. It stores no tokens, so each call of Token asks a proxy. A copy of a Terminal
-// keeps its older statement.
+// Terminal is a signed-in CLI. It caches no tokens, so each call to Token contacts a proxy. A copy of a
+// Terminal keeps the statement from the time it was copied.
 type Terminal struct {
 	login.CommandLineKey
 	Statement string
-	// Legacy makes it behave like a CLI that does not know statements.
+	// Legacy simulates an older CLI that does not support statements.
 	Legacy bool
 	// Browser confirms the login. Its transport also sends the CLI's requests. Required.
 	Browser *dev.Browser
 }
 
-// The parameters and the signature are written out here, as an installed CLI has them. A change to the protocol
-// therefore fails the tests.
+// The parameter names and the signature are hard-coded, as in an installed CLI, so that a change to the
+// protocol fails the tests.
 const (
 	paramStatement = "statement"
 	paramSignature = "signature"

@@ -1,5 +1,5 @@
-// Package otlp is a collector of traces for tests. It takes OTLP over HTTP, decodes it with OpenTelemetry's
-// own messages, and keeps the spans in memory.
+// Package otlp is a trace collector for tests. It accepts OTLP over HTTP, decodes it with OpenTelemetry's own
+// message types, and keeps the spans in memory.
 package otlp
 
 import (
@@ -16,14 +16,14 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Span is one that was received. Ids are hexadecimal, and attributes are text.
+// Span is a received span. IDs are hex-encoded, and attribute values are converted to strings.
 type Span struct {
 	Trace, ID, Parent    string
 	Resource, Attributes map[string]string
 	Message              *trace.Span
 }
 
-// Collector is an http.Handler. Its zero value works.
+// Collector is an http.Handler that collects spans. The zero value is ready to use.
 type Collector struct {
 	mu    sync.Mutex
 	spans []Span
@@ -37,6 +37,7 @@ func (c *Collector) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "this is not an export of traces", http.StatusBadRequest)
 		return
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, from := range request.ResourceSpans {
@@ -64,7 +65,7 @@ func texts(attributes []*common.KeyValue) map[string]string {
 	return out
 }
 
-// Spans returns all that have come.
+// Spans returns all spans received so far.
 func (c *Collector) Spans() []Span {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -22,7 +22,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 )
 
-// Subject is that of the tokens of Pod.
+// Subject is the subject of the tokens that [Platform.Pod] returns.
 const Subject = "system:serviceaccount:mesh:iapmesh"
 
 // Claims are the payload of a token.
@@ -31,7 +31,7 @@ type Claims = map[string]any
 // Platform signs tokens, and serves its discovery document and public keys.
 type Platform struct {
 	URL      string // the issuer
-	CA       string // PEM, of its server
+	CA       string // the server's certificate, as PEM
 	Down     atomic.Bool
 	Requests atomic.Int64
 
@@ -63,25 +63,26 @@ func (p *Platform) serve(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// ReplaceKey withdraws the platform's key, and makes another.
+// ReplaceKey replaces the platform's signing key with a new one.
 func (p *Platform) ReplaceKey() {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	p.must(err)
 	p.UseKey(jose.ES256, key)
 }
 
-// UseKey is ReplaceKey with a key of the caller's.
+// UseKey is like ReplaceKey, but uses the given key.
 func (p *Platform) UseKey(algorithm jose.SignatureAlgorithm, key crypto.Signer) {
 	p.key.Store(&jose.SigningKey{Algorithm: algorithm, Key: key})
 }
 
-// Keys is the JSON Web Key Set.
+// Keys returns the platform's JSON Web Key Set.
 func (p *Platform) Keys() string {
 	public := p.key.Load().Key.(crypto.Signer).Public()
 	return string(p.encode(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: public, Use: "sig"}}}))
 }
 
-// Pod returns a new token as Kubernetes projects it into a pod, with some claims changed. nil removes one.
+// Pod returns a new token like those that Kubernetes projects into a pod, with the claims in changes
+// overridden. A nil value removes a claim.
 func (p *Platform) Pod(audience string, now time.Time, changes Claims) string {
 	claims := Claims{"iss": p.URL, "aud": []string{audience}, "sub": Subject, "jti": rand.Text(),
 		"iat": now.Unix(), "nbf": now.Unix(), "exp": now.Add(time.Hour).Unix(),
@@ -102,7 +103,8 @@ func (p *Platform) Sign(payload []byte) string {
 	return token
 }
 
-// Twin returns an ES256 token with the other valid signature, which anybody can compute: (r, n - s).
+// Twin returns an ES256 token with its signature (r, s) replaced by (r, n - s), which is also valid and which
+// anyone can compute.
 func (p *Platform) Twin(token string) string {
 	const size = 32
 	dot := strings.LastIndexByte(token, '.') + 1

@@ -1,5 +1,5 @@
-// Package samltest has one SAML key for all tests of a process, because generating an RSA key takes longer
-// than most tests.
+// Package samltest provides one SAML key for all tests in a process, because generating an RSA key takes
+// longer than most tests.
 package samltest
 
 import (

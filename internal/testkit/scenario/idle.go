@@ -10,8 +10,8 @@ import (
 
 var viewAgeMetric = regexp.MustCompile(`(?m)^iapmesh_view_age_seconds (\S+)$`)
 
-// AwaitFreshViews waits until the nodes have heard from the leader within the last minute. Just after
-// Mesh.Drift, a node believes that it has had no leader for all that time.
+// AwaitFreshViews waits until the nodes have heard from the leader within the last minute. Right after
+// Mesh.Drift, a node appears to have had no leader for the entire skipped time.
 func AwaitFreshViews(mesh *nodetest.Mesh, nodes ...*nodetest.Region) {
 	for _, r := range nodes {
 		mesh.Eventually(r.Name+" has heard from the leader", func() bool {

@@ -1,5 +1,5 @@
-// Package scenario has steps that mesh tests of several packages share. They are not in node/nodetest because
-// every name there is frozen by a release.
+// Package scenario provides steps that the mesh tests of several packages share. They are not in
+// node/nodetest because a release freezes every exported name there.
 package scenario
 
 import (
@@ -24,7 +24,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// WithEntrance is the mesh's configuration with the entrance on, and the applications in the region plant.
+// WithEntrance returns the mesh's configuration with the entrance enabled and all upstreams in the region
+// "plant".
 func WithEntrance(mesh *nodetest.Mesh, name string) string {
 	return strings.NewReplacer("name: mesh\n", "name: mesh\nentrance: "+name+"\n",
 		"upstreams: [{", "upstreams: [{region: plant, ").Replace(mesh.Configuration())
@@ -65,8 +66,8 @@ func CopyOfSession(t *testing.T, mesh *nodetest.Mesh, jar http.CookieJar) *nodet
 	return s
 }
 
-// OutlastLeaveAfter moves the clocks until so many nodes have left, in steps that are no gap in the reports of
-// the others.
+// OutlastLeaveAfter advances the clocks until the given number of nodes have left. It uses small steps, so
+// that the other nodes do not appear to have stopped reporting.
 func OutlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
 	step, moved := 0, time.Time{}
 	mesh.Eventually("the silent proxies leave", func() bool {
@@ -82,13 +83,13 @@ func OutlastLeaveAfter(mesh *nodetest.Mesh, leaving int) {
 			mesh.Drift(keyring.LiveWithin / 2)
 			moved = mesh.Now()
 			step++
-			mesh.IssueKey("step-"+strconv.Itoa(step), nil) // nodes report a change at once
+			mesh.IssueKey("step-"+strconv.Itoa(step), nil) // a commit makes nodes report immediately
 		}
 		return left == leaving
 	})
 }
 
-// ProveLog verifies the whole audit log of a node that is gone.
+// ProveLog verifies the complete audit log of a node that has left.
 func ProveLog(t *testing.T, mesh *nodetest.Mesh, id string) (proof *verify.Proof) {
 	t.Helper()
 	check := verify.Check{Only: id, Full: true}

@@ -1,4 +1,4 @@
-// Package txntest has the steps that the tests of all store engines share.
+// Package txntest provides helpers shared by the tests of all store engines.
 package txntest
 
 import (
@@ -9,7 +9,7 @@ import (
 	"github.com/iapmesh/iapmesh/cluster/store"
 )
 
-// patience limits each step. A store that works never reaches it, even on a busy machine.
+// stepTimeout limits each step. A working store never reaches it, even on a busy machine.
 const patience = 2 * time.Minute
 
 // Put returns a transaction that writes pairs of keys and values.
@@ -34,7 +34,7 @@ func Commit(t testing.TB, s store.Store, txn store.Txn) store.Revision {
 	return rev
 }
 
-// Wait waits until a reader has a revision, or fails the test.
+// Wait waits until a reader reaches a revision, or fails the test.
 func Wait(t testing.TB, r store.Reader, at store.Revision) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), patience)

@@ -6,11 +6,11 @@ import (
 	"time"
 )
 
-// patience bounds a wait. A test that works never reaches it, even on a busy machine.
+// maxWait limits each wait. A passing test never reaches it, even on a busy machine.
 const patience = 2 * time.Minute
 
-// Eventually waits until ok returns true, or ends the test. Wait for what stays true, or assert on what ok
-// has read: the state may change again right after.
+// Eventually waits until ok returns true, or fails the test. The state may change again right afterwards, so
+// wait for a condition that stays true, or assert on the values that ok read.
 func Eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	for began := time.Now(); !ok(); {

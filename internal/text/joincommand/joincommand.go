@@ -1,5 +1,5 @@
-// Package joincommand writes the command that joins a machine to a mesh, so that the CLI and the console
-// show the same command. Callers append the flag for the provisioning key.
+// Package joincommand builds the command that joins a machine to a mesh, so that the CLI and the console show
+// the same command. Callers append the flag for the provisioning key.
 package joincommand
 
 import (
@@ -24,7 +24,7 @@ func Direct(addresses []string) (command string, onlyLoopback bool) {
 // ThroughEntrance returns the command for a proxy behind NAT.
 func ThroughEntrance(entrance string) string { return join(entrance) + " --entrance" }
 
-var plainAddresses = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // never written
+var plainAddresses = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // read-only
 
 func join(addresses string) string {
 	if !plainAddresses.MatchString(addresses) { // a shell would expand the brackets of an IPv6 address

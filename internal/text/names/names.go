@@ -1,5 +1,4 @@
-// Package names holds the rules for the names that people choose, and suggests a known word for a misspelled
-// one.
+// Package names validates user-chosen names, and suggests corrections for misspelled words.
 package names
 
 import (
@@ -8,11 +7,12 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Max is the longest name in bytes: as long as a DNS label may be.
+// Max is the maximum length of a name in bytes, which is the same as for a DNS label.
 const Max = 63
 
-// Valid refuses what cannot be part of a SPIFFE path, a DNS name or a file name. A name has 1 to 63 bytes of
-// a-z and 0-9, and dots, dashes and underscores between them. what says which name it is, for the error.
+// Valid returns an error unless name is safe to use in a SPIFFE path, a DNS name and a file name. A valid
+// name has 1 to 63 bytes, and consists of a-z and 0-9, with dots, dashes and underscores allowed in between.
+// The what argument describes the name in the error message.
 func Valid(what, name string) error {
 	if name == "" {
 		return fault.New(fault.Invalid, "%s: is required", what)
@@ -32,7 +32,7 @@ func Valid(what, name string) error {
 	return nil
 }
 
-// ValidRegion refuses a region that is not a lower-case DNS label.
+// ValidRegion returns an error unless region is a lowercase DNS label.
 func ValidRegion(region string) error {
 	if strings.ContainsAny(region, "._") {
 		return fault.New(fault.Invalid, "region %.80q: use lower-case letters, digits and dashes", region)
@@ -40,13 +40,14 @@ func ValidRegion(region string) error {
 	return Valid("region", region)
 }
 
-// Near reports whether a word differs from a name in at most two letters and in at most half, ignoring case.
+// Near reports whether word is within two edits of name, ignoring case. At most half of the word's letters
+// may differ.
 func Near(word, name string) bool {
 	return len(word) <= Max &&
 		editDistance(strings.ToLower(word), strings.ToLower(name)) <= min(2, (len(word)+1)/2)
 }
 
-// editDistance is Levenshtein's, by bytes.
+// editDistance returns the Levenshtein distance between a and b, in bytes.
 func editDistance(a, b string) int {
 	row := make([]int, len(b)+1)
 	for j := range row {

@@ -6,18 +6,18 @@ import (
 	"strings"
 )
 
-// People follow a hint without reading the manual, so no hint may lead to more access than they have written.
-// These lists are never written.
+// Users follow hints without reading the manual, so a hint must never grant more access than the user
+// intended. These lists are read-only.
 var (
-	// wide are the keys and values of mesh.yaml that let more requests in, or turn a protection off. They are
-	// suggested only for a slip of one letter.
+	// wide lists the keys and values of mesh.yaml that allow more requests or disable a protection. They are
+	// suggested only for a one-letter typo.
 	wide = []string{"allow", "allow_paths", "authenticated", "exact_paths", "forward", "forward_agent",
 		"command_line", "forward_remote", "frame_origins", "plaintext", "public", "self_approval", "serve",
 		"trusted_origins", "trusted_proxies"}
-	// negations turn a word into its opposite, before or after it.
+	// negations lists the prefixes and suffixes that turn a word into its opposite.
 	negations = []string{"no", "not", "non", "never", "un", "dis", "disable", "deny", "denied", "block",
 		"blocked", "except", "exclude", "excluded", "unless", "without", "skip", "ignore"}
-	// allUsers are what people write for "authenticated", and refusals for "deny".
+	// allUsers lists common synonyms for "authenticated", and refusals lists common synonyms for "deny".
 	allUsers = []string{"everyone", "everybody", "all", "all_users", "any_user", "signed_in", "logged_in"}
 	refusals = []string{"disallow", "forbid", "block", "refuse", "reject"}
 )
@@ -25,12 +25,12 @@ var (
 // public is the key of a rule that needs no sign-in. It is never suggested.
 const public = "anyone"
 
-// maxListed is the number of known words that an error lists.
+// maxListed is the maximum number of known words that an error lists.
 const maxListed = 20
 
-// Suggest completes an error about an unknown word: it names the nearest known one (": did you mean …?") or,
-// where none is near, the few that there are (": known are …"). It does not guess at a word that widens
-// access, nor at the opposite of what was written.
+// Suggest returns a suffix for an error about an unknown word. The suffix names the closest known word (":
+// did you mean …?") or, if none is close, lists the known words if there are few (": expected one of …"). It
+// avoids suggesting a word that widens access, or the opposite of what was written.
 func Suggest(word string, known []string) string {
 	if hint := Guess(word, known); hint != "" || len(known) == 0 || len(known) > maxListed {
 		return hint
@@ -43,7 +43,7 @@ func Suggest(word string, known []string) string {
 	return ": expected one of " + strings.Join(listed, ", ")
 }
 
-// Guess is like [Suggest], but returns nothing if no known word is near.
+// Guess is like [Suggest], but returns "" if no known word is close.
 func Guess(word string, known []string) string {
 	lower := strings.ToLower(word)
 	switch best := nearest(lower, known); {
@@ -57,7 +57,7 @@ func Guess(word string, known []string) string {
 	return ""
 }
 
-// nearest returns the known word that differs least, in at most half of the letters; empty if there is none.
+// nearest returns the closest known word that differs in at most half of the letters, or "" if there is none.
 func nearest(lower string, known []string) (best string) {
 	if len(lower) > Max {
 		return ""
@@ -71,13 +71,13 @@ func nearest(lower string, known []string) (best string) {
 	return best
 }
 
-// mayWiden reports whether the guess could give more access than the word was meant to.
+// mayWiden reports whether guess could grant more access than the user intended with word.
 func mayWiden(word, guess string) bool {
 	distance := editDistance(word, guess)
 	if guess == public || slices.Contains(wide, guess) && distance > 1 {
 		return true
 	}
-	// The word is the opposite of the guess if it comes closer without a negation.
+	// The word is the opposite of the guess if removing a negation brings it closer to the guess.
 	for _, not := range negations {
 		for _, rest := range []string{strings.TrimPrefix(word, not), strings.TrimSuffix(word, not)} {
 			if distance > 1 && editDistance(rest, guess) < distance {

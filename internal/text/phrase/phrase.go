@@ -1,5 +1,5 @@
-// Package phrase writes what the command line, the console and the API all show: counts, durations, times
-// and shortened texts.
+// Package phrase formats counts, durations, times and truncated text consistently for the CLI, the console
+// and the API.
 package phrase
 
 import (
@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Noun returns a noun in the form that goes with n: "node", "nodes", "proxies".
+// Noun returns the singular or plural form of noun for n, as in "node", "nodes" or "proxies".
 func Noun[N ~int | ~uint32 | ~uint64](n N, noun string) string {
 	switch {
 	case n == 1:
@@ -19,12 +19,12 @@ func Noun[N ~int | ~uint32 | ~uint64](n N, noun string) string {
 	return noun + "s"
 }
 
-// Count writes "1 node" and "2 nodes".
+// Count formats a number with a noun, as in "1 node" or "2 nodes".
 func Count[N ~int | ~uint32 | ~uint64](n N, noun string) string {
 	return fmt.Sprintf("%d %s", n, Noun(n, noun))
 }
 
-// Some lists at most limit names, and counts the others: "a, b and 3 more".
+// Some lists at most limit names, followed by a count of the rest, as in "a, b and 3 more".
 func Some(names []string, limit int) string {
 	if len(names) <= limit {
 		return strings.Join(names, ", ")
@@ -32,7 +32,8 @@ func Some(names []string, limit int) string {
 	return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
 }
 
-// LargestUnit rounds a duration down to the largest unit of which it has two, or to seconds.
+// LargestUnit rounds a duration down to the largest unit that fits into it at least twice, or else to
+// seconds.
 func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 	switch {
 	case d < 2*time.Minute:
@@ -45,8 +46,8 @@ func LargestUnit(d time.Duration) (n int, unit, symbol string) {
 	return int(d.Hours() / 24), "day", "d"
 }
 
-// Rounded writes a duration in its largest unit, rounded to the nearest: what has just begun to last four
-// hours is "4 hours".
+// Rounded returns a duration in its largest unit, rounded to the nearest whole number. For example, a
+// duration just short of four hours is 4 hours.
 func Rounded(d time.Duration) (n int, unit string) {
 	sizes := map[string]time.Duration{"minute": time.Minute, "hour": time.Hour, "day": 24 * time.Hour}
 	_, unit, _ = LargestUnit(d)
@@ -54,7 +55,8 @@ func Rounded(d time.Duration) (n int, unit string) {
 	return n, unit
 }
 
-// About writes a duration in at most two units, for an end that somebody plans by: "3 hours 50 minutes".
+// About formats a duration in at most two units, as in "3 hours 50 minutes". It is precise enough for a
+// deadline that users plan around.
 func About(d time.Duration) string {
 	switch {
 	case d >= 24*time.Hour:
@@ -65,7 +67,7 @@ func About(d time.Duration) string {
 	return Duration(d)
 }
 
-// Duration writes a duration exactly, to the second: "1 hour 30 minutes".
+// Duration formats a duration to the second, as in "1 hour 30 minutes".
 func Duration(d time.Duration) string {
 	var parts []string
 	for _, unit := range []struct {
@@ -80,10 +82,10 @@ func Duration(d time.Duration) string {
 	return strings.Join(parts, " ")
 }
 
-// Time writes a time in UTC, as RFC 3339.
+// Time formats a time as RFC 3339 in UTC.
 func Time(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 
-// Clip cuts a text that has more than limit bytes, and marks the cut with "…".
+// Clip truncates text to limit bytes, and appends "…" if it was longer.
 func Clip(text string, limit int) string {
 	if len(text) <= limit {
 		return text
@@ -91,6 +93,6 @@ func Clip(text string, limit int) string {
 	return strings.ToValidUTF8(text[:limit], "") + "…"
 }
 
-// SetSecret is the command that stores a secret, for a remedy. For the secret of a region, name ends with
-// keyring.RegionFlags.
+// SetSecret returns the command that stores a secret, for use in a remedy. For a regional secret, name must
+// end with keyring.RegionFlags.
 func SetSecret(name string) string { return "iapmesh set secret " + name + " --file FILE" }

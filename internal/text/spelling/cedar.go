@@ -9,9 +9,9 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// InCedar returns the users and groups that Cedar policies name, and the texts that they compare with an
-// address or a domain. The policies must have been compiled, which limits their size; text that does not
-// parse names nobody.
+// InCedar returns the users and groups that Cedar policies refer to, and the strings that they compare with
+// an email address or a domain. The policies must already have been compiled, which limits their size. It
+// returns nil if text does not parse.
 func InCedar(text string) []Name {
 	list, err := cedar.NewPolicyListFromBytes("", []byte(text))
 	if err != nil {
@@ -96,7 +96,7 @@ func elements(n ast.IsNode) []ast.IsNode {
 	return []ast.IsNode{n}
 }
 
-// attribute is the kind of name that an expression reads; empty if it reads none.
+// attribute returns the kind of name that an expression reads, or "" if it reads none.
 func attribute(n ast.IsNode) Kind {
 	access, _ := n.(ast.NodeTypeAccess)
 	switch access.Value {
@@ -108,11 +108,12 @@ func attribute(n ast.IsNode) Kind {
 	return ""
 }
 
-// patternText writes a pattern without escapes. Only its JSON gives the parts.
+// patternText returns a pattern's text without escapes. It uses the JSON encoding, which is the only way to
+// access the pattern's components.
 func patternText(p types.Pattern) string {
 	var parts []json.RawMessage
 	if data, err := p.MarshalJSON(); err != nil || json.Unmarshal(data, &parts) != nil {
-		return string(p.MarshalCedar()) // with quotes, which Check refuses
+		return string(p.MarshalCedar()) // includes quotes, so Check rejects it
 	}
 	var text strings.Builder
 	for _, part := range parts {

@@ -7,8 +7,8 @@ import (
 	"unicode"
 )
 
-// Closest returns the name of the set that n probably misspells: one that differs in case, punctuation, word
-// endings or a single letter. It returns "" if there is none, or if the set has n itself.
+// Closest returns the known name that n is probably a misspelling of, because the two differ only in case,
+// punctuation, word endings or a single letter. It returns "" if there is none, or if n itself is known.
 func (k *Known) Closest(n Name) string {
 	if k.Has(n) {
 		return ""
@@ -24,7 +24,8 @@ func (k *Known) Closest(n Name) string {
 	return meant
 }
 
-// Closest is [Known.Closest] for other names, such as tools or path segments. It compares them like groups.
+// Closest is like [Known.Closest], for other names such as tools or path segments. It compares them like
+// groups.
 func Closest(text string, candidates []string) string {
 	known := NewKnown()
 	for _, name := range candidates {

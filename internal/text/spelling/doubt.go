@@ -10,26 +10,26 @@ import (
 	"golang.org/x/text/unicode/norm"
 )
 
-// Known is a set of names that exist. A lookup takes the same time however many there are.
+// Known is a set of existing names, with constant-time lookups.
 type Known struct {
 	exact    map[Name]bool
-	alike    map[Name]string   // by folded name: the first one that was added
+	alike    map[Name]string   // the first name added for each folded name
 	accounts map[string]string // by PROVIDER/ADDRESS in lower case
-	stems    map[string]string // by stemOf: the first group that was added
-	ofUsers  map[string]bool   // the groups that AddUser has added, as it got them
+	stems    map[string]string // the first group added for each stem; see stemOf
+	ofUsers  map[string]bool   // the groups that AddUser has added, as given
 	anyCase  []string
-	focus    *fingerprints // see NewKnownFor; nil: any name may be asked about
+	focus    *fingerprints // see NewKnownFor; nil if any name may be queried
 
-	lastDomain string // of the previous call of AddUser; most users share it
+	lastDomain string // the domain in the last call to AddUser; most users share it
 }
 
-// NewKnown makes an empty set. The groups of the providers in anyCase match in any letter case.
+// NewKnown returns an empty set. Groups of the providers in anyCase match case-insensitively.
 func NewKnown(anyCase ...string) *Known {
 	return &Known{exact: map[Name]bool{}, alike: map[Name]string{}, accounts: map[string]string{},
 		stems: map[string]string{}, ofUsers: map[string]bool{}, anyCase: anyCase}
 }
 
-// Add adds one name.
+// Add adds a name to the set.
 func (k *Known) Add(kind Kind, text string) {
 	n := k.compared(Name{Kind: kind, Text: text})
 	if text == "" || k.exact[n] {
@@ -45,16 +45,15 @@ func (k *Known) Add(kind Kind, text string) {
 	}
 }
 
-// sameStem returns a group of the set that differs from n only in the endings of its words; empty if there is
-// none.
+// sameStem returns a known group that differs from n only in its word endings, or "" if there is none.
 func (k *Known) sameStem(n Name) string {
-	if n.Kind != Group || len(n.Text) > maxTypo || k.Alike(n) != "" { // that is for Doubt
+	if n.Kind != Group || len(n.Text) > maxTypo || k.Alike(n) != "" { // Doubt handles Alike matches
 		return ""
 	}
 	return k.stems[stemOf(n.Text)]
 }
 
-// AddUser adds all names of a user.
+// AddUser adds a user's account, email address, domain and groups.
 func (k *Known) AddUser(account, email string, groups []string) {
 	provider, _, _ := strings.Cut(account, "/")
 	_, domain, _ := strings.Cut(email, "@")
@@ -79,11 +78,11 @@ func (k *Known) AddUser(account, email string, groups []string) {
 	}
 }
 
-// Has reports whether a rule with the name matches one of the set.
+// Has reports whether a rule that contains n would match a known name.
 func (k *Known) Has(n Name) bool { return k.exact[k.compared(n)] }
 
-// Alike returns a name of the set that differs from n only in letter case, punctuation, spaces or the way in
-// which its letters are encoded; empty if there is none.
+// Alike returns a known name that differs from n only in case, punctuation, spaces or Unicode normalization,
+// or "" if there is none.
 func (k *Known) Alike(n Name) string {
 	if alike := k.alike[n.folded()]; alike != k.compared(n).Text {
 		return alike
@@ -91,10 +90,10 @@ func (k *Known) Alike(n Name) string {
 	return ""
 }
 
-// AccountOf returns the account of a user who was named as PROVIDER/ADDRESS; empty if none is known.
+// AccountOf returns the account of the user that n identifies as PROVIDER/ADDRESS, or "" if it is unknown.
 func (k *Known) AccountOf(n Name) string { return k.accounts[Lower(n.Text)] }
 
-// compared is the name as policies compare it.
+// compared returns n normalized the way policies compare it.
 func (k *Known) compared(n Name) Name {
 	provider, _, _ := strings.Cut(n.Text, "/")
 	if (n.Kind == Email || n.Kind == Domain) && !n.Exact ||
@@ -104,7 +103,7 @@ func (k *Known) compared(n Name) Name {
 	return Name{Kind: n.Kind, Text: n.Text}
 }
 
-// folded keeps only the letters and digits, in lower case.
+// folded returns n with only its letters and digits, in lowercase.
 func (n Name) folded() Name {
 	return Name{Kind: n.Kind, Text: strings.Map(func(r rune) rune {
 		if r >= 'a' && r <= 'z' || unicode.In(r, unicode.L, unicode.M, unicode.N) {
@@ -114,12 +113,13 @@ func (n Name) folded() Name {
 	}, norm.NFKC.String(n.Text))}
 }
 
-// Doubt says why a name that passes Check is unlikely to be meant; empty if there is no reason. known are the
-// names of users.
+// Doubt explains why a name that passes Check is probably a mistake, or returns "" if it looks right. known
+// holds the names of existing users.
 func (n Name) Doubt(known *Known) string {
 	if known.Has(n) {
 		return ""
 	}
+
 	alike, account := known.Alike(n), known.AccountOf(n)
 	switch {
 	case alike != "" && strings.EqualFold(alike, n.Text):
@@ -137,12 +137,12 @@ func (n Name) Doubt(known *Known) string {
 	return ""
 }
 
-// maxTypo bounds the names for which Typo tries all changes of one letter.
+// maxTypo is the maximum length of a name for which Typo tries every one-letter edit.
 const maxTypo = 100
 
-// Typo is Doubt for a group, address or domain that differs from a known one by one missing, extra, wrong or
-// swapped letter, and for a group that differs in the endings of its words. Such a name is often right: say
-// it once, when it is written.
+// Typo is like Doubt, for a group, address or domain that differs from a known one by one missing, extra,
+// wrong or swapped letter, or a group that differs in its word endings. Such a name is often correct, so
+// report it only once, when it is first written.
 func (n Name) Typo(known *Known) string {
 	if len(known.exact) == 0 || known.Has(n) {
 		return ""
@@ -154,19 +154,21 @@ func (n Name) Typo(known *Known) string {
 	return fmt.Sprintf("%s: no known user has it: did you mean %s?", n, quote(meant))
 }
 
-// oneLetterFrom returns a known name that differs by one letter; empty if there is none.
+// oneLetterFrom returns a known name that differs from n by one letter, or "" if there is none.
 func (n Name) oneLetterFrom(known *Known) (meant string) {
 	text := n.folded().Text
 	if n.Kind != Group && n.Kind != Email && n.Kind != Domain || len(text) > maxTypo {
 		return ""
 	}
-	var buffer []byte // a list of 10,000 addresses has millions of tries
+
+	var buffer []byte // reused, because 10,000 addresses need millions of lookups
 	try := func(before, middle, after string) {
 		if meant == "" {
 			buffer = append(append(append(buffer[:0], before...), middle...), after...)
 			meant = known.alike[Name{Kind: n.Kind, Text: string(buffer)}]
 		}
 	}
+
 	const letters = "abcdefghijklmnopqrstuvwxyz"
 	for i := range len(text) + 1 {
 		before, rest := text[:i], text[i:]
@@ -186,10 +188,11 @@ func (n Name) oneLetterFrom(known *Known) (meant string) {
 	return meant
 }
 
-// oddity says what few real names have; empty if this one has none of it.
+// oddity describes a feature of n that is rare in real names, or returns "" if n has none.
 func (n Name) oddity() string {
 	qualified, mail := n.Kind == Group || n.Kind == User, n.Kind == Email || n.Kind == Domain
 	provider, rest, _ := strings.Cut(n.Text, "/")
+
 	switch {
 	case strings.Contains(n.Text, "${") || strings.Contains(n.Text, "{{"):
 		return "it looks like a placeholder that was not filled in"

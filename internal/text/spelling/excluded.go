@@ -5,8 +5,8 @@ import (
 	"github.com/cedar-policy/cedar-go/x/exp/ast"
 )
 
-// ExcludedInCedar returns those names of InCedar that keep somebody out: those that a forbid applies to, and
-// the exceptions of a permit.
+// ExcludedInCedar returns the subset of [InCedar]'s names that deny access: the names that a forbid applies
+// to, and the exceptions of a permit.
 func ExcludedInCedar(text string) []Name {
 	list, err := cedar.NewPolicyListFromBytes("", []byte(text))
 	if err != nil {
@@ -26,7 +26,7 @@ func ExcludedInCedar(text string) []Name {
 	return f
 }
 
-// excluded adds the names that keep somebody out. refuses says whether n does so when it is true.
+// excluded adds the names in n that deny access. refuses indicates whether access is denied when n is true.
 func (f *found) excluded(n ast.IsNode, refuses bool) {
 	switch v := n.(type) {
 	case ast.NodeTypeAnd:
@@ -42,7 +42,7 @@ func (f *found) excluded(n ast.IsNode, refuses bool) {
 		return
 	case ast.NodeTypeNotEquals:
 		refuses = !refuses
-	case ast.NodeTypeIfThenElse: // it can work in both ways
+	case ast.NodeTypeIfThenElse: // may either allow or deny, so assume it denies
 		refuses = true
 	}
 	if refuses {

@@ -5,8 +5,8 @@ import (
 	"unicode/utf8"
 )
 
-// NewKnownFor is NewKnown for a set that will only be asked about the given names. AddUser then skips the
-// accounts and addresses that resemble none of them, which in a large company is nearly all.
+// NewKnownFor is like NewKnown, for a set that will only be queried for the given names. AddUser then skips
+// the accounts and addresses that resemble none of them, which in a large company is nearly all.
 func NewKnownFor(names []Name, anyCase ...string) *Known {
 	k := NewKnown(anyCase...)
 	k.focus = &fingerprints{all: map[uint64]bool{}}
@@ -26,8 +26,8 @@ func NewKnownFor(names []Name, anyCase ...string) *Known {
 	return k
 }
 
-// Concerns reports whether a user's account or address can affect an answer about the names that were given
-// to NewKnownFor. It has false positives, but no false negatives.
+// Concerns reports whether a user's account or address can affect a query for the names that were passed to
+// NewKnownFor. It has false positives, but no false negatives.
 func (k *Known) Concerns(account, email string) bool {
 	if k.focus == nil || len(k.focus.all) == 0 {
 		return k.focus == nil
@@ -50,18 +50,18 @@ func (k *Known) Concerns(account, email string) bool {
 	return false
 }
 
-// fingerprints is a set that is asked about a dozen times for each user, and rarely has what is asked for.
+// fingerprints is a set optimized for misses. It is queried about a dozen times per user, and rarely matches.
 type fingerprints struct {
 	all      map[uint64]bool
-	prefixes [1 << 16]bool // by the first 16 bits: answers most lookups without the map
+	prefixes [1 << 16]bool // indexed by the top 16 bits; avoids most map lookups
 }
 
 func (f *fingerprints) add(sum uint64) { f.all[sum], f.prefixes[sum>>48] = true, true }
 
 func (f *fingerprints) has(sum uint64) bool { return f.prefixes[sum>>48] && f.all[sum] }
 
-// fingerprint hashes the characters of the folded text regardless of their order, and says which of the
-// letters a to z are among them.
+// fingerprint hashes the characters of the folded text regardless of their order, and reports which of the
+// letters a to z it contains.
 func fingerprint(text string) (sum uint64, letters [26]bool) {
 	if strings.ContainsFunc(text, func(r rune) bool { return r >= utf8.RuneSelf }) {
 		text = Name{Text: text}.folded().Text

@@ -1,5 +1,5 @@
-// Package spelling finds mistakes in the names of users and groups, and in e-mail addresses and domains. A
-// rule with such a name matches nobody, so a deny rule keeps nobody out. It does no I/O.
+// Package spelling finds mistakes in user names, group names, email addresses and domains. A rule with a
+// misspelled name matches no one, so a misspelled deny rule silently has no effect. The package does no I/O.
 package spelling
 
 import (
@@ -11,7 +11,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// Kind is what a name stands for.
+// Kind is the type of a name, such as a group or an email address.
 type Kind string
 
 // The kinds of names.
@@ -20,21 +20,22 @@ const (
 	User   Kind = "user"  // PROVIDER/SUBJECT
 	Email  Kind = "email address"
 	Domain Kind = "domain"
-	// Of Cedar's like.
+	// The pattern kinds are operands of Cedar's "like" operator.
 	EmailPattern  Kind = "address pattern"
 	DomainPattern Kind = "domain pattern"
-	Claim         Kind = "value" // of a claim in a platform's token
+	Claim         Kind = "value" // the value of a claim in a platform's token
 )
 
-// Name is one place where a text names somebody.
+// Name is a reference to a user, group, address or domain in a rule.
 type Name struct {
 	Kind Kind
 	Text string
-	// Exact says that the text is compared, as it is, with an address or domain in lower case.
+	// Exact indicates that Text is compared verbatim with a lowercase address or domain.
 	Exact bool
 }
 
-// OfUser is the name for what somebody typed to name a user: an account if it has a slash, else an address.
+// OfUser returns the Name for text that identifies a user. It is an account if text contains a slash, and an
+// email address otherwise.
 func OfUser(text string) Name {
 	if strings.Contains(text, "/") {
 		return Name{Kind: User, Text: text}
@@ -42,7 +43,7 @@ func OfUser(text string) Name {
 	return Name{Kind: Email, Text: text}
 }
 
-// String shows invisible characters as escapes.
+// String returns the kind and the quoted text, with invisible characters escaped.
 func (n Name) String() string {
 	return fmt.Sprintf("%s %s", n.Kind, quote(n.Text))
 }
@@ -56,7 +57,7 @@ func quote(text string) string {
 
 const (
 	quotes     = "\"'`“”„‟‘’‚‛«»‹›"
-	wordQuotes = "\"`“”„‟‘‚‛«»‹›" // without those that are apostrophes, too
+	wordQuotes = "\"`“”„‟‘‚‛«»‹›" // quotes that cannot be apostrophes
 	domainText = `[\pL\pN_]([\pL\pM\pN_-]*[\pL\pM\pN_])?`
 )
 
@@ -64,12 +65,12 @@ var (
 	domainRule = lazy.MustCompile(`^` + domainText + `(\.` + domainText + `)*$`)
 	localRule  = lazy.MustCompile("^[\\pL\\pM\\pN.!#$%&'+/=?^_`{|}~-]+$")
 	bracketed  = lazy.MustCompile(`^[^<>@]*<([^<>]*)>$`)
-	// typeset undoes what word processors and input methods do to an address.
+	// typeset reverses the typographic substitutions that word processors and input methods make in an address.
 	typeset = strings.NewReplacer("’", "'", "‐", "-", "‑", "-", "–", "-", "—", "-", "＠", "@", "．", ".", "。", ".")
 )
 
-// Check refuses a text that cannot be a name of its kind, and gives the right spelling where there is one.
-// Errors: Invalid.
+// Check returns an Invalid error if the text is not a valid name of its kind. The error suggests the correct
+// spelling where possible.
 func (n Name) Check() error {
 	right := trim(visible(n.Text))
 	switch n.Kind {
@@ -103,6 +104,7 @@ func (n Name) Check() error {
 		}
 	case Claim:
 	}
+
 	switch {
 	case right != n.Text:
 		return n.refuse("it contains stray quotes, spaces or other characters: write %s",
@@ -124,8 +126,9 @@ func invisible(r rune) bool {
 			unicode.Other_Default_Ignorable_Code_Point))
 }
 
-// visible removes what is not seen, and makes plain spaces of the others. Joiners, variation selectors and
-// the ideographic space stay after a character outside ASCII: Persian, emoji and Japanese need them.
+// visible removes invisible characters, and replaces other whitespace with plain spaces. It keeps joiners,
+// variation selectors and the ideographic space after a non-ASCII character, because Persian, emoji and
+// Japanese need them.
 func visible(text string) string {
 	var before rune
 	return strings.Map(func(r rune) rune {
@@ -142,14 +145,16 @@ func visible(text string) string {
 	}, text)
 }
 
-// trim removes spaces and quotes around a text. It keeps the quotes of a word within it: Team "Blue".
+// trim removes the spaces and quotes around text. It keeps the quotes around an inner word, as in Team
+// "Blue".
 func trim(text string) string {
 	text = strings.TrimSpace(text)
 	inner := strings.Trim(text, quotes)
 	if strings.ContainsAny(inner, wordQuotes) {
 		return text
 	}
-	if rest, ok := strings.CutPrefix(text, inner); ok && (rest == "'" || rest == "’") { // the owners'
+	// A possessive, as in owners'.
+	if rest, ok := strings.CutPrefix(text, inner); ok && (rest == "'" || rest == "’") {
 		return text
 	}
 	if strings.HasPrefix(text, inner) && strings.Contains(inner, " '") {
@@ -158,7 +163,7 @@ func trim(text string) string {
 	return strings.TrimSpace(inner)
 }
 
-// address removes what mail programs put around an address.
+// address removes the decoration that mail clients put around an email address.
 func address(text string) string {
 	text = strings.Trim(typeset.Replace(text), ",;. '")
 	if m := bracketed.FindStringSubmatch(text); m != nil {
@@ -167,7 +172,7 @@ func address(text string) string {
 	return strings.TrimPrefix(text, "mailto:")
 }
 
-// Lower changes only ASCII letters, as policies do.
+// Lower converts only ASCII letters to lowercase, as policies do.
 func Lower(text string) string {
 	return strings.Map(func(r rune) rune {
 		if r >= 'A' && r <= 'Z' {

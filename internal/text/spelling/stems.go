@@ -8,15 +8,17 @@ import (
 )
 
 const (
-	minStem = 4 // letters that remain of a word
-	// Groups that differ in a shorter word are often both real: db-ro and db-rw, app-dev and app-dep.
+	minStem = 4 // minimum number of letters in a stem
+	// minSlipWord is the minimum length of a word for a one-letter difference to count as a typo. Groups that
+	// differ in a shorter word often both exist, such as db-ro and db-rw, or app-dev and app-dep.
 	minSlipWord = 5
 )
 
-// endings are those by which English makes a team, a member and an activity of one word, the longest first.
-var endings = []string{"ment", "ing", "ion", "ial", "ies", "er", "or", "s", "e", "y"} // never written
+// endings lists the English suffixes that derive the names of teams, members and activities from one stem,
+// longest first.
+var endings = []string{"ment", "ing", "ion", "ial", "ies", "er", "or", "s", "e", "y"} // read-only
 
-// KnownGroups is NewKnown with these groups.
+// KnownGroups returns a new set that contains the given groups. See [NewKnown] for anyCase.
 func KnownGroups(groups map[string]bool, anyCase ...string) *Known {
 	k := NewKnown(anyCase...)
 	for _, g := range slices.Sorted(maps.Keys(groups)) {
@@ -31,8 +33,8 @@ func wordsOf(group string) []string {
 	return strings.FieldsFunc(name, func(r rune) bool { return !unicode.In(r, unicode.L, unicode.M, unicode.N) })
 }
 
-// stemOf is the same for groups of one provider that differ only in the endings of their words, as
-// okta/engineers and okta/engineering do.
+// stemOf returns a key that is equal for groups of one provider that differ only in their word endings, such
+// as okta/engineers and okta/engineering.
 func stemOf(group string) string {
 	words := wordsOf(group)
 	for i, word := range words {
@@ -51,8 +53,8 @@ func withoutEndings(word string) string {
 	return word
 }
 
-// Slip is Doubt or Typo for a group, but only where the two names are unlikely to be both real. It is for a
-// warning that lasts.
+// Slip is like Doubt or Typo for a group, but reports only names that are unlikely to exist alongside the
+// known one. It is for persistent warnings.
 func (n Name) Slip(known *Known) string {
 	if known.Has(n) {
 		return ""
@@ -67,8 +69,8 @@ func (n Name) Slip(known *Known) string {
 	return n.Typo(known)
 }
 
-// mayBeSiblings reports whether groups that differ by one letter do so in the provider, in a short word, or
-// in the last letter of a word, as projecta and projectb do.
+// mayBeSiblings reports whether two groups that differ by one letter may both exist. This is the case if they
+// differ in the provider, in a short word, or in the last letter of a word, such as projecta and projectb.
 func mayBeSiblings(group, other string) bool {
 	ours, theirs := wordsOf(group), wordsOf(other)
 	for i := range min(len(ours), len(theirs)) {

@@ -16,19 +16,19 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/units"
 )
 
-// Decode fills a struct by its yaml tags. What the document leaves out stays as it is. It returns all
-// problems at once, each with its file, line, column and field.
+// Decode decodes the document into a struct according to its yaml tags. Fields that the document omits are
+// left unchanged. It returns all problems together, each with its file, line, column and field.
 //
-// Text may be written without quotes, whatever it looks like. The options of a tag:
+// A string may be written without quotes, even if it looks like another type. Tags support these options:
 //
-//	yaml:"methods,one"    a list that may be written as its one element
-//	yaml:"groups,filled"  an empty list, an empty text or false is refused: people would read it in two ways
-//	yaml:"days,null"      a list that may be written as null, as JSON writes a list that is not set
-//	yaml:"max,size"       a number of bytes that may have a unit: 1GiB
-//	yaml:"n,positive"     0 is refused: it could not be told from the default
-//	yaml:",line"          takes the line at which the struct begins
+//	yaml:"methods,one"    a list that may be written as a single element
+//	yaml:"groups,filled"  rejects an empty list, an empty string and false, which would be ambiguous
+//	yaml:"days,null"      a list that may be null, which is how JSON encodes an unset list
+//	yaml:"max,size"       a number of bytes with an optional unit, such as 1GiB
+//	yaml:"n,positive"     rejects 0, which is indistinguishable from the default
+//	yaml:",line"          receives the line number at which the struct starts
 //
-// The options of a map are those of its values.
+// The options of a map apply to its values.
 func (d Document) Decode(into any) error {
 	if d.body == nil {
 		return nil
@@ -44,7 +44,8 @@ func (d Document) Decode(into any) error {
 // MaxProblems is the number of problems after which a reader stops.
 const MaxProblems = 100
 
-// Problem is one mistake in a file. [fault.List] takes them out of Decode's error.
+// Problem is one error in a file. Use [fault.List] to extract the problems from the error that Decode
+// returns.
 type Problem struct {
 	File         string
 	Line, Column int
@@ -62,7 +63,7 @@ func (p *Problem) Error() string {
 
 	place := p.File
 	for _, n := range []int{p.Line, p.Column} {
-		if n > 0 { // 0 is not known
+		if n > 0 { // 0 means unknown
 			place += fmt.Sprintf(":%d", n)
 		}
 	}
@@ -96,6 +97,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 		out.Set(reflect.New(out.Type().Elem()))
 		out = out.Elem()
 	}
+
 	text, isText := scalar(n)
 	filled := slices.Contains(options, "filled")
 	if to, ok := out.Addr().Interface().(encoding.TextUnmarshaler); ok {
@@ -106,6 +108,7 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 		}
 		return
 	}
+
 	switch out.Kind() {
 	case reflect.Struct:
 		r.fields(n, out, path)
@@ -186,12 +189,13 @@ func (r *reader) value(n *yaml.Node, out reflect.Value, path string, options []s
 
 func (r *reader) fields(n *yaml.Node, out reflect.Value, path string) {
 	if isNull(n) && path != "" && !strings.HasSuffix(path, "]") {
-		return // all that stood below the key is commented out
+		return // everything under the key is commented out
 	}
 	if n.Kind != yaml.MappingNode {
 		r.bad(n, path, "must be a mapping")
 		return
 	}
+
 	fields, options := map[string]reflect.Value{}, map[string][]string{}
 	for i := range out.NumField() {
 		name, rest, _ := strings.Cut(out.Type().Field(i).Tag.Get("yaml"), ",")
@@ -202,6 +206,7 @@ func (r *reader) fields(n *yaml.Node, out reflect.Value, path string) {
 			out.Field(i).SetInt(int64(line))
 		}
 	}
+
 	for key, value := range pairs(n) {
 		if field, known := fields[key.Value]; known {
 			r.value(value, field, join(path, key.Value), options[key.Value])

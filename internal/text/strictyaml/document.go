@@ -1,9 +1,9 @@
-// Package strictyaml reads the YAML files that people write, into structs and strictly: an unknown field is
-// an error, with its line and column.
+// Package strictyaml strictly decodes hand-written YAML files into structs. An unknown field is an error that
+// includes its line and column.
 //
-// Files may come from strangers. Their size is bounded before the parser sees them, and time and memory grow
-// linearly with it. Anchors, aliases and merge keys are refused: a few lines of them can stand for gigabytes,
-// and what a reviewer reads is then not what applies.
+// Files may be untrusted. Their size is limited before parsing, and time and memory use are linear in that
+// size. Anchors, aliases and merge keys are rejected, because a few lines of them can expand to gigabytes,
+// and they make the effective configuration differ from what a reviewer sees.
 //
 // Unicode line separators cannot hide a field in a comment. Control characters, tags and directives other
 // than %YAML are rejected.
@@ -24,13 +24,14 @@ import (
 // Document is one document of a file. The zero Document is empty.
 type Document struct {
 	File string
-	Line int // where it begins
+	Line int // the document's first line
 	body *yaml.Node
 	part part
 }
 
-// Parse reads a file of at most limit bytes, and returns the documents that are not empty. Its name is only
-// for messages. It is for small files: the documents can take a hundred times the file's size in memory.
+// Parse parses a file of at most limit bytes, and returns its non-empty documents. The file name is used only
+// in messages. Use it only for small files, because the documents can take a hundred times the file's size in
+// memory.
 func Parse(file string, data []byte, limit int) ([]Document, error) {
 	var docs []Document
 	for d, err := range Documents(file, data, Limits{File: limit, Document: limit}) {
@@ -42,15 +43,16 @@ func Parse(file string, data []byte, limit int) ([]Document, error) {
 	return docs, nil
 }
 
-// Limits are sizes in bytes. Indentation and comment lines do not count for a document.
+// Limits holds the size limits for a file, in bytes. Indentation and comment lines do not count toward a
+// document's size.
 type Limits struct {
 	File, Document int
-	Documents      int    // how many a file may have; zero: any number
-	Fewer          string // tells the writer how to need fewer
+	Documents      int    // maximum number of documents; 0 means unlimited
+	Fewer          string // advice for the error about too many documents
 }
 
-// Documents is Parse, one document at a time. It checks all sizes before it parses anything. It goes on after
-// a document that cannot be parsed. Errors: Invalid.
+// Documents is like Parse, but yields one document at a time. It checks all sizes before parsing anything,
+// and continues after a document that cannot be parsed. All errors have kind Invalid.
 func Documents(file string, data []byte, limits Limits) iter.Seq2[Document, error] {
 	return func(yield func(Document, error) bool) {
 		text, err := fileText(file, data, limits)
@@ -58,6 +60,7 @@ func Documents(file string, data []byte, limits Limits) iter.Seq2[Document, erro
 			yield(Document{}, fault.Wrap(fault.Invalid, err))
 			return
 		}
+
 		for p := range parts(file, text) {
 			body, err := p.parse()
 			switch {
@@ -75,19 +78,19 @@ func Documents(file string, data []byte, limits Limits) iter.Seq2[Document, erro
 	}
 }
 
-// Text returns the text of a field of the document; empty if there is none.
+// Text returns the value of a top-level scalar field, or "" if there is none.
 func (d Document) Text(field string) string {
 	_, value := lookUp(d.body, field)
 	text, _ := scalar(value)
 	return text
 }
 
-// Hint names a character of the document that looks like a space or like nothing, and stands where YAML
-// needs a space. It can be the cause of any other problem. Nil if there is none.
+// Hint returns an error if the document has an invisible or space-like character where YAML needs a plain
+// space, and nil otherwise. Such a character may be the cause of any other problem.
 func (d Document) Hint() error { return d.part.oddSpace() }
 
-// LineOf returns the line of a field such as rotate[0].secret_store, or of the nearest one above it that
-// the document has; 0 if it has none.
+// LineOf returns the line of a field, such as rotate[0].secret_store. If the field is missing, it returns the
+// line of its closest existing ancestor, or 0 if there is none.
 func (d Document) LineOf(path string) int {
 	n, line := d.body, 0
 	for name := range strings.SplitSeq(path, ".") {
@@ -96,6 +99,7 @@ func (d Document) LineOf(path string) int {
 		if key == nil {
 			return line
 		}
+
 		n, line = value, key.Line
 		if n.Kind == yaml.SequenceNode {
 			at, err := strconv.Atoi(strings.TrimSuffix(index, "]"))
@@ -109,7 +113,7 @@ func (d Document) LineOf(path string) int {
 	return line
 }
 
-// place is where a node begins. A mapping begins with its first key.
+// place returns the position at which a node starts. A mapping starts at its first key.
 func place(n *yaml.Node) (line, column int) {
 	if n.Kind == yaml.MappingNode && len(n.Content) > 0 {
 		n = n.Content[0]
@@ -117,7 +121,7 @@ func place(n *yaml.Node) (line, column int) {
 	return n.Line, n.Column
 }
 
-// pairs are the keys and values of a mapping. Other nodes have none.
+// pairs iterates over the keys and values of a mapping. It yields nothing for other nodes.
 func pairs(n *yaml.Node) iter.Seq2[*yaml.Node, *yaml.Node] {
 	return func(yield func(key, value *yaml.Node) bool) {
 		if n == nil || n.Kind != yaml.MappingNode {
@@ -131,7 +135,7 @@ func pairs(n *yaml.Node) iter.Seq2[*yaml.Node, *yaml.Node] {
 	}
 }
 
-// lookUp returns nil twice if n has no such key.
+// lookUp returns the key and value nodes for name in mapping n, or nil, nil if there is no such key.
 func lookUp(n *yaml.Node, name string) (key, value *yaml.Node) {
 	for key, value := range pairs(n) {
 		if key.Value == name {
@@ -141,7 +145,7 @@ func lookUp(n *yaml.Node, name string) (key, value *yaml.Node) {
 	return nil, nil
 }
 
-// The types that the parser gives to scalars.
+// The tags that the parser assigns to scalars.
 const (
 	nullTag  = "!!null"
 	boolTag  = "!!bool"
@@ -151,7 +155,7 @@ const (
 
 func isNull(n *yaml.Node) bool { return n.Tag == nullTag }
 
-// scalar returns a text, a number or a truth value as it was written.
+// scalar returns the source text of a string, number or boolean.
 func scalar(n *yaml.Node) (string, bool) {
 	if n == nil || n.Kind != yaml.ScalarNode || isNull(n) {
 		return "", false

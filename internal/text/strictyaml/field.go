@@ -8,18 +8,19 @@ import (
 	"go.yaml.in/yaml/v4"
 )
 
-// Field is one key of a mapping, with its value. Its methods change the document before it is decoded. A
-// path that they take begins in the field's own mapping, and may have dots.
+// Field is a key of a mapping together with its value. Its methods edit the document before it is decoded.
+// Their path arguments are dot-separated, and relative to the mapping that contains the field.
 type Field struct {
 	Key  string
-	Path string // in the document, such as rotate[0].key
+	Path string // path from the document's root, such as rotate[0].key
 
 	file               string
 	parent, key, value *yaml.Node
 }
 
-// Find returns the fields with one of these keys in the mappings at a path. In the path, "[]" stands for
-// each element of a list and "*" for each key: tests[].request, users.*. The empty path is the document.
+// Find returns the fields with one of the given keys in the mappings at path. In the path, "[]" matches every
+// element of a list and "*" matches every key, as in tests[].request or users.*. An empty path selects the
+// top-level mapping.
 func (d Document) Find(path string, keys []string) (found []Field) {
 	var visit func(n *yaml.Node, at string, rest []string)
 	visit = func(n *yaml.Node, at string, rest []string) {
@@ -37,17 +38,18 @@ func (d Document) Find(path string, keys []string) (found []Field) {
 			}
 		}
 	}
+
 	visit(d.body, "", strings.Fields(strings.NewReplacer(".", " ", "[]", " []").Replace(path)))
 	return found
 }
 
-// Text is the value as it was written; empty for a list or a mapping.
+// Text returns the value as written, or "" for a list or a mapping.
 func (f Field) Text() string {
 	text, _ := scalar(f.value)
 	return text
 }
 
-// Problem is a message about the field, with its place.
+// Problem returns a Problem at the field's position.
 func (f Field) Problem(format string, args ...any) *Problem {
 	line, column := place(f.key)
 	return &Problem{f.file, line, column, f.Path + ": " + fmt.Sprintf(format, args...)}
@@ -67,17 +69,17 @@ func (f Field) Has(path string) bool {
 // CopyTo adds a field with the same value.
 func (f Field) CopyTo(path string) { f.add(f.parent, path, f.value) }
 
-// Add adds a field with a text.
+// Add adds a field with a string value.
 func (f Field) Add(path, text string) { f.add(f.parent, path, f.text(text)) }
 
-// Remove takes the field out of its mapping.
+// Remove deletes the field from its mapping.
 func (f Field) Remove() {
 	if i := slices.Index(f.parent.Content, f.key); i >= 0 {
 		f.parent.Content = slices.Delete(f.parent.Content, i, i+2)
 	}
 }
 
-// add puts what is new behind the field, so that a mapping still begins in the same line.
+// add inserts value at path. A new key goes after f, so that the mapping still starts on the same line.
 func (f Field) add(to *yaml.Node, path string, value *yaml.Node) {
 	name, rest, nested := strings.Cut(path, ".")
 	key, _ := lookUp(to, name)
@@ -89,6 +91,7 @@ func (f Field) add(to *yaml.Node, path string, value *yaml.Node) {
 		key = f.text(name)
 		to.Content = slices.Insert(to.Content, at, key, f.node(yaml.ScalarNode, nullTag, ""))
 	}
+
 	below := &to.Content[slices.Index(to.Content, key)+1]
 	if !nested {
 		*below = value
@@ -104,7 +107,7 @@ func (f Field) add(to *yaml.Node, path string, value *yaml.Node) {
 
 func (f Field) text(text string) *yaml.Node { return f.node(yaml.ScalarNode, "", text) }
 
-// node makes a node that has the field's place.
+// node returns a new node at the field's position.
 func (f Field) node(kind yaml.Kind, tag, value string) *yaml.Node {
 	return &yaml.Node{Kind: kind, Tag: tag, Value: value, Line: f.key.Line, Column: f.key.Column}
 }

@@ -15,23 +15,25 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// maxDepth bounds how deeply a document may nest, by brackets and by indentation.
+// maxDepth limits how deeply a document may nest, whether by brackets or by indentation.
 const maxDepth = 64
 
 const noAliases = "anchors, aliases and merge keys are not allowed: repeat the values instead"
 
-// parse returns the body of the document, with the lines of the file.
+// parse returns the document's body, with line numbers relative to the file.
 func (p part) parse() (*yaml.Node, error) {
 	text, masked := mask(p.text)
 	if masked && standIn.MatchString(p.text) {
 		return nil, p.problem(1, 0, "the characters U+10FFF0 to U+10FFF3 are not allowed in this document")
 	}
+
 	depth := loaderlimits.New(loaderlimits.DepthFunc(func(depth int, _ *yaml.DepthContext) error {
 		if depth > maxDepth {
 			return fmt.Errorf("it is nested more than %d levels deep", maxDepth)
 		}
 		return nil
 	}))
+
 	if !strings.HasSuffix(text, "\n") {
 		text += "\n"
 	}
@@ -39,16 +41,18 @@ func (p part) parse() (*yaml.Node, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var doc, more yaml.Node
 	if err := loader.Load(&doc); err != nil {
 		return nil, p.explain(err)
 	}
-	// The parser stops at the end of the first value, and finds what follows it only now.
+	// The parser stops after the first value, so a second Load is needed to detect trailing text.
 	if err := loader.Load(&more); err == nil {
 		return nil, p.problem(more.Line, more.Column, "unexpected text after the end of the document")
 	} else if !errors.Is(err, io.EOF) {
 		return nil, p.explain(err)
 	}
+
 	c := checker{part: p, masked: masked}
 	if strings.Contains(text, "!") {
 		for line := range strings.Lines(text) {
@@ -58,11 +62,11 @@ func (p part) parse() (*yaml.Node, error) {
 	return doc.Content[0], c.check(doc.Content[0])
 }
 
-// checker refuses what YAML has and these files may not.
+// checker rejects the YAML features that this package does not allow.
 type checker struct {
 	part
 	masked bool
-	lines  [][]rune // only if there can be a tag
+	lines  [][]rune // set only if the text may contain a tag
 }
 
 func (c *checker) check(n *yaml.Node) error {
@@ -72,6 +76,7 @@ func (c *checker) check(n *yaml.Node) error {
 	case n.Style&yaml.TaggedStyle != 0 || c.beginsWithTag(n):
 		return c.problem(n.Line, n.Column, "tags are not allowed: put a value that begins with ! in quotes")
 	}
+
 	if c.masked {
 		n.Value = unmask(n.Value, n.Style&yaml.DoubleQuotedStyle != 0)
 	}
@@ -80,6 +85,7 @@ func (c *checker) check(n *yaml.Node) error {
 			return err
 		}
 	}
+
 	n.Line += c.line - 1
 	seen := map[string]*yaml.Node{}
 	for key := range pairs(n) {
@@ -101,15 +107,16 @@ func (c *checker) check(n *yaml.Node) error {
 	return nil
 }
 
-// beginsWithTag finds the tag "!", which the parser drops: "! admins" would read as "admins".
+// beginsWithTag reports whether n starts with the tag "!". The parser drops this tag, so "! admins" would be
+// read as "admins".
 func (c *checker) beginsWithTag(n *yaml.Node) bool {
 	return n.Line > 0 && n.Line <= len(c.lines) && n.Column > 0 && n.Column <= len(c.lines[n.Line-1]) &&
 		c.lines[n.Line-1][n.Column-1] == '!'
 }
 
-// The parser differs from YAML 1.2 and JSON in two ways. It ends a line at U+0085, U+2028 and U+2029, so that
-// a comment could hide a field. And it refuses surrogate pairs such as \ud83d\ude00. So it gets private
-// characters in their place, and the values get the right ones back.
+// The parser differs from YAML 1.2 and JSON in two ways. It treats U+0085, U+2028 and U+2029 as line breaks,
+// so a comment could hide a field. It also rejects surrogate pairs such as \ud83d\ude00. Both are therefore
+// masked with private-use characters before parsing, and restored in the parsed values.
 const maskedBackslash = "\U0010FFF3"
 
 var (
@@ -138,21 +145,24 @@ func unmask(value string, escapes bool) string {
 		if !escapes {
 			return strings.ReplaceAll(s, maskedBackslash, `\`)
 		}
-		both, _ := strconv.ParseUint(strings.ReplaceAll(s, maskedBackslash+"u", ""), 16, 32) // mask saw digits
+		// Mask validated the digits.
+		both, _ := strconv.ParseUint(strings.ReplaceAll(s, maskedBackslash+"u", ""), 16, 32)
 		return string(utf16.DecodeRune(rune(both>>16), rune(both&0xFFFF)))
 	})
 }
 
-// explain says what the writer has to change, where the parser's error does not.
+// explain converts a parser error to a message that tells the user what to change.
 func (p part) explain(err error) error {
 	var e *yaml.LoadError
 	if !errors.As(err, &e) {
 		return p.problem(1, 0, "%v", err)
 	}
+
 	at, text := e.Mark, e.Message
 	if e.ContextMark.Line > 0 && (e.Stage == yaml.ScannerStage || strings.Contains(e.ContextMsg, "flow")) {
 		at = e.ContextMark // where the value or the open bracket begins
 	}
+
 	line := p.lineAt(at.Line)
 	rest := string([]rune(line)[min(max(at.Column-1, 0), len([]rune(line))):])
 	word, _, _ := strings.Cut(strings.NewReplacer(",", " ", "]", " ", "}", " ").Replace(rest), " ")
@@ -195,8 +205,8 @@ func (p part) lineAt(number int) string {
 	return ""
 }
 
-// oddSpace finds a character that editors show as a space or not at all, in the indentation of a line or
-// beside the colon of its key.
+// oddSpace returns an error for the first invisible or space-like character in a line's indentation or next
+// to its key's colon.
 func (p part) oddSpace() error {
 	number := 0
 	for line := range strings.Lines(p.text) {

@@ -9,29 +9,31 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/usertext"
 )
 
-// part is the text of one document, from its first line that is neither empty nor a comment.
+// part is the text of one document, starting at its first line that is neither empty nor a comment.
 type part struct {
 	file string
 	line int
 	text string
-	size int // as Limits.Document counts it
+	size int // the size that counts toward Limits.Document
 }
 
-// problem takes a line of the part, and names the line of the file.
+// problem returns a Problem, converting line from a position in the part to a position in the file.
 func (p part) problem(line, column int, format string, args ...any) *Problem {
 	return &Problem{p.file, p.line + max(line, 1) - 1, column, fmt.Sprintf(format, args...)}
 }
 
-// fileText decodes a file, and checks what needs no parser: its characters and its sizes.
+// fileText decodes a file, and checks its characters and sizes, which requires no parsing.
 func fileText(file string, data []byte, limits Limits) (string, error) {
 	if len(data) > limits.File {
 		return "", fmt.Errorf("%s: too long (%d bytes; the limit is %d)", file, len(data), limits.File)
 	}
+
 	data, err := usertext.Decode(data)
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", file, err)
 	}
 	text := string(data)
+
 	line, column := 1, 0
 	for i, r := range text {
 		column++
@@ -44,6 +46,7 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 			return "", &Problem{file, line, column, fmt.Sprintf("remove the control character %U", r)}
 		}
 	}
+
 	documents := 0
 	for p := range parts(file, text) {
 		if documents++; p.size > limits.Document {
@@ -59,17 +62,18 @@ func fileText(file string, data []byte, limits Limits) (string, error) {
 	return text, nil
 }
 
-// parts cuts a file at "---" and "...". YAML allows neither at the start of a line inside a value, so this
-// needs no parser. It leaves out documents that have only comments, and the directive %YAML.
+// parts splits a file into documents at "---" and "...". This needs no parser, because YAML allows neither at
+// the start of a line inside a value. It skips documents that contain only comments, and the %YAML directive.
 func parts(file, text string) iter.Seq[part] {
 	return func(yield func(part) bool) {
-		var p part // its line is 0 between documents
+		var p part // p.line is 0 between documents
 		number, begin, at := 0, 0, 0
 		end := func() bool {
 			done := p
 			done.text, p = text[begin:at], part{}
 			return done.line == 0 || yield(done)
 		}
+
 		for line := range strings.Lines(text) {
 			number++
 			content := line
@@ -97,8 +101,8 @@ func isMarker(line string) bool {
 		(len(line) == 3 || line[3] == ' ' || line[3] == '\t' || line[3] == '\n')
 }
 
-// sizeOf is what a line without its indentation counts for. Layout is free, so that a resource whose JSON is
-// within a limit is also within it as YAML.
+// sizeOf returns how much an unindented line counts toward a document's size. Layout does not count, so that
+// a resource that fits a limit as JSON also fits it as YAML.
 func sizeOf(content string) int {
 	if content == "" {
 		return 0
@@ -106,8 +110,8 @@ func sizeOf(content string) int {
 	if content[0] != '#' {
 		return len(strings.TrimPrefix(content, "- ")) + 1
 	}
-	// What looks like a comment can end a quoted text of an earlier line, and go on with values. Each counts
-	// as the shortest one does in a list: "a,".
+	// A line that looks like a comment may actually close a quoted string from an earlier line, and continue
+	// with more values. Count each possible value as the shortest list element, "a,".
 	if quote := strings.IndexAny(content, `"'`); quote >= 0 {
 		rest := content[quote:]
 		return 2 * (strings.Count(rest, ",") + strings.Count(rest, "[") + strings.Count(rest, "{"))

@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/text/lazy"
 )
 
-// FromJSON turns JSON into YAML that reads as the same values; the order of fields stays. A text of several
-// lines keeps its lines, also if one ends with a space, so that a diff shows which of them changed.
+// FromJSON converts JSON to equivalent YAML, preserving the order of fields. A multi-line string stays
+// multi-line, even if a line ends with a space, so that a diff shows which lines changed.
 func FromJSON(data []byte) ([]byte, error) {
 	if len(data) == 0 {
 		return nil, nil
@@ -30,19 +30,21 @@ type writer struct {
 	out bytes.Buffer
 }
 
-// maxKey is the length up to which YAML allows a key without "?".
+// maxKey is the longest key that YAML allows without the "?" indicator.
 const maxKey = 1024
 
-// value writes the next value, and ends its line. Further lines begin with indent.
+// value writes the next value and ends its line. Any further lines are prefixed with indent.
 func (w *writer) value(indent string, afterKey bool) error {
 	token, err := w.in.Token()
 	if err != nil {
 		return err
 	}
+
 	open, nested := token.(json.Delim)
 	if nested && w.in.More() {
 		return w.entries(open, indent, afterKey)
 	}
+
 	if afterKey {
 		w.out.WriteByte(' ')
 	}
@@ -66,6 +68,7 @@ func (w *writer) entries(open json.Delim, indent string, afterKey bool) error {
 	if afterKey {
 		lead = "\n" + indent
 	}
+
 	for ; w.in.More(); lead = indent {
 		head := "- "
 		if open == '{' {
@@ -83,24 +86,27 @@ func (w *writer) entries(open json.Delim, indent string, afterKey bool) error {
 			return err
 		}
 	}
+
 	_, err := w.in.Token()
 	return err
 }
 
 func (w *writer) text(text, indent string) {
 	body, ended := strings.CutSuffix(text, "\n")
-	// A block cannot say where its indentation ends if it begins with white space, and an editor would change
-	// empty lines at its end.
+	// Use a quoted string instead of a block scalar if the text starts with whitespace, which makes the
+	// indentation ambiguous, or ends with empty lines, which an editor would change.
 	if indent == "" || !strings.Contains(text, "\n") || body == "" || strings.ContainsAny(body[:1], " \t\n") ||
 		strings.HasSuffix(body, "\n") || !printable(body, "\n\t") {
 		w.out.WriteString(oneLine(text) + "\n")
 		return
 	}
+
 	if ended {
 		w.out.WriteString("|\n")
 	} else {
 		w.out.WriteString("|-\n")
 	}
+
 	for line := range strings.SplitSeq(body, "\n") {
 		if line != "" {
 			w.out.WriteString(indent + line)
@@ -118,7 +124,7 @@ var needsQuotes = lazy.MustCompile(`^[-?:,\[\]{}&*!|>'"%@ ` + "`" + `]|^\.\.\.|[
 
 func oneLine(text string) string {
 	if !printable(text, "") || needsQuotes.MatchString(text) {
-		return strconv.Quote(text) // Go's escapes are also YAML's
+		return strconv.Quote(text) // Go's escapes are also valid in YAML
 	}
 	return text
 }

@@ -1,5 +1,5 @@
-// Package units reads the durations, times and sizes that people write, in flags and in files. It does not
-// write them: what is stored keeps the forms of Go's time package, which every release reads.
+// Package units parses the durations, times and sizes that users write in flags and files. It does not format
+// them, because stored values keep the formats of Go's time package, which every release can read.
 package units
 
 import (
@@ -19,16 +19,18 @@ var (
 	size     = lazy.MustCompile(`^([0-9]+(?:_[0-9]+)*(?:\.[0-9]+)?) ?(?:([kKMGTP])(i?)B|([KMGTP])i|B)?$`)
 )
 
-// Duration reads what [time.ParseDuration] reads, and weeks and days before it: 90s, 7d, 1w, 1d12h. A day
-// has 24 hours. Errors: Invalid.
+// Duration is like [time.ParseDuration], but also accepts leading weeks and days, as in 7d, 1w or 1d12h. A
+// day is 24 hours. Errors have kind Invalid.
 func Duration(text string) (time.Duration, error) {
 	if d, err := time.ParseDuration(text); err == nil {
 		return d, nil
 	}
+
 	bad := fault.New(fault.Invalid, "%.40q is not a duration: write it as 90s, 1h30m or 7d", text)
 	if len(text) > maxText || !longUnit.MatchString(text) {
 		return 0, bad
 	}
+
 	var sum time.Duration
 	for rest := text; rest != ""; {
 		part, times := rest, time.Duration(1)
@@ -48,9 +50,9 @@ func Duration(text string) (time.Duration, error) {
 	return sum, nil
 }
 
-// Time reads RFC 3339, also with a space for the T, without seconds, or with an offset such as +0100; and a
-// date, which means the start of that day. Text without a zone is read in local. If local is nil, a date is
-// in UTC, and a time of day must have a zone. Errors: Invalid.
+// Time parses an RFC 3339 time. It also accepts a space instead of the T, omitted seconds, an offset such as
+// +0100, and a plain date, which means the start of that day. Text without a zone is interpreted in local. If
+// local is nil, a date is in UTC, and a time of day must have a zone. Errors have kind Invalid.
 func Time(text string, local *time.Location) (time.Time, error) {
 	zones := []string{"Z07:00", "Z0700", ""}
 	if local == nil {
@@ -69,14 +71,15 @@ func Time(text string, local *time.Location) (time.Time, error) {
 		"%.40q is not a time: write it as 2026-12-31T00:00Z or 2026-12-31", text)
 }
 
-// Size reads a whole number of bytes: 4096, 100GB (powers of 1000), 1.5GiB or 1Gi (powers of 1024). Errors:
-// Invalid.
+// Size parses a whole number of bytes, such as 4096, 100GB (powers of 1000), or 1.5GiB or 1Gi (powers of
+// 1024). Errors have kind Invalid.
 func Size(text string) (int64, error) {
 	bad := fault.New(fault.Invalid, "%.40q is not a size: write it as 1GiB, 500MB or a whole number of bytes",
 		text)
 	if len(text) > maxText {
 		return 0, bad
 	}
+
 	m := size.FindStringSubmatch(text)
 	if m == nil {
 		return 0, bad
@@ -85,6 +88,7 @@ func Size(text string) (int64, error) {
 	if !ok {
 		return 0, bad
 	}
+
 	step := big.NewRat(1000, 1)
 	if m[3] != "" || m[4] != "" {
 		step = big.NewRat(1024, 1)

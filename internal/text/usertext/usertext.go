@@ -1,6 +1,6 @@
-// Package usertext reads the text that users give: YAML, keys, certificates, profiles and secrets. A file
-// reads the same however an editor or a shell has saved it: as UTF-8 or UTF-16, with or without a byte order
-// mark (BOM), and with any line ends. No error quotes what was read.
+// Package usertext reads user-supplied text, such as YAML, keys, certificates, profiles and secrets. The
+// result is the same however an editor or a shell saved the file: as UTF-8 or UTF-16, with or without a byte
+// order mark (BOM), and with any line endings. Errors never include the input.
 package usertext
 
 import (
@@ -18,16 +18,18 @@ import (
 
 const bom = "\uFEFF"
 
-// maxFile bounds what ReadFile reads. A bundle of all public roots has about 250 KiB.
+// maxFile limits how many bytes ReadFile reads. A bundle of all public root CAs is about 250 KiB.
 const maxFile = 16 << 20
 
-// Decode returns text without UTF-16, with "\n" as its line ends, and without a BOM at the start of any line:
-// files that were joined have one in the middle. Other bytes stay, also if they are not UTF-8. The result may
-// share memory with data. Errors: Invalid, for UTF-32 and for UTF-16 that is damaged or only a part.
+// Decode converts UTF-16 to UTF-8 and line endings to "\n". It removes a BOM at the start of any line,
+// because concatenated files have one in the middle. Other bytes are kept, even if they are not valid UTF-8.
+// The result may share memory with data. Decode returns an Invalid error for UTF-32, corrupt UTF-16, or text
+// that is only partly UTF-16.
 func Decode(data []byte) ([]byte, error) {
 	if bytes.HasPrefix(data, []byte("\xff\xfe\x00\x00")) || bytes.HasPrefix(data, []byte("\x00\x00\xfe\xff")) {
 		return nil, fault.New(fault.Invalid, "it is UTF-32: save it as UTF-8")
 	}
+
 	if order := utf16Order(data); order != nil {
 		var ok bool
 		if data, ok = fromUTF16(data, order); !ok {
@@ -35,12 +37,14 @@ func Decode(data []byte) ([]byte, error) {
 				"save it as UTF-8")
 		}
 	}
+
 	for i := range data {
 		if looksLikeUTF16(data[i:]) {
 			return nil, fault.New(fault.Invalid, "line %d is UTF-16, and the text before it is not: save all of "+
 				"it as UTF-8", 1+bytes.Count(data[:i], []byte("\n")))
 		}
 	}
+
 	for _, r := range [][2]string{{"\r\n", "\n"}, {"\r", "\n"}, {"\n" + bom, "\n"}} {
 		if bytes.Contains(data, []byte(r[0])) {
 			data = bytes.ReplaceAll(data, []byte(r[0]), []byte(r[1]))
@@ -49,14 +53,14 @@ func Decode(data []byte) ([]byte, error) {
 	return bytes.TrimLeft(data, bom), nil
 }
 
-// looksLikeUTF16 reports whether data begins with two characters of ASCII, each followed by a zero.
+// looksLikeUTF16 reports whether data starts with two ASCII characters that are each followed by a zero byte.
 func looksLikeUTF16(data []byte) bool {
 	return len(data) >= 4 && data[1] == 0 && data[3] == 0 && ascii(data[0]) && ascii(data[2])
 }
 
 func ascii(b byte) bool { return b >= '\t' && b < utf8.RuneSelf }
 
-// utf16Order is nil if data does not begin as UTF-16.
+// utf16Order returns the byte order of data, or nil if data does not start as UTF-16.
 func utf16Order(data []byte) binary.ByteOrder {
 	switch {
 	case bytes.HasPrefix(data, []byte("\xff\xfe")), looksLikeUTF16(data):
@@ -69,11 +73,13 @@ func utf16Order(data []byte) binary.ByteOrder {
 }
 
 func fromUTF16(data []byte, order binary.ByteOrder) ([]byte, bool) {
-	// UTF-8 that was appended to UTF-16 would read as one line of Chinese characters, and vanish if that line is
-	// a comment. Its last byte gives it away: no UTF-16 text ends with a line feed that has no zero beside it.
+	// UTF-8 appended to UTF-16 would decode as one line of Chinese characters, and would be lost if that line
+	// is a comment. Detect it by its last byte, because UTF-16 text never ends with a line feed that has no
+	// adjacent zero byte.
 	if n := len(data); n%2 != 0 || data[n-1] == '\n' && data[n-2] != 0 {
 		return nil, false
 	}
+
 	text := make([]byte, 0, len(data)/2)
 	for ; len(data) > 0; data = data[2:] {
 		r := rune(order.Uint16(data))
@@ -90,7 +96,7 @@ func fromUTF16(data []byte, order binary.ByteOrder) ([]byte, bool) {
 	return text, true
 }
 
-// Secret decodes a secret that is text. Any other secret is returned as it is.
+// Secret decodes a secret if it is text, and returns a binary secret unchanged.
 func Secret(data []byte) (value []byte, isText bool) {
 	text, err := Decode(data)
 	if err != nil || !utf8.Valid(text) || bytes.ContainsFunc(text, func(r rune) bool {
@@ -98,21 +104,21 @@ func Secret(data []byte) (value []byte, isText bool) {
 	}) {
 		return data, false
 	}
-	// Most random bytes are valid UTF-16, but text in it has a zero for each character of ASCII.
+	// Most random bytes are valid UTF-16, but real UTF-16 text has a zero byte for each ASCII character.
 	if utf16Order(data) != nil && bytes.Count(data, []byte{0}) < (len(data)-2)/4 {
 		return data, false
 	}
 	return text, true
 }
 
-// SecretLine is Secret for a password or a token. The line break at its end is that of the file from which it
-// was read, and is removed.
+// SecretLine is like Secret, for a password or a token. It removes the trailing line break, which belongs to
+// the file rather than to the secret.
 func SecretLine(data []byte) string {
 	value, _ := Secret(data)
 	return string(bytes.TrimRight(value, "\r\n"))
 }
 
-// Read reads at most limit bytes and decodes them. The name is for errors, which are Invalid.
+// Read reads at most limit bytes and decodes them. The name is used in errors, which have kind Invalid.
 func Read(name string, r io.Reader, limit int) ([]byte, error) {
 	data, err := ReadBytes(name, r, limit)
 	if err != nil {
@@ -124,7 +130,7 @@ func Read(name string, r io.Reader, limit int) ([]byte, error) {
 	return data, nil
 }
 
-// ReadBytes is Read for what may be binary: it does not decode.
+// ReadBytes is like Read, but does not decode the data, which may be binary.
 func ReadBytes(name string, r io.Reader, limit int) ([]byte, error) {
 	data, err := io.ReadAll(io.LimitReader(r, int64(limit)+1))
 	if err != nil {
@@ -136,7 +142,7 @@ func ReadBytes(name string, r io.Reader, limit int) ([]byte, error) {
 	return data, nil
 }
 
-// ReadFile is os.ReadFile for text of at most 16 MiB.
+// ReadFile reads and decodes a text file of at most 16 MiB.
 func ReadFile(path string) ([]byte, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -146,7 +152,7 @@ func ReadFile(path string) ([]byte, error) {
 	return Read(path, f, maxFile)
 }
 
-// TooLargeError is in the error for an input that has more bytes than this limit.
+// TooLargeError is wrapped by the error for an oversized input. Its value is the limit in bytes.
 type TooLargeError int
 
 func (e TooLargeError) Error() string { return "more than " + strconv.Itoa(int(e)) + " bytes" }

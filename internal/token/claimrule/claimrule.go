@@ -1,6 +1,5 @@
-// Package claimrule compares the claims of a platform's token with what a rule asks for: the rule of a
-// Service, or that of a provisioning key. It does no I/O, and leaves signatures, times and audiences to its
-// callers.
+// Package claimrule matches the claims of a platform's token against the rule of a Service or a provisioning
+// key. It does no I/O. Callers must check signatures, times and audiences.
 package claimrule
 
 import (
@@ -16,7 +15,8 @@ const (
 	gitLab = "https://gitlab.com"
 )
 
-// Find returns a claim, also one within others: kubernetes.io.namespace. A name may have dots itself.
+// Find returns the claim at a dot-separated path, such as kubernetes.io.namespace, or nil. A claim's name may
+// itself contain dots.
 func Find(claims map[string]any, path string) any {
 	if value, ok := claims[path]; ok {
 		return value
@@ -31,14 +31,14 @@ func Find(claims map[string]any, path string) any {
 	return nil
 }
 
-// Fits reports whether a claim has one of the values; of a list, one element must. Numbers and booleans count
-// as they are written, so numbers must have been decoded as json.Number.
+// Fits reports whether a claim, or any element of a list claim, matches one of the values. Numbers and
+// booleans are compared by their text, so numbers must have been decoded as json.Number.
 func Fits(claim any, values []string) bool {
 	var text string
 	switch value := claim.(type) {
 	case string:
 		text = value
-	case fmt.Stringer: // the Number of either package json
+	case fmt.Stringer: // json.Number, from encoding/json or go-jose
 		text = value.String()
 	case bool:
 		text = strconv.FormatBool(value)
@@ -53,15 +53,16 @@ func Fits(claim any, values []string) bool {
 	})
 }
 
-// ValidValue reports whether a rule may ask for a value: text, which may end in /* or :*.
+// ValidValue reports whether value is allowed in a rule. It must not be empty, and may contain a wildcard
+// only as a trailing /* or :*.
 func ValidValue(value string) bool {
 	begin, open := strings.CutSuffix(value, "*")
 	return value != "" && !strings.Contains(begin, "*") &&
 		(!open || strings.HasSuffix(begin, "/") || strings.HasSuffix(begin, ":"))
 }
 
-// MissingOwner is for issuers that sign tokens for everybody. If a rule does not say whose tokens count, it
-// returns the claims that could say so, sorted. Otherwise it returns nil.
+// MissingOwner checks a rule for an issuer that signs tokens for all of its customers. If the rule does not
+// restrict the token's owner, it returns the sorted claims that could do so. Otherwise it returns nil.
 func MissingOwner(issuer string, rule map[string][]string) []string {
 	known := ownerClaims(issuer)
 	for claim, begin := range known {
@@ -76,9 +77,9 @@ func MissingOwner(issuer string, rule map[string][]string) []string {
 	return slices.Sorted(maps.Keys(known))
 }
 
-// ownerClaims are the claims that say whose token it is, for issuers that sign tokens for everybody; nil for
-// any other. A claim of several parts must begin with the text. GitHub's job_workflow_ref is not here:
-// everybody can call a public workflow.
+// ownerClaims returns the claims that identify a token's owner, for issuers that sign tokens for all of their
+// customers. It returns nil for other issuers. Each claim maps to the prefix that precedes the owner in its
+// value. GitHub's job_workflow_ref is omitted, because anyone can call a public workflow.
 func ownerClaims(issuer string) map[string]string {
 	switch strings.TrimSuffix(issuer, "/") {
 	case gitHub:

@@ -1,11 +1,11 @@
-// Package jointoken verifies the token of a platform that a provisioning key demands (keyring.TokenRule),
-// and the token with which a CI job signs in as an administrator.
+// Package jointoken verifies the platform token that a provisioning key requires (keyring.TokenRule), and the
+// token with which a CI job signs in as an administrator.
 //
-// Invariants. Anybody may send a token. So an error quotes neither the token nor the rule, and the signature
-// is verified before anything is compared with the rule. The keys of an issuer are fetched only from where
-// the rule says, and at most every ten seconds.
+// Invariants: Anyone may send a token, so error messages include neither the token nor the rule, and the
+// signature is verified before anything is compared with the rule. An issuer's keys are fetched only from the
+// location in the rule, and at most every ten seconds.
 //
-// It leaves to the leader that a token admits only one node.
+// The leader, not this package, ensures that a token admits only one node.
 package jointoken
 
 import (
@@ -24,7 +24,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/go-jose/go-jose/v4/json" // it refuses duplicate names, and does not fold their case
+	"github.com/go-jose/go-jose/v4/json" // rejects duplicate names, and is case-sensitive
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/iapmesh/iapmesh/internal/diag"
@@ -34,16 +34,17 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// Token is what is known of a token that fulfils a rule.
+// Token describes a verified token that satisfies a rule.
 type Token struct {
 	keyring.Voucher
 	IssuedAt, ExpiresAt time.Time
 }
 
-// Refusal is in every error of Verify. Its text is for whoever has sent the token.
+// Refusal is wrapped by every error that Verify returns. Its message is safe to show to the sender of the
+// token.
 type Refusal struct {
 	text   string
-	Detail string // for administrators: it may quote the rule and single claims, but never the token
+	Detail string // for administrators; may quote the rule and claims, but never the token
 
 	authentic bool
 }
@@ -53,27 +54,30 @@ func (r *Refusal) Error() string { return r.text }
 // Authentic reports whether the rule's issuer signed the refused token.
 func (r *Refusal) Authentic() bool { return r.authentic }
 
-// Untimely reports whether the token was refused for its validity period. The text then says why.
+// Untimely reports whether the token was rejected because of its validity period. The error message then
+// gives the reason.
 func (r *Refusal) Untimely() bool { return r.authentic && r.text != notForKey }
 
 func refuse(text, format string, args ...any) error {
 	return fault.Wrap(fault.Denied, &Refusal{text: text, Detail: fmt.Sprintf(format, args...)})
 }
 
-// Each text has several causes, which a stranger must not be able to tell apart.
+// Each message covers several causes, which an unauthenticated client must not be able to distinguish.
 const (
 	notOfIssuer = "the token is not from the issuer that the key requires"
 	notForKey   = "the token's audience or claims do not match what the key requires"
 )
 
-// Verifier keeps the public keys of issuers. The zero value is ready, and safe for concurrent use.
+// Verifier verifies tokens, and caches the public keys of their issuers. The zero value is ready to use, and
+// is safe for concurrent use.
 type Verifier struct {
 	mu     sync.Mutex
 	caches map[source]*jwks.Cache // guarded by mu; only administrators add sources
 }
 
-// Verify says whose token it is. An error is Denied; or Unavailable, if the issuer does not answer. now must
-// be the same clock in all calls.
+// Verify checks a token against a rule, and returns its subject and validity period. It returns a Denied
+// error for a rejected token, or an Unavailable error if the issuer does not respond. now must be the same
+// clock in all calls.
 func (v *Verifier) Verify(
 	ctx context.Context, rule *keyring.TokenRule, token string, now func() time.Time,
 ) (*Token, error) {
@@ -107,7 +111,7 @@ func (v *Verifier) VerifyWithKeysAt(
 	return verified, err
 }
 
-// judge compares what the issuer has signed with the rule.
+// checkClaims checks a token's signed payload against the rule.
 func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, error) {
 	var registered jwt.Claims
 	var all map[string]any
@@ -119,11 +123,13 @@ func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, erro
 	if !jwks.IsIssuer([]string{rule.Issuer}, registered.Issuer) {
 		return nil, refuse(notOfIssuer, "its issuer is %.200q, not %s", registered.Issuer, rule.Issuer)
 	}
+
 	issued, err := checkTimes(&registered, now)
 	if err != nil {
 		return nil, err
 	}
-	// Whoever else is among its audiences gets the token, too, and could join with it.
+
+	// Require a single audience, because any other audience also receives the token and could join with it.
 	if !slices.Equal(registered.Audience, []string{rule.Audience}) {
 		return nil, refuse(notForKey, "its audience is %.200q, and must be only %s",
 			strings.Join(registered.Audience, ", "), rule.Audience)
@@ -134,11 +140,13 @@ func judge(rule *keyring.TokenRule, payload []byte, now time.Time) (*Token, erro
 				strings.Join(rule.Claims[name], " or "))
 		}
 	}
+
 	subject := registered.Subject
 	if subject == "" || len(subject) > keyring.MaxTokenText || !utf8.ValidString(subject) ||
 		strings.ContainsFunc(subject, unicode.IsControl) {
 		return nil, refuse(notForKey, "its claim sub must be text of 1 to %d bytes", keyring.MaxTokenText)
 	}
+
 	digest := sha256.Sum256(payload)
 	return &Token{keyring.Voucher{Issuer: rule.Issuer, Subject: subject, Digest: digest[:]}, issued,
 		registered.Expiry.Time()}, nil
@@ -159,7 +167,7 @@ func Peek(token string) (digest []byte, expires time.Time, ok bool) {
 	return sum[:], claims.Expiry.Time(), true
 }
 
-// checkTimes returns when a token was issued, if it counts now.
+// checkTimes checks that a token is valid at now, and returns when it was issued.
 func checkTimes(c *jwt.Claims, now time.Time) (time.Time, error) {
 	var problem string
 	issued, expires := cmp.Or(c.IssuedAt, c.NotBefore).Time(), c.Expiry.Time()

@@ -13,8 +13,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring"
 )
 
-// keysWait is how long a join waits for a fetch that another one has begun. An issuer that hangs must not let
-// strangers take up all places for joins.
+// keysWait is how long a join waits for a fetch that another join started. A hanging issuer must not let
+// unauthenticated clients occupy all join slots.
 const keysWait = 2 * time.Second
 
 // source is where the public keys of an issuer come from.
@@ -24,7 +24,8 @@ func sourceOf(rule *keyring.TokenRule, keysURL string) source {
 	return source{issuer: rule.Issuer, keys: rule.Keys, keysURL: keysURL, ca: rule.CA}
 }
 
-// CheckRule refuses public keys and a CA that cannot be used: Invalid. keyring.IssueKey checks the rest.
+// CheckRule returns an Invalid error if a rule's public keys or CA are unusable. keyring.IssueKey checks the
+// rest of the rule.
 func CheckRule(rule *keyring.TokenRule) error {
 	if len(rule.Keys) > keyring.MaxIssuerKeys || len(rule.CA) > keyring.MaxIssuerKeys ||
 		!utf8.ValidString(rule.Keys) || !utf8.ValidString(rule.CA) {
@@ -39,12 +40,13 @@ func CheckRule(rule *keyring.TokenRule) error {
 	return err
 }
 
-// hasPrivateKey reports whether a rule has what no viewer of the key's record may see.
+// hasPrivateKey reports whether a rule contains private key material, which viewers of the provisioning key's
+// record must not see.
 func hasPrivateKey(rule *keyring.TokenRule) bool {
 	var set struct {
 		Keys []struct{ D, K json.RawMessage }
 	}
-	_ = json.Unmarshal([]byte(rule.Keys), &set) // what is no key set is refused later
+	_ = json.Unmarshal([]byte(rule.Keys), &set) // an invalid key set is rejected later
 	for _, key := range set.Keys {
 		if key.D != nil || key.K != nil {
 			return true
@@ -53,7 +55,7 @@ func hasPrivateKey(rule *keyring.TokenRule) bool {
 	return strings.Contains(rule.CA, "PRIVATE KEY-----")
 }
 
-// Try fetches the public keys of a rule's issuer, unless the rule has them.
+// Try checks that the public keys of a rule's issuer can be fetched, unless the rule includes them.
 func Try(ctx context.Context, rule *keyring.TokenRule) error {
 	cache, err := newCache(sourceOf(rule, ""), time.Now)
 	if err != nil {
@@ -108,8 +110,8 @@ func (v *Verifier) signedPayload(
 		return nil, err
 	}
 	if cache.Due() { // the issuer may have withdrawn a key
-		// Not with the caller's context: a stranger who hangs up must not make the fetch fail for others. If it
-		// fails, the keys that are known still count.
+		// Ignore the caller's cancellation, so that a client that disconnects cannot make the fetch fail for
+		// others. If the fetch fails, the cached keys remain valid.
 		_ = cache.Fetch(context.WithoutCancel(ctx))
 	}
 	ctx, cancel := context.WithTimeout(ctx, keysWait)

@@ -1,11 +1,11 @@
-// Package jwks fetches and caches the public keys of identity providers and of the platforms of services, and
-// verifies signatures with them.
+// Package jwks fetches and caches the public keys of identity providers and of the platforms that services
+// run on, and verifies signatures with them.
 //
-// Invariants. An entry of a key set that cannot be used does not spoil the others. One fetch runs at a time.
-// Tokens that anybody can send cause a fetch at most every ten seconds. If the keys cannot be fetched, the
-// error is Unavailable: the token may be good.
+// Invariants: An unusable entry in a key set does not affect the other entries. Only one fetch runs at a
+// time. Untrusted tokens trigger a fetch at most every ten seconds. If the keys cannot be fetched, the error
+// is Unavailable, because the token may be valid.
 //
-// It leaves to others the claims of a token, and to call Fetch when it is Due.
+// Callers must check a token's claims, and call Fetch when Due returns true.
 package jwks
 
 import (
@@ -25,65 +25,66 @@ import (
 )
 
 const (
-	refreshEach = 5 * time.Minute  // for so long, a key that was withdrawn may still count
-	retryEach   = 30 * time.Second // after a failure
+	refreshEach = 5 * time.Minute  // a withdrawn key may stay trusted for this long
+	retryEach   = 30 * time.Second // refresh interval after a failure
 	limitedEach = 10 * time.Second
-	// While an issuer does not answer, its keys count for a day. A token signed later than that could be of a
-	// thief whose key the issuer has withdrawn.
+	// While an issuer is unreachable, its cached keys stay trusted for a day. After that, a token might be
+	// signed with a stolen key that the issuer has withdrawn.
 	keepFor = 24 * time.Hour
 )
 
-// ErrSignature says that no key of the issuer has signed a token.
+// ErrSignature indicates that none of the issuer's keys signed a token.
 var ErrSignature = fault.New(fault.Unauthenticated, "no key of the issuer has signed the token")
 
-// Refetch says whether the keys are fetched again for a token that no known key verifies.
+// Refetch specifies whether to fetch the keys again when no cached key verifies a token.
 type Refetch int
 
 // The values of Refetch.
 const (
 	Never   Refetch = iota
-	Limited         // at most every ten seconds: for tokens that anybody can send
+	Limited         // at most every ten seconds, for tokens that anyone can send
 	Always          // for tokens that came from the issuer itself, which may have just rotated its key
 )
 
-// Config says where the keys are.
+// Config specifies where a Cache fetches its keys.
 type Config struct {
-	Client *http.Client // of fetch.NewClient
+	Client *http.Client // created by fetch.NewClient
 	Now    func() time.Time
-	URL    string // of the key set; with Issuers, of a discovery document whose jwks_uri names it
-	// The discovery document must name one of these as its issuer. A slash at the end makes no difference.
+	// URL locates the key set or, if Issuers is set, a discovery document whose jwks_uri points to the key set.
+	URL string
+	// Issuers lists the accepted values of the discovery document's issuer. Trailing slashes are ignored.
 	Issuers []string
 	Bundle  bool // the key set is a SPIFFE bundle
 }
 
-// Cache has the keys of one issuer. It is safe for concurrent use.
+// Cache holds the keys of one issuer. It is safe for concurrent use.
 type Cache struct {
 	cfg     Config
-	current atomic.Pointer[held] // nil: no keys yet
-	turn    chan struct{}        // full while a fetch runs
+	current atomic.Pointer[held] // nil until the first successful fetch
+	turn    chan struct{}        // semaphore held during a fetch
 
 	mu    sync.Mutex
-	begun uint64    // how many fetches; guarded by mu
-	ended time.Time // of the last fetch; guarded by mu
-	err   error     // why that failed; guarded by mu
+	begun uint64    // number of fetches started; guarded by mu
+	ended time.Time // when the last fetch finished; guarded by mu
+	err   error     // error of the last fetch; guarded by mu
 }
 
 type held struct {
 	keys  *Keys
-	until time.Time // zero: for ever
+	until time.Time // expiry; zero means never
 }
 
-// New makes a Cache that fetches its keys when they are first needed.
+// New returns a Cache that fetches its keys when they are first needed.
 func New(cfg Config) *Cache { return &Cache{cfg: cfg, turn: make(chan struct{}, 1)} }
 
-// Fixed makes a Cache that has these keys, and never fetches any.
+// Fixed returns a Cache that holds the given keys and never fetches.
 func Fixed(keys *Keys) *Cache {
 	c := &Cache{}
 	c.current.Store(&held{keys: keys})
 	return c
 }
 
-// Known returns the keys that count now; nil if there are none.
+// Known returns the cached keys, or nil if there are none or they have expired.
 func (c *Cache) Known() *Keys {
 	h := c.current.Load()
 	if h == nil || !h.until.IsZero() && clock.Elapsed(h.until, c.cfg.Now()) >= 0 {
@@ -92,8 +93,8 @@ func (c *Cache) Known() *Keys {
 	return h.keys
 }
 
-// Verify returns the payload of a token, and the keys of which one has signed it. An error is ErrSignature,
-// or Unavailable if the last fetch has failed.
+// Verify returns a token's payload, and the key set that verified it. If no key matches, it returns
+// ErrSignature, or an Unavailable error if the last fetch failed.
 func (c *Cache) Verify(
 	ctx context.Context, signed *jose.JSONWebSignature, refetch Refetch,
 ) ([]byte, *Keys, error) {
@@ -101,15 +102,18 @@ func (c *Cache) Verify(
 	if payload, ok := keys.verify(signed); ok {
 		return payload, keys, nil
 	}
+
 	if refetch == Never || c.cfg.Client == nil {
 		return nil, nil, ErrSignature
 	}
+
 	err := c.inTurn(ctx, func(again bool) error {
 		if again || refetch == Limited && c.since() < limitedEach {
 			return c.Err()
 		}
 		return c.fetch(context.WithoutCancel(ctx)) // other tokens wait for the result
 	})
+
 	if newer := c.Known(); newer != keys {
 		if payload, ok := newer.verify(signed); ok {
 			return payload, newer, nil
@@ -121,8 +125,8 @@ func (c *Cache) Verify(
 	return nil, nil, ErrSignature
 }
 
-// VerifyCompact is Verify for a token in the compact serialization. Invalid: it is none, or it is not signed
-// with one of the Algorithms.
+// VerifyCompact is like Verify, for a token in compact serialization. It returns an Invalid error if the
+// token is malformed or not signed with one of the Algorithms.
 func (c *Cache) VerifyCompact(ctx context.Context, token string, refetch Refetch) ([]byte, error) {
 	signed, err := jose.ParseSignedCompact(token, Algorithms)
 	if err != nil {
@@ -132,12 +136,13 @@ func (c *Cache) VerifyCompact(ctx context.Context, token string, refetch Refetch
 	return payload, err
 }
 
-// VerifySignature is VerifyCompact for a token that came from the issuer itself. It implements oidc.KeySet.
+// VerifySignature is like VerifyCompact, for a token that came from the issuer itself. It implements
+// oidc.KeySet.
 func (c *Cache) VerifySignature(ctx context.Context, token string) ([]byte, error) {
 	return c.VerifyCompact(ctx, token, Always)
 }
 
-// Due reports whether the keys should be fetched although no token asks for them.
+// Due reports whether it is time for a periodic refresh of the keys.
 func (c *Cache) Due() bool {
 	wait := refreshEach
 	if c.Err() != nil {
@@ -146,7 +151,8 @@ func (c *Cache) Due() bool {
 	return c.cfg.Client != nil && len(c.turn) == 0 && c.since() >= wait
 }
 
-// Fetch fetches the keys, unless they are Fixed or were fetched a moment ago. Its errors are Unavailable.
+// Fetch fetches the keys, unless they are fixed or were fetched in the last ten seconds. All errors have kind
+// Unavailable.
 func (c *Cache) Fetch(ctx context.Context) error {
 	if c.cfg.Client == nil {
 		return nil
@@ -159,22 +165,23 @@ func (c *Cache) Fetch(ctx context.Context) error {
 	})
 }
 
-// Err says why the last fetch has failed; nil if it has not.
+// Err returns the error of the last fetch, or nil if it succeeded.
 func (c *Cache) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.err
 }
 
-// since is the time since the last fetch ended.
+// since returns the time since the last fetch finished.
 func (c *Cache) since() time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return clock.Elapsed(c.ended, c.cfg.Now())
 }
 
-// inTurn calls f when no fetch runs. again says that one began and ended while the caller waited. One that
-// began earlier does not count: it may have missed a new key.
+// exclusive calls f while no other fetch is running. The again argument is true if a fetch both started and
+// finished while the caller waited. A fetch that started earlier does not count, because it may have missed a
+// new key.
 func (c *Cache) inTurn(ctx context.Context, f func(again bool) error) error {
 	begun := func() uint64 {
 		c.mu.Lock()
@@ -191,7 +198,7 @@ func (c *Cache) inTurn(ctx context.Context, f func(again bool) error) error {
 	}
 }
 
-// fetch needs the turn.
+// fetch downloads and caches the keys. The caller must hold c.turn.
 func (c *Cache) fetch(ctx context.Context) error {
 	c.mu.Lock()
 	c.begun++
@@ -222,10 +229,12 @@ func (c *Cache) get(ctx context.Context) (*Keys, error) {
 		}
 		at = about.JWKS
 	}
+
 	body, err := fetch.Get(ctx, c.cfg.Client, at)
 	if err != nil {
 		return nil, err
 	}
+
 	keys, err := Parse(body, c.cfg.Bundle)
 	if err != nil {
 		return nil, fault.New(fault.Unavailable, "%.200s: %w", at, err)
@@ -233,7 +242,7 @@ func (c *Cache) get(ctx context.Context) (*Keys, error) {
 	return keys, nil
 }
 
-// IsIssuer reports whether a name is one of the issuers. A slash at the end makes no difference.
+// IsIssuer reports whether name is one of the issuers, ignoring trailing slashes.
 func IsIssuer(issuers []string, name string) bool {
 	return slices.ContainsFunc(issuers,
 		func(issuer string) bool { return strings.TrimSuffix(issuer, "/") == strings.TrimSuffix(name, "/") })

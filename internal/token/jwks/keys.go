@@ -9,20 +9,21 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Algorithms are all asymmetric ones of RFC 7518 and RFC 8037: never none, and no shared secret.
+// Algorithms lists the asymmetric signature algorithms of RFC 7518 and RFC 8037. It excludes "none" and
+// shared-secret algorithms.
 var Algorithms = []jose.SignatureAlgorithm{
 	jose.RS256, jose.RS384, jose.RS512, jose.PS256, jose.PS384, jose.PS512, jose.ES256, jose.ES384, jose.ES512,
 	jose.EdDSA,
-} // never written
+} // read-only
 
-// Keys are the public keys of an issuer. They never change: a fetch makes new Keys.
+// Keys holds the public keys of an issuer. It is immutable, and each fetch creates a new Keys.
 type Keys struct {
 	Tokens       []jose.JSONWebKey
-	Certificates []*x509.Certificate // of the CAs that sign client certificates; only a SPIFFE bundle has any
+	Certificates []*x509.Certificate // client certificate CAs; set only for a SPIFFE bundle
 }
 
-// entry has the members of a JSON Web Key that a signature needs. go-jose refuses a good key because of
-// others, such as a thumbprint in another encoding.
+// entry holds only the JSON Web Key members needed to verify a signature. go-jose would reject a valid key
+// because of other members, such as a thumbprint in a different encoding.
 type entry struct {
 	Type  string `json:"kty"`
 	ID    string `json:"kid,omitempty"`
@@ -32,12 +33,12 @@ type entry struct {
 	E     string `json:"e,omitempty"`
 	X     string `json:"x,omitempty"`
 	Y     string `json:"y,omitempty"`
-	D     string `json:"d,omitempty"` // of a private key
+	D     string `json:"d,omitempty"` // set only in a private key
 }
 
-// Parse reads a JSON Web Key Set (RFC 7517) or, with bundle, a SPIFFE bundle. It leaves out the entries that
-// cannot verify a signature (RFC 7517 §5), and private keys, with which anybody could sign. Invalid: no
-// entry is left.
+// Parse parses a JSON Web Key Set (RFC 7517) or, if bundle is true, a SPIFFE bundle. It skips entries that
+// cannot verify a signature (RFC 7517 §5), and private keys, with which anyone could sign. It returns an
+// Invalid error if no entry remains.
 func Parse(document []byte, bundle bool) (*Keys, error) {
 	var set struct {
 		Keys []json.RawMessage `json:"keys"`
@@ -45,6 +46,7 @@ func Parse(document []byte, bundle bool) (*Keys, error) {
 	if err := json.Unmarshal(document, &set); err != nil {
 		return nil, fault.New(fault.Invalid, "not a JSON Web Key Set: %w", err)
 	}
+
 	keys := &Keys{}
 	for _, raw := range set.Keys {
 		var e entry
@@ -56,6 +58,7 @@ func Parse(document []byte, bundle bool) (*Keys, error) {
 			keys.addKey(e)
 		}
 	}
+
 	if len(keys.Tokens)+len(keys.Certificates) == 0 {
 		return nil, fault.New(fault.Invalid, "none of its %d entries is a public key for signatures "+
 			"(RSA, P-256, P-384, P-521 or Ed25519)", len(set.Keys))
@@ -77,8 +80,8 @@ func (k *Keys) addCertificate(raw []byte) {
 	}
 }
 
-// verify returns the payload of a token that one of the keys has signed. The id of a key is optional, in the
-// token and in the set. k may be nil.
+// verify returns the payload of a token signed by one of the keys. Key IDs are optional in both the token and
+// the set. k may be nil.
 func (k *Keys) verify(signed *jose.JSONWebSignature) (payload []byte, ok bool) {
 	if k == nil {
 		return nil, false

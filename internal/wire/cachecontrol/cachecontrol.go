@@ -40,10 +40,11 @@ func (o Overrides) has(name string, lines []string) bool {
 	return ok && len(lines) == 1 && strings.TrimSpace(lines[0]) == value
 }
 
-// MakePrivate forbids shared caches to store a response. For example, "public, max-age=60" becomes
-// "private, max-age=60". Calling it again changes nothing.
+// MakePrivate forbids shared caches from storing a response. For example, "public, max-age=60" becomes
+// "private, max-age=60". It is idempotent.
 //
-// If Cache-Control has its value from keep, all headers stay. Any other header in keep protects only itself.
+// If Cache-Control matches its value in keep, no header is changed. Any other matching header in keep
+// preserves only that header.
 func MakePrivate(h http.Header, status int, keep Overrides) {
 	if keep.has(cacheControl, h[cacheControl]) {
 		return
@@ -126,7 +127,7 @@ func forbidsSharing(lines []string) bool {
 	return false
 }
 
-// named reports whether a directive has a name, with or without an argument.
+// named reports whether a directive has the given name, with or without an argument.
 func named(directive, name string) bool {
 	own, _, _ := strings.Cut(directive, "=")
 	return strings.EqualFold(strings.TrimSpace(own), name)

@@ -58,7 +58,7 @@ func sameOrShorter(value, old string) bool {
 	})
 }
 
-// onlyRestricts reports whether a lowercase directive permits nothing that public or s-maxage does not.
+// onlyRestricts reports whether a lowercase directive can only restrict caching beyond public or s-maxage.
 func onlyRestricts(directive string) bool {
 	restrictions := []string{"must-revalidate", "proxy-revalidate", "no-cache", "no-transform"}
 	return slices.Contains(restrictions, directive)

@@ -10,10 +10,10 @@ import (
 	"slices"
 )
 
-// Capabilities are what a server offers, or what a client takes of that.
+// Capabilities is a set of capability flags that a server offers or a client accepts.
 type Capabilities uint32
 
-// Those of which the mesh must know. It offers Understood.
+// The capability flags that the mesh needs to recognize. It offers only those in Understood.
 const (
 	WithDatabase   Capabilities = 1 << 3
 	Compress       Capabilities = 1 << 5
@@ -26,25 +26,25 @@ const (
 	DeprecateEOF   Capabilities = 1 << 24
 	CompressZstd   Capabilities = 1 << 26
 
-	// These change no framing: LONG_PASSWORD, which MariaDB leaves out; FOUND_ROWS, LONG_FLAG, NO_SCHEMA, ODBC,
-	// IGNORE_SPACE, INTERACTIVE, IGNORE_SIGPIPE, TRANSACTIONS, RESERVED and SESSION_TRACK.
+	// These flags do not affect framing: LONG_PASSWORD, which MariaDB omits, FOUND_ROWS, LONG_FLAG, NO_SCHEMA,
+	// ODBC, IGNORE_SPACE, INTERACTIVE, IGNORE_SIGPIPE, TRANSACTIONS, RESERVED and SESSION_TRACK.
 	harmless Capabilities = 1<<0 | 1<<1 | 1<<2 | 1<<4 | 1<<6 | 1<<8 | 1<<10 | 1<<12 | 1<<13 | 1<<14 | 1<<23
 	// MULTI_STATEMENTS, MULTI_RESULTS and PS_MULTI_RESULTS.
 	severalResults Capabilities = 1<<16 | 1<<17 | 1<<18
 
-	// Understood lacks compression, LOCAL INFILE, query attributes, optional metadata, expired passwords, and
-	// whatever a later server adds.
+	// Understood is the set of capabilities that the mesh supports. It excludes compression, LOCAL INFILE,
+	// query attributes, optional metadata, expired passwords, and anything that later servers add.
 	Understood = harmless | severalResults | WithDatabase | Protocol41 | SecureLogin | PluginAuth |
 		WithAttributes | LongProof | DeprecateEOF
 )
 
-// The methods of a login.
+// The supported authentication plugins.
 const (
 	NativePassword = "mysql_native_password"
 	CachingSHA2    = "caching_sha2_password"
 )
 
-// What follows MoreData in CachingSHA2.
+// The status bytes that follow MoreData during CachingSHA2 authentication.
 const (
 	ProofAccepted = 3
 	SendPassword  = 4
@@ -53,13 +53,13 @@ const (
 const (
 	protocolVersion = 10
 	nonceSize       = 20
-	noncePart       = 8 // of a greeting, before its capabilities
+	noncePart       = 8 // nonce bytes that precede the capabilities in a greeting
 )
 
-// Greeting is the first packet of a server. The extended capabilities of MariaDB are not kept.
+// Greeting is the server's initial handshake packet. It omits MariaDB's extended capabilities.
 type Greeting struct {
 	Version      string
-	Connection   uint32 // its id, by which KILL names it
+	Connection   uint32 // the connection ID, as used by KILL
 	Nonce        []byte
 	Capabilities Capabilities
 	Collation    byte
@@ -67,7 +67,7 @@ type Greeting struct {
 	Method       string
 }
 
-// ParseGreeting returns an *Error if the server has sent one instead.
+// ParseGreeting parses a server's greeting. It returns an *Error if the server sent an error packet instead.
 func ParseGreeting(payload []byte) (*Greeting, error) {
 	f := Fields{Rest: payload}
 	switch version := f.Number(1); version {
@@ -77,6 +77,7 @@ func ParseGreeting(payload []byte) (*Greeting, error) {
 	default:
 		return nil, fmt.Errorf("%w: the server does not greet as MySQL does", ErrMalformed)
 	}
+
 	g := &Greeting{Version: f.Text(), Connection: uint32(f.Number(4)), Nonce: f.Bytes(noncePart)}
 	f.Number(1)
 	g.Capabilities = Capabilities(f.Number(2))
@@ -86,6 +87,7 @@ func ParseGreeting(payload []byte) (*Greeting, error) {
 	g.Nonce = slices.Concat(g.Nonce, f.Bytes(nonceSize-noncePart))
 	f.Number(1)
 	g.Method = f.Text()
+
 	const required = Protocol41 | SecureLogin | PluginAuth
 	if f.Short || g.Capabilities&required != required {
 		return nil, fmt.Errorf("%w: the server's greeting is not one of MySQL 5.5 or later", ErrMalformed)
@@ -106,10 +108,10 @@ func (g *Greeting) Payload() []byte {
 	return append(append(b, g.Method...), 0)
 }
 
-// NewNonce has no zero byte, at which some clients would cut it.
+// NewNonce returns a random nonce. It contains no zero byte, because some clients would truncate it there.
 func NewNonce() []byte { return []byte(rand.Text()[:nonceSize]) }
 
-// Login is a client's answer to the greeting.
+// Login is the client's handshake response to the greeting.
 type Login struct {
 	Capabilities Capabilities
 	MaxPacket    uint32
@@ -121,18 +123,19 @@ type Login struct {
 	Attributes   []Attribute
 }
 
-// Attribute is something that a client says about itself.
+// Attribute is a connection attribute with which a client describes itself.
 type Attribute struct{ Name, Value string }
 
 const loginFiller = 23
 
-// ParseLogin reads the answer to a greeting that has offered some capabilities, and keeps only these. Its
-// errors are *Error.
+// ParseLogin parses a client's handshake response, and keeps only the capabilities in offered. All errors
+// have type *Error.
 func ParseLogin(payload []byte, offered Capabilities) (*Login, error) {
 	f := Fields{Rest: payload}
 	asked := Capabilities(f.Number(4))
 	l := &Login{Capabilities: asked & offered, MaxPacket: uint32(f.Number(4)), Collation: byte(f.Number(1))}
 	f.Bytes(loginFiller)
+
 	switch {
 	case asked&TLS != 0 && len(f.Rest) == 0:
 		return nil, BadHandshake.With("turn TLS off in the program: the connection is encrypted from this port on")
@@ -141,7 +144,9 @@ func ParseLogin(payload []byte, offered Capabilities) (*Login, error) {
 	case asked&Protocol41 == 0 || asked&SecureLogin == 0:
 		return nil, BadHandshake.With("the program does not speak the protocol of MySQL 4.1 or later")
 	}
-	l.User, l.Proof = f.Text(), f.Counted() // without LongProof the size has one byte, and is the same below 251
+
+	// Without LongProof, the length is a single byte, which is the same encoding for lengths below 251.
+	l.User, l.Proof = f.Text(), f.Counted()
 	if asked&WithDatabase != 0 {
 		l.Database = f.Text()
 	}
@@ -149,6 +154,7 @@ func ParseLogin(payload []byte, offered Capabilities) (*Login, error) {
 	if asked&PluginAuth != 0 {
 		l.Method = f.Text()
 	}
+
 	if asked&WithAttributes != 0 && len(f.Rest) > 0 {
 		list := Fields{Rest: f.Counted()}
 		for len(list.Rest) > 0 {
@@ -156,13 +162,15 @@ func ParseLogin(payload []byte, offered Capabilities) (*Login, error) {
 		}
 		f.Short = f.Short || list.Short
 	}
+
 	if f.Short {
 		return nil, BadHandshake.With("the packet of the login is malformed")
 	}
 	return l, nil
 }
 
-// Head is the beginning of Payload. Alone and with TLS, it asks the server to begin that.
+// Head returns the fixed-size prefix of Payload. Sent on its own with the TLS capability, it asks the server
+// to start TLS.
 func (l *Login) Head() []byte {
 	b := binary.LittleEndian.AppendUint32(nil, uint32(l.Capabilities))
 	b = binary.LittleEndian.AppendUint32(b, l.MaxPacket)
@@ -188,10 +196,11 @@ func (l *Login) Payload() []byte {
 	return appendCounted(b, list)
 }
 
-// Knows reports whether Prove has a method.
+// Knows reports whether [Prove] supports an authentication method.
 func Knows(method string) bool { return method == NativePassword || method == CachingSHA2 }
 
-// Prove returns what shows a server that the client has a password. The method must be one that Knows.
+// Prove returns the authentication response for a password and nonce. The method must be one that [Knows]
+// accepts.
 func Prove(method, password string, nonce []byte) []byte {
 	if password == "" {
 		return nil
@@ -210,12 +219,12 @@ func Prove(method, password string, nonce []byte) []byte {
 	return mask[:]
 }
 
-// Switch is the packet by which a server asks for a proof by a method.
+// Switch returns the AuthSwitchRequest payload with which a server requests another authentication method.
 func Switch(method string, nonce []byte) []byte {
 	return slices.Concat([]byte{EOF}, []byte(method), []byte{0}, nonce, []byte{0})
 }
 
-// ParseSwitch reads it.
+// ParseSwitch parses a payload created by [Switch].
 func ParseSwitch(payload []byte) (method string, nonce []byte) {
 	f := Fields{Rest: payload}
 	f.Number(1)

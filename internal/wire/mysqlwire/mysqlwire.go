@@ -1,8 +1,9 @@
-// Package mysqlwire has the packets and the login of the protocol of MySQL and MariaDB, for the user's port
-// and for the gateway (https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html).
+// Package mysqlwire implements the packets and the login handshake of the MySQL and MariaDB protocol, for the
+// user's local port and for the gateway
+// (https://dev.mysql.com/doc/dev/mysql-server/latest/PAGE_PROTOCOL.html).
 //
-// Invariants. Sizes are checked before anything is read. What is parsed is encoded anew before it is passed
-// on, so the receiver cannot read anything else in it.
+// Invariants: Sizes are checked before anything is read. Parsed packets are re-encoded before they are
+// forwarded, so the receiver cannot interpret them differently.
 package mysqlwire
 
 import (
@@ -18,42 +19,43 @@ import (
 const (
 	HeaderSize = 4
 	MaxPayload = 1<<24 - 1 // a packet of this size continues in the next
-	MaxLogin   = 16 << 10  // of a packet before the end of the login
+	MaxLogin   = 16 << 10  // maximum size of a packet during login
 )
 
-// The first bytes of some packets of a server.
+// The first bytes that identify some server packets.
 const (
 	OK       = 0x00
 	MoreData = 0x01
-	EOF      = 0xfe // during the login, it asks for another method
+	EOF      = 0xfe // during login, this marks a request to switch the authentication method
 	Failure  = 0xff
 )
 
-// ErrMalformed says that a packet does not follow the protocol.
+// ErrMalformed indicates that a packet violates the protocol.
 var ErrMalformed = errors.New("a packet is malformed")
 
-// Header reads the beginning of a packet.
+// Header parses the packet header at the start of b.
 func Header(b []byte) (size int, sequence byte) {
 	return int(binary.LittleEndian.Uint32(b) & MaxPayload), b[3]
 }
 
-// AppendHeader writes it.
+// AppendHeader appends a packet header to a buffer.
 func AppendHeader(to []byte, size int, sequence byte) []byte {
 	return append(to, byte(size), byte(size>>8), byte(size>>16), sequence)
 }
 
-// Packet encodes a payload of less than MaxPayload.
+// Packet returns a packet with the given payload, which must be shorter than MaxPayload.
 func Packet(sequence byte, payload []byte) []byte {
 	return append(AppendHeader(nil, len(payload), sequence), payload...)
 }
 
-// Exchange reads and writes the packets of a login, which both sides number together. It reads nothing ahead.
+// Exchange reads and writes login packets, which share one sequence counter in both directions. It never
+// reads ahead.
 type Exchange struct {
 	io.ReadWriter
-	Next byte // the number of the next packet
+	Next byte // the sequence number of the next packet
 }
 
-// Receive returns a payload. It may be empty.
+// Receive reads the next packet and returns its payload, which may be empty.
 func (x *Exchange) Receive() ([]byte, error) {
 	var header [HeaderSize]byte
 	if _, err := io.ReadFull(x, header[:]); err != nil {
@@ -70,21 +72,21 @@ func (x *Exchange) Receive() ([]byte, error) {
 	return payload, err
 }
 
-// Send writes a payload.
+// Send writes payload as the next packet.
 func (x *Exchange) Send(payload []byte) error {
 	_, err := x.Write(Packet(x.Next, payload))
 	x.Next++
 	return err
 }
 
-// Error is what a packet of the kind Failure says.
+// Error is the content of an error packet, which starts with Failure.
 type Error struct {
 	Number  uint16
-	State   string // SQLSTATE; a server has none before the login
+	State   string // SQLSTATE; servers omit it before login
 	Message string
 }
 
-// The errors that the mesh sends by itself.
+// The errors that the mesh itself generates.
 var (
 	AccessDenied = Error{Number: 1045, State: "28000"}
 	BadHandshake = Error{Number: 1043, State: "08S01"}
@@ -102,7 +104,7 @@ var (
 	IdleTimeout = Error{Number: 4031, State: "08S01"}
 )
 
-// With returns the error with a message.
+// With returns a copy of the error with the given message.
 func (e Error) With(message string) *Error {
 	e.Message = message
 	return &e
@@ -132,13 +134,13 @@ func ParseError(payload []byte) *Error {
 	return e
 }
 
-// Fields reads a payload. After its end, all values are zero.
+// Fields decodes the fields of a payload. Reading past the end returns zero values.
 type Fields struct {
 	Rest  []byte
-	Short bool // a value went beyond the end
+	Short bool // a read went past the end
 }
 
-// Bytes returns the next n.
+// Bytes returns the next n bytes.
 func (f *Fields) Bytes(n uint64) []byte {
 	if n > uint64(len(f.Rest)) {
 		f.Rest, f.Short = nil, true
@@ -149,14 +151,14 @@ func (f *Fields) Bytes(n uint64) []byte {
 	return b
 }
 
-// Number reads one of up to 8 bytes.
+// Number reads a little-endian integer of the given size, up to 8 bytes.
 func (f *Fields) Number(size uint64) uint64 {
 	var b [8]byte
 	copy(b[:], f.Bytes(size))
 	return binary.LittleEndian.Uint64(b[:])
 }
 
-// Count reads a number whose first byte says how long it is.
+// Count reads a length-encoded integer.
 func (f *Fields) Count() uint64 {
 	switch first := f.Number(1); first {
 	case 0xfc:
@@ -170,17 +172,17 @@ func (f *Fields) Count() uint64 {
 	}
 }
 
-// Counted reads bytes after their Count.
+// Counted reads a length-encoded string.
 func (f *Fields) Counted() []byte { return f.Bytes(f.Count()) }
 
-// Text reads up to a zero byte, or else to the end.
+// Text reads a string up to the next zero byte, or to the end of the payload.
 func (f *Fields) Text() string {
 	text, rest, _ := bytes.Cut(f.Rest, []byte{0})
 	f.Rest = rest
 	return string(text)
 }
 
-// appendCounted writes up to 64 KiB for Fields.Counted.
+// appendCounted appends a length-encoded string of up to 64 KiB, as read by Fields.Counted.
 func appendCounted(to, value []byte) []byte {
 	if len(value) < 0xfb {
 		return append(append(to, byte(len(value))), value...)

@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// Codes of errors (SQLSTATE).
+// SQLSTATE error codes.
 const (
 	ConnectionRejected = "08004"
 	ConnectionFailure  = "08006"
@@ -27,10 +27,10 @@ func Error(code, text string) []byte { return report('E', "ERROR", code, text) }
 // Fatal returns the ErrorResponse that ends a connection.
 func Fatal(code, text string) []byte { return report('E', "FATAL", code, text) }
 
-// Warning returns a NoticeResponse. It may come between any two messages.
+// Warning returns a NoticeResponse, which may be sent between any two messages.
 func Warning(text string) []byte { return report('N', "WARNING", "01000", text) }
 
 func report(kind byte, severity, code, text string) []byte {
-	text = strings.ReplaceAll(text, "\x00", "") // it would end the text
+	text = strings.ReplaceAll(text, "\x00", "") // a zero byte would terminate the field
 	return Append(nil, kind, fmt.Appendf(nil, "S%s\x00V%[1]s\x00C%s\x00M%s\x00\x00", severity, code, text))
 }

@@ -1,12 +1,10 @@
-// Package pgwire has the framing of PostgreSQL's protocol, for the user's port and for the gateway
-// (https://www.postgresql.org/docs/18/protocol-message-formats.html).
+// Package pgwire implements the message framing of the PostgreSQL protocol, for the user's local port and for
+// the gateway (https://www.postgresql.org/docs/18/protocol-message-formats.html).
 //
-// A message is a letter, a length of four bytes that counts itself, and a body. A client's first message has
-// no letter.
+// A message consists of a type byte, a four-byte length that includes itself, and a body. A client's first
+// message has no type byte.
 //
-// Invariants. A length is checked before the message is read.
-//
-// It leaves to its callers what the messages mean.
+// A message's length is always checked before the message is read. Interpreting messages is up to the caller.
 package pgwire
 
 import (
@@ -15,10 +13,10 @@ import (
 	"io"
 )
 
-// What a first message has after its length.
+// The codes that follow the length in a client's first message.
 const (
 	Protocol30    = 3 << 16
-	Protocol32    = 3<<16 | 2 // its only news is a longer key for cancel requests
+	Protocol32    = 3<<16 | 2 // differs from 3.0 only in a longer cancel key
 	CancelRequest = 1234<<16 | 5678
 	TLSRequest    = 1234<<16 | 5679
 	GSSRequest    = 1234<<16 | 5680
@@ -26,17 +24,17 @@ const (
 
 // Sizes in bytes.
 const (
-	HeaderSize = 5      // the letter and the length
-	MaxLogin   = 10_000 // of a client's message before the login, as in PostgreSQL
+	HeaderSize = 5      // the type byte and the length
+	MaxLogin   = 10_000 // maximum size of a client message before login, as in PostgreSQL
 )
 
-// LengthError is the length of a message that is too short, or longer than MaxLogin.
+// LengthError reports a message that is too short, or longer than MaxLogin.
 type LengthError struct{ Length uint32 }
 
 func (e *LengthError) Error() string { return fmt.Sprintf("invalid length, %d", e.Length) }
 
-// ReadFirst reads a client's first message, and nothing beyond it. It returns the whole message, and the code
-// with which its body begins.
+// ReadFirst reads a client's first message without reading ahead. It returns the entire message, and the code
+// at the start of its body.
 func ReadFirst(r io.Reader) (message []byte, code uint32, err error) {
 	message, err = readCounted(r, 8)
 	if err != nil {
@@ -45,7 +43,7 @@ func ReadFirst(r io.Reader) (message []byte, code uint32, err error) {
 	return message, binary.BigEndian.Uint32(message[4:]), nil
 }
 
-// ReadLogin reads a client's later message of the login, and nothing beyond it.
+// ReadLogin reads one of a client's later login messages without reading ahead.
 func ReadLogin(r io.Reader) (kind byte, body []byte, err error) {
 	var letter [1]byte
 	if _, err := io.ReadFull(r, letter[:]); err != nil {
@@ -58,7 +56,7 @@ func ReadLogin(r io.Reader) (kind byte, body []byte, err error) {
 	return letter[0], counted[4:], nil
 }
 
-// readCounted returns a length, and the rest of what it counts.
+// readCounted reads a length-prefixed message, and returns it including the length.
 func readCounted(r io.Reader, least uint32) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -73,13 +71,13 @@ func readCounted(r io.Reader, least uint32) ([]byte, error) {
 	return counted, err
 }
 
-// Header returns the letter and the whole size of the message that b begins with. b has at least HeaderSize
-// bytes. The size is not checked.
+// Header returns the type and total size of the message at the start of b, which must have at least
+// HeaderSize bytes. It does not validate the size.
 func Header(b []byte) (kind byte, size int64) {
 	return b[0], 1 + int64(binary.BigEndian.Uint32(b[1:]))
 }
 
-// First returns a client's first message.
+// First encodes a client's first message.
 func First(code uint32, rest []byte) []byte {
 	b := binary.BigEndian.AppendUint32(nil, uint32(8+len(rest)))
 	return append(binary.BigEndian.AppendUint32(b, code), rest...)

@@ -1,7 +1,7 @@
-// Package scheme is the table of the schemes of upstreams that do not speak HTTP. Users reach them through a
-// tunnel. Other packages ask the table, and keep no list of their own.
+// Package scheme defines the URL schemes of non-HTTP upstreams, which users reach through a tunnel. Other
+// packages consult this table instead of keeping their own lists.
 //
-// It leaves to node/resource which fields a route may have, and to node/proxy what a gateway does
+// Package node/resource defines which fields a route may have, and node/proxy implements the gateways
 // (docs/adding-a-protocol.md).
 package scheme
 
@@ -15,22 +15,23 @@ const (
 	MySQL    = "mysql"
 )
 
-// Scheme is a row of the table. The zero Scheme stands for all that are not in it.
+// Scheme describes a non-HTTP scheme. The zero Scheme represents any scheme that is not in the table.
 type Scheme struct {
 	Name string
-	// Alias is another name in the addresses that clients take. An upstream cannot have it.
+	// Alias is an alternative name that is accepted in client URLs, but not in upstream URLs.
 	Alias string
-	// Port is that of such an address without one.
+	// Port is the default port for a client URL that has none.
 	Port string
-	// Gateway says that a node reads the protocol. The route then has accounts, in a field of the scheme's name.
+	// Gateway indicates that nodes parse the protocol. The route then configures accounts in a field named
+	// after the scheme.
 	Gateway bool
-	// StartsTLS says that the node starts TLS within the protocol, unless the upstream has plaintext.
+	// StartsTLS indicates that the node negotiates TLS within the protocol, unless the upstream sets plaintext.
 	StartsTLS bool
-	// OneUpstream says why a route can have only one. Empty: it can have more.
+	// OneUpstream is the reason why a route can have only one upstream. If empty, it can have several.
 	OneUpstream string
 }
 
-// All returns the table.
+// All returns all schemes.
 func All() []Scheme {
 	return []Scheme{
 		{Name: TCP},
@@ -42,10 +43,10 @@ func All() []Scheme {
 	}
 }
 
-// table is All for lookups, which requests make. Never written.
+// table is a read-only copy of All, for lookups on the request path.
 var table = All()
 
-// Tunnel reports whether the scheme is in the table.
+// Tunnel reports whether the scheme is reached through a tunnel, which is true for every scheme in the table.
 func (s Scheme) Tunnel() bool { return s.Name != "" }
 
 // Of returns the scheme of an upstream's URL.
@@ -79,7 +80,8 @@ func Gateways() (names []string) {
 	return names
 }
 
-// Listed names schemes for a message, after those in first: "https://, ssh:// or postgres://".
+// Listed formats the schemes in first, followed by those that which selects, as in "https://, ssh:// or
+// postgres://".
 func Listed(which func(Scheme) bool, conjunction string, first ...string) string {
 	names := first[:len(first):len(first)]
 	for _, s := range table {

@@ -1,10 +1,10 @@
-// Package wsframe reads the header of a WebSocket frame (RFC 6455 §5.2). It leaves the payload, and which
-// frames are valid, to its callers.
+// Package wsframe parses the header of a WebSocket frame (RFC 6455 §5.2). Callers handle the payload and
+// decide which frames are valid.
 package wsframe
 
 import "encoding/binary"
 
-// The opcodes.
+// WebSocket opcodes.
 const (
 	Continue = 0
 	Text     = 1
@@ -13,18 +13,18 @@ const (
 	Pong     = 10
 )
 
-// Header is that of one frame.
+// Header is the header of a WebSocket frame.
 type Header struct {
 	Final     bool
 	Extension bool // one of the reserved bits is set
 	Op        byte
 	Masked    bool
 	Mask      [4]byte // zero unless Masked
-	Length    uint64  // of the payload
+	Length    uint64  // payload length in bytes
 }
 
-// Parse reads the header at the start of b, and reports whether it is complete. From two bytes on, all but
-// Mask and Length is set.
+// Parse parses the header at the start of b, and reports whether it is complete. If b has at least two bytes,
+// all fields except Mask and Length are set even for an incomplete header.
 func Parse(b []byte) (h Header, complete bool) {
 	if len(b) < 2 {
 		return h, false

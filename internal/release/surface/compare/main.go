@@ -1,11 +1,11 @@
-// Command compare fails if the source in the current directory breaks what a release offered, or exports a
-// new Go name without a reason. `make check-release` runs it:
+// Command compare fails if the source in the current directory breaks compatibility with a release, or
+// exports a new Go name without a listed reason. `make check-release` runs it:
 //
 //	compare RELEASED APIDIFF
 //
-// RELEASED is the directory that tools/released.sh prints, APIDIFF that program. What cannot be compared
-// is a failure, too. Only a missing terraform is skipped with a message, and not under CI=true.
-// The API on the wire is left to `buf breaking`, and Terraform's state to the e2e tests.
+// RELEASED is the directory that tools/released.sh prints, and APIDIFF is the apidiff binary. A comparison
+// that cannot run is also a failure. The exception is a missing terraform binary, which skips its comparison
+// with a message unless CI=true. `buf breaking` checks the wire API, and the e2e tests check Terraform state.
 package main
 
 import (
@@ -37,6 +37,7 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 		return err
 	}
 	defer os.RemoveAll(work)
+
 	here, err := os.Getwd()
 	if err != nil {
 		return err
@@ -46,12 +47,14 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 			return err
 		}
 	}
+
 	released := &tree{dir: filepath.Join(releasedDir, "src"), programs: filepath.Join(releasedDir, "bin"),
 		work: filepath.Join(work, "released"), surfaceDir: filepath.Join(here, "internal/release/surface")}
 	current := &tree{dir: here, work: filepath.Join(work, "current"), surfaceDir: released.surfaceDir}
 	if err := errors.Join(os.Mkdir(released.work, 0o700), os.Mkdir(current.work, 0o700)); err != nil {
 		return err
 	}
+
 	both := func(read func(*tree, context.Context) (surface.Surface, error)) func() ([]string, error) {
 		return func() ([]string, error) {
 			was, err := read(released, ctx)
@@ -65,6 +68,7 @@ func run(ctx context.Context, releasedDir, apidiff string, out io.Writer) error 
 			return breaks(was, is)
 		}
 	}
+
 	comparisons := []comparison{
 		{"Go packages", func() ([]string, error) { return packageBreaks(ctx, apidiff, released, current) }},
 		{"internal Go types that they expose", both((*tree).exposedTypes)},
@@ -106,13 +110,14 @@ func reportNewNames(out io.Writer, findings []string) error {
 		`: see "New exported names" in CONTRIBUTING.md`)
 }
 
-// comparison is one part of what a release offers.
+// comparison checks one part of the public interface for breaking changes.
 type comparison struct {
 	name   string
 	breaks func() ([]string, error)
 }
 
-// breaks refuses an empty release: nothing could break it.
+// breaks calls surface.Breaks. It returns an error if the released surface is empty, because the comparison
+// would always pass.
 func breaks(released, current surface.Surface) ([]string, error) {
 	if len(released.Offers) == 0 {
 		return nil, errors.New("found nothing in the release")
@@ -120,7 +125,7 @@ func breaks(released, current surface.Surface) ([]string, error) {
 	return surface.Breaks(released, current), nil
 }
 
-// report runs all comparisons, also after one has failed.
+// report runs all comparisons and prints their results. It continues after a failure.
 func report(out io.Writer, comparisons []comparison) error {
 	var result error
 	for _, c := range comparisons {

@@ -23,10 +23,10 @@ const (
 	ingressModule = "cmd/iapmesh-ingress"
 )
 
-// tree is the source of one version. Nothing is written to it.
+// tree is the source tree of one version. It is never modified.
 type tree struct {
 	dir        string
-	programs   string // built from it; empty if there are none yet
+	programs   string // directory of prebuilt binaries, or empty
 	work       string // for temporary files
 	surfaceDir string // the current source of package surface
 
@@ -46,7 +46,8 @@ func output(ctx context.Context, dir string, env []string, args ...string) ([]by
 	return out, nil
 }
 
-// goBreaks returns what apidiff prints: its exit status is 0 whatever it finds.
+// goBreaks returns the incompatible changes that apidiff prints. It parses the output because apidiff exits
+// with status 0 even if it finds some.
 func goBreaks(ctx context.Context, apidiff string, released, current *tree) ([]string, error) {
 	args := []string{apidiff, "-m", "-incompatible"}
 	for _, t := range []*tree{released, current} {
@@ -71,7 +72,8 @@ func packageBreaks(ctx context.Context, apidiff string, released, current *tree)
 // newNamesFile lists the names that were exported since the newest release, with the reasons.
 const newNamesFile = "internal/release/newapi.txt"
 
-// checkNewNames finds the exported names that would be frozen by accident.
+// checkNewNames finds new exported names that are not listed, which the next release would freeze by
+// accident.
 func checkNewNames(ctx context.Context, released, current *tree) ([]string, error) {
 	was, err := released.importable(ctx)
 	if err != nil {
@@ -173,7 +175,8 @@ func init() {
 
 type probed struct{ Commands, Fields surface.Surface }
 
-// probe asks the program itself, which also knows what its help hides.
+// probe runs the program with the probe compiled in, which also reveals the commands and flags that its help
+// hides.
 func (t *tree) probe(ctx context.Context) (probed, error) {
 	if t.probed != nil {
 		return *t.probed, nil
