@@ -12,7 +12,7 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// Device is a known device. Its JSON is an item of "iapmesh get devices -o json".
+// Device is a known device. Its JSON encoding is one element in the output of "iapmesh get devices -o json".
 type Device struct {
 	Name       string    `json:"name"` // AUTHORITY/ID
 	Blocked    bool      `json:"blocked"`
@@ -35,7 +35,7 @@ type entry struct {
 	// first is the device's first user. Most devices have only one user, and do not need the next two fields.
 	first  account
 	others []account       // may contain duplicates
-	listed map[string]bool // the elements of Users
+	listed map[string]bool // set of the names in Users
 }
 
 type account struct{ subject, email string }

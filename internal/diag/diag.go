@@ -20,21 +20,21 @@ type Kind string
 
 // The kinds of objects, in addition to those that [Resource] derives from resource kinds.
 const (
-	Address          Kind = "address"          // where a route begins: HOST/PATH, or HOST:PORT for TCP
-	Admin            Kind = "admin"            // by name
-	Device           Kind = "device"           // as AUTHORITY/ID
-	Group            Kind = "group"            // as rules name it
-	Host             Kind = "host"             // by DNS name
-	IdentityProvider Kind = "identityprovider" // by name
+	Address          Kind = "address"          // a route's address: HOST/PATH, or HOST:PORT for TCP
+	Admin            Kind = "admin"            // identified by name
+	Device           Kind = "device"           // identified by AUTHORITY/ID
+	Group            Kind = "group"            // identified by the name used in rules
+	Host             Kind = "host"             // identified by DNS name
+	IdentityProvider Kind = "identityprovider" // identified by name
 	Key              Kind = "key"              // a provisioning key, by ID
 	Membership       Kind = "membership"       // a request for a temporary group, by ID
-	Node             Kind = "node"             // by ID
-	Policy           Kind = "policy"           // by name
-	Region           Kind = "region"           // by name
-	Route            Kind = "route"            // by name
-	Secret           Kind = "secret"           // by name
-	Upstream         Kind = "upstream"         // by URL, without a trailing slash
-	User             Kind = "user"             // by subject or email address
+	Node             Kind = "node"             // identified by ID
+	Policy           Kind = "policy"           // identified by name
+	Region           Kind = "region"           // identified by name
+	Route            Kind = "route"            // identified by name
+	Secret           Kind = "secret"           // identified by name
+	Upstream         Kind = "upstream"         // identified by URL, without a trailing slash
+	User             Kind = "user"             // identified by subject or email address
 )
 
 // Resource returns the kind of object for a kind of configuration resource, such as "Route".

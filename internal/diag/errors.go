@@ -9,23 +9,23 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// The kinds of objects that only errors concern.
+// The kinds of objects that appear only in errors.
 const (
-	AdminRole Kind = "role"  // by name
-	Field     Kind = "field" // in node.yaml or a request, by path, such as "audit.export[0].file"
+	AdminRole Kind = "role"  // identified by name
+	Field     Kind = "field" // a field path in node.yaml or a request, such as "audit.export[0].file"
 )
 
 // EtcdField is the field that an [ErrorNoLeader] refers to if the mesh uses etcd.
 const EtcdField = "store.endpoints"
 
-// FieldError returns an error of kind Invalid about a field. Its text is the field's path followed by format,
-// as in FieldError("log.level", " %q: expected debug or info", level).
+// FieldError returns an Invalid error about a field. The message is the field's path followed by the
+// formatted text, as in FieldError("log.level", " %q: expected debug or info", level).
 func FieldError(path, format string, args ...any) error {
 	problem := &FieldProblem{path, fmt.Errorf(format, args...)}
 	return fault.About(fault.Wrap(fault.Invalid, problem), Field.Ref(path))
 }
 
-// FieldProblem holds the two parts of a [FieldError]'s text.
+// FieldProblem holds the field path and the detail of an error from [FieldError].
 type FieldProblem struct {
 	Path   string
 	Detail error

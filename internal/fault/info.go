@@ -15,7 +15,7 @@ type Info struct {
 	Incomplete bool     // objects may have been left out, to limit the size of a response
 }
 
-// described adds an Info to an error, without changing its text or kind.
+// described attaches an Info to an error without changing its message or kind.
 type described struct {
 	error
 	info Info
@@ -40,8 +40,8 @@ func (k Kind) DefaultCode() string { return strings.ReplaceAll(k.String(), " ", 
 // CodeOf returns the code from [InfoOf], or "" if err is nil.
 func CodeOf(err error) string { return InfoOf(err).Code }
 
-// InfoOf returns the outermost specific code in err's tree, or else the default code of its kind, and all
-// objects in the tree. It also reads gRPC status errors.
+// InfoOf returns the code and all objects in err's tree. The code is the outermost specific code, or the
+// default code for err's kind if there is none. InfoOf also accepts gRPC status errors.
 func InfoOf(err error) Info {
 	var info Info
 	if err != nil {

@@ -109,7 +109,7 @@ const (
 
 const errorDomain = "iapmesh"
 
-// Status returns a gRPC status with err's text, and with its [Info] as a google.rpc.ErrorInfo.
+// Status returns a gRPC status with err's message, and attaches err's [Info] as a google.rpc.ErrorInfo.
 func Status(code codes.Code, err error) *status.Status {
 	s := status.New(code, err.Error())
 	if len(s.Message()) > maxDetailedMessage || !utf8.ValidString(s.Message()) {

@@ -93,7 +93,7 @@ func (t Table) where(is func(Feature) bool) []string {
 	return names
 }
 
-// OfResource lists the features that a resource uses. spec is its canonical JSON.
+// OfResource returns the features that a resource uses. spec is the resource's canonical JSON.
 func (t Table) OfResource(kind string, spec []byte) []string {
 	doc := &document{found: []json.RawMessage{spec}}
 	values := func(field string) []json.RawMessage {
@@ -123,7 +123,8 @@ type document struct {
 	fields map[string]*document
 }
 
-// valuesAt returns the values at a path such as "allow.tools", in every element of the lists on the way.
+// valuesAt returns the values at a path such as "allow.tools". It descends into every element of any array
+// along the path.
 func (d *document) valuesAt(path string) []json.RawMessage {
 	if path == "" {
 		return d.found

@@ -1,6 +1,6 @@
 package feature
 
-// Gate is the feature gate itself: a node reports its features, and refuses to make decisions from a state
+// Gate is the feature gate itself: a node reports its features, and refuses to make decisions based on state
 // that it does not understand. Gate is in use as soon as any other feature is.
 const Gate = "feature-gate"
 
@@ -67,8 +67,9 @@ const BlockAddress = "block-address"
 // feature.
 const Consents = "mcp-consents"
 
-// NameIDDefaults means that a node keeps release 0.2's NameID request for the SAML providers that 0.2 stored.
-// It is not gated, because the leader writes the feature's record during the upgrade.
+// NameIDDefaults means that a node requests the same NameID format as release 0.2 from the SAML providers
+// that were configured under 0.2. It is not gated, because the leader writes the feature's record during the
+// upgrade.
 const NameIDDefaults = "name-id-defaults"
 
 // Entrance means that proxies with dial_out reach all nodes through the user-facing HTTPS port. Setting
@@ -91,8 +92,9 @@ const StepUp = "step-up"
 // nodes would open every path, so the first such route with a rule that allows tools enables the feature.
 const MCPEndpoints = "mcp-endpoints"
 
-// AppHeaders means that a node reserves a route's assertion.headers only for that application.
-// Older nodes reject a configuration in which any route sets such a header, so the first one enables it.
+// AppHeaders means that the headers in a route's assertion.headers are reserved only for that application.
+// Older nodes reject a configuration in which any route sets such a header, so the first route that does so
+// enables the feature.
 const AppHeaders = "app-headers"
 
 // Devices means that a session can identify a managed device, which rules can require and administrators can

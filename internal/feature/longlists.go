@@ -12,7 +12,7 @@ const (
 	oldDenyEmails  = 4088
 )
 
-// hasLongLists reports whether a resource is a route that is too large for 0.2.
+// hasLongLists reports whether a resource is a route that exceeds the size limits of release 0.2.
 func hasLongLists(kind string, spec []byte) bool {
 	if kind != "Route" || len(spec) < oldDenyEmails {
 		return false

@@ -86,8 +86,8 @@ func (u User) Name() string {
 	return account.Username
 }
 
-// may reports whether the user has these permissions. An ACL or a network file system can grant more than
-// the mode shows.
+// may reports whether the user has the wanted permissions on path. An ACL or a network file system can grant
+// more than the file mode shows.
 func (u User) may(path string, info fs.FileInfo, want fs.FileMode) bool {
 	uid, gid, ok := system.Owner(info)
 	mode := info.Mode().Perm()
@@ -122,7 +122,7 @@ func (u User) CheckReadable(path string) error {
 	return nil
 }
 
-// CheckDataDir returns an error that names the entries of a data directory which the user cannot use.
+// CheckDataDir returns an error that lists any entries of a data directory that the user cannot access.
 func (u User) CheckDataDir(dir string) error {
 	blocked := u.blockedIn(dir)
 	if len(blocked) == 0 {
@@ -152,7 +152,7 @@ func (u User) blockedIn(root string) (blocked []string) {
 		for _, entry := range entries {
 			path := filepath.Join(dir, entry.Name())
 			switch {
-			case entry.Name() == "lost+found": // belongs to root on each mounted file system
+			case entry.Name() == "lost+found": // owned by root on every mounted file system
 			case !u.mayUse(path, entry, dir == root):
 				blocked = append(blocked, path)
 			case entry.IsDir():

@@ -53,7 +53,7 @@ func CheckFile(path string, newest uint64) error {
 		return nil //nolint:nilerr // as above
 	}
 	defer f.Close()
-	data, _ := io.ReadAll(io.LimitReader(f, maxFile)) // truncated data is invalid JSON, so it passes
+	data, _ := io.ReadAll(io.LimitReader(f, maxFile)) // truncated JSON is ignored by CheckJSON
 	if err := CheckJSON(data, newest); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}

@@ -27,7 +27,8 @@ func AdviceFor(kind iapmeshv1.WarningKind) Advice {
 const CutOffRemedy = "check the firewall, routes and MTU between the cut-off nodes and the control nodes' " +
 	"mesh ports. Until then, repeat each revocation with --address, or stop those nodes"
 
-// AdviceAbout returns the advice for a warning. It is more specific than [AdviceFor], and equally urgent.
+// AdviceAbout returns the advice for a warning. The text may be more specific than with [AdviceFor], but the
+// urgency is the same.
 func AdviceAbout(w *iapmeshv1.Warning) Advice {
 	a := AdviceFor(w.Kind)
 	switch {

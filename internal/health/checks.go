@@ -40,7 +40,8 @@ type Topic struct {
 	objects     []string
 }
 
-// About returns a topic. The label is for people and may be shortened, but the objects must be complete.
+// About returns a Topic. The label is for display and may be abbreviated, but the list of objects must be
+// complete.
 func About(code, label string, objects ...string) Topic { return Topic{code, label, objects} }
 
 // OK returns a passed check. The formatted text states what was verified.

@@ -9,9 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// JoinKeyWarnings returns a warning for each reusable join key that has expired or is in the last quarter of
-// its lifetime. New machines, and machines with a new disk, need such a key to join. The warning clears when
-// the key is rotated or revoked, or has no nodes left.
+// JoinKeyWarnings returns a warning for each join key that has uses left, but has expired or is in the last
+// quarter of its lifetime. New machines, and machines with a new disk, need such a key to join. The warning
+// clears when the key is rotated or revoked, or has no nodes left.
 func JoinKeyWarnings(s *keyring.Snapshot, now time.Time) (out []*iapmeshv1.Warning) {
 	bound := map[string][]string{}
 	for _, n := range s.TrustedNodes() {
@@ -45,7 +45,7 @@ func isForLaterJoins(k *keyring.Key) bool {
 		(k.MaxUses == 0 || k.Uses < k.MaxUses)
 }
 
-// OwnerWarnings returns a warning if even the owner profile that expires last has expired or is in the last
+// OwnerWarnings returns a warning if the owner profile with the latest expiry has expired or is in the last
 // quarter of its lifetime.
 func OwnerWarnings(s *keyring.Snapshot, now time.Time) []*iapmeshv1.Warning {
 	var last *keyring.Admin

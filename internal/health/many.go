@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// ManyNodes is the largest mesh whose status lists each node, and whose complete status has each
-	// node's warnings. Nodes that have left or were revoked do not count.
+	// ManyNodes is the maximum mesh size for which the status lists every node, and the complete status
+	// includes every node's warnings. Nodes that have left or were revoked are not counted.
 	ManyNodes = 50
 	// MaxOfKind is the maximum number of warnings or checks of one kind that are listed individually. Above it,
 	// they are merged into one.
@@ -50,8 +50,8 @@ func MergeNodeWarnings(
 	})
 }
 
-// MergeRegionWarnings is like [MergeNodeWarnings], but merges region warnings, which the about function
-// selects.
+// MergeRegionWarnings is like [MergeNodeWarnings], for region warnings. It merges only the warnings for which
+// about returns true.
 func MergeRegionWarnings(all []*iapmeshv1.Warning, about func(*iapmeshv1.Warning) bool) []*iapmeshv1.Warning {
 	return merge(all, about, SubjectManyRegions, func(same []*iapmeshv1.Warning) string {
 		regions := make([]string, len(same))
@@ -62,14 +62,15 @@ func MergeRegionWarnings(all []*iapmeshv1.Warning, about func(*iapmeshv1.Warning
 	})
 }
 
-// merge combines warnings that have the same code. The result lists all their objects, and quotes the oldest.
+// merge combines warnings that have the same code. A merged warning lists all their objects, and quotes the
+// text of the oldest warning.
 func merge(
 	all []*iapmeshv1.Warning, mergeable func(*iapmeshv1.Warning) bool, subject string,
 	who func([]*iapmeshv1.Warning) string,
 ) (out []*iapmeshv1.Warning) {
 	type cause struct {
 		code   string
-		cutOff bool // nodes that are running must not hide among nodes that have stopped
+		cutOff bool // keeps cut-off nodes separate from stopped nodes
 	}
 	byCause := map[cause][]*iapmeshv1.Warning{}
 	for _, w := range all {

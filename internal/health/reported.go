@@ -16,8 +16,9 @@ const (
 )
 
 // ForReport returns copies of as many of a node's warnings as fit into its report. If it omits a warning, it
-// marks the others with that code as incomplete. It drops commands, because administrators run them and the
-// node may be compromised. [warn.LimitReport] limits the objects once the report is assembled.
+// marks the other warnings with that code as incomplete. It drops suggested commands, because administrators
+// would run them and the node may be compromised. [warn.LimitReport] limits the objects once the report is
+// assembled.
 func ForReport(warnings []*iapmeshv1.Warning) (out []*iapmeshv1.Warning) {
 	count, omitted := map[iapmeshv1.WarningKind]int{}, map[string]bool{}
 	for _, w := range warnings {

@@ -21,8 +21,8 @@ import (
 // ShutDown is NodeBehind.Problem for an unconfirmed proxy whose last report was a clean shutdown.
 const ShutDown = "shut down"
 
-// Complete adds what an older leader's status lacks: the codes and objects of warnings and, for 0.2, the
-// warnings about outages.
+// Complete fills in what is missing from an older leader's status: the codes and objects of warnings and, for
+// release 0.2, the outage warnings.
 func Complete(s *iapmeshv1.Status) {
 	legacy.Status(s)
 	if s != nil && s.Compatibility == nil && !s.WithoutLeader {
@@ -44,8 +44,7 @@ func AddOutages(s *iapmeshv1.Status, newLeader bool) {
 
 	lost, serving := map[string][]string{}, map[string]bool{} // proxies, by region
 	cutOff := map[string][]string{}                           // the lost proxies that are running
-	// A summary status omits healthy proxies from Nodes.
-	for _, r := range s.Regions {
+	for _, r := range s.Regions {                             // Nodes omits healthy proxies in a summary
 		serving[r.Name] = r.Serving > 0
 	}
 

@@ -7,7 +7,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Limits of a Device, in bytes.
+// Size limits for the fields of a Device, in bytes.
 const (
 	MaxDeviceID  = 200
 	MaxSerial    = 64 // hexadecimal digits; RFC 5280 allows 40

@@ -16,7 +16,7 @@ type GroupFormat struct {
 	ObjectID bool // GROUP is an object ID, as Microsoft Graph reports it
 }
 
-// Check returns an error for a group in a policy that can never equal a group in this format.
+// Check returns an error if a group name used in a policy can never match a group in this format.
 func (f GroupFormat) Check(group string) error {
 	_, name, _ := strings.Cut(group, "/")
 	if f.Tenant {

@@ -2,9 +2,9 @@ package identity
 
 import "strings"
 
-// identityHeaders lists, by product, the headers that convey a request's caller, origin, URL or method.
-// Applications trust these headers, so clients must not be able to send them. Names are normalized with
-// FoldHeader, and a trailing * matches any suffix. Add a name only if a proxy sets it: credentials that
+// identityHeaders lists, by product, the headers that convey a request's caller, source address, URL or
+// method. Applications trust these headers, so clients must not be able to send them. Names are normalized
+// with FoldHeader, and a trailing * matches any suffix. Add a name only if a proxy sets it: credentials that
 // clients send themselves, such as X-Auth-Token, must reach the application.
 var believed = []struct{ product, names string }{ // read-only
 	{"iapmesh", "x-iapmesh-*"},

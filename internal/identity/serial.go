@@ -16,8 +16,8 @@ const maxPrintedSerial = 2 * MaxDeviceID
 var printedSerial = lazy.MustCompile(
 	`^(?:serial(?:_?number)?=?)?(?:(?:0x)?([0-9a-f]+)|[0-9]+\(0x([0-9a-f]+)\))$`)
 
-// ParseSerial converts a certificate's serial number to the form of Device.Serial. It accepts the output of
-// common tools, with or without the label. Digits alone are always hexadecimal.
+// ParseSerial converts a certificate's serial number to the format of Device.Serial. It accepts the output of
+// common tools, with or without the label. A bare number is always read as hexadecimal.
 //
 //	serial=0A1B                    openssl x509 -serial
 //	Serial Number: 2587 (0xa1b)    openssl x509 -text

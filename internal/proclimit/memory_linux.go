@@ -89,7 +89,7 @@ func parseLimit(text string) int64 {
 	return limit
 }
 
-// sizeField returns the bytes in a line such as "MemTotal: 1024 kB", or 0 if there is no such line.
+// sizeField returns the size in bytes from a line such as "MemTotal: 1024 kB", or 0 if there is no such line.
 func sizeField(text, name string) int64 {
 	kilobytes, _ := strconv.ParseInt(fieldValue(text, name), 10, 53)
 	return kilobytes << 10

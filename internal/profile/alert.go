@@ -10,9 +10,9 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// alertCredentials report why a server rejected the client's certificate. In TLS 1.3 the rejection arrives
-// after the client's handshake has succeeded, so the first writes can fail before the alert is read, and a
-// revoked profile would look like a network fault.
+// alertCredentials wraps transport credentials to report why a server rejected the client's certificate. In
+// TLS 1.3 the rejection arrives after the client's handshake has succeeded, so the first writes can fail
+// before the alert is read, and a revoked profile would look like a network fault.
 type alertCredentials struct {
 	credentials.TransportCredentials
 }

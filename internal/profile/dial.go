@@ -38,8 +38,8 @@ const (
 	retryEvery     = 200 * time.Millisecond
 )
 
-// Func performs one RPC, which is either unary or a stream that it reads to the end. It must pass opts to the
-// RPC. After returning an Unavailable error, it may be called again with a connection to another node.
+// Func performs one RPC. If the RPC is a stream, Func reads it to the end. It must pass opts to the RPC.
+// After returning an Unavailable error, it may be called again with a connection to another node.
 type Func func(ctx context.Context, conn grpc.ClientConnInterface, opts ...grpc.CallOption) error
 
 // Client calls the API of a profile's mesh. It is safe for concurrent use.
@@ -173,7 +173,7 @@ func (c *Client) retire() {
 // one returns a result other than Unavailable. A returned error has a fault kind.
 //
 // All attempts of a change carry the same request ID, so the leader applies it once. If a change fails but
-// may have been applied, [OutcomeUnknown] reports that.
+// may have been applied, [OutcomeUnknown] returns true for the error.
 func (c *Client) Call(ctx context.Context, f Func) error {
 	made := &attempts{}
 	err := c.search(context.WithValue(ctx, attemptsKey{}, made), made, f)
@@ -185,8 +185,8 @@ func (c *Client) search(ctx context.Context, made *attempts, f Func) error {
 	fallback.Positive(&patience, 10*time.Second)
 	started := time.Now()
 	var last error // prefer an RPC's own error to a less informative timeout
-	// explainedBy is the address that returned last, if that node responded that it has no leader. Its error
-	// explains the outage, so connection errors from other nodes must not replace it.
+	// explainedBy is the address of the node whose error is stored in last, if that node reported that it has
+	// no leader. This error explains the outage, so connection errors from other nodes must not replace it.
 	var explainedBy string
 
 	err := leaderclient.Search[string]{

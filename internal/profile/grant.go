@@ -49,7 +49,8 @@ func CSRFor(keyPEM string) ([]byte, error) {
 	return keyring.NewCSR(key)
 }
 
-// Grant is everything that a client needs for a short-lived profile, except for the key that it generated.
+// Grant holds everything that a client needs for a short-lived profile, except for the private key, which the
+// client generates.
 type Grant struct {
 	Session   string    `json:"session"`
 	Subject   string    `json:"subject"`
@@ -64,7 +65,8 @@ type Grant struct {
 	Roots        [][]byte `json:"roots"`       // DER
 	Certificate  []byte   `json:"certificate"` // DER
 
-	// RevokedNodes has the IDs of control nodes that are no longer trusted, but still have valid certificates.
+	// RevokedNodes lists the IDs of control nodes that are no longer trusted, but still have valid
+	// certificates.
 	RevokedNodes []string `json:"revoked_nodes,omitempty"`
 }
 

@@ -10,7 +10,7 @@ import (
 
 // RootToPin chooses which of the mesh's CAs a new provisioning key pins. It prefers own, the CA that issued
 // the administrator's certificate, because the mesh assumes that pin when it decides how long to keep a
-// retired CA. If a restore has lost own, it returns the active CA.
+// retired CA. If that CA was lost in a restore, RootToPin returns the active CA.
 func RootToPin(own *x509.Certificate, authorities []*iapmeshv1.AuthorityStatus) (*x509.Certificate, error) {
 	var active []byte
 	for _, status := range authorities {

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// UseRecovered gives p the certificate and the CAs of a mesh that was restored or recovered offline. The
+// UseRecovered updates p with the certificate and CAs of a mesh that was restored or recovered offline. The
 // profile keeps its other CAs, which surviving aggregators may present if the restore is repeated.
 func UseRecovered(p *Profile, certificate []byte, roots [][]byte) {
 	all := slices.Clone(roots)

@@ -84,7 +84,7 @@ type statusPoll struct {
 	answers map[string]*iapmeshv1.Status // latest status by polled address; nil until the node responds
 }
 
-// start starts polling the addresses that are not yet being polled.
+// start launches a poller for each address that is not yet being polled.
 func (p *statusPoll) start(ctx context.Context, addresses []string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -126,7 +126,7 @@ func (p *statusPoll) ask(ctx context.Context, address string) (complete bool) {
 	p.mu.Unlock()
 
 	if first && status.WithoutLeader {
-		p.start(ctx, controlAddresses(status)) // the profile may list no node in the majority
+		p.start(ctx, controlAddresses(status)) // the profile may list only nodes in the minority partition
 		p.running.Go(func() {
 			_ = wait.Sleep(ctx, p.grace)
 			p.finish()

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// maxKeys limits the memory of a Limiter.
+// maxKeys limits the number of keys in a Limiter, to bound its memory use.
 const maxKeys = 10_000
 
 // Limiter limits the rate of calls per key, such as per client. It resets all keys when it holds too many,

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// reportEvery is the minimum interval between two rejections of one key that Take reports as first.
+	// reportEvery is the minimum interval at which Take returns first=true for a key's rejections.
 	reportEvery = time.Minute
 	// sweepEvery is how often a Table drops the keys that it no longer needs.
 	sweepEvery = 10 * time.Second
@@ -32,7 +32,7 @@ type Table[K comparable] struct {
 type bucket struct {
 	each    time.Duration // time to refill one token
 	full    time.Time     // when the bucket will be full
-	quietTo time.Time     // rejections before this time are not reported as first
+	quietTo time.Time     // Take returns first=false until this time
 }
 
 // Call holds the arguments of [Table.Take].
@@ -46,8 +46,8 @@ type Call[K comparable] struct {
 }
 
 // Take consumes a token and returns 0, or rejects the call and returns how long the key must wait for its
-// next token. A rejected call consumes no token. The first result is true for at most one rejection per key
-// per minute.
+// next token. A rejected call consumes no token. It sets first to true for at most one rejection per key per
+// minute.
 func (t *Table[K]) Take(c Call[K]) (wait time.Duration, first bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -94,8 +94,8 @@ func (t Transport) Check(field string) error {
 	if _, err := t.TLS.Config(); err != nil {
 		return diag.FieldError(field+".tls", ": %w", err)
 	}
-	// Only files can be checked, because environment variables and credentials are visible only to the running
-	// service.
+	// Only a token file can be checked, because environment variables and systemd credentials are visible only
+	// to the running service.
 	if t.Token.File != "" {
 		if _, err := t.Token.Read(); err != nil {
 			return diag.FieldError(field+".token", ": %w", err)

@@ -12,12 +12,12 @@ import (
 // List holds findings in the order in which they are shown.
 type List = []*iapmeshv1.Finding
 
-// New returns a finding. The first object is the one to correct.
+// New returns a finding. The first object must be the object that the user should correct.
 func New(code, text string, objects ...string) *iapmeshv1.Finding {
 	return &iapmeshv1.Finding{Code: code, Text: text, Objects: objects}
 }
 
-// About returns a finding about a resource for each text, with the resource as a prefix: "Route/wiki: text".
+// About returns one finding per text, each prefixed with the resource, as in "Route/wiki: text".
 func About(code string, resource fmt.Stringer, texts ...string) (out List) {
 	for _, text := range texts {
 		out = append(out, New(code, resource.String()+": "+text, Object(resource.String())))

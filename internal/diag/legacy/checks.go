@@ -33,8 +33,8 @@ func newCheckPattern(code, pattern string) checkPattern {
 	return checkPattern{code, lazy.MustCompile("^" + pattern)}
 }
 
-// Check fills in the code and objects of a check that has no code. The text has only the name of a node, so
-// Check returns that name for callers that can look up the ID.
+// Check fills in the code and objects of a check that has no code. The check's text identifies a node only by
+// name, so Check returns that name for callers that can look up the ID.
 func Check(c *iapmeshv1.Check) (nodeName string) {
 	if c.Code != "" {
 		return ""

@@ -10,7 +10,8 @@ import (
 )
 
 // Keys, nodes, administrators and configuration changes store a reason without a code, even in the current
-// release, because older control nodes rewrite these records. Their producers must keep the texts below.
+// release, because older control nodes rewrite these records. The code that writes these reasons must keep
+// the wording that is matched below.
 
 var (
 	rotatedOut  = lazy.MustCompile(`^rotated to [a-z2-7]{16}$`)
@@ -20,10 +21,11 @@ var (
 // IsRotation reports whether a suspended key's reason says that the key was rotated.
 func IsRotation(reason string) bool { return strings.HasPrefix(reason, "rotated to ") }
 
-// IsRotatedOut is like [IsRotation], but also requires the successor's ID, as a restore writes it.
+// IsRotatedOut is like [IsRotation], but requires the exact form that a restore writes, which includes the
+// successor's ID.
 func IsRotatedOut(reason string) bool { return rotatedOut.MatchString(reason) }
 
-// IsRestoreHold reports whether a reason says that a restore was waiting for its confirmation.
+// IsRestoreHold reports whether a reason indicates that a restore was awaiting confirmation.
 func IsRestoreHold(reason string) bool { return restoreHold.MatchString(reason) }
 
 // IsSuspendedAgain reports whether a restore suspended a key that was resumed after the snapshot.

@@ -11,8 +11,8 @@ func CountMayRepeat(reason string) bool {
 	return reason == "unauthenticated" || reason == "invalid_token" || reason == "unknown_key"
 }
 
-// Caller finds the service or key in the reason of a refusal that release 0.6 or earlier
-// recorded. A proxy named them there only after it had verified the token's signature. For example:
+// Caller extracts the service or key from the reason of a refusal recorded by release 0.6 or earlier. Proxies
+// included these names only after verifying the token's signature. For example:
 //
 //	The token is not valid: key 5xq3k2m7a4vbn6cd: revoked at 2027-01-02T03:04:05Z
 //	The token is not valid: service/ci was blocked at 2027-01-02T03:04:05Z: ask an administrator

@@ -35,8 +35,8 @@ var (
 	warningRoutes   = lazy.MustCompile(`\broutes ([\w.-]+(?:, [\w.-]+)+)`)
 	warningHosts    = lazy.MustCompile(`certificate (?:for|covers) ([\w.*-]+(?:, [\w.*-]+)*)`)
 
-	// warningOmits matches a text that leaves out objects. The routes after "This affects" count as left out,
-	// because 0.5 also listed working routes there.
+	// warningOmits matches a message whose list of objects is incomplete. Routes listed after "This affects"
+	// are treated as omitted, because release 0.5 also listed working routes there.
 	warningOmits = lazy.MustCompile(` \d+ more\b|\. This affects |\. It is also in | \(nor `)
 )
 
@@ -85,8 +85,8 @@ func Warning(w *iapmeshv1.Warning) {
 	warn.Complete(w)
 }
 
-// FailingUpstream returns the code and cause of an upstream's failure. It strips from the cause the prefix
-// that older releases send in place of a code.
+// FailingUpstream returns the code and cause of an upstream's failure. Older releases send a prefix in place
+// of a code, and the misconfiguration prefix is removed from the cause.
 func FailingUpstream(f *iapmeshv1.FailingUpstream) (code, cause string) {
 	cause, misconfigured := strings.CutPrefix(f.Error, "it is misconfigured: ")
 	switch {

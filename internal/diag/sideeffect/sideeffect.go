@@ -8,8 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/internal/diag/finding"
 )
 
-// LockedRole is the kind of object that marks an admin_role finding as a possible lockout. It names the role
-// that the caller or the SSO owners may be unable to use, as in role/owner.
+// LockedRole is the object kind that marks an admin_role finding as a possible lockout. The object, such as
+// role/owner, is the role that the caller or the SSO owners may be unable to use.
 const LockedRole = diag.AdminRole
 
 // Filter returns the findings that describe a side effect of a change.

@@ -14,7 +14,8 @@ const (
 	itemOverhead     = 3        // bytes that encode an item's tag and length
 )
 
-// LimitReport shortens the lists of objects in a node's report, so that they never make it too large.
+// LimitReport truncates the object lists in a node's report, so that they cannot push the report over its
+// size limit.
 func LimitReport(r *iapmeshv1.NodeReport) {
 	limitReport(maxReportObjects, r)
 	if proto.Size(r) > maxReport {
@@ -39,8 +40,8 @@ func limitReport(budget int, r *iapmeshv1.NodeReport) {
 	Limit(budget, r.GetWarnings(), certificates...)
 }
 
-// Limit shortens lists of objects to a total of budget bytes, and marks those lists as incomplete. Each list
-// gets an equal share, and what a short list does not use goes to the longer lists.
+// Limit truncates object lists to a total of budget bytes, and marks the truncated lists as incomplete. Each
+// list gets an equal share of the budget, and any unused share goes to the longer lists.
 func Limit(budget int, warnings []*iapmeshv1.Warning, certificates ...*iapmeshv1.FailingCertificate) {
 	type list struct {
 		items      *[]string

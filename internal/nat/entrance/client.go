@@ -95,7 +95,7 @@ func (c *Client) dial(ctx context.Context, to peer.Destination) (net.Conn, error
 const nextAddressAfter = 2 * time.Second
 
 // connect opens a TCP connection to the entrance, or to the HTTP proxy if one is configured. It tries the
-// entrance's addresses in random order, because a proxy that accepts connections may still be unusable.
+// entrance's addresses in random order, because an address that accepts connections may still be unusable.
 func (c *Client) connect(ctx context.Context) (net.Conn, error) {
 	if c.proxy != nil {
 		raw, err := c.config.NetDial(ctx, "tcp", c.proxy.Host)

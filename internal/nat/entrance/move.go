@@ -21,7 +21,7 @@ import (
 //     gracefully shuts down the connections that carry requests. The node therefore always has a connection
 //     for its next request.
 
-// moveWithin is how long a site waits for the new connection.
+// moveWithin is how long a site waits for a replacement connection when the entrance proxy shuts down.
 const moveWithin = 3 * time.Second
 
 var errMoving = errors.New("the proxy at the tunnel endpoint is shutting down")

@@ -20,8 +20,9 @@ import (
 )
 
 const (
-	// Limits on concurrent dials to one node. A node's port allows 64 pending handshakes per address and then
-	// drops the oldest, so dials for callers must not displace this proxy's own handshakes.
+	// Limits on concurrent dials to one node. A node allows 64 pending handshakes per source address, and then
+	// drops the oldest. These limits keep dials on behalf of callers from displacing this proxy's own
+	// handshakes.
 	siteDials      = 24
 	anonymousDials = 8
 
@@ -44,7 +45,7 @@ type passage struct {
 	passing atomic.Bool  // the caller was accepted
 	closed  atomic.Bool  // the caller has closed, and all its data was forwarded
 	bytes   atomic.Int64 // bytes forwarded while the caller was anonymous
-	unbind  func()       // undoes the last classify; guarded by Server.mu
+	unbind  func()       // undoes the effects of the last classify call; guarded by Server.mu
 
 	writing sync.Mutex // held while writing a frame
 }
@@ -114,8 +115,8 @@ func (s *Server) answer(p *passage, result answer) bool {
 	return err == nil && result == accepted
 }
 
-// state returns the current nodes and accepted if the proxy is forwarding connections. Otherwise, it returns
-// the reason for rejecting them. s.mu must be held.
+// state returns the current nodes and the accepted answer if the proxy is forwarding connections. Otherwise,
+// it returns nil and the reason for rejecting connections. s.mu must be held.
 func (s *Server) state() (*keyring.Snapshot, answer) {
 	nodes, on := s.config.View()
 	switch {
@@ -307,7 +308,7 @@ func (s *Server) isIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for p := range s.passages {
-		if !p.closed.Load() { // the node may not read a spare connection for seconds
+		if !p.closed.Load() { // the node may take seconds to notice a closed spare
 			return false
 		}
 	}

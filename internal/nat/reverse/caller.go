@@ -22,8 +22,8 @@ import (
 
 const (
 	preferFor = time.Minute // how long to prefer the last working relay over closer ones
-	// After all relays fail to reach a site, requests skip the relays for cooldown. Probes wait an extra
-	// cooldownPerCaller for each of the site's callers, which limits the total probe rate.
+	// After all relays fail to reach a site, requests skip the relays until cooldown has elapsed. Probes wait
+	// an extra cooldownPerCaller for each of the site's callers, which limits the total probe rate.
 	restAfter     = time.Second
 	restPerCaller = 20 * time.Millisecond
 	// A probe is budgeted as one handshake, but a failing probe would try every candidate relay. The probes of
@@ -81,8 +81,8 @@ func (c *Caller) DialMesh(ctx context.Context, site string) (net.Conn, error) {
 }
 
 // Probe is like DialProxy, for a connection that will be closed immediately. Thousands of nodes may probe one
-// site, so a probe stops at the relay unless the last attempt failed, and contacts no relay while the site is
-// silent.
+// site, so a probe goes only as far as the relay unless the last attempt failed. It contacts no relay while
+// the site is not reporting to the leader.
 func (c *Caller) Probe(ctx context.Context, site string) (net.Conn, error) {
 	return c.dial(ctx, call{site: site, take: takeProxy, probe: true})
 }

@@ -19,19 +19,21 @@ import (
 const (
 	dialWait   = 5 * time.Second // TCP backs off, so a new dial detects recovery sooner
 	firstPause = 100 * time.Millisecond
-	// lastPause is shorter than the time that a caller waits on a node that has just started.
+	// lastPause is the maximum backoff between dials. It is shorter than a caller's wait for a connection at a
+	// node that has just started.
 	lastPause = 2 * time.Second
 
 	// The pause between dials grows with the number of failing nodes, so that the total dial rate stays
 	// constant.
 	pausePerFailing = 100 * time.Millisecond
 	maxPause        = 30 * time.Second
-	// The pause for silent nodes grows in the same way. It ends when the node reports to the leader again.
+	// The pause for silent nodes (nodes that are not reporting to the leader) grows with their number. It ends
+	// when the node reports again.
 	pausePerSilent = 500 * time.Millisecond
 	maxSilentPause = 5 * time.Minute
 )
 
-// Connector keeps spare connections from a proxy behind NAT to other nodes. All fields but Silent and
+// Connector maintains spare connections from a proxy behind NAT to other nodes. All fields except Silent and
 // Patience are required.
 type Connector struct {
 	// Nodes returns the IDs of the nodes that need connections, and a channel that is closed when the list may
@@ -175,7 +177,7 @@ func (k *Connector) keep(ctx context.Context, slots *sync.WaitGroup, l *link) {
 			k.grow(ctx, slots, l, minSpare+waiting)
 		case l.alive == 0:
 			k.note(l, err)
-			surplus = l.slots > 1 // a failing node may be overloaded, so dial it serially
+			surplus = l.slots > 1 // the node may be overloaded, so allow only one dial at a time
 		}
 		if surplus {
 			l.slots--

@@ -61,7 +61,7 @@ func (p *Plan) Has(relay string) bool {
 	return slices.ContainsFunc(p.Relays, func(r Relay) bool { return r.ID == relay })
 }
 
-// Plan returns the plan of the site with this id. It is empty for a node that is not trusted.
+// Plan returns the plan for the site with the given ID. The plan is empty if the node is not trusted.
 func (p *Planner) Plan(v *state.View, id string) *Plan { return new(chooser).plan(p, v, id) }
 
 // chooser computes successive plans for one site. It caches its rankings, and reranks only the regions that

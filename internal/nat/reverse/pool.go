@@ -42,7 +42,7 @@ type spares struct {
 	answerWait time.Duration
 
 	mu     sync.Mutex
-	coming context.Context // see arrival; nil until it is called; guarded by mu
+	coming context.Context // lazily created by arrival; guarded by mu
 	came   context.CancelFunc
 }
 
@@ -190,7 +190,8 @@ func (s *spares) gone(patience time.Duration) bool {
 
 var errNoSpare = fault.New(fault.Unavailable, "it dials out, and has no connection to this node")
 
-// take claims a spare connection by sending the message type what, followed by the bytes in more.
+// take claims a spare connection. The what argument is the message type to send, and more is appended to the
+// message.
 func (s *spares) take(
 	ctx context.Context, patience time.Duration, what byte, more ...byte,
 ) (net.Conn, error) {

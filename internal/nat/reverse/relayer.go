@@ -42,7 +42,8 @@ type Relayer struct {
 	bySite map[string]int // guarded by mu
 }
 
-// NewRelayer returns a Relayer for the sites for which admits returns true. The registerer may be nil.
+// NewRelayer returns a Relayer that serves a site only if admits returns true for it. The registerer may be
+// nil.
 func NewRelayer(pool *Pool, admits func(site string) bool, r prometheus.Registerer) *Relayer {
 	auto := promauto.With(r)
 	relayer := &Relayer{pool: pool, admits: admits, bySite: map[string]int{},

@@ -118,7 +118,7 @@ func (s *Site) currentPlan() *Plan {
 	return s.plan
 }
 
-// Link is the state of the site's connection to a node, including whether a relay can replace it.
+// Link is the state of the site's connection to a node, and whether the node can use a relay instead.
 type Link struct {
 	State
 	// Relayed indicates that the site is not connected to the node, but the node can reach it through a relay.

@@ -35,8 +35,8 @@ func watch(c net.Conn) {
 	watchUnacknowledged(tcp, lostAfter)
 }
 
-// Watch arranges for a TCP connection to close if the network silently drops it. It is exported for the
-// entrance's connections, which tunnel this package's connections.
+// Watch arranges for a TCP connection to close if the network silently drops it. It is exported for use on
+// entrance tunnels, which carry spare connections.
 func Watch(c net.Conn) { watch(c) }
 
 // CloseIfUnacknowledged closes a TCP or TLS connection when it has been waiting for an acknowledgment and has

@@ -150,8 +150,8 @@ func (row Field) translate(f strictyaml.Field) error {
 	return nil
 }
 
-// Hints returns a deprecation hint for each 0.1 field in a file that still works, with the location of its
-// first use. The caller must limit the size of data.
+// Hints returns a deprecation hint for each still-supported 0.1 field that a file uses, with the location of
+// its first use. The caller must limit the size of data.
 func Hints(file File, name string, data []byte) (hints []string) {
 	data, _ = usertext.Decode(data) // the file's real parser reports any errors
 	rows := slices.DeleteFunc(Fields(), func(row Field) bool {

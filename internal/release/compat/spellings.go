@@ -2,7 +2,7 @@ package compat
 
 import "strings"
 
-// Spelling is a command that was released with its noun first, and the verb-first name of the same command.
+// Spelling pairs a released noun-first command with its verb-first name.
 type Spelling struct{ NounFirst, VerbFirst string }
 
 // Spellings lists the noun-first commands. Unlike the names in [Commands], they run without a hint.

@@ -27,10 +27,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// The prefixes that only format 1 has.
+// Key prefixes that exist only in format 1.
 const (
 	prefixAudience = "audience/" // recipient groups
-	prefixReceipt  = "receipt/"  // when each node got a change; the audit log keeps the changes
+	prefixReceipt  = "receipt/"  // per-node delivery times of changes; the audit log keeps the changes
 )
 
 // ErrRefused is wrapped by every error that Convert returns.
@@ -42,7 +42,7 @@ func Needed(entries []store.Entry) bool {
 		func(e store.Entry) bool { return !e.Deleted && strings.HasPrefix(e.Key, prefixAudience) })
 }
 
-// Result is a state of format 2 or later.
+// Result holds the converted state, in format 2 or later.
 type Result struct {
 	Entries []store.Entry // in key order
 	Notes   []string      // messages for administrators, such as removed rules and fields that had no effect

@@ -18,9 +18,8 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// rebindField is the protobuf field number in which release 0.1 stored a node's pending rebind: the
-// provisioning key that an administrator had moved the node to, until the node agreed. Later releases do not
-// ask the node.
+// rebindField is the protobuf field number in which release 0.1 stored a node's pending rebind. The field
+// held the node's new provisioning key until the node accepted the move. Later releases do not ask the node.
 const rebindField = 18
 
 func (c *conversion) nodes() error {
@@ -80,8 +79,8 @@ func (c *conversion) keys() {
 	}
 }
 
-// reason updates 0.1's wording of the reason that marks keys and nodes held back by a restore, because
-// confirming the restore finds them by this text. It returns other reasons unchanged.
+// reason rewrites the 0.1 reason string that marks keys and nodes as held back by a restore, because
+// confirming the restore finds them by the current wording. It returns other reasons unchanged.
 func (c *conversion) reason(old string) string {
 	r := c.before.Restoration
 	if r != nil && old == fmt.Sprintf("restored under epoch %d: awaits an operator's confirmation",
