@@ -22,7 +22,7 @@ import (
 
 const (
 	accountCookie = session.CookiePrefix + "account"
-	browserCookie = session.CookiePrefix + "browser" // holds "<session ID>.<secret from sessionid.First>"
+	browserCookie = session.CookiePrefix + "browser" // value is "<session ID>.<secret from sessionid.First>"
 	accountLife   = 30 * 24 * time.Hour              // providers remember users for weeks
 	// maxCookie limits a cookie's value, in bytes. Browsers allow 4,096 including the name and attributes.
 	maxCookie = 3800
@@ -52,7 +52,8 @@ type account struct {
 	ACR      []string  `json:"c,omitempty"`
 	Provider string    `json:"p"`
 	IDToken  string    `json:"t,omitempty"` // for id_token_hint
-	Hint     string    `json:"h,omitempty"` // encryption context of hintCookies, if IDToken is too long
+	// Hint is the encryption context of hintCookies. It is set only if the ID token is too long for IDToken.
+	Hint string `json:"h,omitempty"`
 	// StepUp is the step-up that the last sign-in requested, in the format of request.StepUp.
 	StepUp string `json:"y,omitempty"`
 	// Reauthenticated maps each provider to the Unix time of the last sign-in that followed a refused refresh.
@@ -78,7 +79,8 @@ func (v *visit) account(b *boxes) account {
 	if err != nil || json.Unmarshal(plain, &a) != nil {
 		return account{}
 	}
-	if retired >= time.Duration(grace.SignIn) { // a former proxy could have forged it, so ignore its MFA
+	// A former proxy could have forged this cookie, so do not trust its MFA claims.
+	if retired >= time.Duration(grace.SignIn) {
 		a.AMR, a.ACR = nil, nil
 		if a.AuthTime.After(v.cfg.Now()) {
 			a.AuthTime = time.Time{}

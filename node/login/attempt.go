@@ -97,7 +97,7 @@ func (v *visit) state() string {
 	return value
 }
 
-// stateHash binds a state to its host.
+// stateHash hashes a state cookie's value together with its host, so that it is valid only for that host.
 func stateHash(host, state string) string {
 	sum := sha256.Sum256([]byte("iapmesh/state/v1 " + host + " " + state))
 	return base64.RawURLEncoding.EncodeToString(sum[:])

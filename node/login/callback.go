@@ -63,9 +63,9 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	v.refresh()
 	v.Who, v.noGroups = idpclient.KeepGroups(v.HTTP.Context(), v.View, v.cfg.Logger, found)
 	past := v.historyOf(b, a)
-	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // before earlier MFA is carried over
+	missing := checkStepUp(a, found, v.Who, v.cfg.Now()) // check before any earlier MFA is carried over
 	v.keepAuthentication(&v.Who, p, a, found, past.sameUser)
-	p.InferMFA(&v.Who) // the class may have been carried over
+	p.InferMFA(&v.Who) // repeat, because an ACR may have been carried over
 	v.Who.Device = a.Request.Device
 
 	if missing != nil {
@@ -74,7 +74,7 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	if err := checkAuthTime(v.View, a, found, v.cfg.Now()); err != nil {
 		return v.reauthenticate(b, p, a, err)
 	}
-	// The refusal was not yet known when the attempt began.
+	// The attempt started before this node knew that the provider had refused a refresh.
 	if past.refreshRefused && a.Prompt != idpclient.PromptReauthenticate {
 		return v.reauthenticate(b, p, a, nil)
 	}
@@ -89,7 +89,8 @@ func (v *visit) finish(b *boxes, a attempt, query url.Values) (result string, er
 	return resultOK, v.continueToTarget(b, s, a)
 }
 
-// checkAttempt returns an error if no provider can have replied to the attempt at this host.
+// checkAttempt returns an error if the attempt was never sent to a provider, or if the sign-in host has
+// changed since the attempt started.
 func (v *visit) checkAttempt(a attempt) error {
 	switch {
 	case a.AtDevice:
@@ -170,7 +171,8 @@ func (v *visit) startSession(
 		return nil, cmp.Or(v.recordBlocked(), session.ErrBlocked)
 	case err != nil:
 		return nil, err
-	case v.cfg.Outbox.Full(): // checked first, so that the audit log shows no successful sign-in
+	// Check this before auditing, so that the audit log does not show a successful sign-in.
+	case v.cfg.Outbox.Full():
 		return nil, outbox.ErrFull
 	}
 

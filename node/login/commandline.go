@@ -60,7 +60,8 @@ type program struct {
 	// can use a managed device: the URL with the code is then not enough, so an attacker gains nothing by
 	// tricking the user into copying it.
 	readsForm bool
-	// takesStatement is true if the CLI stores a statement, which lets it get tokens without a leader.
+	// takesStatement is true if the CLI can store a signed statement of its sign-in, which lets it get tokens
+	// without a leader.
 	takesStatement bool
 }
 

@@ -14,7 +14,8 @@ import (
 )
 
 // Proxies can neither see nor end a console session (docs/decisions/0048), and the browser may be unable to
-// reach the console. So a sign-out only tells administrators about that session, and links to its sign-out.
+// reach the console. A sign-out therefore only reminds administrators of their console session, and links to
+// the console's sign-out page.
 
 const (
 	consoleStaysOpen = "Signing out here does not end your session at the admin console. If you opened the " +
@@ -45,7 +46,7 @@ func (v *visit) consoleNotice(admin bool) (links consoleNotice) {
 
 	for _, host := range console.Hosts {
 		address := strings.TrimSuffix(host+":"+cmp.Or(port, defaultConsolePort), ":443")
-		// A new tab lets this tab finish the sign-out at the identity provider.
+		// Open a new tab, so that this tab can finish the sign-out at the identity provider.
 		links = append(links, page.Link{Text: "Sign out of the console at " + host, NewTab: true,
 			URL: "https://" + address + adminsession.PathSignOut})
 	}

@@ -98,7 +98,7 @@ func (v *visit) takesDevice(t web.Target) bool {
 		return true
 	}
 	_, rest, _ := strings.Cut(t.URI, "?")
-	query, _ := url.ParseQuery(rest) // missing parameters only result in no device
+	query, _ := url.ParseQuery(rest) // on error, the CLI just gets no device
 	p, err := programOf(query)
 	return err == nil && p.readsForm
 }

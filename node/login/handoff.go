@@ -219,7 +219,8 @@ func (v *visit) redeemToken(t web.Target, token string) error {
 		return fault.New(fault.Unauthenticated, "ticket: it is for another browser, or was used already")
 	}
 
-	// The sign-in host skips the recheck while the provider is unreachable.
+	// The sign-in host skips the recheck while the provider is unreachable, so the session may be overdue for
+	// one.
 	times := v.View.Config.SessionTimesOf(grant.Identity.Provider())
 	grant.Unchecked = v.cfg.Now().Sub(grant.CheckedAt) >= time.Duration(times.Recheck)
 	minted, s, err := v.mint(v.View, grant)

@@ -56,8 +56,8 @@ func (v *visit) lastStepUp() identity.StepUp {
 	return way
 }
 
-// tooOldForCLI reports whether a CLI login needs a newer sign-in than s. Once the user has confirmed, it
-// allows for the time spent on the page. An old sign-in is good enough if a new one would fail.
+// tooOldForCLI reports whether a CLI login needs a newer sign-in than s. If the user has already confirmed,
+// the limit is higher, to allow for the time spent on the page. It returns false if a new sign-in would fail.
 func (v *visit) tooOldForCLI(s *session.Session, confirmed bool) bool {
 	life := loginLifetime(v.View, s)
 	maxAge := life / newFraction

@@ -73,13 +73,14 @@ func (l *Login) renewableSession(view *state.View, token, id string) *session.Se
 	return s
 }
 
-// fromOtherPrivateNode reports whether renewing a token here would make it valid for more routes.
+// fromOtherPrivateNode reports whether another private node minted the session. Renewing such a session here
+// would make it valid for more routes.
 func (l *Login) fromOtherPrivateNode(view *state.View, s *session.Session) bool {
 	return s.MintingNode != l.cfg.Node && view.Keyring.IsPrivate(s.MintingNode)
 }
 
-// mayRenewOffline reports whether evidence is enough for a new token, provided that maySkipCheck agrees.
-// Minting the token checks revocations.
+// mayRenewOffline reports whether the evidence is sufficient to issue a new token without the leader. The
+// caller must also check maySkipCheck. Revocations are checked later, when the token is minted.
 func (l *Login) mayRenewOffline(view *state.View, host string, e evidence) bool {
 	s, now := e.session, l.cfg.Now()
 	if s == nil || view.Config.Settings == nil {
@@ -124,8 +125,8 @@ func grantOf(s *session.Session) session.Grant {
 		SignedInAt: s.SignedInAt, CheckedAt: s.CheckedAt, Unchecked: true}
 }
 
-// leaderTimeout returns how long to wait for the leader. Clients cannot shorten it by overloading the leader
-// or the provider with renewals, because those do not age the view.
+// leaderTimeout returns how long a renewal waits for the leader. Clients cannot shorten the timeout by
+// flooding the leader or the provider with renewals, because that does not make the view stale.
 func (l *Login) leaderTimeout(view *state.View, host string, e evidence) time.Duration {
 	age, known := l.cfg.Age()
 	switch {
@@ -138,7 +139,8 @@ func (l *Login) leaderTimeout(view *state.View, host string, e evidence) time.Du
 }
 
 // mayBeUndelivered reports whether a sign-in that the leader has refused could be waiting in another proxy's
-// outbox. A rotated key does not count here: a stolen old key must be useless while there is a leader.
+// outbox. Tokens signed with a rotated key do not qualify, because a stolen old key must be useless while
+// there is a leader.
 func (l *Login) mayBeUndelivered(view *state.View, e evidence) bool {
 	if l.cfg.RenewUndelivered == nil || !e.proven {
 		return false

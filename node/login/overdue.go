@@ -32,14 +32,15 @@ func (l *Login) overdue(view *state.View, e evidence) bool {
 	return !lostAt.Before(l.confirmations.lastCheck(s, lostAt).Add(recheck))
 }
 
-// maySkipCheck reports whether a sign-in can continue although the leader has failed with leaderErr.
+// maySkipCheck reports whether a sign-in can continue without a recheck after the call to the leader failed
+// with leaderErr.
 func (l *Login) maySkipCheck(ctx context.Context, view *state.View, e evidence, leaderErr error) bool {
 	switch {
 	case !l.overdue(view, e):
 		return true
 	case e.session.Binding.NoRefreshToken: // not even the leader renews such a sign-in after session.recheck
 		return false
-	case errors.Is(leaderErr, errUndelivered): // this sign-in has had no leader since it began
+	case errors.Is(leaderErr, errUndelivered): // there has been no leader since the user signed in
 		return true
 	}
 	return l.client.IsDown(ctx, view, e.session.Identity.Provider())
@@ -58,7 +59,7 @@ type confirmedCheck struct {
 	checkedAt, receivedAt, keepUntil time.Time
 }
 
-// note records the last check of a session that the leader has just renewed.
+// note records when the provider last confirmed a session that the leader has just renewed.
 func (c *confirmations) note(view *state.View, s *session.Session, now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -75,8 +76,9 @@ func (c *confirmations) note(view *state.View, s *session.Session, now time.Time
 	}
 }
 
-// lastCheck returns when the provider last confirmed the sign-in of a token. It ignores a check that arrived
-// after viewTime: if that check has changed the user's groups, the view may lack the token's cutoff.
+// lastCheck returns when the provider last confirmed a session's sign-in. It ignores a check that arrived
+// after viewTime, because that check may have changed the user's groups, and the view may lack the resulting
+// offline.Cutoff.
 func (c *confirmations) lastCheck(s *session.Session, viewTime time.Time) time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()

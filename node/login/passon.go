@@ -27,7 +27,7 @@ const (
 	retryAfter   = "Retry-After"
 	logEach      = time.Second
 
-	passOnEach  = 50 * time.Millisecond // per client address; a provider may have only one
+	passOnEach  = 50 * time.Millisecond // rate limit per client address; a provider may send from only one
 	passOnBurst = 100
 )
 

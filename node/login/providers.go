@@ -78,7 +78,8 @@ type ReportsConfig struct {
 	Registerer prometheus.Registerer // if nil, no metrics are registered
 	Now        func() time.Time
 	Leading    func() bool // reports whether this node is the leader
-	// EndLateSignIns is signins.SignIns.EndLateSignIns. If it is nil, only known sign-ins end.
+	// EndLateSignIns is normally signins.SignIns.EndLateSignIns. If it is nil, a report ends only the sign-ins
+	// that the leader already knows.
 	EndLateSignIns func(ctx context.Context, provider string, names ...string) error
 }
 

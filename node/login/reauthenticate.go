@@ -58,8 +58,9 @@ func checkAuthTime(view *state.View, a attempt, found idpclient.Proof, now time.
 	return nil
 }
 
-// refreshRefused reports whether a provider has refused to refresh a sign-in of this browser, which has not
-// reauthenticated since. The provider's own session could otherwise sign a deleted account in again.
+// refreshRefused reports whether a provider has refused to refresh this browser's sign-in, and the user has
+// not reauthenticated since. Without reauthentication, the provider's own session could sign a deleted
+// account in again.
 func (a account) refreshRefused(view *state.View, provider string) bool {
 	spec := view.Config.Providers[provider]
 	return spec != nil && spec.MustReauthenticate() &&

@@ -144,8 +144,10 @@ type renewal struct {
 	// proofKey is the leader's offline.ProofKey for the sign-in. Read it only after the renewal has finished.
 	proofKey []byte
 
-	who         *identity.Identity // nil without a session; guarded by renewals.mu
-	namedGroups string             // digest of the groups that policies named; guarded by renewals.mu
+	who *identity.Identity // nil without a session; guarded by renewals.mu
+	// namedGroups is the digest of the groups that policies named when the renewal began. It is guarded by
+	// renewals.mu.
+	namedGroups string
 }
 
 // Renew starts a renewal, or returns the renewal that another request from this browser has already started.
@@ -327,7 +329,8 @@ func (l *Login) checkSignIn(ctx context.Context, view *state.View, key renewing,
 	return leaderAnswer{resp: resp, err: err}
 }
 
-// awaitsFailover reports whether a new leader is likely soon, and the client's token may not last until then.
+// awaitsFailover reports whether a renewal should wait for a new leader. That is the case if a failover is
+// likely in progress and the client's token is invalid or about to expire.
 func (l *Login) awaitsFailover(e evidence) bool {
 	return offline.MayBeFailover(l.cfg.Age()) && (!e.valid || e.session.Ending(l.cfg.Now()))
 }
@@ -352,7 +355,8 @@ func (l *Login) renew(
 		grant.SignedInAt, grant.CheckedAt = state.Time(resp.SignedInAt), state.Time(resp.CheckedAt)
 		grant.Unchecked = resp.Unchecked
 		grant.Open = session.Open{Only: resp.OpenOnly, Uncheckable: resp.Uncheckable, Successor: resp.Successor}
-		if len(resp.ProofKey) > 0 && !resp.OpenOnly { // a leader that sends no key writes no cutoffs either
+		// A leader that sends no proof key does not write cutoffs either.
+		if len(resp.ProofKey) > 0 && !resp.OpenOnly {
 			binding := offline.Binding{Revision: askedAt.Exact(), NoRefreshToken: resp.NoRefreshToken,
 				Provisional: resp.Unchecked}
 			grant.Binding = binding.ForSecret(key.secret)

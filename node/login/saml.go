@@ -77,7 +77,7 @@ func (v *visit) askSAML(p *idpclient.Provider, id string, a attempt) error {
 
 // samlCallback handles a SAML provider's response, which is posted to /.iapmesh/callback.
 func (v *visit) answered() error {
-	// The limit allows for escaped characters.
+	// Double the limit to leave room for URL escaping.
 	v.HTTP.Body = http.MaxBytesReader(v.Writer, v.HTTP.Body, 2*saml.MaxAnswer)
 	if err := v.HTTP.ParseForm(); err != nil {
 		return cannotFinish(fault.New(fault.Invalid, "callback: form: %w", err), v.PortalLink()...)

@@ -184,7 +184,8 @@ func (v *visit) suffices(s *session.Session, asked request) bool {
 		!v.NeedsGroups(v.View, s, asked.Target.Host) && !v.MustCheck(s)
 }
 
-// wantsNewSignIn reports whether the browser should visit the provider although its session suffices.
+// wantsNewSignIn reports whether the browser should sign in at the provider again even though its session is
+// reusable.
 func (v *visit) wantsNewSignIn(b *boxes, s *session.Session, t web.Target) bool {
 	return v.account(b).refreshRefused(v.View, s.Identity.Provider()) ||
 		t.Host == v.Host && t.Path() == PathCommandLine && v.tooOldForCLI(s, false)

@@ -101,7 +101,7 @@ func (v *visit) signOut() error {
 		query.Set("queued", "true") // for the CLI, which cannot read the note
 	}
 	for _, link := range v.consoleNotice(left.Admin) {
-		query.Add("console", link.URL) // also for the CLI
+		query.Add("console", link.URL) // likewise for the CLI
 	}
 	if boxErr == nil {
 		if note, err := b.sealJSON(sealedSignOut, "", left); err == nil {
@@ -287,8 +287,8 @@ func (v *visit) endOthers(a account, note signOutNote) signOutStatus {
 		return v.end(endFor, note.withEmail(a.sessionsExcept(note.Session))...)
 	}
 
-	// The user has already waited for the leader once. If another proxy has queued the note's session, this
-	// proxy queues it too, so that both refuse it.
+	// Do not wait for the leader, because the user has already waited once. If another proxy has queued the
+	// sign-out for the note's session, queue it here too, so that both proxies refuse the session.
 	except := ""
 	if note.Queued && v.checkOutbox(&session.Session{ID: note.Session}) != nil {
 		except = note.Session

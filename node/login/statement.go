@@ -7,10 +7,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/session"
 )
 
-// A statement is the CLI's evidence of its sign-in. The CLI gets the first statement when it signs in, and
-// a newer one with each token that the leader has confirmed.
+// A statement is a signed token that the CLI keeps as evidence of its sign-in. The CLI gets the first
+// statement when it signs in, and a newer statement with each token that the leader has confirmed.
 
-// maxShownStatement keeps a pasted code within the 4 KiB that a terminal reads as one line.
+// maxShownStatement limits the size of a statement in a displayed code, so that the pasted code fits in the 4
+// KiB that a terminal reads as one line.
 const maxShownStatement = 3500
 
 func (v *visit) mintStatement(s *session.Session, key ed25519.PublicKey) (string, error) {

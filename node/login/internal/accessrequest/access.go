@@ -155,7 +155,8 @@ func (h *Handler) opens(group string) string {
 
 // access serves the form for requesting a temporary group, and handles its submission.
 func (h *Handler) access(name string) error {
-	if !h.View.Config.MayAsk(&h.Who, name) { // same error for unknown groups, to hide which exist
+	// Unknown groups get the same error, so that users cannot discover which groups exist.
+	if !h.View.Config.MayAsk(&h.Who, name) {
 		return h.mayNotAsk()
 	}
 
@@ -198,8 +199,8 @@ func (h *Handler) mayNotAsk() error {
 		Links: h.PortalLink()}
 }
 
-// ask sends the submitted request to the leader. d holds the default duration, and is overwritten if the form
-// specifies a duration.
+// ask sends the submitted request to the leader. On entry, *d is the default duration. It is overwritten if
+// the form specifies a duration.
 func (h *Handler) ask(group string, d *time.Duration) (_ *iapmeshv1.AccessRequest, err error) {
 	if text := h.Form("duration"); text != "" {
 		if *d, err = units.Duration(text); err != nil {

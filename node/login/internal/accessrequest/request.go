@@ -53,9 +53,10 @@ type AccessRequest struct {
 
 	GrantedSeconds int64  `json:"granted_seconds,omitempty"` // set once the request is approved
 	RefusalReason  string `json:"refusal_reason,omitempty"`
-	Approvals      int    `json:"approvals,omitempty"`      // 2 if two approvals are needed or were given
-	FirstApprover  string `json:"first_approver,omitempty"` // AnsweredBy is then the second approver
-	FirstSeconds   int64  `json:"first_approval_seconds,omitempty"`
+	Approvals      int    `json:"approvals,omitempty"` // 2 if two approvals are needed or were given
+	// FirstApprover is the first of two approvers. AnsweredBy is the second.
+	FirstApprover string `json:"first_approver,omitempty"`
+	FirstSeconds  int64  `json:"first_approval_seconds,omitempty"`
 	// Inactive explains why an approved request grants no access. Only the requester is told if they are no
 	// longer among the group's requesters, because a proxy does not know other users' groups.
 	Inactive string `json:"inactive,omitempty"`
@@ -82,15 +83,18 @@ type shownRequest struct {
 	RequestDetails
 	// Duration is the requested time. Granted is set if less time was granted, or after the first of two
 	// approvals.
-	Duration, Granted         string
-	Grants                    []choice // approval buttons; each value is a form answer
-	AddsTo, Longest           string   // expiry of the membership being extended; the group's maximum
+	Duration, Granted string
+	Grants            []choice // approval buttons; each value is a form answer
+	// AddsTo is the expiry of the membership being extended. Longest is the group's maximum duration.
+	AddsTo, Longest           string
 	Asked, Until, WithdrawnBy string
-	Applications, Groups      string // applications that the group unlocks; its approver groups
+	// Applications lists what the group grants access to. Groups lists the groups of its approvers.
+	Applications, Groups string
 	// Own, MayEnd and IsFirst report whether the user is the requester, may end the request, and gave the first
 	// approval.
 	Own, MayEnd, IsFirst bool
-	Back, Again          string // URLs
+	// Back is the URL of the application to return to. Again is the URL of the form for a new request.
+	Back, Again string
 	// FactorWithin and Confirm are set if the user must complete MFA before approving. FactorWithin is the
 	// maximum age of the MFA, and Confirm is the step-up URL. Confirm is empty if the provider does not support
 	// step-up.

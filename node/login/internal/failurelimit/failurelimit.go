@@ -20,8 +20,8 @@ const (
 )
 
 // Limiter limits the rate of failed calls to the leader per client address. Pending calls do not count as
-// failures, because thousands of valid users may share an address. Instead, refusals beyond the limit become
-// a debt that the address has to wait out. The zero value is ready to use.
+// failures, because thousands of valid users may share an address. Instead, refusals beyond the limit put the
+// address's token bucket into debt, which blocks the address for longer. The zero value is ready to use.
 type Limiter struct {
 	mu        sync.Mutex
 	addresses map[string]*addressBudget // guarded by mu

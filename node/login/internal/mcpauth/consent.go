@@ -36,12 +36,14 @@ import (
 // question is the template data for consentPage.
 type question struct {
 	User, Route, Host string
-	Name, Publisher   string // the name in the client's metadata document, and the document's host
-	Receiver          string // the host that receives the code
-	Local             bool
-	OtherAccount      string
-	Ends, Clients     string // when the consent expires; the page for revoking it
-	Device            string // the managed device that the client will act as
+	// Name is the client's name according to its metadata document, if any. Publisher is the document's host.
+	Name, Publisher string
+	Receiver        string // the host that receives the code
+	Local           bool
+	OtherAccount    string
+	// Ends is when the consent expires. Clients is the path of the page where the user can revoke it.
+	Ends, Clients string
+	Device        string // the managed device that the client will act as
 	// Needs describes what the server requires beyond this sign-in. StepUp is the URL at which the user can
 	// provide it, or empty if they cannot.
 	Needs, StepUp string

@@ -95,7 +95,8 @@ func (h *handler) exchange(req *oauth.TokenRequest) (*oauth.Tokens, error) {
 		SignedInAt: state.Time(in.SignedInAt), CheckedAt: state.Time(in.CheckedAt), Unchecked: in.Unchecked,
 		Client: req.Name(), Route: req.Route.Name, Consent: signins.ConsentID(req.Says.SessionId, req.Says.GrantId),
 	})
-	if err == nil { // reject an unusable token now, or the client would keep refreshing instead of signing in
+	// Reject an unusable token now. Otherwise the client would keep refreshing when it needs a new sign-in.
+	if err == nil {
 		_, err = h.Verifier.VerifyBearer(h.View, req.Route, token)
 	}
 	if err == nil && h.clientNeedsSignIn(h.View, s, req.Route, !in.NoRefreshToken) {
@@ -166,8 +167,8 @@ func (h *handler) grantRecord(s *session.Session, says *iapmeshv1.GrantToken, st
 	return r
 }
 
-// clientNeedsSignIn reports whether an MCP client could refresh its token forever without getting the groups
-// that its route uses. refreshable means that the leader can ask the provider.
+// clientNeedsSignIn reports whether an MCP client must sign in again because refreshing its token would never
+// fetch the groups that its route's policies use. refreshable is true if the leader can query the provider.
 func (h *handler) clientNeedsSignIn(
 	view *state.View, s *session.Session, route *resource.Route, refreshable bool,
 ) bool {

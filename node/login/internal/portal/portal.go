@@ -42,7 +42,7 @@ type portal struct {
 	Logo          template.URL
 	Heading, Lead string
 	Name          string // the user's name
-	Self, SignOut string // URLs
+	Self, SignOut string // Self and SignOut are the paths of the portal and the sign-out page.
 	Update        string // URL that refreshes the user's groups; empty if they are current
 	Search        bool
 	Asked         string // the search query

@@ -138,7 +138,7 @@ func Restored(err error) Failure {
 	}
 }
 
-// PortalLink returns a link to the portal, or nothing if sign-in is not configured.
+// PortalLink returns a link to the portal, or nil if sign-in is not configured.
 func (r *Request) PortalLink() []page.Link {
 	if r.Settings == nil {
 		return nil

@@ -73,7 +73,7 @@ func (r *Request) NewRecord(
 	return rec
 }
 
-// SetSession adds a session and its signer to a record.
+// SetSession adds a session's ID and signer to an audit record.
 func (r *Request) SetSession(rec *audit.Record, s *session.Session) {
 	rec.Actor.SessionID, rec.Actor.SigningKID = s.ID, s.KID
 	rec.Actor.MintingNode, rec.Actor.MintingProvisioningKey = s.MintingNode, s.MintingKey

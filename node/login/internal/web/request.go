@@ -26,10 +26,11 @@ import (
 	"github.com/iapmesh/iapmesh/node/state"
 )
 
-// HeaderRequestID is the response header in which the proxy has put the request's ID.
+// HeaderRequestID is the response header that holds the ID that the proxy assigned to the request.
 const HeaderRequestID = "X-Request-Id"
 
-// maxForm limits a form's size in bytes. The largest form is a CLI's, which has a code and a statement.
+// maxForm limits a form's size in bytes. The largest form comes from the CLI, and holds a code and a
+// statement.
 const maxForm = 2 * (session.MaxToken + 4096)
 
 // Env holds the dependencies that all requests share. See login.Config for the meaning of its fields.
@@ -52,8 +53,8 @@ type Env struct {
 	Logger   *slog.Logger
 	Now      func() time.Time
 
-	// BeginSignIn redirects the browser to sign in, and then to a page of the sign-in host. With otherAccount,
-	// the user signs in again even if they have a session.
+	// BeginSignIn redirects the browser to sign in, and afterwards to returnTo, a page on the sign-in host. If
+	// AccountOther is true, the user signs in again even if they have a session.
 	BeginSignIn func(r *Request, returnTo Target, AccountOther bool) error
 }
 
