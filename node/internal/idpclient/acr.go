@@ -18,7 +18,7 @@ var ErrNoSuchClass = saml.ErrNoSuchClass
 
 // Authentication classes that indicate MFA.
 const (
-	// OpenID Provider Authentication Policy Extension 1.0 §4.
+	// classMultiFactor is defined in OpenID Provider Authentication Policy Extension 1.0 §4.
 	classMultiFactor = "http://schemas.openid.net/pape/policies/2007/06/multi-factor"
 	classREFEDS      = "https://refeds.org/profile/mfa"
 	// https://developer.okta.com/docs/guides/step-up-authentication/main/
@@ -30,8 +30,8 @@ var entraContext = lazy.MustCompile(`^c\d+$`)
 // hasContexts reports whether the provider is Entra ID, which has authentication contexts instead of acr.
 func (p *Provider) hasContexts() bool { return identity.UsesAuthContexts(p.product, p.Issuer) }
 
-// wantedClasses returns the classes to request. The provider may deliver any of them, so the classes for MFA
-// are never added to the classes that a rule requires.
+// wantedClasses returns the authentication classes to request. The provider may satisfy any one of them, so
+// the MFA classes are never added to the classes that a rule requires.
 func (p *Provider) wantedClasses(a Attempt) []string {
 	if len(a.ACR) == 0 && a.MFA {
 		return p.mfaClasses
@@ -67,7 +67,9 @@ func (p *Provider) askClass(a Attempt) []oauth2.AuthCodeOption {
 	}
 
 	classes := strings.Join(wanted, " ")
-	if classes == "" && a.MFA { // only if no class is wanted, or generic MFA would satisfy the request
+	// Request generic MFA only if no specific class is wanted, because the provider may satisfy any class in
+	// the list.
+	if classes == "" && a.MFA {
 		classes = p.multiFactorClass()
 	}
 	if classes == "" {

@@ -67,7 +67,7 @@ func (c *Client) diagnose(
 	}
 
 	d := &diagnosis{Client: c, p: p, back: "https://" + hosts[0] + PathCallback}
-	if p.doc != nil { // GitHub has no discovery document; the redirect check covers it
+	if p.doc != nil { // GitHub has no discovery document, so the redirect check tests its availability instead.
 		d.document(ctx, spec)
 	}
 	d.redirect(ctx, hosts)
@@ -237,8 +237,7 @@ func (d *diagnosis) clock(theirs time.Time) {
 }
 
 // secret tests the client secret by redeeming an invalid code. If the provider rejects the code rather than
-// the client, the secret is correct, provided that the provider does reject the client when the secret is
-// wrong.
+// the client, the secret is correct. This conclusion is valid only for providers that check the client first.
 func (d *diagnosis) secret(ctx context.Context, view *state.View) {
 	object, stored := aboutSecret(d.p.Name), d.p.OIDC.ClientSecret.Secret
 	store := "copy the client secret from the provider, and store it: " + phrase.SetSecret(stored)

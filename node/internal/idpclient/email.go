@@ -102,7 +102,8 @@ func (p *Provider) identityOf(c Claims, tenant string) (id identity.Identity, no
 		!strings.HasSuffix(strings.ToLower(id.Email), "@gmail.com") {
 		distrustEmail(&id)
 	}
-	if tenant == "" { // with multiple tenants, any tenant could claim any account name
+	// With a multi-tenant provider, any tenant could claim any account name, so ignore the account claims.
+	if tenant == "" {
 		id.Claims = p.claimsOf(c.only)
 	}
 	return id, noGroups, err

@@ -23,7 +23,7 @@ import (
 
 const (
 	failuresToWarn = 3         // consecutive failures
-	forgetFailures = time.Hour // measured from the last failure
+	forgetFailures = time.Hour // how long after the last failure a provider's failures are forgotten
 )
 
 // evidence is a bit set that describes what a provider's failures prove.
@@ -110,8 +110,8 @@ type unusableToken struct{ error }
 
 func (e unusableToken) Unwrap() error { return e.error }
 
-// notByVisitor reports whether a token endpoint error cannot have been caused by the code that a visitor
-// sent. Malformed codes make some providers respond with 500, and some firewalls with 403.
+// notByVisitor reports whether a token endpoint error cannot have been caused by the authorization code that
+// a visitor sent. Malformed codes make some providers respond with 500, and some firewalls with 403.
 func notByVisitor(err error) bool {
 	e, answered := errors.AsType[*tokenError](err)
 	if !answered {

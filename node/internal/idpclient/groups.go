@@ -139,12 +139,12 @@ func KeepGroups(
 		return found.withCheckedGroups(set, who), nil
 	}
 
-	// Older nodes cannot tell which of the groups are known.
+	// Older nodes do not support partially known groups.
 	ignored := false
 	if why == nil {
 		ignored, why = found.checkNames(view)
 	}
-	if ignored { // the session must end if a deny starts to use one of the ignored names
+	if ignored { // the session must end if a deny rule starts to use an ignored name
 		who.GroupsAmong = set.StrictGroupsDigest(provider)
 	}
 	if why == nil {
@@ -161,8 +161,8 @@ func KeepGroups(
 	return who, why
 }
 
-// withCheckedGroups returns who, annotated with the groups named by policies for which its membership is
-// known.
+// withCheckedGroups returns a copy of who that records which of the groups named by policies have been
+// checked for the user.
 func (f *Proof) withCheckedGroups(set *policy.Set, who identity.Identity) identity.Identity {
 	format, filtered := f.groupFormat(), who.GroupsAmong != ""
 
@@ -198,9 +198,9 @@ func (f *Proof) namesUnsplit(set *policy.Set) bool {
 		func(part string) bool { return !slices.Contains(f.Who.Groups, part) })
 }
 
-// checkNames looks for groups that policies name in a form that the user's groups cannot have. Such a name
-// can be ignored in an allow rule, where it matches nobody. Elsewhere it is an error, because a member of the
-// group would bypass a deny.
+// checkNames looks for group names in policies whose format can never match the user's groups. Such a name
+// can be ignored in an allow rule, where it matches no one. Elsewhere it is an error, because a member of the
+// group would bypass a deny rule.
 func (f *Proof) checkNames(view *state.View) (ignored bool, err error) {
 	set := view.Config.Policy
 	format := f.groupFormat()

@@ -60,8 +60,8 @@ func (c *Client) mayNeedGroupsScope(p *Provider) bool {
 		!slices.Contains(p.oauth("", "").Scopes, "groups")
 }
 
-// groupsScope points out a groups scope that rules or console roles may need. This is not a finding, because
-// some providers send groups without the scope.
+// groupsScope adds a notice if the mesh does not request a groups scope that rules or console roles may need.
+// The notice is not a finding, because some providers send groups without the scope.
 func (d *diagnosis) groupsScope(view *state.View) {
 	if !d.mayNeedGroupsScope(d.p) {
 		return

@@ -56,8 +56,7 @@ func (c *Client) diagnosed(
 	}
 }
 
-// diagnoseAgain repeats the diagnosis for a failure that doctor found. It implements tryStep for
-// stepDiagnosis.
+// diagnoseAgain repeats the diagnosis for a failure that doctor found. tryStep calls it for stepDiagnosis.
 func (c *Client) diagnoseAgain(ctx context.Context, view *state.View, f Failure) cause {
 	if !inUse(view, f.Provider) {
 		return cause{}

@@ -88,12 +88,12 @@ func parseRetryAfter(h http.Header, now time.Time) time.Duration {
 	return min(max(delay, time.Second), longestRetryAfter)
 }
 
-// parseReset returns the time until a rate limit resets, or 0 if the headers name no plausible time. Okta
-// (X-Rate-Limit-Reset) and Auth0 (X-RateLimit-Reset) send Unix seconds, even in responses that are within
-// the limit.
+// parseReset returns the time until a rate limit resets, or 0 if the headers contain no plausible time. Okta
+// (X-Rate-Limit-Reset) and Auth0 (X-RateLimit-Reset) send a Unix time in seconds, even in responses that are
+// not rate-limited.
 func parseReset(h http.Header, now time.Time) time.Duration {
-	// This is Okta's concurrency limit, which clears as soon as another request ends:
-	// https://developer.okta.com/docs/reference/rl-best-practices/
+	// A limit of 0 indicates Okta's concurrency limit, which clears as soon as another request finishes
+	// (https://developer.okta.com/docs/reference/rl-best-practices/).
 	if h.Get("X-Rate-Limit-Limit") == "0" {
 		return 0
 	}
@@ -201,7 +201,7 @@ func (w *overloadWatch) noteResponse(r *http.Response) (delay time.Duration, ret
 	return delay + rand.N(time.Second/4), true //nolint:gosec // jitter
 }
 
-// overload returns the rate limit and the timeout that requests have run into. Both may be nil.
+// overload returns the rate limit and timeout errors that the requests encountered. Either may be nil.
 func (w *overloadWatch) overload() (limited *RateLimitError, timeout error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -73,7 +73,9 @@ func (c *Client) refresh(
 	switch {
 	case errors.Is(err, errTokenRefused):
 		return none, fault.New(fault.Unauthenticated, "identity provider %s: %w", name, err)
-	case err != nil: // an unreadable response is not a refusal, and the old refresh token may be spent
+	// An unreadable response is not a refusal. Return the new refresh token, because the old token may be
+	// spent.
+	case err != nil:
 		return signins.Answer{RefreshToken: tokens.RefreshToken}, fault.Wrap(fault.Unavailable, err)
 	case found.Who.Subject != subject:
 		return none, fault.New(fault.Unauthenticated, "identity provider %s answers for another user", name)

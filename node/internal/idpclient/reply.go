@@ -25,7 +25,9 @@ type Outcome struct {
 // Retry means that the provider rejected an optional part of the request, so the caller should start a new
 // attempt without that part. It is an error too, for callers that cannot retry.
 type Retry struct {
-	Provider *Provider // its Offline field says whether the new attempt may request a refresh token
+	// Provider is the provider for the new attempt. Its Offline field reports whether the attempt may request a
+	// refresh token.
+	Provider *Provider
 	Prompt   string
 	err      error
 }
@@ -59,7 +61,7 @@ const (
 type Refusal struct {
 	Reason     Reason
 	Subject    string        // the verified user, for OversizedToken
-	RetryAfter time.Duration // for RateLimited; 0 if the provider named no delay
+	RetryAfter time.Duration // for RateLimited; 0 if the provider specified no delay
 
 	provider string
 	code     string // the OAuth error code in the callback, unsanitized

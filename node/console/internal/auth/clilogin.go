@@ -143,7 +143,7 @@ func (h *Handler) cliLogin(r *web.Request) {
 
 // setPendingLogin sets the cookie that records who has signed in for a CLI.
 func (h *Handler) setPendingLogin(r *web.Request, s *session.Session) error {
-	// The blank proof reserves space, so that the code fits whenever this cookie does.
+	// Reserve space with a blank proof, so that the login code fits whenever this cookie does.
 	cookie, err := session.Sign(r.NodeID, h.cfg.NodeKey, session.TypePending,
 		pendingLogin{Session: *s, Expires: r.Now().Add(pendingLife).Unix(), Proof: make([]byte, sha256.Size)})
 	if fault.Is(err, fault.Invalid) {

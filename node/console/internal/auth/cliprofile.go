@@ -31,7 +31,8 @@ import (
 
 const (
 	maxLoginForm = 2 * keyring.MaxJoinToken
-	// loginWithin is shorter than the CLI's default timeout, so that the user learns that there is no leader.
+	// loginWithin limits the wait for the leader. It is shorter than the CLI's default timeout, so that the
+	// user is told that there is no leader.
 	loginWithin = 8 * time.Second
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/iapmesh/iapmesh/node/page"
 )
 
-// maxExpiredForms limits how many forms are in memory for clients that have no valid session.
+// maxExpiredForms limits how many forms from clients without a valid session are held in memory at a time.
 const maxExpiredForms = 4
 
 var expiredFormPage = lazy.Parse(page.Parse, web.MustRead(files, "expiredform"))

@@ -60,8 +60,8 @@ func logAnonymousFailure(r *web.Request, requestID string, err error) {
 		"source", r.SourceIP(), "error", err)
 }
 
-// explainRefusal counts a failed sign-in, and returns a page that tells the user only what they need to know.
-// The page has a new request ID, and its retry button returns to back.
+// explainRefusal counts a failed sign-in in the metrics, and returns a page that tells the user only what
+// they need to know. The page has a new request ID, and its retry button returns to the URL in back.
 func (h *Handler) explainRefusal(
 	r *web.Request, who identity.Identity, err error, back string,
 ) (m page.Message, status int) {

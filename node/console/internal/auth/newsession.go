@@ -49,7 +49,8 @@ func (h *Handler) beginSession(
 	if forCLI {
 		s.ID = request.key
 	}
-	if forCLI && role != keyring.Owner { // an owner needs no zones, and too many would prevent the sign-in
+	// Owners need no zone groups, and too many groups would make the sign-in fail.
+	if forCLI && role != keyring.Owner {
 		s.Groups = adminGroups(r, who)
 	}
 	if err := s.Check(r.View, r.Now()); err != nil {
@@ -181,8 +182,8 @@ func wantedAuthentication(r *web.Request) identity.StepUp {
 	return identity.StepUp{MFA: console.MFA != 0, ACR: console.ACR}
 }
 
-// checkAuthentication compares what the provider has signed with console.mfa and console.acr. The browser can
-// change the request to the provider, so the request proves nothing.
+// checkAuthentication checks the provider's signed claims against console.mfa and console.acr. The browser
+// can alter the request to the provider, so the request itself proves nothing.
 func checkAuthentication(r *web.Request, who identity.Identity) error {
 	console := r.View.Config.Settings.Console
 	refuse := func(advice string, err error) error {

@@ -8,7 +8,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/console/internal/web"
 )
 
-// refusalLookupTimeout keeps the console usable while the user directory is loading or unavailable.
+// refusalLookupTimeout limits the lookup in refreshRefused, so that the console stays usable while the user
+// directory is loading or unavailable.
 const refusalLookupTimeout = 2 * time.Second
 
 // refreshRefused reports whether the provider has refused to refresh one of the user's sign-ins since the
