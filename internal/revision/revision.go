@@ -45,8 +45,8 @@ func (r Revision) Same(o Revision) bool { return r.Compare(o) == 0 }
 // Before reports whether r identifies an earlier state than o.
 func (r Revision) Before(o Revision) bool { return r.Compare(o) < 0 }
 
-// MayFollow reports whether an event can have happened after another one, given the revisions of the states
-// in which they were decided. It is false if the event's revision is not known.
+// MayFollow reports whether event could have happened after other, given the revisions at which the two were
+// decided. It returns false if event's revision is unknown.
 func MayFollow(event, other Revision) bool { return !event.IsZero() && !event.Before(other) }
 
 // IsZero reports whether r is the zero Revision, which identifies no state.

@@ -8,8 +8,8 @@ const (
 	// RequestIDHeader holds a random value that is the same in all attempts of one call. It must stay secret,
 	// because the key that encrypts the stored response is derived from it.
 	RequestIDHeader = "iapmesh-request-id"
-	// ChangedTrailer accompanies an error from the leader. It is "no" if the attempt has changed nothing, and
-	// "maybe" otherwise. Leaders of 0.6 and earlier do not send it.
+	// ChangedTrailer accompanies an error from the leader. It is "no" if the attempt changed nothing, and
+	// "maybe" otherwise. Leaders of release 0.6 and earlier do not send it.
 	ChangedTrailer = "iapmesh-changed"
 )
 

@@ -13,8 +13,8 @@ import (
 // Func performs one RPC on a connection. It must pass the call options to the RPC.
 type Func = func(context.Context, grpc.ClientConnInterface, ...grpc.CallOption) error
 
-// Conn adapts a function that finds a server, such as the leader, and runs a call on it, for use by generated
-// gRPC clients.
+// Conn adapts a function to grpc.ClientConnInterface, for use by generated clients. The function finds a
+// server, such as the leader, and runs the call on it.
 type Conn func(context.Context, Func) error
 
 // Invoke implements grpc.ClientConnInterface.
@@ -36,7 +36,8 @@ func (c Conn) NewStream(
 	return s, err
 }
 
-// Receive calls each for every message in a stream. It stops at the end of the stream or at the first error.
+// Receive passes every message in a stream to the each callback. It stops at the end of the stream or at the
+// first error.
 func Receive[M any](s interface{ Recv() (*M, error) }, each func(*M) error) error {
 	for {
 		m, err := s.Recv()

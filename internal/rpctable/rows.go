@@ -13,7 +13,7 @@ const (
 	keepSignInBurst = 5000
 )
 
-// ownRecord limits the calls with which a node updates its own record or keys.
+// ownRecord is the rate limit for calls that update a node's own record or keys.
 var ownRecord = Limit{10 * time.Second, 60} // read-only
 
 // rows indexes the table on first use, because most CLI commands never read it.
@@ -49,7 +49,8 @@ var table = []struct {
 	{"KeyService/RevokeKey", Row{Mutates: true, Role: keyring.Owner}},
 	{"KeyService/SuspendKey", Row{Mutates: true, Role: keyring.Operator}},
 	{"KeyService/ResumeKey", Row{Mutates: true, Role: keyring.Operator}},
-	// One person can have several accounts, and must not count as the second administrator.
+	// ApproveKey needs a stored profile, because a person with several SSO accounts must not count as the
+	// second administrator.
 	{"KeyService/ApproveKey", Row{Mutates: true, Role: keyring.Owner, StoredProfile: true}},
 	// This is safe for operators, because the rotating node generates the successor and stores it in a location
 	// that an owner configured.
@@ -100,12 +101,12 @@ var table = []struct {
 	{"NodeService/ReleaseNode", Row{Mutates: true, Role: keyring.Operator}},
 	{"NodeService/RemoveNode", Row{Mutates: true, Role: keyring.Owner}},
 	{"NodeService/RebindNode", Row{Mutates: true, Role: keyring.Owner}},
-	// An aggregator can read all audit logs.
+	// This needs an owner, because an aggregator can read all audit logs.
 	{"NodeRoleService/AddNodeRole", Row{Mutates: true, Role: keyring.Owner}},
 	{"LineageService/GetLineage", Row{Role: keyring.Viewer}},
 	{"LineageService/PreviewNodeRevocation", Row{Role: keyring.Viewer}},
 
-	// Enabling a feature rules out a rollback.
+	// This needs an owner, because enabling a feature prevents a rollback.
 	{"FeatureService/EnableFeature", Row{Mutates: true, Role: keyring.Owner}},
 	{"ControlService/TransferLeadership", Row{Mutates: true, Role: keyring.Operator}},
 	// Users cannot sign in during a migration, so an administrator whose session expired could neither finish
@@ -116,7 +117,7 @@ var table = []struct {
 	{"HistoryService/SettleLostCommits", Row{Mutates: true, Role: keyring.Owner}},
 
 	{"SnapshotService/GetRestoration", Row{Role: keyring.Viewer}},
-	// A snapshot holds every shared secret.
+	// Save needs an owner, because a snapshot holds every shared secret.
 	{"SnapshotService/Save", Row{Role: keyring.Owner}},
 	// These need a stored profile because proxies verify a restore's signature and do not know about sessions.
 	// A restore also ends all sessions.
@@ -159,7 +160,7 @@ var table = []struct {
 	{"MeshService/AnnounceSigningKey",
 		Row{Mutates: true, Nodes: true, Limit: ownRecord, Private: true, Entrance: Mesh}},
 	{"MeshService/Follow", Row{Nodes: true, Private: true, Entrance: Mesh}},
-	// Reports stay in the leader's memory, except for addresses.
+	// Reports are kept only in the leader's memory. Only the addresses in them are stored.
 	{"MeshService/Report", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
 	// CommitDenial requires an administrator's signature, and writes each denial once.
 	{"MeshService/CommitDenial", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
@@ -178,13 +179,13 @@ var table = []struct {
 	// RenewSession writes no more than the identity provider returns. A private node can renew sessions only
 	// for its own hosts, and needs the secret from a user's cookie to obtain a token.
 	{"MeshService/RenewSession", Row{Mutates: true, Nodes: true, Private: true, Entrance: Mesh}},
-	// Anyone can send these requests to a proxy. Other limits apply to what they change.
+	// Anyone can send these requests to a proxy. The changes that they cause have separate limits.
 	{"MeshService/ServeProvider", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Millisecond, 1000}}},
 	// provision/signouts.go has its own limits.
 	{"MeshService/EndSession", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/EndConsent", Row{Mutates: true, Nodes: true}},
 	{"ConsentService/ListConsents", Row{Nodes: true}},
-	// node/internal/grants limits what is stored.
+	// Package node/internal/grants limits how much is stored.
 	{"AccessRequestService/AskForAccess", Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
 	{"AccessRequestService/AnswerAccessRequest",
 		Row{Mutates: true, Nodes: true, Limit: Limit{time.Second, 300}}},
@@ -197,7 +198,7 @@ var table = []struct {
 	{"MeshService/HandIn", Row{Mutates: true, Nodes: true}},
 	// RelayJoin requires a provisioning key, whose uses are counted.
 	{"MeshService/RelayJoin", Row{Mutates: true, Nodes: true}},
-	// Each call adds an administrator.
+	// The limit is low because each call adds an administrator.
 	{"OwnerRecoveryService/RecoverOwner", Row{Mutates: true, Nodes: true, Limit: Limit{10 * time.Minute, 5}}},
 	// node/control/provision limits the sessions of each subject.
 	{"AdminSessionService/BeginAdminSession", Row{Mutates: true, Nodes: true}},

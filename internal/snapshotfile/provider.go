@@ -11,8 +11,8 @@ import (
 	"github.com/iapmesh/iapmesh/keyring/seal"
 )
 
-// CheckProvider returns nil if the key provider at url decrypts the snapshot on its own. Unlike [Open], it
-// does not fall back to the key providers that the file names. It creates no key file.
+// CheckProvider returns nil if the key provider at url can decrypt the snapshot on its own. Unlike [Open], it
+// does not fall back to the key providers named in the file. It never creates a key file.
 func CheckProvider(ctx context.Context, path string, providers seal.Directory, url string) error {
 	f, err := os.Open(path)
 	if err != nil {
@@ -29,7 +29,7 @@ func CheckProvider(ctx context.Context, path string, providers seal.Directory, u
 		return providers.OpenEnvelope(ctx, envelope)
 	})
 
-	// Return the provider's own errors, without the summary that no provider works.
+	// Return the provider's own errors, without the wrapping message that no provider works.
 	var causes interface{ Unwrap() []error }
 	if errors.As(err, &causes) {
 		return errors.Join(causes.Unwrap()...)

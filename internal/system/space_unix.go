@@ -4,8 +4,8 @@ package system
 
 import "golang.org/x/sys/unix"
 
-// DiskSpace returns the bytes that an ordinary user can still write to the file system of a directory, and
-// the size of that file system.
+// DiskSpace returns the bytes available to an unprivileged user, and the total size, of the file system that
+// contains dir.
 func DiskSpace(dir string) (free, total uint64, err error) {
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {

@@ -2,8 +2,8 @@ package system
 
 import "golang.org/x/sys/windows"
 
-// DiskSpace returns the bytes that this user can still write to the volume of a directory, and the size of
-// that volume.
+// DiskSpace returns the bytes available to the current user, and the total size, of the volume that contains
+// dir.
 func DiskSpace(dir string) (free, total uint64, err error) {
 	name, err := windows.UTF16PtrFromString(dir)
 	if err != nil {

@@ -12,10 +12,10 @@ import (
 	"github.com/iapmesh/iapmesh/node/resource"
 )
 
-// Servers disagree about a path that still contains an escape after it was decoded, or that is not UTF-8.
-// /%2561dmin is /%61dmin for Jenkins, and /admin for an application behind a second proxy that also decodes.
-// A route that accepts such paths cannot know which kind it has, so its rules must allow every result
-// (docs/decisions/0023-a-rule-holds-for-all-spellings.md).
+// Servers disagree about how to interpret a path that still contains an escape after decoding, or that is not
+// valid UTF-8. For example, Jenkins reads /%2561dmin as /%61dmin, while an application behind a second
+// decoding proxy reads it as /admin. A route that accepts such paths cannot know how its application behaves,
+// so its rules must allow every result (docs/decisions/0023-a-rule-holds-for-all-spellings.md).
 //
 // For unusual encodings, the proxy applies known decoding steps in every order, because a fixed list would
 // miss chains of servers.
@@ -43,8 +43,8 @@ func (t Path) Ambiguous(r *resource.Route) bool {
 }
 
 // Decodings returns the paths, other than Clean and Literal, that the route's application may decode the path
-// to. A request is allowed only if all of them are. The result is nil for an ordinary path. The error is of
-// kind Invalid if one of them is unsafe, such as a path with a dot segment.
+// to. A request is allowed only if all of them are allowed. The result is nil for an ordinary path. It
+// returns an Invalid error if any decoding is unsafe, such as a path with a dot segment.
 func (t Path) Decodings(r *resource.Route) ([]string, error) {
 	if !t.Ambiguous(r) {
 		return nil, nil
@@ -105,7 +105,8 @@ func canonical(decoded string) (string, error) {
 	return path, nil
 }
 
-// unescape decodes each %XX, and the %uXXXX of IIS and JavaScript. It keeps any other percent sign.
+// unescape decodes %XX escapes, and the %uXXXX escapes of IIS and JavaScript. It keeps any other percent
+// sign.
 func unescape(path string) string { return decodeEscapes(path, false) }
 
 // unescapeExceptSlashes is like unescape, but keeps %2F and %5C, as some servers do.
@@ -235,7 +236,7 @@ func decodeOverlong(path string) string {
 // firstOverlong decodes a sequence at the start of s that is longer than its character needs. The size is 0
 // if there is none.
 func firstOverlong(s string) (r rune, size int) {
-	for size < 7 && s[0]&(0x80>>size) != 0 { // the leading ones of the first byte
+	for size < 7 && s[0]&(0x80>>size) != 0 { // count the leading one bits of the first byte
 		size++
 	}
 	if size < 2 || size > min(6, len(s)) {

@@ -150,7 +150,8 @@ func fold(raw string) (Path, error) {
 	if t.forms == 0 {
 		return t, nil
 	}
-	if t.forms&(formEncodedPercent|formNonUTF8) != 0 && IsOwn(t.Clean) { // no route could permit it
+	// Reserved paths have no route that could permit these forms.
+	if t.forms&(formEncodedPercent|formNonUTF8) != 0 && IsOwn(t.Clean) {
 		return Path{}, fault.New(fault.Invalid, "path: it is encoded twice, or is not valid UTF-8")
 	}
 
@@ -232,7 +233,8 @@ func (t Path) checkForms(r *resource.Route) error {
 	for i, name := range resource.PathForms() {
 		switch {
 		case t.forms&(1<<i) == 0 || r.Permits(name):
-		case 1<<i >= formEncodedPercent && (r.MCP != nil || r.Kubernetes != nil): // these routes cannot permit it
+		// MCP and Kubernetes routes cannot permit this form.
+		case 1<<i >= formEncodedPercent && (r.MCP != nil || r.Kubernetes != nil):
 			return fault.New(fault.Invalid, "path: contains %s", formDescriptions[i])
 		default:
 			return fault.New(fault.Invalid, "path: contains %s. For the administrator: if the application needs "+

@@ -52,7 +52,7 @@ func Route(c *resource.Configuration, host, uri string) (*resource.Route, Path, 
 	return route, t, nil
 }
 
-// otherReadings returns Literal and the Decodings of a path that the route has not refused.
+// otherReadings returns the Literal path and the Decodings of a path that has passed RefusedBy.
 func (t Path) otherReadings(route *resource.Route) []string {
 	decodings, _ := t.Decodings(route) // RefusedBy has already checked the error
 	if t.Literal == "" {
@@ -61,7 +61,7 @@ func (t Path) otherReadings(route *resource.Route) []string {
 	return append([]string{t.Literal}, decodings...)
 }
 
-// Decide returns the decision that the proxies on a request's path would make, assuming fresh views. The
+// Decide returns the decision that the proxies handling a request would make, assuming fresh views. The
 // request's path must be clean and belong to the route. See resource.Configuration.DecideAcrossRegions for
 // hasProxy.
 func Decide(
@@ -94,7 +94,7 @@ func Memberships(c *resource.Configuration, who *identity.Identity) (held, void 
 	return held, void
 }
 
-// Predict returns the decision that the proxies on a request's path would make. It derives the path and the
+// Predict returns the decision that the proxies handling a request would make. It derives the path and the
 // route from uri, and returns the errors of [Route] and [Screen]. See
 // resource.Configuration.DecideAcrossRegions for hasProxy.
 func Predict(

@@ -14,9 +14,9 @@ import (
 // This file holds the checks by which a proxy rejects a method, address or tool regardless of policy. A proxy
 // calls each function at the appropriate step, while Screen and Decide call them all.
 
-// ServesMethod reports whether proxies accept an HTTP method. It rejects CONNECT, TRACE and TRACK, and any
-// method with characters other than uppercase letters, "-" and "_". Otherwise, a case-insensitive application
-// would treat "delete" as a DELETE that a policy forbids.
+// ServesMethod reports whether proxies accept an HTTP method. It rejects CONNECT, TRACE and TRACK. It also
+// rejects methods with characters other than uppercase letters, "-" and "_", because a case-insensitive
+// application would treat "delete" as a DELETE that a policy forbids.
 func ServesMethod(method string) bool {
 	for i := range len(method) {
 		if c := method[i]; (c < 'A' || c > 'Z') && c != '-' && c != '_' {

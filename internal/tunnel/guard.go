@@ -17,7 +17,7 @@ type Guard interface {
 	Environment() Environment
 }
 
-// ErrPassword is the error of Guard.Admit for a client with a wrong password.
+// ErrPassword is returned by Guard.Admit if a client sends a wrong password.
 var ErrPassword = errors.New("a program on this computer sent a wrong password")
 
 // Guarded is a connection that a Guard has admitted.
@@ -31,13 +31,13 @@ type Guarded interface {
 // normal; for example, MariaDB does it after wait_timeout. Older clients print the reason as is.
 const ServerReset = "the server has reset the idle connection"
 
-// Resetter is a Guarded that can pass a ServerReset on to its client.
+// Resetter is implemented by Guarded connections that can forward a ServerReset to their client.
 type Resetter interface {
 	// Reset makes Finish end the connection with a TCP reset.
 	Reset()
 }
 
-// Environment is a change to the environment of a program.
+// Environment describes changes to a client program's environment variables.
 type Environment struct {
 	Set   []string // variables to set, as NAME=value
 	Unset []string // names of variables to remove

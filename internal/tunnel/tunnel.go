@@ -62,7 +62,7 @@ type Tunnel struct {
 	// Lost is called when the WebSocket can no longer send. Run notices this only after Conn has accepted all
 	// earlier data, which may never happen. Lost may be nil, and may be called more than once.
 	Lost func()
-	// Activity may be nil.
+	// Activity, if not nil, is notified of data transfers.
 	Activity Activity
 
 	Received atomic.Int64 // bytes from the WebSocket
@@ -255,7 +255,9 @@ func (t *Tunnel) keepOpen(stop <-chan struct{}) {
 			return
 		case <-tick.C:
 			err := t.WebSocket.Write(context.Background(), websocket.MessageText, nil)
-			if err != nil && !t.last.Load() { // after EOF, the other end may have finished while Conn drains
+			// After Conn has reached EOF, a failure may just mean that the other end has finished while Conn is
+			// still receiving the remaining data.
+			if err != nil && !t.last.Load() {
 				t.lose()
 			}
 		}

@@ -71,8 +71,9 @@ func outOfBounds(e *resource.ZoneEditors, r *resource.Route) (found violations) 
 	return found
 }
 
-// Findings tells an owner which routes a change leaves outside their zone's bounds and which Ingresses it
-// opens, and warns about a risky delegation. It ignores resources that the change does not affect.
+// Findings returns warnings for an owner about a change: routes that it leaves outside their zone's bounds,
+// Ingresses that it opens to more users, and risky delegations. It ignores resources that the change does not
+// affect.
 func Findings(before, after *resource.Configuration, nodes []*keyring.Node) (out finding.List) {
 	if len(after.DelegatedZones) == 0 {
 		return nil

@@ -18,7 +18,7 @@ import (
 // endpoint identifies an upstream server, as far as that is possible without DNS.
 type endpoint struct{ region, host, port string }
 
-// endpointUse is a route that leads to an endpoint.
+// endpointUse records a route that forwards to an endpoint.
 type endpointUse struct {
 	route string
 	zone  string // empty if the caller cannot edit the route
@@ -72,7 +72,8 @@ func (x routeIndex) add(r *resource.Route, zone string) {
 	}
 }
 
-// foreignRoute returns a route to an endpoint that is not among a zone's editable routes, or "".
+// foreignRoute returns the name of a route that uses an endpoint but is not editable in the given zone, or ""
+// if there is none.
 func (x routeIndex) foreignRoute(e endpoint, zone string) string {
 	_, domain, _ := strings.Cut(e.host, ".")
 	for _, region := range []string{e.region, ""} { // an upstream without a region is used in every region
@@ -116,10 +117,10 @@ func (x routeIndex) firstConflict(r *resource.Route) (other, shared string) {
 	return "", ""
 }
 
-// checkConflicts refuses upstreams and hosts that would bypass or hide a route which the zone's editors
+// checkConflicts rejects upstreams and hosts that would bypass or shadow a route that the zone's editors
 // cannot change.
 func (c *change) checkConflicts(r *resource.Route) (found violations) {
-	// A route can keep what an owner has let it share, but cannot extend that to other paths or protocols.
+	// A route can keep an overlap that an owner has allowed, but cannot extend it to other paths or protocols.
 	kept := c.Config.Route(r.Name)
 	if kept == nil || !samePaths(kept, r) {
 		kept = &resource.Route{}

@@ -15,8 +15,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// editableFields lists the fields that editors may set, for Route and the types within it. Every other field
-// is for owners only; TestEveryRouteFieldIsClassified gives the reasons. It is never written.
+// editableFields lists the fields that editors may set, for Route and its nested types. Only owners may set
+// any other field; TestEveryRouteFieldIsClassified gives the reasons. The map is read-only.
 var editableFields = map[reflect.Type][]string{
 	reflect.TypeFor[resource.Route](): {
 		"kind", "title", "description", "for", "contact", "icon", "path", "upstream_path", "allow_paths",
@@ -39,7 +39,8 @@ var editableFields = map[reflect.Type][]string{
 var (
 	plainUpstream = lazy.MustCompile(`^(http|https|h2c|tcp)://`)
 
-	// Proxies also strip headers such as X-Original-URL, which could steer a request to another application.
+	// identityHeader selects the identity headers among those that proxies strip. The others, such as
+	// X-Original-URL, could steer a request to another application.
 	identityHeader = lazy.MustCompile(`user|mail|group|role|name|sub|login|principal`)
 
 	// Browsers can apply these response headers to other hosts, and an nginx in front obeys X-Accel-Redirect.
@@ -47,7 +48,7 @@ var (
 		`(?i)^(clear-site-data|strict-transport-security|nel|report-to|x-accel-redirect)$`)
 )
 
-// ownersOnly returns the parts of a route that no zone can permit.
+// ownersOnly returns the parts of a route that only owners may set, regardless of the zone's bounds.
 func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations) {
 	if !strings.HasPrefix(r.Name, r.Zone+".") {
 		found.add("name", "must begin with %q for editors of Zone/%s", r.Zone+".", r.Zone)
@@ -60,7 +61,8 @@ func ownersOnly(c *resource.Configuration, r *resource.Route) (found violations)
 		}
 	}
 
-	// Any other name would be stripped from the requests of every route.
+	// Editors may use only headers that are always stripped, because any other name would be stripped from the
+	// requests of every route.
 	for _, name := range slices.Sorted(maps.Keys(r.Assertion.ClaimHeaders)) {
 		if lower := strings.ToLower(name); !identity.BelievedHeader([]byte(lower)) ||
 			!identityHeader.MatchString(lower) {

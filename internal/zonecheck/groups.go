@@ -10,11 +10,12 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxDeniedGroups is how many lookups the session of a user with many groups remembers. If deny rules name
-// more groups of one provider, each newly named group interrupts such users on other routes.
+// maxDeniedGroups is the number of group lookups that a session remembers for a user with many groups. If
+// deny rules refer to more groups of one provider, each additional group interrupts such users on other
+// routes.
 const maxDeniedGroups = 64
 
-// groupUse is a group that a rule names.
+// groupUse is a reference to a group in a rule.
 type groupUse struct {
 	name, field string
 	denied      bool
@@ -38,8 +39,8 @@ func groupsOf(r *resource.Route) (uses []groupUse) {
 	return uses
 }
 
-// checkNewGroups refuses to introduce group names that would affect sessions on other routes. The route is
-// within its bounds, so the groups' providers exist.
+// checkNewGroups rejects new group names that would affect sessions on other routes. The route has passed the
+// bounds check, so the groups' providers exist.
 func (c *change) checkNewGroups(r *resource.Route) (found violations) {
 	for _, g := range groupsOf(r) {
 		provider := providerOf(g.name)
@@ -62,9 +63,9 @@ func (c *change) checkNewGroups(r *resource.Route) (found violations) {
 	return found
 }
 
-// hasListSyntax reports whether a group's name has the separators or padding with which package policy
-// splits lists of groups. For example, "everyone," matches within "eng,everyone" without being one of the
-// user's groups, which makes those groups unknown. And dc=com can match enough groups to overflow a
+// hasListSyntax reports whether a group's name contains the separators or padding that package policy uses to
+// split lists of groups. For example, "everyone," matches within "eng,everyone" without being one of the
+// user's groups, which makes those groups unknown. Similarly, dc=com can match enough groups to overflow a
 // session.
 func hasListSyntax(group string) bool {
 	const tenantSize = 36 // length of the UUID in PROVIDER/TENANT/GROUP
@@ -75,7 +76,8 @@ func hasListSyntax(group string) bool {
 	return strings.ContainsAny(name, `=,;|"<>[]{}`) || padded(name) || len(tenant) == tenantSize && padded(rest)
 }
 
-// countDenied adds a group to its provider's groups that restrict access, and returns their number.
+// countDenied adds a group to the set of its provider's groups that restrict access, and returns the size of
+// that set.
 func (c *change) countDenied(group string) int {
 	provider := providerOf(group)
 	if c.denied[provider] == nil {

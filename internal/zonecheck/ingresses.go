@@ -17,7 +17,8 @@ import (
 	"github.com/iapmesh/iapmesh/policy"
 )
 
-// maxListedIngresses is high because an owner has to review each of these Ingresses.
+// maxListedIngresses limits how many Ingresses a finding lists. It is high because an owner has to review
+// each of them.
 const maxListedIngresses = 100
 
 var (
@@ -29,7 +30,8 @@ var (
 // IsIngressRoute reports whether a route is named like the routes of an Ingress controller.
 func IsIngressRoute(r *resource.Route) bool { return ingressRouteName.MatchString(r.Name) }
 
-// Opening is a set of Ingresses that may admit the users of a provider which a change adds to their zone.
+// Opening is a set of Ingresses that may admit more users because a change adds an identity provider to their
+// zone.
 type Opening struct {
 	Zone, Provider string
 	Ingresses      []string // sorted; NAMESPACE/NAME, or Route/NAME if a route was edited by hand
@@ -85,7 +87,7 @@ func ingressOf(c *resource.Configuration, r *resource.Route) string {
 // mayAdmit reports whether signing in with a provider could grant access to a route, if the route accepted
 // that provider.
 func mayAdmit(policies *policy.Set, r *resource.Route, provider string) bool {
-	// These rules count even while the route is closed, because correcting the Ingress brings them back. Any
+	// These rules count even while the route is closed, because correcting the Ingress reactivates them. Any
 	// provider can assert any email address.
 	for _, rule := range r.Allow {
 		if rule.Authenticated || len(rule.Emails) > 0 || len(rule.Domains) > 0 {

@@ -18,8 +18,9 @@ func endpointAt(address string) endpoint {
 	return endpointOf(resource.Upstream{URL: "tcp://" + address})
 }
 
-// nodePorts returns the nodes' endpoints, without regions. Through a route to a node, requests would come
-// from a proxy's address, which ips rules may allow and whose X-Forwarded-For may be trusted.
+// nodePorts returns the nodes' endpoints, without regions. Editors must not route to these endpoints, because
+// the requests would come from a proxy's address, which ips rules may allow and whose X-Forwarded-For header
+// may be trusted.
 func nodePorts(nodes []*keyring.Node) map[endpoint]bool {
 	ports := map[endpoint]bool{}
 	for _, n := range nodes {

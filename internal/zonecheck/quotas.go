@@ -14,10 +14,10 @@ const (
 	quotaBytes      = 2 << 20
 	quotaHosts      = 400
 	quotaUpstreams  = 400
-	quotaGroupBytes = 4 << 10 // half of what a session holds
+	quotaGroupBytes = 4 << 10 // half of a session's capacity for groups
 )
 
-// usage is what the editable routes of a zone consume.
+// usage is the quota usage of a zone's editable routes.
 type usage struct{ bytes, hosts, upstreams, groupBytes int }
 
 func usageOf(routes []resource.Document) (u usage) {
@@ -38,7 +38,7 @@ func usageOf(routes []resource.Document) (u usage) {
 	return u
 }
 
-// checkQuotas refuses growth beyond a quota. A zone that already exceeds a quota can still change or shrink.
+// checkQuotas rejects growth beyond a quota. A zone that already exceeds a quota can still change or shrink.
 func (c *change) checkQuotas(zone string) (found violations) {
 	maxRoutes := cmp.Or(c.Config.DelegatedZones[zone].MaxRoutes, defaultMaxRoutes)
 	shares := (maxRoutes + defaultMaxRoutes - 1) / defaultMaxRoutes

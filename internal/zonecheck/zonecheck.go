@@ -29,14 +29,14 @@ const (
 	maxListed = 10 // maximum names in one message
 )
 
-// Request is a change that a caller who is not an owner wants to make.
+// Request describes a change requested by a caller who is not an owner.
 type Request struct {
 	Config *resource.Configuration            // the stored configuration
 	Zones  []string                           // the zones that the caller may edit
 	Set    map[resource.Ref]resource.Document // including unchanged resources
 	Remove []resource.Ref                     // a route that does not exist is ignored
 	Spared map[resource.Ref]bool              // entries of Remove that will not be deleted after all
-	Nodes  []*keyring.Node                    // their ports cannot become upstreams
+	Nodes  []*keyring.Node                    // nodes whose ports must not be used as upstreams
 }
 
 // Check returns nil if the caller's zones permit the request. Otherwise, it joins one Denied error for each
@@ -74,8 +74,8 @@ func Check(r Request) error {
 	return errors.Join(errs...)
 }
 
-// CheckRoute is the part of [Check] that depends only on a route and its zone, so its cost does not grow with
-// the configuration.
+// CheckRoute runs the part of [Check] that depends only on a route and its zone, so its cost does not grow
+// with the configuration.
 func CheckRoute(c *resource.Configuration, r *resource.Route) error {
 	editors := c.DelegatedZones[r.Zone]
 	if editors == nil {

@@ -10,12 +10,12 @@ import (
 // Gaps lists the parts of a configuration that this version cannot evaluate.
 type Gaps []*Gap
 
-// Affecting returns the gaps that affect one of the hosts.
+// Affecting returns the gaps that affect any of the hosts.
 func (all Gaps) Affecting(hosts ...string) Gaps {
 	return slices.DeleteFunc(slices.Clone(all), func(g *Gap) bool { return !g.Affects(hosts...) })
 }
 
-// Hide reports whether any gap hides one of the hosts.
+// Hide reports whether any gap hides the rules for any of the hosts. See [Gap.Hides].
 func (all Gaps) Hide(hosts ...string) bool {
 	return slices.ContainsFunc(all, func(g *Gap) bool { return g.Hides(hosts...) })
 }
@@ -36,13 +36,13 @@ func (all Gaps) distinct(text func(*Gap) string) (out []string) {
 	return slices.Compact(out)
 }
 
-// Resources is a stored configuration, as far as this version understands it.
+// Resources holds the parts of a stored configuration that this version understands.
 type Resources struct {
 	Docs []resource.Document // including placeholders
 	Gaps Gaps
 }
 
-// Add adds a result of [Decode].
+// Add adds a document and gap returned by [Decode].
 func (r *Resources) Add(doc resource.Document, gap *Gap) {
 	if doc.Spec != nil {
 		r.Docs = append(r.Docs, doc)
@@ -52,8 +52,9 @@ func (r *Resources) Add(doc resource.Document, gap *Gap) {
 	}
 }
 
-// Compile compiles as much as possible, and adds gaps for the rest, such as a policy that reads a new Cedar
-// attribute. At worst, the result is empty. earlier is a cache, and may be nil.
+// Compile compiles as much of the configuration as possible, and adds gaps for the rest, such as a policy
+// that reads a new Cedar attribute. At worst, the result is empty. The earlier configuration is used as a
+// cache, and may be nil.
 func (r *Resources) Compile(
 	earlier *resource.Configuration, regions []string,
 ) (*resource.Configuration, error) {

@@ -29,7 +29,8 @@ type Gap struct {
 	hosts []string // the route's hosts, if the resource is a route
 }
 
-// Name returns the resource, such as "Route/wiki", or "the configuration".
+// Name returns the name of the affected resource, such as "Route/wiki", or "the configuration" if there is
+// none.
 func (g *Gap) Name() string {
 	if g.Ref == (resource.Ref{}) {
 		return "the configuration"
@@ -37,7 +38,7 @@ func (g *Gap) Name() string {
 	return g.Ref.String()
 }
 
-// String names the resource and its first problem.
+// String describes the resource and its first problem.
 func (g *Gap) String() string {
 	return fmt.Sprintf("this version cannot evaluate %s (%v)", g.Name(), fault.List(g.cause)[0])
 }
@@ -48,7 +49,8 @@ func (g *Gap) Affects(hosts ...string) bool {
 	return len(g.hosts) == 0 || g.Hides(hosts...)
 }
 
-// Hides reports whether the rules for one of the hosts are missing, so that not even an estimate is possible.
+// Hides reports whether the gap removes the rules for any of the hosts, so that a decision cannot even be
+// estimated.
 func (g *Gap) Hides(hosts ...string) bool {
 	covers := func(pattern, host string) bool {
 		_, parent, _ := strings.Cut(host, ".")

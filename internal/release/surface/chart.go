@@ -6,7 +6,7 @@ import (
 	"strings"
 )
 
-// jsonSchema is the part of JSON Schema that the chart uses for names and types.
+// jsonSchema is the subset of JSON Schema that the Helm chart uses for names and types.
 type jsonSchema struct {
 	Ref         string                `json:"$ref"`
 	Definitions map[string]jsonSchema `json:"definitions"`

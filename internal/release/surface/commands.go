@@ -24,7 +24,7 @@ func Commands(root *cobra.Command, needs Needs) Surface {
 
 func (s Surface) addCommand(path string, cmd *cobra.Command, needs Needs) {
 	s.Offers[path] = ""
-	cmd.InitDefaultHelpFlag() // this also adds the flags of its parents
+	cmd.InitDefaultHelpFlag() // this also merges in the parent commands' flags
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		s.Offers[path+" --"+f.Name] = f.Value.Type()
 		if f.Shorthand != "" {

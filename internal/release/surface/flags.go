@@ -8,9 +8,9 @@ import (
 	"strings"
 )
 
-// Flags lists the flags that a Go file declares with pflag's StringVar, BoolVarP and the like. It reads the
-// source, so that comparing two versions of the Ingress controller compiles no Kubernetes libraries. A flag
-// is required if its usage ends with "(required)".
+// Flags returns the flags that a Go file declares with pflag's StringVar, BoolVarP and similar methods. It
+// parses the source, so that comparing two versions of the Ingress controller does not require compiling the
+// Kubernetes libraries. A flag is required if its usage ends with "(required)".
 func Flags(program string, source []byte) (Surface, error) {
 	file, err := parser.ParseFile(token.NewFileSet(), program, source, parser.SkipObjectResolution)
 	if err != nil {

@@ -217,7 +217,7 @@ func (d declaration) constants() scope {
 	return known
 }
 
-// calls returns the arguments of each call of the innermost function around the declaration.
+// calls returns the arguments of each call to the innermost function that encloses the declaration.
 func (d declaration) calls() (calls []scope) {
 	name, signature, callers := d.function()
 	if signature == nil {
@@ -243,7 +243,8 @@ func (d declaration) calls() (calls []scope) {
 	return calls
 }
 
-// function returns the innermost function around the declaration, and the code that can call it.
+// function returns the innermost function that encloses the declaration, and the syntax trees that may call
+// it.
 func (d declaration) function() (name string, signature *ast.FuncType, callers []ast.Node) {
 	for i, n := range slices.Backward(d.stack) {
 		switch n := n.(type) {

@@ -66,8 +66,8 @@ func (m Moves) restore(pkg, text string) (restored string, hasMoved bool) {
 	return restored, hasMoved
 }
 
-// Breaks corrects the findings of apidiff. It drops those that a move explains, and adds the incompatible
-// changes within moved types.
+// Breaks adjusts apidiff's findings for moved types. It drops the findings that a move explains, and adds the
+// incompatible changes within moved types.
 func (m Moves) Breaks(module string, findings []string) []string {
 	for name, text := range m.is.Offers {
 		m.is.Offers[name], _ = m.restore("", text)

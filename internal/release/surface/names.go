@@ -35,7 +35,8 @@ func ExportedNames(module string, importable []*types.Package) []string {
 	return slices.Sorted(maps.Keys(names))
 }
 
-// declaredMembers returns the fields and methods of a named type, without those that a struct promotes.
+// declaredMembers returns the fields and methods of a named type, excluding members promoted from embedded
+// fields.
 func declaredMembers(t types.Type) (all []types.Object) {
 	switch underlying := t.Underlying().(type) {
 	case *types.Struct:

@@ -28,7 +28,7 @@ import (
 // Command is the login command that a profile suggests when its session has ended.
 const Command = "iapmesh admin login " + nodetest.ConsoleHost
 
-// Login is one run of the command, with its own key.
+// Login simulates one run of "iapmesh admin login", with its own key.
 type Login struct {
 	Browser *dev.Browser
 	At      *nodetest.Region // the region whose console is used
@@ -43,7 +43,7 @@ func New(mesh *nodetest.Mesh, at *nodetest.Region) *Login {
 		key: ed25519.NewKeyFromSeed(derive.Random(ed25519.SeedSize))}
 }
 
-// URL returns the address that --no-browser prints.
+// URL returns the login URL that the --no-browser flag prints.
 func (l *Login) URL() string {
 	return l.At.Console("/cli/login?key=" + keyring.AdminID(l.key.Public().(ed25519.PublicKey)))
 }
@@ -64,7 +64,7 @@ func (l *Login) Service(ctx context.Context, name, token string) (*profile.Profi
 
 var shownCode = regexp.MustCompile(`<code id="copy">([^<]+)</code>`)
 
-// Code returns the code that the user would paste.
+// Code signs in as user, and returns the code that the user would paste into the CLI.
 func (l *Login) Code(ctx context.Context, user string) (string, error) {
 	page, err := l.Confirm(ctx, l.URL(), user)
 	if err != nil {

@@ -58,7 +58,7 @@ func (s *Storage) SetDown(down bool) { s.Fail(func(*http.Request) bool { return 
 // Requests returns the number of requests received so far.
 func (s *Storage) Requests() int64 { return s.requests.Load() }
 
-// File writes a private file, and returns its path.
+// File writes content to a temporary file with mode 0600, and returns its path.
 func File(t testing.TB, content string) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "file")

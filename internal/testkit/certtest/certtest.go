@@ -22,7 +22,8 @@ type Certificate struct {
 	PEM, KeyPEM string
 }
 
-// New returns a certificate that has been valid for age, and remains valid for left. Either may be negative.
+// New returns a certificate whose validity period runs from now-age to now+left. Either duration may be
+// negative.
 func New(name string, age, left time.Duration) Certificate {
 	key := must.Get(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	now := time.Now()

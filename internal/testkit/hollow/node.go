@@ -56,7 +56,7 @@ type node struct {
 	questions  handshakes   // a separate semaphore for dialToAsk
 	mayAsk     *atomic.Bool // see Pool.LetAsk
 	pingAlways *atomic.Bool // see Pool.PingAlways
-	asks       atomic.Int64 // calls of dialToAsk
+	asks       atomic.Int64 // number of calls to dialToAsk
 
 	headStart atomic.Pointer[iapmeshv1.Change] // set by shareState; may be nil
 }

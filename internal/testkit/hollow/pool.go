@@ -31,7 +31,7 @@ const atOnce = 4
 
 // Mesh identifies the real nodes that hollow nodes connect to.
 type Mesh struct {
-	ControlNodes []string // addresses
+	ControlNodes []string // mesh addresses of the control nodes
 	Aggregator   string   // the ID of the mesh's only aggregator
 }
 

@@ -150,8 +150,8 @@ type delayed struct {
 	data *frame
 }
 
-// add queues a copy of f. It blocks while the queue is full, so any overflow shows in the sending device's
-// drop counter.
+// add queues a copy of f. It blocks while the queue is full, so that any overflow is counted in the sending
+// device's drop counter.
 func (q *delayQueue) add(ctx context.Context, f frame, delay time.Duration) {
 	data, ok := q.buffers.Get().(*frame)
 	if !ok {

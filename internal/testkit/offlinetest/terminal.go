@@ -1,5 +1,5 @@
-// Package offlinetest speaks the CLI's sign-in protocol for tests. Unlike node/userclient, it uses no files,
-// environment or clock, so one process can simulate many users.
+// Package offlinetest implements the client side of the CLI's sign-in protocol for tests. Unlike
+// node/userclient, it uses no files, environment or clock, so one process can simulate many users.
 package offlinetest
 
 import (
@@ -24,8 +24,8 @@ import (
 	"github.com/iapmesh/iapmesh/node/signins"
 )
 
-// Terminal is a signed-in CLI. It caches no tokens, so each call to Token contacts a proxy. A copy of a
-// Terminal keeps the statement from the time it was copied.
+// Terminal simulates a signed-in CLI. It caches no tokens, so each call to Token contacts a proxy. A copy of
+// a Terminal does not see later updates to Statement.
 type Terminal struct {
 	login.CommandLineKey
 	Statement string
@@ -52,7 +52,7 @@ func sign(renewalKey, host, secret string) string {
 
 var shownCode = regexp.MustCompile(`id="copy">([\w-]+)\.?([\w-]*)@`)
 
-// Login runs `iapmesh login --no-browser` at the origin of the sign-in host, such as
+// Login simulates `iapmesh login --no-browser` against the origin of the sign-in host, such as
 // https://auth.localhost:8443.
 func (t *Terminal) Login(ctx context.Context, origin, user, password string) error {
 	verifier := oauth2.GenerateVerifier()
@@ -88,7 +88,7 @@ func (t *Terminal) Login(ctx context.Context, origin, user, password string) err
 	return err
 }
 
-// Token runs `iapmesh token` for an origin, such as https://echo.localhost:8443.
+// Token simulates `iapmesh token` for an origin, such as https://echo.localhost:8443.
 func (t *Terminal) Token(ctx context.Context, origin string) (string, error) {
 	u, err := url.Parse(origin)
 	if err != nil {

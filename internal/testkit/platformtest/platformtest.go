@@ -1,5 +1,5 @@
-// Package platformtest is a stand-in for a platform that issues OpenID Connect tokens, on the loopback
-// address. Only tests use it.
+// Package platformtest provides a fake platform that issues OpenID Connect tokens and listens on the loopback
+// address. It is only for tests.
 package platformtest
 
 import (
@@ -39,7 +39,7 @@ type Platform struct {
 	key atomic.Pointer[jose.SigningKey]
 }
 
-// Start serves a platform that signs with ES256, until the test ends.
+// Start starts a Platform that signs with ES256, and stops it when the test ends.
 func Start(t testing.TB) *Platform {
 	t.Helper()
 	p := &Platform{t: t}

@@ -15,6 +15,6 @@ const Secret = "saml"
 
 var key = sync.OnceValue(func() []byte { return must.Get(saml.NewKey(time.Now())) })
 
-// Key returns the key and its certificate, as PEM. If a test sets it before it adds a SAML provider, the leader
-// generates no key.
+// Key returns the SAML key and its certificate, as PEM. If a test sets this secret before adding a SAML
+// provider, the leader does not generate a key.
 func Key() []byte { return key() }

@@ -9,8 +9,9 @@ import (
 	iapmeshv1 "github.com/iapmesh/iapmesh/proto/iapmesh/v1"
 )
 
-// RefusalsUntil waits for a refusal of user that matches last, and returns the user's refusals, oldest first.
-// A node ships its records in order, so the result includes all earlier refusals by the same node.
+// RefusalsUntil waits until the audit log has a refusal of user for which last returns true, and returns the
+// user's refusals, oldest first. A node ships its records in order, so the result includes all earlier
+// refusals by the same node.
 func RefusalsUntil(
 	t *testing.T, mesh *nodetest.Mesh, user string, last func(audit.Record) bool,
 ) (refusals []audit.Record) {

@@ -43,8 +43,9 @@ func SetMeshDefaults() {
 		slog.SetDefault(slog.New(slog.DiscardHandler))
 	}
 
-	// Meshes mostly wait, so with one test for each processor, a large package would exceed go test's default
-	// timeout. The limit is the Makefile's. m.Run parses the command line later, so an explicit -parallel wins.
+	// Mesh tests spend most of their time waiting, so with one test per processor, a large package would exceed
+	// go test's default timeout. The limit matches the Makefile. m.Run parses the command line later, so an
+	// explicit -parallel takes precedence.
 	parallel := 4 * min(runtime.GOMAXPROCS(0), 4)
 	if err := flag.Set("test.parallel", strconv.Itoa(parallel)); err != nil {
 		panic(err)

@@ -12,7 +12,7 @@ import (
 // stepTimeout limits each step. A working store never reaches it, even on a busy machine.
 const patience = 2 * time.Minute
 
-// Put returns a transaction that writes pairs of keys and values.
+// Put returns a transaction that writes the given alternating keys and values.
 func Put(pairs ...string) store.Txn {
 	var t store.Txn
 	for i := 0; i < len(pairs); i += 2 {

@@ -12,7 +12,7 @@ import (
 )
 
 // Direct returns the command that joins through the control nodes at these addresses. It uses loopback
-// addresses only if there are no others, and then reports that other machines cannot join.
+// addresses only if there are no others. In that case, onlyLoopback is true, and other machines cannot join.
 func Direct(addresses []string) (command string, onlyLoopback bool) {
 	others := slices.DeleteFunc(slices.Clone(addresses), IsLoopback)
 	if len(others) > 0 {
@@ -21,7 +21,7 @@ func Direct(addresses []string) (command string, onlyLoopback bool) {
 	return join(strings.Join(addresses, ",")), len(others) == 0
 }
 
-// ThroughEntrance returns the command for a proxy behind NAT.
+// ThroughEntrance returns the join command for a proxy behind NAT.
 func ThroughEntrance(entrance string) string { return join(entrance) + " --entrance" }
 
 var plainAddresses = lazy.MustCompile(`^[A-Za-z0-9_./:@,+-]+$`) // read-only

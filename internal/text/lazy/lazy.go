@@ -1,5 +1,5 @@
 // Package lazy compiles package-level regular expressions and templates on first use. The CLI and the node
-// are one program, so every CLI call would otherwise pay for compiling the server's.
+// share one binary, so every CLI call would otherwise pay for compiling the server's patterns and templates.
 //
 // In a test binary, everything is compiled immediately. An invalid pattern or template therefore fails the
 // tests of every package that imports it, even if no test uses it.

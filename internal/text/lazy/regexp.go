@@ -6,7 +6,7 @@ import "regexp"
 // [regexp.Regexp]; use Compiled for the others.
 type Regexp struct{ get func() *regexp.Regexp }
 
-// MustCompile replaces [regexp.MustCompile] for package-level variables.
+// MustCompile is like [regexp.MustCompile], but compiles on first use. It is for package-level variables.
 func MustCompile(pattern string) *Regexp { return &Regexp{Parse(regexp.MustCompile, pattern)} }
 
 // Compiled returns the compiled expression.

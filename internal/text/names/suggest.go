@@ -22,7 +22,7 @@ var (
 	refusals = []string{"disallow", "forbid", "block", "refuse", "reject"}
 )
 
-// public is the key of a rule that needs no sign-in. It is never suggested.
+// public is the rule key that allows access without sign-in. It is never suggested.
 const public = "anyone"
 
 // maxListed is the maximum number of known words that an error lists.

@@ -7,7 +7,7 @@ import (
 	"unicode"
 )
 
-// Closest returns the known name that n is probably a misspelling of, because the two differ only in case,
+// Closest returns the known name that n probably misspells, meaning that the two differ only in case,
 // punctuation, word endings or a single letter. It returns "" if there is none, or if n itself is known.
 func (k *Known) Closest(n Name) string {
 	if k.Has(n) {

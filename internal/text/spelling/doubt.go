@@ -216,7 +216,8 @@ func (n Name) oddity() string {
 	return ""
 }
 
-// listsSeveral reports whether the provider is named again after a separator.
+// listsSeveral reports whether n looks like a list of names, with the provider repeated after a comma or
+// semicolon.
 func (n Name) listsSeveral() bool {
 	provider, rest, _ := strings.Cut(strings.ReplaceAll(n.Text, " ", ""), "/")
 	return strings.Contains(rest, ","+provider+"/") || strings.Contains(rest, ";"+provider+"/")

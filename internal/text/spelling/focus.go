@@ -41,7 +41,7 @@ func (k *Known) Concerns(account, email string) bool {
 		return true
 	}
 
-	// Two addresses that are one typo apart have the same characters once each has lost at most one letter.
+	// If two addresses are one typo apart, removing at most one letter from each leaves the same characters.
 	for i, present := range letters {
 		if present && k.focus.has(ofEmail-weight('a'+rune(i))) {
 			return true
@@ -82,7 +82,7 @@ func fingerprint(text string) (sum uint64, letters [26]bool) {
 	return sum, letters
 }
 
-// weight scatters a character over 64 bits, so that sums of different characters rarely collide.
+// weight hashes a character to 64 bits, so that sums of different characters rarely collide.
 func weight(r rune) uint64 {
 	const goldenRatio = 0x9e3779b97f4a7c15
 	x := uint64(r) * goldenRatio

@@ -53,8 +53,8 @@ func withoutEndings(word string) string {
 	return word
 }
 
-// Slip is like Doubt or Typo for a group, but reports only names that are unlikely to exist alongside the
-// known one. It is for persistent warnings.
+// Slip is like Doubt or Typo for a group, but reports a name only if it is unlikely to be a real group with a
+// similar name. It is for persistent warnings.
 func (n Name) Slip(known *Known) string {
 	if known.Has(n) {
 		return ""

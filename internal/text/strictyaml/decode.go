@@ -41,7 +41,7 @@ func (d Document) Decode(into any) error {
 	return fault.Wrap(fault.Invalid, errors.Join(append(r.problems, d.Hint())...))
 }
 
-// MaxProblems is the number of problems after which a reader stops.
+// MaxProblems is the number of problems after which decoding stops.
 const MaxProblems = 100
 
 // Problem is one error in a file. Use [fault.List] to extract the problems from the error that Decode
@@ -52,10 +52,10 @@ type Problem struct {
 	Text         string
 }
 
-// WithoutLocation supports [diag.WithoutLocation].
+// WithoutLocation returns the message without its position, for [diag.WithoutLocation].
 func (p *Problem) WithoutLocation() string { return p.Text }
 
-// Error includes the position only if the file has a name.
+// Error returns the message, prefixed with the position if the file has a name.
 func (p *Problem) Error() string {
 	if p.File == "" {
 		return p.Text

@@ -21,7 +21,7 @@ import (
 	"github.com/iapmesh/iapmesh/internal/fault"
 )
 
-// Document is one document of a file. The zero Document is empty.
+// Document is one YAML document in a file. The zero Document is empty.
 type Document struct {
 	File string
 	Line int // the document's first line

@@ -66,7 +66,7 @@ func (f Field) Has(path string) bool {
 	return true
 }
 
-// CopyTo adds a field with the same value.
+// CopyTo adds a field at path with the same value as f.
 func (f Field) CopyTo(path string) { f.add(f.parent, path, f.value) }
 
 // Add adds a field with a string value.

@@ -115,7 +115,7 @@ func (w *writer) text(text, indent string) {
 	}
 }
 
-// needsQuotes matches text that YAML 1.1 or 1.2 would read as something else: indicators, then words,
+// needsQuotes matches strings that YAML 1.1 or 1.2 would misread without quotes: indicators, reserved words,
 // numbers, times and dates.
 var needsQuotes = lazy.MustCompile(`^[-?:,\[\]{}&*!|>'"%@ ` + "`" + `]|^\.\.\.|[#\\]|: |[: ]$|` +
 	`(?i:^(null|~|true|false|yes|no|on|off|y|n|<<|=|\+?\.(inf|nan))$|` +

@@ -78,8 +78,9 @@ func MissingOwner(issuer string, rule map[string][]string) []string {
 }
 
 // ownerClaims returns the claims that identify a token's owner, for issuers that sign tokens for all of their
-// customers. It returns nil for other issuers. Each claim maps to the prefix that precedes the owner in its
-// value. GitHub's job_workflow_ref is omitted, because anyone can call a public workflow.
+// customers. It returns nil for other issuers. The result maps each claim to the prefix that precedes the
+// owner in the claim's value. GitHub's job_workflow_ref is omitted, because anyone can call a public
+// workflow.
 func ownerClaims(issuer string) map[string]string {
 	switch strings.TrimSuffix(issuer, "/") {
 	case gitHub:
@@ -101,7 +102,8 @@ func ownerClaims(issuer string) map[string]string {
 }
 
 // AllowsAnyBranch reports whether a rule names a GitHub repository or a GitLab project, but does not restrict
-// the branch. An environment is no restriction, because any branch can use it unless it is protected.
+// the branch. An environment does not count as a restriction, because any branch can use an unprotected
+// environment.
 func AllowsAnyBranch(rule map[string][]string) bool {
 	always := func(claim string, ok func(value string) bool) bool {
 		return len(rule[claim]) > 0 && !slices.ContainsFunc(rule[claim], func(v string) bool { return !ok(v) })

@@ -17,7 +17,7 @@ import (
 // unauthenticated clients occupy all join slots.
 const keysWait = 2 * time.Second
 
-// source is where the public keys of an issuer come from.
+// source identifies where an issuer's public keys come from.
 type source struct{ issuer, keys, keysURL, ca string }
 
 func sourceOf(rule *keyring.TokenRule, keysURL string) source {

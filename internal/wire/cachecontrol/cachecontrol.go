@@ -18,8 +18,8 @@ const (
 // caching. It may be nil.
 type Overrides map[string]string
 
-// OverridesIn returns the caching headers among a route's response_headers that have public or s-maxage,
-// and neither private nor no-store.
+// OverridesIn returns the caching headers in a route's response_headers that contain public or s-maxage, and
+// neither private nor no-store.
 func OverridesIn(responseHeaders map[string]string) (found Overrides) {
 	for name, value := range responseHeaders {
 		name, lines := http.CanonicalHeaderKey(name), []string{value}
@@ -64,14 +64,15 @@ func MakePrivate(h http.Header, status int, keep Overrides) {
 	switch lines := h[cacheControl]; {
 	case len(lines) == 1 && (lines[0] == "private" || lines[0] == "no-store"):
 	case len(lines) == 0 && status == http.StatusNotModified && len(h["Expires"]) == 0:
-		// The headers of a 304 replace the stored ones (RFC 9111 §4.3.4). The browser's copy is already
-		// private, and would lose its max-age or no-cache.
+		// The headers of a 304 replace the stored headers (RFC 9111 §4.3.4). The browser's copy is already
+		// private, and adding Cache-Control would erase its max-age or no-cache.
 	default:
 		h[cacheControl] = []string{private(lines)}
 	}
 }
 
-// private returns a single Cache-Control line, because some caches read only the first or the last.
+// private returns the directives in lines, made private. It joins them into one Cache-Control line, because
+// some caches read only the first or the last line.
 func private(lines []string) string {
 	kept := append(make([]string, 0, 8), "private")
 	for d := range directives(lines) {
@@ -90,8 +91,8 @@ func targetsCDN(name string) bool {
 		name == "Surrogate-Control" || name == "Edge-Control" || name == nginxExpires
 }
 
-// withoutCDNCaching returns the new value of a CDN's header, or "" to remove it. A prohibition stays, because
-// the CDN may be configured to ignore Cache-Control.
+// withoutCDNCaching returns the new value of a CDN-specific header, or "" to remove the header. A value that
+// forbids caching is kept, because the CDN may be configured to ignore Cache-Control.
 func withoutCDNCaching(name string, lines []string) string {
 	if name == nginxExpires && len(lines) == 1 && lines[0] == "0" {
 		return "0"
@@ -108,7 +109,7 @@ func withoutCDNCaching(name string, lines []string) string {
 	return ""
 }
 
-// AllowsSharing reports whether the lines of a caching header have public or s-maxage.
+// AllowsSharing reports whether the lines of a caching header contain public or s-maxage.
 func AllowsSharing(lines []string) bool {
 	for d := range directives(lines) {
 		if named(d, "public") || named(d, "s-maxage") {

@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// Widened compares two versions of a route's response_headers. It returns the sorted keys of after that let
-// shared caches store protected responses, unless before has the same header with lifetimes that are at least
-// as long. before may be nil.
+// Widened compares two versions of a route's response_headers. It returns the sorted names of the headers in
+// after that let shared caches store protected responses. It omits a header that is also in before with
+// lifetimes that are at least as long. before may be nil.
 func Widened(before, after map[string]string) (names []string) {
 	had, has := sharingHeaders(before), sharingHeaders(after)
 	for name := range after {
@@ -23,8 +23,8 @@ func Widened(before, after map[string]string) (names []string) {
 	return names
 }
 
-// sharingHeaders returns the headers that permit shared caching and survive [MakePrivate]. Next to an
-// override of Cache-Control, a CDN's own header survives even without public or s-maxage.
+// sharingHeaders returns the headers that permit shared caching and survive [MakePrivate]. If Cache-Control
+// is overridden, a CDN-specific header survives even without public or s-maxage.
 func sharingHeaders(responseHeaders map[string]string) map[string]string {
 	found := OverridesIn(responseHeaders)
 	if found[cacheControl] == "" {
@@ -58,7 +58,7 @@ func sameOrShorter(value, old string) bool {
 	})
 }
 
-// onlyRestricts reports whether a lowercase directive can only restrict caching beyond public or s-maxage.
+// onlyRestricts reports whether adding a lowercase directive to public or s-maxage can only restrict caching.
 func onlyRestricts(directive string) bool {
 	restrictions := []string{"must-revalidate", "proxy-revalidate", "no-cache", "no-transform"}
 	return slices.Contains(restrictions, directive)

@@ -121,7 +121,7 @@ func (e *Error) Payload() []byte {
 	return append(b, e.Message...)
 }
 
-// ParseError reads a packet that begins with Failure.
+// ParseError parses an error packet, which starts with Failure.
 func ParseError(payload []byte) *Error {
 	const stateSize = 5
 	f := Fields{Rest: payload}

@@ -21,10 +21,10 @@ const (
 	IdleSessionTimeout = "57P05"
 )
 
-// Error returns the ErrorResponse that ends a statement.
+// Error returns an ErrorResponse with severity ERROR, which aborts the current statement.
 func Error(code, text string) []byte { return report('E', "ERROR", code, text) }
 
-// Fatal returns the ErrorResponse that ends a connection.
+// Fatal returns an ErrorResponse with severity FATAL, which terminates the connection.
 func Fatal(code, text string) []byte { return report('E', "FATAL", code, text) }
 
 // Warning returns a NoticeResponse, which may be sent between any two messages.

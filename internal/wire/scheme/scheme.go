@@ -80,8 +80,8 @@ func Gateways() (names []string) {
 	return names
 }
 
-// Listed formats the schemes in first, followed by those that which selects, as in "https://, ssh:// or
-// postgres://".
+// Listed formats a list of schemes for a message, as in "https://, ssh:// or postgres://". It starts with the
+// names in first, and adds each scheme that matches the predicate.
 func Listed(which func(Scheme) bool, conjunction string, first ...string) string {
 	names := first[:len(first):len(first)]
 	for _, s := range table {

@@ -47,7 +47,7 @@ func output(ctx context.Context, dir string, env []string, args ...string) ([]by
 }
 
 // goBreaks returns the incompatible changes that apidiff prints. It parses the output because apidiff exits
-// with status 0 even if it finds some.
+// with status 0 even if it finds incompatibilities.
 func goBreaks(ctx context.Context, apidiff string, released, current *tree) ([]string, error) {
 	args := []string{apidiff, "-m", "-incompatible"}
 	for _, t := range []*tree{released, current} {
@@ -175,8 +175,8 @@ func init() {
 
 type probed struct{ Commands, Fields surface.Surface }
 
-// probe runs the program with the probe compiled in, which also reveals the commands and flags that its help
-// hides.
+// probe builds and runs iapmesh with the probe source added. Unlike parsing the help output, this also finds
+// hidden commands and flags.
 func (t *tree) probe(ctx context.Context) (probed, error) {
 	if t.probed != nil {
 		return *t.probed, nil
