@@ -76,6 +76,9 @@ func TestProviderFailuresAtEverySignIn(t *testing.T) {
 		{name: "token endpoint fails",
 			script: providerScript{tokenStatus: http.StatusInternalServerError, tokenError: "server_error"},
 			reason: "its token endpoint answers server_error", unavailable: true},
+		{name: "token endpoint is rate limited",
+			script: providerScript{tokenStatus: http.StatusTooManyRequests, tokenError: "quota_exceeded"},
+			reason: "quota_exceeded", unavailable: true},
 		{name: "ID token has the wrong nonce",
 			script: providerScript{nonce: "wrong"},
 			page:   "dev sent an invalid response.", reason: "nonce"},
@@ -212,6 +215,9 @@ func useScriptedProvider(mesh *nodetest.Mesh) *scriptedProvider {
 		case "/token":
 			client, nonce, issued := strings.Cut(r.FormValue("code"), " ")
 			if !issued || s.tokenStatus != 0 {
+				if s.tokenStatus == http.StatusTooManyRequests {
+					w.Header().Set("Retry-After", "60") // longer than a sign-in waits
+				}
 				w.WriteHeader(cmp.Or(s.tokenStatus, http.StatusBadRequest))
 				reply(map[string]string{"error": cmp.Or(s.tokenError, "invalid_grant")})
 				return

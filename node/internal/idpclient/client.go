@@ -141,7 +141,7 @@ func (c *Client) redeem(
 	}
 
 	if limited, _ := watch.overload(); err != nil && limited != nil {
-		err = fault.New(fault.Unavailable, "provider %s: %w", p.Name, limited)
+		err = fault.New(fault.Unavailable, "provider %s: %w (%s)", p.Name, limited, err.Error())
 	}
 	if err != nil {
 		return Proof{Who: identity.Identity{Subject: found.Who.Subject}, RefreshToken: found.RefreshToken}, err
