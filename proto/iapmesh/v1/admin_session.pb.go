@@ -26,24 +26,30 @@ const (
 
 // AdminSession is stored at admin-session/<id>. Only control nodes and aggregators receive it.
 type AdminSession struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Id             string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // derived from public_key. It is the name in the certificate, and the session ID in audit records
-	PublicKey      []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
-	Subject        string                 `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"` // <idp>/<subject> or service/<name>
-	Email          string                 `protobuf:"bytes,4,opt,name=email,proto3" json:"email,omitempty"`
-	Groups         []string               `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`     // the person's groups that had a role at the sign-in; empty for a Service
-	Revision       *Revision              `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"` // of the mesh at the sign-in: later revocations end the session
-	CreatedAt      *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	ExpiresAt      *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	MfaAt          *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=mfa_at,json=mfaAt,proto3" json:"mfa_at,omitempty"`                               // when the person completed MFA; unset if they did not
-	Acr            []string               `protobuf:"bytes,10,rep,name=acr,proto3" json:"acr,omitempty"`                                               // the classes of console.acr that the provider signed
-	Device         *Device                `protobuf:"bytes,11,opt,name=device,proto3" json:"device,omitempty"`                                         // unset unless console.devices required one
-	NodeId         string                 `protobuf:"bytes,12,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`                           // the control node that authenticated the session. Revoking that node ends the session
-	TokenRule      []byte                 `protobuf:"bytes,13,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`                  // SHA-256 of the Service's rule that the token matched. Changing the rule ends the session
-	ProofDigest    []byte                 `protobuf:"bytes,14,opt,name=proof_digest,json=proofDigest,proto3" json:"proof_digest,omitempty"`            // SHA-256 of the login code or of the token's claims; each admits one key
-	ProofExpiresAt *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=proof_expires_at,json=proofExpiresAt,proto3" json:"proof_expires_at,omitempty"` // the record is kept at least until then, to detect replays
-	Role           AdminRole              `protobuf:"varint,16,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"`                  // in responses only: the role under the current configuration
-	Zones          []string               `protobuf:"bytes,17,rep,name=zones,proto3" json:"zones,omitempty"`                                           // in responses only: the zones whose routes the session may edit
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The session ID, derived from public_key. It is the name in the certificate and the session ID in audit
+	// records.
+	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	PublicKey []byte                 `protobuf:"bytes,2,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`
+	Subject   string                 `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"` // <idp>/<subject> or service/<name>
+	Email     string                 `protobuf:"bytes,4,opt,name=email,proto3" json:"email,omitempty"`
+	Groups    []string               `protobuf:"bytes,5,rep,name=groups,proto3" json:"groups,omitempty"`     // the user's groups that had a role at sign-in; empty for a Service
+	Revision  *Revision              `protobuf:"bytes,6,opt,name=revision,proto3" json:"revision,omitempty"` // the mesh's revision at sign-in; later revocations end the session
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	MfaAt     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=mfa_at,json=mfaAt,proto3" json:"mfa_at,omitempty"` // when the user completed MFA; unset if they did not
+	Acr       []string               `protobuf:"bytes,10,rep,name=acr,proto3" json:"acr,omitempty"`                 // the acr values from console.acr that the identity provider asserted
+	Device    *Device                `protobuf:"bytes,11,opt,name=device,proto3" json:"device,omitempty"`           // set only if console.devices required a device
+	// The control node that authenticated the session. Revoking that node ends the session.
+	NodeId string `protobuf:"bytes,12,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The SHA-256 of the Service's rule that the token matched. Changing the rule ends the session.
+	TokenRule []byte `protobuf:"bytes,13,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`
+	// The SHA-256 of the login code or of the token's claims. Each code or token can be used with only one key.
+	ProofDigest []byte `protobuf:"bytes,14,opt,name=proof_digest,json=proofDigest,proto3" json:"proof_digest,omitempty"`
+	// The record is kept at least until this time, to detect replays.
+	ProofExpiresAt *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=proof_expires_at,json=proofExpiresAt,proto3" json:"proof_expires_at,omitempty"`
+	Role           AdminRole              `protobuf:"varint,16,opt,name=role,proto3,enum=iapmesh.v1.AdminRole" json:"role,omitempty"` // the role under the current configuration; set only in responses
+	Zones          []string               `protobuf:"bytes,17,rep,name=zones,proto3" json:"zones,omitempty"`                          // the zones whose routes the session may edit; set only in responses
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -200,8 +206,8 @@ func (x *AdminSession) GetZones() []string {
 type BeginAdminSessionRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       *AdminSession          `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`                                    // the leader sets id, public_key, created_at and node_id
-	Csr           []byte                 `protobuf:"bytes,2,opt,name=csr,proto3" json:"csr,omitempty"`                                            // PKCS #10, DER, for an Ed25519 key
-	TokenIssuedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=token_issued_at,json=tokenIssuedAt,proto3" json:"token_issued_at,omitempty"` // for a Service
+	Csr           []byte                 `protobuf:"bytes,2,opt,name=csr,proto3" json:"csr,omitempty"`                                            // DER-encoded PKCS #10 request for an Ed25519 key
+	TokenIssuedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=token_issued_at,json=tokenIssuedAt,proto3" json:"token_issued_at,omitempty"` // when the token was issued; set only for a Service
 	TokenSubject  string                 `protobuf:"bytes,4,opt,name=token_subject,json=tokenSubject,proto3" json:"token_subject,omitempty"`      // for a Service: the token's sub claim, for the audit log
 	SourceAddress string                 `protobuf:"bytes,5,opt,name=source_address,json=sourceAddress,proto3" json:"source_address,omitempty"`   // the client's IP address, for the audit log
 	unknownFields protoimpl.UnknownFields
@@ -276,7 +282,7 @@ func (x *BeginAdminSessionRequest) GetSourceAddress() string {
 type BeginAdminSessionResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Session       *AdminSession          `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
-	Certificate   []byte                 `protobuf:"bytes,2,opt,name=certificate,proto3" json:"certificate,omitempty"` // DER
+	Certificate   []byte                 `protobuf:"bytes,2,opt,name=certificate,proto3" json:"certificate,omitempty"` // DER-encoded certificate
 	Revision      *Revision              `protobuf:"bytes,3,opt,name=revision,proto3" json:"revision,omitempty"`       // a node accepts the certificate once it has this revision
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -27,19 +27,20 @@ const (
 // ConfigChange is a commit that created, updated or deleted resources.
 type ConfigChange struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Revision *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // as in the change's audit record; without a term
+	Revision *Revision              `protobuf:"bytes,1,opt,name=revision,proto3" json:"revision,omitempty"` // matches the change's audit record; the term is not set
 	At       *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
-	By       string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`            // such as "admin/ana" or "ana@example.com (okta/00u1)"; empty for a restore
-	Reason   string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`    // empty if none was given, or if a leader of 0.4 or earlier made the change
-	Restore  bool                   `protobuf:"varint,5,opt,name=restore,proto3" json:"restore,omitempty"` // the change was part of a snapshot restore
-	// The history ends here, because the previous configuration is unknown. resources then lists what existed after the
-	// change, with the action "present".
+	By       string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`            // the author, such as "admin/ana" or "ana@example.com (okta/00u1)"; empty for a restore
+	Reason   string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`    // empty if no reason was given, or if the leader ran release 0.4 or earlier
+	Restore  bool                   `protobuf:"varint,5,opt,name=restore,proto3" json:"restore,omitempty"` // true if the change was part of a snapshot restore
+	// True if the history ends at this change because the previous configuration is unknown. The resources
+	// field then lists everything that existed after the change, with the action "present".
 	Baseline     bool   `protobuf:"varint,6,opt,name=baseline,proto3" json:"baseline,omitempty"`
-	DigestBefore []byte `protobuf:"bytes,7,opt,name=digest_before,json=digestBefore,proto3" json:"digest_before,omitempty"` // for GetResourcesRequest.manifest_digest; empty for a baseline
+	DigestBefore []byte `protobuf:"bytes,7,opt,name=digest_before,json=digestBefore,proto3" json:"digest_before,omitempty"` // the previous configuration's manifest digest; empty for a baseline
 	DigestAfter  []byte `protobuf:"bytes,8,opt,name=digest_after,json=digestAfter,proto3" json:"digest_after,omitempty"`
-	// Sorted by kind and name. ListConfigChanges returns the first 100 that match its filter.
+	// The changed resources, sorted by kind and name. ListConfigChanges returns the first 100 that match its
+	// filter.
 	Resources     []*ChangedResource `protobuf:"bytes,9,rep,name=resources,proto3" json:"resources,omitempty"`
-	ResourceCount uint32             `protobuf:"varint,10,opt,name=resource_count,json=resourceCount,proto3" json:"resource_count,omitempty"` // including the resources that are not listed
+	ResourceCount uint32             `protobuf:"varint,10,opt,name=resource_count,json=resourceCount,proto3" json:"resource_count,omitempty"` // total number of changed resources, including those not listed
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -144,19 +145,20 @@ func (x *ConfigChange) GetResourceCount() uint32 {
 	return 0
 }
 
-// ChangedResource is what a change did to one resource.
+// ChangedResource describes what a change did to one resource.
 type ChangedResource struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Kind       string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name       string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Action     string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`                           // create, update, delete or present
-	HashBefore []byte                 `protobuf:"bytes,4,opt,name=hash_before,json=hashBefore,proto3" json:"hash_before,omitempty"` // empty: the resource did not exist
-	HashAfter  []byte                 `protobuf:"bytes,5,opt,name=hash_after,json=hashAfter,proto3" json:"hash_after,omitempty"`    // empty: the resource was deleted
+	Action     string                 `protobuf:"bytes,3,opt,name=action,proto3" json:"action,omitempty"`                           // "create", "update", "delete" or "present"
+	HashBefore []byte                 `protobuf:"bytes,4,opt,name=hash_before,json=hashBefore,proto3" json:"hash_before,omitempty"` // empty if the resource did not exist
+	HashAfter  []byte                 `protobuf:"bytes,5,opt,name=hash_after,json=hashAfter,proto3" json:"hash_after,omitempty"`    // empty if the resource was deleted
 	Before     *Resource              `protobuf:"bytes,6,opt,name=before,proto3" json:"before,omitempty"`
 	After      *Resource              `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
-	Redacted   bool                   `protobuf:"varint,8,opt,name=redacted,proto3" json:"redacted,omitempty"` // a private key was removed from before or after
+	Redacted   bool                   `protobuf:"varint,8,opt,name=redacted,proto3" json:"redacted,omitempty"` // true if a private key was removed from the before or after field
 	Owner      string                 `protobuf:"bytes,9,opt,name=owner,proto3" json:"owner,omitempty"`        // the current owner; see ApplyRequest.owners
-	// If the resource no longer has hash_after: its latest change, without digests and resources.
+	// The resource's latest change, without digests and resources. Set only if the resource's current hash
+	// differs from hash_after.
 	SupersededBy  *ConfigChange `protobuf:"bytes,10,opt,name=superseded_by,json=supersededBy,proto3" json:"superseded_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -264,10 +266,10 @@ func (x *ChangedResource) GetSupersededBy() *ConfigChange {
 
 type ListConfigChangesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`                          // empty: all
-	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                          // empty: all
-	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"` // 0: 20; larger values than 200 count as 200
-	Before        *Revision              `protobuf:"bytes,4,opt,name=before,proto3" json:"before,omitempty"`                      // list only earlier changes; unset: start with the newest change
+	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`                          // if empty, matches all kinds
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`                          // if empty, matches all names
+	PageSize      uint32                 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"` // defaults to 20; values above 200 are treated as 200
+	Before        *Revision              `protobuf:"bytes,4,opt,name=before,proto3" json:"before,omitempty"`                      // lists only changes before this revision; if unset, starts with the newest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -333,8 +335,9 @@ func (x *ListConfigChangesRequest) GetBefore() *Revision {
 type ListConfigChangesResponse struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	Changes    []*ConfigChange        `protobuf:"bytes,1,rep,name=changes,proto3" json:"changes,omitempty"`
-	NextBefore *Revision              `protobuf:"bytes,2,opt,name=next_before,json=nextBefore,proto3" json:"next_before,omitempty"` // the value of before for the next page; unset on the last page
-	// On the last page: nothing is known about the configuration before this revision. Unset if the history is complete.
+	NextBefore *Revision              `protobuf:"bytes,2,opt,name=next_before,json=nextBefore,proto3" json:"next_before,omitempty"` // pass this as before to get the next page; unset on the last page
+	// On the last page, the revision at which the known history ends. Nothing is known about the configuration
+	// before it. Unset if the history is complete.
 	EndsAt        *Revision `protobuf:"bytes,3,opt,name=ends_at,json=endsAt,proto3" json:"ends_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

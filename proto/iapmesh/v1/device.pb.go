@@ -22,17 +22,20 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// DeviceCRL lies at device-crl/<ca>: the newest revocation list of a CA of a DeviceAuthority that the leader has verified.
+// DeviceCRL is the latest certificate revocation list (CRL) that the leader has verified for one of a
+// DeviceAuthority's CAs. It is stored at device-crl/<ca>.
 type DeviceCRL struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Ca              string                 `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`         // SHA-256 of the CA's public key, in hexadecimal
-	Number          []byte                 `protobuf:"bytes,2,opt,name=number,proto3" json:"number,omitempty"` // the CRL number, big-endian; empty: 0, or the list has none
-	ThisUpdate      *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=this_update,json=thisUpdate,proto3" json:"this_update,omitempty"`
-	NextUpdate      *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=next_update,json=nextUpdate,proto3" json:"next_update,omitempty"`                  // from then on the list is out of date
-	Serials         [][]byte               `protobuf:"bytes,5,rep,name=serials,proto3" json:"serials,omitempty"`                                          // of the revoked certificates: big-endian without leading zeros, sorted as bytes
-	Partitioned     bool                   `protobuf:"varint,6,opt,name=partitioned,proto3" json:"partitioned,omitempty"`                                 // the CA has other lists, for other certificates: no new check passes
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Ca         string                 `protobuf:"bytes,1,opt,name=ca,proto3" json:"ca,omitempty"`         // SHA-256 of the CA's public key, in hexadecimal
+	Number     []byte                 `protobuf:"bytes,2,opt,name=number,proto3" json:"number,omitempty"` // the CRL number, big-endian; empty if it is 0 or the CRL has no number
+	ThisUpdate *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=this_update,json=thisUpdate,proto3" json:"this_update,omitempty"`
+	NextUpdate *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=next_update,json=nextUpdate,proto3" json:"next_update,omitempty"` // when the CRL becomes outdated
+	// The serial numbers of the revoked certificates, big-endian without leading zeros, sorted bytewise.
+	Serials [][]byte `protobuf:"bytes,5,rep,name=serials,proto3" json:"serials,omitempty"`
+	// True if the CA publishes separate CRLs for other certificates. All new device checks then fail.
+	Partitioned     bool                   `protobuf:"varint,6,opt,name=partitioned,proto3" json:"partitioned,omitempty"`
 	DeltaNumber     []byte                 `protobuf:"bytes,7,opt,name=delta_number,json=deltaNumber,proto3" json:"delta_number,omitempty"`               // the CRL number of the newest delta CRL that is merged into serials
-	DeltaThisUpdate *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=delta_this_update,json=deltaThisUpdate,proto3" json:"delta_this_update,omitempty"` // its date; unset if no delta CRL is merged
+	DeltaThisUpdate *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=delta_this_update,json=deltaThisUpdate,proto3" json:"delta_this_update,omitempty"` // the delta CRL's issue time; unset if none is merged
 	Sources         []*DeviceCRLSource     `protobuf:"bytes,9,rep,name=sources,proto3" json:"sources,omitempty"`                                          // at most 8
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

@@ -23,7 +23,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ProbeControlNodesRequest names nothing: a node only contacts the control nodes in its own view.
+// ProbeControlNodesRequest has no fields, because a node probes only the control nodes in its own view.
 type ProbeControlNodesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -60,13 +60,13 @@ func (*ProbeControlNodesRequest) Descriptor() ([]byte, []int) {
 	return file_iapmesh_v1_reachability_proto_rawDescGZIP(), []int{0}
 }
 
-// ProbeControlNodesResponse lists control nodes by id. A node that accepts the TCP connection but does not complete the
-// TLS handshake is in neither list, because it may only be busy.
+// ProbeControlNodesResponse lists control nodes by ID. A node that accepts the TCP connection but does not
+// complete the TLS handshake is in neither list, because it may only be busy.
 type ProbeControlNodesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Reached       []string               `protobuf:"bytes,1,rep,name=reached,proto3" json:"reached,omitempty"`                 // the TLS handshake succeeded
-	Blocked       []string               `protobuf:"bytes,2,rep,name=blocked,proto3" json:"blocked,omitempty"`                 // the TCP connection was refused or timed out
-	CanLead       bool                   `protobuf:"varint,3,opt,name=can_lead,json=canLead,proto3" json:"can_lead,omitempty"` // the answering node is a control node whose disk, clock and engine work
+	Reached       []string               `protobuf:"bytes,1,rep,name=reached,proto3" json:"reached,omitempty"`                 // nodes with which the TLS handshake succeeded
+	Blocked       []string               `protobuf:"bytes,2,rep,name=blocked,proto3" json:"blocked,omitempty"`                 // nodes to which the TCP connection was refused or timed out
+	CanLead       bool                   `protobuf:"varint,3,opt,name=can_lead,json=canLead,proto3" json:"can_lead,omitempty"` // true if the responder is a control node with a healthy disk, clock and engine
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -25,7 +25,7 @@ const (
 
 type GetSSHCARequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"` // name
+	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"` // the route's name
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -69,11 +69,11 @@ func (x *GetSSHCARequest) GetRoute() string {
 
 type GetSSHCAResponse struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
-	TrustedUserCaKeys string                 `protobuf:"bytes,1,opt,name=trusted_user_ca_keys,json=trustedUserCaKeys,proto3" json:"trusted_user_ca_keys,omitempty"` // the file for this option of sshd: one key on each line
-	Keys              []*SigningKey          `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`                                                        // those of the file
-	HostKey           string                 `protobuf:"bytes,3,opt,name=host_key,json=hostKey,proto3" json:"host_key,omitempty"`                                   // that all proxies show to users: "ssh-ed25519 AAAA…"
+	TrustedUserCaKeys string                 `protobuf:"bytes,1,opt,name=trusted_user_ca_keys,json=trustedUserCaKeys,proto3" json:"trusted_user_ca_keys,omitempty"` // contents of sshd's TrustedUserCAKeys file, one key per line
+	Keys              []*SigningKey          `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`                                                        // the CA keys that are in the file
+	HostKey           string                 `protobuf:"bytes,3,opt,name=host_key,json=hostKey,proto3" json:"host_key,omitempty"`                                   // the host key that all proxies present to users, as "ssh-ed25519 AAAA…"
 	Warnings          []string               `protobuf:"bytes,4,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Rollout           *Rollout               `protobuf:"bytes,5,opt,name=rollout,proto3" json:"rollout,omitempty"` // who has the keys
+	Rollout           *Rollout               `protobuf:"bytes,5,opt,name=rollout,proto3" json:"rollout,omitempty"` // which nodes have received the keys
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -144,9 +144,11 @@ func (x *GetSSHCAResponse) GetRollout() *Rollout {
 }
 
 type RotateSSHCARequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Region        string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"` // empty: all
-	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`  // the next CAs sign at once, also those that were published before, and the others are revoked
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Region string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"` // if empty, rotates the CAs of all regions
+	// Makes the next CAs start signing immediately, including next CAs that were published earlier, and revokes
+	// all other CAs.
+	Force         bool `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -198,7 +200,7 @@ func (x *RotateSSHCARequest) GetForce() bool {
 type RotateSSHCAResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keys          []*SigningKey          `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`     // the next CAs
-	Routes        []string               `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"` // whose servers need the new file
+	Routes        []string               `protobuf:"bytes,2,rep,name=routes,proto3" json:"routes,omitempty"` // routes whose servers need the new TrustedUserCAKeys file
 	Rollout       *Rollout               `protobuf:"bytes,3,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

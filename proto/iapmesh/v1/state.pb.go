@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Role is what a node may be.
+// Role is a function that a node can perform in the mesh.
 type Role int32
 
 const (
@@ -78,7 +78,7 @@ func (Role) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{0}
 }
 
-// KeyState is a provisioning key's state.
+// KeyState is the lifecycle state of a provisioning key.
 type KeyState int32
 
 const (
@@ -146,7 +146,7 @@ func (KeyState) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{1}
 }
 
-// Cascade says what a key's revocation does to the nodes that joined under it.
+// Cascade specifies what happens to the nodes that joined with a key when the key is revoked.
 type Cascade int32
 
 const (
@@ -199,7 +199,7 @@ func (Cascade) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{2}
 }
 
-// NodeState is a node's state.
+// NodeState is the lifecycle state of a node.
 type NodeState int32
 
 const (
@@ -261,15 +261,17 @@ func (NodeState) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{3}
 }
 
-// AdminRole is what an administrator may do: each role includes the ones before it.
+// AdminRole determines what an administrator can do. An owner has all permissions of an operator, and an
+// operator has all permissions of a viewer.
 type AdminRole int32
 
 const (
-	AdminRole_ADMIN_ROLE_UNSPECIFIED AdminRole = 0 // an owner: older records and requests have no role
-	AdminRole_ADMIN_ROLE_VIEWER      AdminRole = 1 // reads
-	AdminRole_ADMIN_ROLE_OPERATOR    AdminRole = 2 // ends sessions, and does what can be undone
-	AdminRole_ADMIN_ROLE_OWNER       AdminRole = 3 // everything
-	AdminRole_ADMIN_ROLE_EDITOR      AdminRole = 4 // in responses only: edits the routes of some zones, and includes no other role
+	AdminRole_ADMIN_ROLE_UNSPECIFIED AdminRole = 0 // treated as owner, because older records and requests have no role
+	AdminRole_ADMIN_ROLE_VIEWER      AdminRole = 1 // has read-only access
+	AdminRole_ADMIN_ROLE_OPERATOR    AdminRole = 2 // can also end sessions and make reversible changes
+	AdminRole_ADMIN_ROLE_OWNER       AdminRole = 3 // has full access
+	// Can edit the routes of specific zones, and includes no other role. This value appears only in responses.
+	AdminRole_ADMIN_ROLE_EDITOR AdminRole = 4
 )
 
 // Enum value maps for AdminRole.
@@ -317,14 +319,14 @@ func (AdminRole) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{4}
 }
 
-// SigningKeyKind is what a signing key signs.
+// SigningKeyKind identifies what a signing key is used to sign.
 type SigningKeyKind int32
 
 const (
 	SigningKeyKind_SIGNING_KEY_KIND_UNSPECIFIED SigningKeyKind = 0
 	SigningKeyKind_SIGNING_KEY_KIND_SESSION     SigningKeyKind = 1
 	SigningKeyKind_SIGNING_KEY_KIND_ASSERTION   SigningKeyKind = 2
-	SigningKeyKind_SIGNING_KEY_KIND_SSH         SigningKeyKind = 3 // a CA of SSH user certificates; its public key is Ed25519, 32 bytes
+	SigningKeyKind_SIGNING_KEY_KIND_SSH         SigningKeyKind = 3 // a CA for SSH user certificates, with a 32-byte Ed25519 public key
 )
 
 // Enum value maps for SigningKeyKind.
@@ -370,7 +372,7 @@ func (SigningKeyKind) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{5}
 }
 
-// SigningKeyState is a signing key's state.
+// SigningKeyState is the lifecycle state of a signing key.
 type SigningKeyState int32
 
 const (
@@ -432,7 +434,7 @@ func (SigningKeyState) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{6}
 }
 
-// AuthorityState is a certificate authority's state.
+// AuthorityState is the lifecycle state of a certificate authority.
 type AuthorityState int32
 
 const (
@@ -485,14 +487,14 @@ func (AuthorityState) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{7}
 }
 
-// RevocationKind is what is revoked.
+// RevocationKind is the type of object that a revocation applies to.
 type RevocationKind int32
 
 const (
 	RevocationKind_REVOCATION_KIND_UNSPECIFIED RevocationKind = 0
-	RevocationKind_REVOCATION_KIND_SESSION     RevocationKind = 1 // value: sid
-	RevocationKind_REVOCATION_KIND_SUBJECT     RevocationKind = 2 // value: <idp>/<subject>
-	RevocationKind_REVOCATION_KIND_DEVICE      RevocationKind = 3 // value: <authority>/<id>, in lower case
+	RevocationKind_REVOCATION_KIND_SESSION     RevocationKind = 1 // the value is a session ID
+	RevocationKind_REVOCATION_KIND_SUBJECT     RevocationKind = 2 // the value is <idp>/<subject>
+	RevocationKind_REVOCATION_KIND_DEVICE      RevocationKind = 3 // the value is <authority>/<id>, in lowercase
 )
 
 // Enum value maps for RevocationKind.
@@ -538,12 +540,13 @@ func (RevocationKind) EnumDescriptor() ([]byte, []int) {
 	return file_iapmesh_v1_state_proto_rawDescGZIP(), []int{8}
 }
 
-// Revision names a state of the mesh; compared by epoch, then index.
+// Revision identifies a version of the replicated state. Revisions are compared by epoch, then by index.
 type Revision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Epoch uint64                 `protobuf:"varint,1,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Index uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	// Of the leader that made the commit: of two commits with one index, the one with the greater term is later. 0: not known.
+	// The term of the leader that made the commit, or 0 if unknown. If two commits have the same index, the
+	// commit with the higher term is the later one.
 	Term          uint64 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -600,51 +603,65 @@ func (x *Revision) GetTerm() uint64 {
 	return 0
 }
 
-// ProvisioningKey lies at provisioning-key/<id>. The secret half is never stored.
+// ProvisioningKey is a credential that nodes use to join the mesh, or that a service uses to call
+// applications. It is stored at provisioning-key/<id>. The private key is never stored.
 type ProvisioningKey struct {
-	state           protoimpl.MessageState `protogen:"open.v1"`
-	Id              string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	Name            string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	PublicKey       []byte                 `protobuf:"bytes,3,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // Ed25519, 32 bytes
-	Grants          []Role                 `protobuf:"varint,4,rep,packed,name=grants,proto3,enum=iapmesh.v1.Role" json:"grants,omitempty"`
-	Regions         []string               `protobuf:"bytes,5,rep,name=regions,proto3" json:"regions,omitempty"`                                  // empty: any
-	RouteSelector   string                 `protobuf:"bytes,6,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"` // empty: every route
-	SourceCidrs     []string               `protobuf:"bytes,7,rep,name=source_cidrs,json=sourceCidrs,proto3" json:"source_cidrs,omitempty"`       // empty: any
-	NotBefore       *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
-	ExpiresAt       *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
-	MaxUses         uint32                 `protobuf:"varint,10,opt,name=max_uses,json=maxUses,proto3" json:"max_uses,omitempty"`       // 0: unlimited
-	MaxActive       uint32                 `protobuf:"varint,11,opt,name=max_active,json=maxActive,proto3" json:"max_active,omitempty"` // 0: unlimited
-	Uses            uint32                 `protobuf:"varint,12,opt,name=uses,proto3" json:"uses,omitempty"`
-	State           KeyState               `protobuf:"varint,13,opt,name=state,proto3,enum=iapmesh.v1.KeyState" json:"state,omitempty"`
-	Predecessor     string                 `protobuf:"bytes,14,opt,name=predecessor,proto3" json:"predecessor,omitempty"`
-	Successor       string                 `protobuf:"bytes,15,opt,name=successor,proto3" json:"successor,omitempty"`
-	GraceUntil      *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=grace_until,json=graceUntil,proto3" json:"grace_until,omitempty"`
-	CreatedBy       string                 `protobuf:"bytes,17,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
-	CreatedAt       *timestamppb.Timestamp `protobuf:"bytes,18,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	Reason          string                 `protobuf:"bytes,19,opt,name=reason,proto3" json:"reason,omitempty"`
-	Cascade         Cascade                `protobuf:"varint,20,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"`
-	RevokedAt       *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=revoked_at,json=revokedAt,proto3" json:"revoked_at,omitempty"`
-	RecentUses      []*KeyUse              `protobuf:"bytes,22,rep,name=recent_uses,json=recentUses,proto3" json:"recent_uses,omitempty"`           // newest last, at most 64
-	NeedsApproval   bool                   `protobuf:"varint,23,opt,name=needs_approval,json=needsApproval,proto3" json:"needs_approval,omitempty"` // by another administrator than created_by, before it admits anybody
-	ApprovedBy      string                 `protobuf:"bytes,24,opt,name=approved_by,json=approvedBy,proto3" json:"approved_by,omitempty"`
-	ApprovedAt      *timestamppb.Timestamp `protobuf:"bytes,25,opt,name=approved_at,json=approvedAt,proto3" json:"approved_at,omitempty"`
-	ApprovalGrace   *durationpb.Duration   `protobuf:"bytes,26,opt,name=approval_grace,json=approvalGrace,proto3" json:"approval_grace,omitempty"`        // of a successor: for how long its predecessor goes on to admit once it is approved
-	RevokedBy       string                 `protobuf:"bytes,27,opt,name=revoked_by,json=revokedBy,proto3" json:"revoked_by,omitempty"`                    // admin/<name>, or key/<id>: by whoever held it
-	RotateEvery     *durationpb.Duration   `protobuf:"bytes,30,opt,name=rotate_every,json=rotateEvery,proto3" json:"rotate_every,omitempty"`              // unset: no schedule
-	RotateGrace     *durationpb.Duration   `protobuf:"bytes,31,opt,name=rotate_grace,json=rotateGrace,proto3" json:"rotate_grace,omitempty"`              // for how long a predecessor that the schedule retired still admits
-	Rotator         string                 `protobuf:"bytes,32,opt,name=rotator,proto3" json:"rotator,omitempty"`                                         // id of the node that makes the successors
-	RotateRequested bool                   `protobuf:"varint,33,opt,name=rotate_requested,json=rotateRequested,proto3" json:"rotate_requested,omitempty"` // an operator asked the rotator to act now
-	ProposedBy      string                 `protobuf:"bytes,34,opt,name=proposed_by,json=proposedBy,proto3" json:"proposed_by,omitempty"`                 // id of the rotator that made this key; pending until its secret is stored
-	ScheduledBy     string                 `protobuf:"bytes,35,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`              // who named the rotator; approves no successor that it makes
-	Service         string                 `protobuf:"bytes,36,opt,name=service,proto3" json:"service,omitempty"`                                         // who calls applications with it; then it has no grants, and no node can join with it
-	// A node that joins replaces a node of this key with the same name and region that has been silent for this time. Unset: never.
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	PublicKey     []byte                 `protobuf:"bytes,3,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"` // Ed25519, 32 bytes
+	Grants        []Role                 `protobuf:"varint,4,rep,packed,name=grants,proto3,enum=iapmesh.v1.Role" json:"grants,omitempty"`
+	Regions       []string               `protobuf:"bytes,5,rep,name=regions,proto3" json:"regions,omitempty"`                                  // the regions in which nodes can join; empty allows any
+	RouteSelector string                 `protobuf:"bytes,6,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"` // the routes that the key covers; empty covers all
+	SourceCidrs   []string               `protobuf:"bytes,7,rep,name=source_cidrs,json=sourceCidrs,proto3" json:"source_cidrs,omitempty"`       // the networks from which the key can be used; empty allows any
+	NotBefore     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=not_before,json=notBefore,proto3" json:"not_before,omitempty"`
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	MaxUses       uint32                 `protobuf:"varint,10,opt,name=max_uses,json=maxUses,proto3" json:"max_uses,omitempty"`       // maximum number of joins; 0 is unlimited
+	MaxActive     uint32                 `protobuf:"varint,11,opt,name=max_active,json=maxActive,proto3" json:"max_active,omitempty"` // maximum number of nodes at a time; 0 is unlimited
+	Uses          uint32                 `protobuf:"varint,12,opt,name=uses,proto3" json:"uses,omitempty"`
+	State         KeyState               `protobuf:"varint,13,opt,name=state,proto3,enum=iapmesh.v1.KeyState" json:"state,omitempty"`
+	Predecessor   string                 `protobuf:"bytes,14,opt,name=predecessor,proto3" json:"predecessor,omitempty"`
+	Successor     string                 `protobuf:"bytes,15,opt,name=successor,proto3" json:"successor,omitempty"`
+	GraceUntil    *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=grace_until,json=graceUntil,proto3" json:"grace_until,omitempty"`
+	CreatedBy     string                 `protobuf:"bytes,17,opt,name=created_by,json=createdBy,proto3" json:"created_by,omitempty"`
+	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,18,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	Reason        string                 `protobuf:"bytes,19,opt,name=reason,proto3" json:"reason,omitempty"`
+	Cascade       Cascade                `protobuf:"varint,20,opt,name=cascade,proto3,enum=iapmesh.v1.Cascade" json:"cascade,omitempty"`
+	RevokedAt     *timestamppb.Timestamp `protobuf:"bytes,21,opt,name=revoked_at,json=revokedAt,proto3" json:"revoked_at,omitempty"`
+	RecentUses    []*KeyUse              `protobuf:"bytes,22,rep,name=recent_uses,json=recentUses,proto3" json:"recent_uses,omitempty"` // newest last, at most 64
+	// True if an administrator other than created_by must approve the key before it can be used.
+	NeedsApproval bool                   `protobuf:"varint,23,opt,name=needs_approval,json=needsApproval,proto3" json:"needs_approval,omitempty"`
+	ApprovedBy    string                 `protobuf:"bytes,24,opt,name=approved_by,json=approvedBy,proto3" json:"approved_by,omitempty"`
+	ApprovedAt    *timestamppb.Timestamp `protobuf:"bytes,25,opt,name=approved_at,json=approvedAt,proto3" json:"approved_at,omitempty"`
+	// For a successor key, how long its predecessor stays valid after the successor is approved.
+	ApprovalGrace   *durationpb.Duration `protobuf:"bytes,26,opt,name=approval_grace,json=approvalGrace,proto3" json:"approval_grace,omitempty"`
+	RevokedBy       string               `protobuf:"bytes,27,opt,name=revoked_by,json=revokedBy,proto3" json:"revoked_by,omitempty"`                    // admin/<name>, or key/<id> if the key's holder revoked it
+	RotateEvery     *durationpb.Duration `protobuf:"bytes,30,opt,name=rotate_every,json=rotateEvery,proto3" json:"rotate_every,omitempty"`              // the automatic rotation interval; unset if there is none
+	RotateGrace     *durationpb.Duration `protobuf:"bytes,31,opt,name=rotate_grace,json=rotateGrace,proto3" json:"rotate_grace,omitempty"`              // how long the old key stays valid after a scheduled rotation
+	Rotator         string               `protobuf:"bytes,32,opt,name=rotator,proto3" json:"rotator,omitempty"`                                         // the ID of the node that generates the key's successors
+	RotateRequested bool                 `protobuf:"varint,33,opt,name=rotate_requested,json=rotateRequested,proto3" json:"rotate_requested,omitempty"` // true if an operator has requested an immediate rotation
+	// The ID of the rotator that generated this key. The key is pending until the rotator has stored its
+	// secret.
+	ProposedBy string `protobuf:"bytes,34,opt,name=proposed_by,json=proposedBy,proto3" json:"proposed_by,omitempty"`
+	// The administrator who chose the rotator. This administrator cannot approve the successors that the
+	// rotator generates.
+	ScheduledBy string `protobuf:"bytes,35,opt,name=scheduled_by,json=scheduledBy,proto3" json:"scheduled_by,omitempty"`
+	// The service that uses this key to call applications. If set, the key has no grants, and nodes cannot join
+	// with it.
+	Service string `protobuf:"bytes,36,opt,name=service,proto3" json:"service,omitempty"`
+	// If set, a joining node replaces an existing node with the same key, name and region that has been silent
+	// for this long. If unset, nodes are never replaced.
 	ReplaceAfter *durationpb.Duration `protobuf:"bytes,37,opt,name=replace_after,json=replaceAfter,proto3" json:"replace_after,omitempty"`
-	Private      bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // its nodes are private
-	// A node of this key whose only role is proxy leaves when it has been silent for this time. Unset: after seven days.
-	LeaveAfter      *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
-	TokenRule       *TokenRule           `protobuf:"bytes,45,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`                   // set: the key is no secret, and admits only a node that also has such a token
-	CreatedRevision *Revision            `protobuf:"bytes,46,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: not known
-	CascadeRevision *Revision            `protobuf:"bytes,47,opt,name=cascade_revision,json=cascadeRevision,proto3" json:"cascade_revision,omitempty"` // of the state in which the leader revoked it with its present cascade; unset: not known
+	Private      bool                 `protobuf:"varint,38,opt,name=private,proto3" json:"private,omitempty"` // true if the nodes that join with this key are private proxies
+	// How long a proxy-only node of this key can be silent before it is removed from the mesh. The default is
+	// seven days.
+	LeaveAfter *durationpb.Duration `protobuf:"bytes,39,opt,name=leave_after,json=leaveAfter,proto3" json:"leave_after,omitempty"`
+	// If set, the key is not a secret, and a node can join only if it also presents a token that matches this
+	// rule.
+	TokenRule       *TokenRule `protobuf:"bytes,45,opt,name=token_rule,json=tokenRule,proto3" json:"token_rule,omitempty"`
+	CreatedRevision *Revision  `protobuf:"bytes,46,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // the state's revision when the key was created; unset if unknown
+	// The state's revision when the key was revoked with its current cascade. Unset if unknown.
+	CascadeRevision *Revision `protobuf:"bytes,47,opt,name=cascade_revision,json=cascadeRevision,proto3" json:"cascade_revision,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -959,16 +976,16 @@ func (x *ProvisioningKey) GetCascadeRevision() *Revision {
 	return nil
 }
 
-// TokenRule says which OpenID Connect tokens of a platform a provisioning key demands.
+// TokenRule specifies which platform-issued OpenID Connect tokens a provisioning key requires.
 type TokenRule struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
-	Issuer string                 `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"` // as the claim iss names it
-	Claims []*TokenClaim          `protobuf:"bytes,2,rep,name=claims,proto3" json:"claims,omitempty"` // all must fit; sorted by name
-	// The issuer's public keys, as a JSON Web Key Set. Empty: the leader fetches them by the issuer's discovery document.
-	// Only control nodes have this field and the next.
+	Issuer string                 `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"` // the required value of the iss claim
+	Claims []*TokenClaim          `protobuf:"bytes,2,rep,name=claims,proto3" json:"claims,omitempty"` // the required claims, sorted by name; all must match
+	// The issuer's public keys, as a JSON Web Key Set. If empty, the leader fetches them using the issuer's
+	// discovery document. Only control nodes receive the keys and ca fields.
 	Keys          string `protobuf:"bytes,3,opt,name=keys,proto3" json:"keys,omitempty"`
-	Ca            string `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`             // PEM, for fetching them; empty: the system's roots
-	Audience      string `protobuf:"bytes,5,opt,name=audience,proto3" json:"audience,omitempty"` // iapmesh:join:<key name>@<trust domain>; the mesh sets it
+	Ca            string `protobuf:"bytes,4,opt,name=ca,proto3" json:"ca,omitempty"`             // PEM-encoded CAs to trust when fetching the keys; defaults to the system roots
+	Audience      string `protobuf:"bytes,5,opt,name=audience,proto3" json:"audience,omitempty"` // set by the mesh to iapmesh:join:<key name>@<trust domain>
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1038,11 +1055,11 @@ func (x *TokenRule) GetAudience() string {
 	return ""
 }
 
-// TokenClaim asks for one of several values. A dot in the name leads to a claim within another.
+// TokenClaim requires a claim to have one of the given values. A dot in the name selects a nested claim.
 type TokenClaim struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Values        []string               `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"` // each may end in /* or :*
+	Values        []string               `protobuf:"bytes,2,rep,name=values,proto3" json:"values,omitempty"` // the allowed values; each may end in the wildcard /* or :*
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1091,12 +1108,12 @@ func (x *TokenClaim) GetValues() []string {
 	return nil
 }
 
-// Voucher says which platform's token a node has joined with.
+// Voucher identifies the platform token that a node joined with.
 type Voucher struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Issuer        string                 `protobuf:"bytes,1,opt,name=issuer,proto3" json:"issuer,omitempty"`
 	Subject       string                 `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
-	TokenDigest   []byte                 `protobuf:"bytes,3,opt,name=token_digest,json=tokenDigest,proto3" json:"token_digest,omitempty"` // SHA-256 of the token's payload. The token admits no other node
+	TokenDigest   []byte                 `protobuf:"bytes,3,opt,name=token_digest,json=tokenDigest,proto3" json:"token_digest,omitempty"` // SHA-256 of the token's payload; no other node can join with the same token
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1152,7 +1169,7 @@ func (x *Voucher) GetTokenDigest() []byte {
 	return nil
 }
 
-// KeyUse says who used a key, and when.
+// KeyUse records which node used a key, and when.
 type KeyUse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -1213,13 +1230,16 @@ func (x *KeyUse) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Addresses are where a node is reached: host:port, empty where it does not listen.
+// Addresses lists a node's network addresses as host:port. An address is empty if the node has no such
+// listener.
 type Addresses struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Mesh          string                 `protobuf:"bytes,1,opt,name=mesh,proto3" json:"mesh,omitempty"`                       // mutual TLS among nodes, and the gRPC API
-	Gossip        string                 `protobuf:"bytes,2,opt,name=gossip,proto3" json:"gossip,omitempty"`                   // TCP and UDP
-	Proxy         string                 `protobuf:"bytes,3,opt,name=proxy,proto3" json:"proxy,omitempty"`                     // users
-	DialOut       bool                   `protobuf:"varint,4,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"` // a proxy behind NAT: it has no address, and keeps connections to the nodes that need it. It never changes
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Mesh   string                 `protobuf:"bytes,1,opt,name=mesh,proto3" json:"mesh,omitempty"`     // serves mutual TLS between nodes, and the gRPC API
+	Gossip string                 `protobuf:"bytes,2,opt,name=gossip,proto3" json:"gossip,omitempty"` // serves gossip over TCP and UDP
+	Proxy  string                 `protobuf:"bytes,3,opt,name=proxy,proto3" json:"proxy,omitempty"`   // serves user traffic
+	// True for a proxy behind NAT, which has no address and instead maintains connections to the nodes that
+	// need it. This field never changes.
+	DialOut       bool `protobuf:"varint,4,opt,name=dial_out,json=dialOut,proto3" json:"dial_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1282,7 +1302,8 @@ func (x *Addresses) GetDialOut() bool {
 	return false
 }
 
-// Node lies at node/<id>. Between enrolled nodes this record is the trust.
+// Node is the record of an enrolled node, stored at node/<id>. Enrolled nodes use this record to decide
+// whether to trust each other.
 type Node struct {
 	state                protoimpl.MessageState `protogen:"open.v1"`
 	Id                   string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1291,28 +1312,37 @@ type Node struct {
 	Roles                []Role                 `protobuf:"varint,4,rep,packed,name=roles,proto3,enum=iapmesh.v1.Role" json:"roles,omitempty"`
 	RouteSelector        string                 `protobuf:"bytes,5,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"`
 	Addresses            *Addresses             `protobuf:"bytes,6,opt,name=addresses,proto3" json:"addresses,omitempty"`
-	PublicKey            []byte                 `protobuf:"bytes,7,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`                        // Ed25519, of its certificate
+	PublicKey            []byte                 `protobuf:"bytes,7,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`                        // the Ed25519 key in the node's certificate
 	SealingPublicKey     []byte                 `protobuf:"bytes,8,opt,name=sealing_public_key,json=sealingPublicKey,proto3" json:"sealing_public_key,omitempty"` // HPKE (DHKEM X25519), 32 bytes
-	ProvisioningKey      string                 `protobuf:"bytes,9,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"`      // id of the key that it first joined under; never changes
-	BoundKey             string                 `protobuf:"bytes,10,opt,name=bound_key,json=boundKey,proto3" json:"bound_key,omitempty"`                          // id of the key that it is bound to now
+	ProvisioningKey      string                 `protobuf:"bytes,9,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"`      // the ID of the key that the node first joined with; never changes
+	BoundKey             string                 `protobuf:"bytes,10,opt,name=bound_key,json=boundKey,proto3" json:"bound_key,omitempty"`                          // the ID of the key that the node is currently bound to
 	State                NodeState              `protobuf:"varint,11,opt,name=state,proto3,enum=iapmesh.v1.NodeState" json:"state,omitempty"`
 	JoinId               string                 `protobuf:"bytes,12,opt,name=join_id,json=joinId,proto3" json:"join_id,omitempty"`
 	EnrolledAt           *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=enrolled_at,json=enrolledAt,proto3" json:"enrolled_at,omitempty"`
 	StateSince           *timestamppb.Timestamp `protobuf:"bytes,14,opt,name=state_since,json=stateSince,proto3" json:"state_since,omitempty"`
 	CertificateExpiresAt *timestamppb.Timestamp `protobuf:"bytes,15,opt,name=certificate_expires_at,json=certificateExpiresAt,proto3" json:"certificate_expires_at,omitempty"`
 	Reason               string                 `protobuf:"bytes,16,opt,name=reason,proto3" json:"reason,omitempty"`
-	SessionPublicKey     []byte                 `protobuf:"bytes,17,opt,name=session_public_key,json=sessionPublicKey,proto3" json:"session_public_key,omitempty"` // the first session key, of the join
-	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                           // that it reported last, sorted; a node of 0.2 has none
-	Private              bool                   `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`                                            // it serves only other proxies, and has only the secrets of its region; never changes
-	// The state has it once the node has fallen silent or left. The status has the newest that the leader knows. Unset: the node has not said.
+	SessionPublicKey     []byte                 `protobuf:"bytes,17,opt,name=session_public_key,json=sessionPublicKey,proto3" json:"session_public_key,omitempty"` // the node's first session key, submitted when it joined
+	Features             []string               `protobuf:"bytes,19,rep,name=features,proto3" json:"features,omitempty"`                                           // the features that the node last reported, sorted; empty for release 0.2
+	// True for a private proxy, which serves only other proxies and receives only its own region's secrets.
+	// This field never changes.
+	Private bool `protobuf:"varint,20,opt,name=private,proto3" json:"private,omitempty"`
+	// Where the node's audit log ends. The replicated state stores this value once the node has become silent
+	// or has left, whereas a status response contains the latest value known to the leader. Unset if the node
+	// has not reported it.
 	AuditLogEnd *AuditLogEnd `protobuf:"bytes,21,opt,name=audit_log_end,json=auditLogEnd,proto3" json:"audit_log_end,omitempty"`
-	Silent      bool         `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"` // a hint: the leader has not heard it for about a minute. It may run, and others may reach it
-	// It has left by its key's leave_after, and may only be cut off: until this time, rollouts name it as unconfirmed. Unset: they do not.
+	// A hint that the leader has not heard from the node for about a minute. The node may still be running and
+	// reachable by other nodes.
+	Silent bool `protobuf:"varint,22,opt,name=silent,proto3" json:"silent,omitempty"`
+	// Set if the node was removed by its key's leave_after setting, but may only be cut off from the leader.
+	// Rollouts list the node as unconfirmed until this time.
 	UnconfirmedUntil *timestamppb.Timestamp `protobuf:"bytes,23,opt,name=unconfirmed_until,json=unconfirmedUntil,proto3" json:"unconfirmed_until,omitempty"`
-	Voucher          *Voucher               `protobuf:"bytes,30,opt,name=voucher,proto3" json:"voucher,omitempty"`                                  // unset: its key demanded no token; never changes
-	StateRevision    *Revision              `protobuf:"bytes,35,opt,name=state_revision,json=stateRevision,proto3" json:"state_revision,omitempty"` // of the state in which the leader decided to stop trusting it; unset: trusted, or not known
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	Voucher          *Voucher               `protobuf:"bytes,30,opt,name=voucher,proto3" json:"voucher,omitempty"` // unset if the node's key did not require a token; never changes
+	// The state's revision when the leader decided to stop trusting the node. Unset if the node is trusted or
+	// the revision is unknown.
+	StateRevision *Revision `protobuf:"bytes,35,opt,name=state_revision,json=stateRevision,proto3" json:"state_revision,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Node) Reset() {
@@ -1513,14 +1543,14 @@ func (x *Node) GetStateRevision() *Revision {
 	return nil
 }
 
-// AuditLogEnd is how far the audit log of a node reaches, as the node itself says.
+// AuditLogEnd is the position at which a node's audit log ends, as reported by the node.
 type AuditLogEnd struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`        // its newest run
-	Size          uint64                 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`     // how many records of this run are on its disk
-	Stored        uint64                 `protobuf:"varint,3,opt,name=stored,proto3" json:"stored,omitempty"` // how many of them an aggregator has acknowledged
-	Closed        bool                   `protobuf:"varint,4,opt,name=closed,proto3" json:"closed,omitempty"` // the node has stopped: the log ends here, unless the node starts again
-	At            *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`          // when the leader heard it; unset in what a node sends
+	Run           string                 `protobuf:"bytes,1,opt,name=run,proto3" json:"run,omitempty"`        // the node's newest run
+	Size          uint64                 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`     // number of records in this run that are on the node's disk
+	Stored        uint64                 `protobuf:"varint,3,opt,name=stored,proto3" json:"stored,omitempty"` // number of those records that an aggregator has acknowledged
+	Closed        bool                   `protobuf:"varint,4,opt,name=closed,proto3" json:"closed,omitempty"` // true if the node has stopped, so the log ends here unless the node restarts
+	At            *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`          // when the leader received the report; unset when sent by a node
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1590,7 +1620,7 @@ func (x *AuditLogEnd) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Admin lies at admin/<id>.
+// Admin is an administrator with a stored profile. The record is stored at admin/<id>.
 type Admin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1691,25 +1721,26 @@ func (x *Admin) GetRole() AdminRole {
 	return AdminRole_ADMIN_ROLE_UNSPECIFIED
 }
 
-// SigningKey lies at signing-key/<kid>. A session key's private half never leaves its node; an assertion key's lies in
-// secret/<group>/<kid>.
+// SigningKey is the public record of a signing key, stored at signing-key/<kid>. The private part of a
+// session key never leaves its node. The private part of an assertion key is stored at secret/<group>/<kid>.
 type SigningKey struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Kid             string                 `protobuf:"bytes,1,opt,name=kid,proto3" json:"kid,omitempty"`
 	Kind            SigningKeyKind         `protobuf:"varint,2,opt,name=kind,proto3,enum=iapmesh.v1.SigningKeyKind" json:"kind,omitempty"`
-	Node            string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"` // session: whose
+	Node            string                 `protobuf:"bytes,3,opt,name=node,proto3" json:"node,omitempty"` // for a session key, the node that holds it
 	Region          string                 `protobuf:"bytes,4,opt,name=region,proto3" json:"region,omitempty"`
-	RouteSelector   string                 `protobuf:"bytes,5,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"` // assertion
-	PublicKey       []byte                 `protobuf:"bytes,6,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`             // session: Ed25519, 32 bytes; assertion: PKIX DER of P-256
+	RouteSelector   string                 `protobuf:"bytes,5,opt,name=route_selector,json=routeSelector,proto3" json:"route_selector,omitempty"` // for an assertion key, the route selector of the proxies that use it
+	PublicKey       []byte                 `protobuf:"bytes,6,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`             // a 32-byte Ed25519 key for sessions, or a P-256 key in PKIX DER for assertions
 	State           SigningKeyState        `protobuf:"varint,7,opt,name=state,proto3,enum=iapmesh.v1.SigningKeyState" json:"state,omitempty"`
 	AnnouncedAt     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=announced_at,json=announcedAt,proto3" json:"announced_at,omitempty"`
 	ActiveAt        *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=active_at,json=activeAt,proto3" json:"active_at,omitempty"`
-	RetireAt        *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=retire_at,json=retireAt,proto3" json:"retire_at,omitempty"` // verify_only until then
+	RetireAt        *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=retire_at,json=retireAt,proto3" json:"retire_at,omitempty"` // when the key's verify-only period ends
 	StateSince      *timestamppb.Timestamp `protobuf:"bytes,11,opt,name=state_since,json=stateSince,proto3" json:"state_since,omitempty"`
-	RotateRequested bool                   `protobuf:"varint,12,opt,name=rotate_requested,json=rotateRequested,proto3" json:"rotate_requested,omitempty"` // an operator asked for a successor
+	RotateRequested bool                   `protobuf:"varint,12,opt,name=rotate_requested,json=rotateRequested,proto3" json:"rotate_requested,omitempty"` // true if an operator has requested a rotation
 	Reason          string                 `protobuf:"bytes,13,opt,name=reason,proto3" json:"reason,omitempty"`
-	ProvisioningKey string                 `protobuf:"bytes,14,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"` // lineage: what the signer joined under (session)
-	CreatedRevision *Revision              `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: a session key, or not known
+	ProvisioningKey string                 `protobuf:"bytes,14,opt,name=provisioning_key,json=provisioningKey,proto3" json:"provisioning_key,omitempty"` // for a session key, the provisioning key that its node joined with
+	// The state's revision when the leader created the key. Unset for a session key, or if unknown.
+	CreatedRevision *Revision `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1849,19 +1880,21 @@ func (x *SigningKey) GetCreatedRevision() *Revision {
 	return nil
 }
 
-// Authority lies at ca/<serial>; its private key in secret/control/ca-<serial>.
+// Authority is one of the mesh's certificate authorities, stored at ca/<serial>. Its private key is stored at
+// secret/control/ca-<serial>.
 type Authority struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
 	Serial            string                 `protobuf:"bytes,1,opt,name=serial,proto3" json:"serial,omitempty"`
-	Certificate       []byte                 `protobuf:"bytes,2,opt,name=certificate,proto3" json:"certificate,omitempty"` // DER, self-signed
+	Certificate       []byte                 `protobuf:"bytes,2,opt,name=certificate,proto3" json:"certificate,omitempty"` // the DER-encoded, self-signed certificate
 	State             AuthorityState         `protobuf:"varint,3,opt,name=state,proto3,enum=iapmesh.v1.AuthorityState" json:"state,omitempty"`
 	CreatedAt         *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	CrossCertificates [][]byte               `protobuf:"bytes,5,rep,name=cross_certificates,json=crossCertificates,proto3" json:"cross_certificates,omitempty"` // DER: of this authority's key, each signed by another authority
+	CrossCertificates [][]byte               `protobuf:"bytes,5,rep,name=cross_certificates,json=crossCertificates,proto3" json:"cross_certificates,omitempty"` // DER-encoded certificates for this CA's key, signed by other CAs
 	ActiveAt          *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=active_at,json=activeAt,proto3" json:"active_at,omitempty"`
 	RetiredAt         *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=retired_at,json=retiredAt,proto3" json:"retired_at,omitempty"`
-	// For each of the last 128 rotations up to this authority, the oldest first: the new public key (32 bytes), and the signature of the CA before it (64).
+	// The chain of the last 128 rotations that led to this CA, oldest first. Each entry is the new public key
+	// (32 bytes), followed by the previous CA's signature (64 bytes).
 	Succession      []byte    `protobuf:"bytes,8,opt,name=succession,proto3" json:"succession,omitempty"`
-	CreatedRevision *Revision `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // of the state in which the leader created it; unset: not known
+	CreatedRevision *Revision `protobuf:"bytes,15,opt,name=created_revision,json=createdRevision,proto3" json:"created_revision,omitempty"` // the state's revision when the CA was created; unset if unknown
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1959,17 +1992,18 @@ func (x *Authority) GetCreatedRevision() *Revision {
 	return nil
 }
 
-// Revocation lies at revocation/<kind>/<value>. Its entry's revision R is what counts: sessions with rev < R are refused.
+// Revocation is a revoked session, user or device, stored at revocation/<kind>/<value>. It invalidates the
+// matching sessions whose revision is earlier than the revision of this entry.
 type Revocation struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          RevocationKind         `protobuf:"varint,1,opt,name=kind,proto3,enum=iapmesh.v1.RevocationKind" json:"kind,omitempty"`
 	Value         string                 `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
-	Block         bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"` // new sign-ins too
+	Block         bool                   `protobuf:"varint,3,opt,name=block,proto3" json:"block,omitempty"` // true if new sign-ins are also refused
 	Reason        string                 `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	By            string                 `protobuf:"bytes,5,opt,name=by,proto3" json:"by,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=at,proto3" json:"at,omitempty"`
-	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // pruned then; unset while block
-	Addresses     []*BlockedAddress      `protobuf:"bytes,8,rep,name=addresses,proto3" json:"addresses,omitempty"`                  // other accounts that have one of them are refused in the same way
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"` // when the record is pruned; unset while block is set
+	Addresses     []*BlockedAddress      `protobuf:"bytes,8,rep,name=addresses,proto3" json:"addresses,omitempty"`                  // other accounts with any of these addresses are also refused
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2060,12 +2094,14 @@ func (x *Revocation) GetAddresses() []*BlockedAddress {
 	return nil
 }
 
-// BlockedAddress is a verified e-mail address of a blocked user. The block holds for it, whatever id the user gets.
+// BlockedAddress is a verified email address of a blocked user. The block applies to this address even if the
+// user gets a new ID.
 type BlockedAddress struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Email         string                 `protobuf:"bytes,1,opt,name=email,proto3" json:"email,omitempty"`                                    // in lower case
-	AllProviders  bool                   `protobuf:"varint,2,opt,name=all_providers,json=allProviders,proto3" json:"all_providers,omitempty"` // false: only at the provider of the blocked account
-	Spared        []string               `protobuf:"bytes,3,rep,name=spared,proto3" json:"spared,omitempty"`                                  // other accounts that were known with the address, and are not refused: <idp>/<subject>
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Email        string                 `protobuf:"bytes,1,opt,name=email,proto3" json:"email,omitempty"`                                    // the address, in lowercase
+	AllProviders bool                   `protobuf:"varint,2,opt,name=all_providers,json=allProviders,proto3" json:"all_providers,omitempty"` // if false, the block applies only to the blocked account's identity provider
+	// Other accounts that were known to use this address and are exempt from the block, as <idp>/<subject>.
+	Spared        []string `protobuf:"bytes,3,rep,name=spared,proto3" json:"spared,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2121,15 +2157,17 @@ func (x *BlockedAddress) GetSpared() []string {
 	return nil
 }
 
-// RecipientGroup lies at recipient group/<name>: who may open the secrets under it.
+// RecipientGroup is the set of nodes that can decrypt a group of secrets. It is stored at
+// recipient-group/<name>.
 type RecipientGroup struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // of the group key
-	Wraps         []*Wrap                `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`      // one a member
-	RotatedAt     *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
-	EarlierKeys   []*EarlierKey          `protobuf:"bytes,5,rep,name=earlier_keys,json=earlierKeys,proto3" json:"earlier_keys,omitempty"` // only while secrets are still encrypted with them
-	KeyRevision   *Revision              `protobuf:"bytes,6,opt,name=key_revision,json=keyRevision,proto3" json:"key_revision,omitempty"` // of the state in which the leader switched to its present key; unset: not known
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Name        string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Version     uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"` // the version of the group key
+	Wraps       []*Wrap                `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`      // the group key, encrypted once for each member
+	RotatedAt   *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=rotated_at,json=rotatedAt,proto3" json:"rotated_at,omitempty"`
+	EarlierKeys []*EarlierKey          `protobuf:"bytes,5,rep,name=earlier_keys,json=earlierKeys,proto3" json:"earlier_keys,omitempty"` // kept only while secrets are still encrypted with these keys
+	// The state's revision when the leader switched to the current group key. Unset if unknown.
+	KeyRevision   *Revision `protobuf:"bytes,6,opt,name=key_revision,json=keyRevision,proto3" json:"key_revision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2206,12 +2244,12 @@ func (x *RecipientGroup) GetKeyRevision() *Revision {
 	return nil
 }
 
-// EarlierKey is a key that a recipient group had before, encrypted with its present key.
+// EarlierKey is a previous key of a recipient group, encrypted with the group's current key.
 type EarlierKey struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	Ciphertext    []byte                 `protobuf:"bytes,2,opt,name=ciphertext,proto3" json:"ciphertext,omitempty"`
-	Exposed       bool                   `protobuf:"varint,3,opt,name=exposed,proto3" json:"exposed,omitempty"` // a node that has it was revoked
+	Exposed       bool                   `protobuf:"varint,3,opt,name=exposed,proto3" json:"exposed,omitempty"` // true if a node that holds this key was revoked
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2267,7 +2305,7 @@ func (x *EarlierKey) GetExposed() bool {
 	return false
 }
 
-// Wrap is an group key, encrypted by HPKE to one member.
+// Wrap is a group key, encrypted to one member with HPKE.
 type Wrap struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          string                 `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -2328,12 +2366,12 @@ func (x *Wrap) GetCiphertext() []byte {
 	return nil
 }
 
-// Secret lies at secret/<group>/<name>, encrypted under the recipient group's key.
+// Secret is a value encrypted with a recipient group's key. It is stored at secret/<group>/<name>.
 type Secret struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
 	RecipientGroup string                 `protobuf:"bytes,1,opt,name=recipient_group,json=recipientGroup,proto3" json:"recipient_group,omitempty"`
 	Name           string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Version        uint32                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"` // of the group key
+	Version        uint32                 `protobuf:"varint,3,opt,name=version,proto3" json:"version,omitempty"` // the version of the group key that encrypted the value
 	Ciphertext     []byte                 `protobuf:"bytes,4,opt,name=ciphertext,proto3" json:"ciphertext,omitempty"`
 	At             *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=at,proto3" json:"at,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -2405,10 +2443,10 @@ func (x *Secret) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Manifest lies at manifest: the whole configuration, by hash.
+// Manifest lists every resource in the configuration by its hash. It is stored at the key "manifest".
 type Manifest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entries       []*ManifestEntry       `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"` // sorted by kind, name
+	Entries       []*ManifestEntry       `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"` // sorted by kind, then name
 	By            string                 `protobuf:"bytes,2,opt,name=by,proto3" json:"by,omitempty"`
 	At            *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=at,proto3" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2466,18 +2504,24 @@ func (x *Manifest) GetAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// PastManifest lies at past-manifest/<revision at which it was written>: a manifest that was replaced.
+// PastManifest is a manifest that has been replaced. It is stored at past-manifest/<revision>, under the
+// revision at which the manifest was written.
 type PastManifest struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	Differences       []*ManifestEntry       `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"` // from the manifest that replaced it; without a hash: it did not have the resource
-	Digest            []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
-	By                string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
-	At                *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
-	ReplacedAt        *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
-	ReplacedByExports []string               `protobuf:"bytes,6,rep,name=replaced_by_exports,json=replacedByExports,proto3" json:"replaced_by_exports,omitempty"` // all IDs in ApplyRequest.exports of the change that replaced it
-	ReplacedBecause   string                 `protobuf:"bytes,7,opt,name=replaced_because,json=replacedBecause,proto3" json:"replaced_because,omitempty"`         // ApplyRequest.reason of the change that replaced it
-	ReplacedVia       string                 `protobuf:"bytes,8,opt,name=replaced_via,json=replacedVia,proto3" json:"replaced_via,omitempty"`                     // ApplyRequest.via of the change that replaced it; empty for a restore, and before release 0.6
-	// The resources that this change left as they were, in a version that its writer had not applied yet. No hashes.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries that differ from the manifest that replaced this one. An entry without a hash means that this
+	// manifest did not contain the resource.
+	Differences []*ManifestEntry       `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty"`
+	Digest      []byte                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	By          string                 `protobuf:"bytes,3,opt,name=by,proto3" json:"by,omitempty"`
+	At          *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=at,proto3" json:"at,omitempty"`
+	ReplacedAt  *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=replaced_at,json=replacedAt,proto3" json:"replaced_at,omitempty"`
+	// All export IDs in ApplyRequest.exports of the change that replaced this manifest.
+	ReplacedByExports []string `protobuf:"bytes,6,rep,name=replaced_by_exports,json=replacedByExports,proto3" json:"replaced_by_exports,omitempty"`
+	ReplacedBecause   string   `protobuf:"bytes,7,opt,name=replaced_because,json=replacedBecause,proto3" json:"replaced_because,omitempty"` // ApplyRequest.reason of the change that replaced this manifest
+	// ApplyRequest.via of the change that replaced this manifest. Empty for a restore, and before release 0.6.
+	ReplacedVia string `protobuf:"bytes,8,opt,name=replaced_via,json=replacedVia,proto3" json:"replaced_via,omitempty"`
+	// The resources that the replacing change applied but left unchanged, and whose version the change's author
+	// had not applied before. These entries have no hashes.
 	Reapplied     []*ManifestEntry `protobuf:"bytes,9,rep,name=reapplied,proto3" json:"reapplied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2576,17 +2620,18 @@ func (x *PastManifest) GetReapplied() []*ManifestEntry {
 	return nil
 }
 
-// ManifestEntry is one resource.
+// ManifestEntry identifies one resource in a manifest.
 type ManifestEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Kind  string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name  string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Hash  []byte                 `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"` // SHA-256 of the blob
-	// Set for an MCP route without a path that was created after release 0.4: its tool rules apply only at / and /mcp.
+	Hash  []byte                 `protobuf:"bytes,3,opt,name=hash,proto3" json:"hash,omitempty"` // SHA-256 of the resource's blob
+	// True for an MCP route without a path that was created after release 0.4. The tool rules of such a route
+	// apply only at / and /mcp.
 	ConventionalEndpoints bool `protobuf:"varint,4,opt,name=conventional_endpoints,json=conventionalEndpoints,proto3" json:"conventional_endpoints,omitempty"`
-	// Only in PastManifest.differences: the ID of the export that the next version of the resource came from, if any.
+	// The ID of the export that the next version of the resource came from, if any. Set only in past manifests.
 	ReplacedByExport string `protobuf:"bytes,5,opt,name=replaced_by_export,json=replacedByExport,proto3" json:"replaced_by_export,omitempty"`
-	Owner            string `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // see ApplyRequest.owners; empty: none. Past manifests do not keep it
+	Owner            string `protobuf:"bytes,6,opt,name=owner,proto3" json:"owner,omitempty"` // the resource's owner, if any (see ApplyRequest.owners); not kept in past manifests
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2663,13 +2708,13 @@ func (x *ManifestEntry) GetOwner() string {
 	return ""
 }
 
-// Resource is the content of blob/<sha256>.
+// Resource is one configuration resource, such as a route or a policy. It is stored at blob/<sha256>.
 type Resource struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	Name          string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	Spec          []byte                 `protobuf:"bytes,3,opt,name=spec,proto3" json:"spec,omitempty"`     // canonical JSON
-	Source        string                 `protobuf:"bytes,4,opt,name=source,proto3" json:"source,omitempty"` // file:line that it was applied from
+	Spec          []byte                 `protobuf:"bytes,3,opt,name=spec,proto3" json:"spec,omitempty"`     // the resource's spec, as canonical JSON
+	Source        string                 `protobuf:"bytes,4,opt,name=source,proto3" json:"source,omitempty"` // where the resource was applied from, as file:line
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2732,13 +2777,15 @@ func (x *Resource) GetSource() string {
 	return ""
 }
 
-// Mesh lies at meta/mesh: what never changes, except when the mesh moves to another engine.
+// Mesh holds the mesh's identity, stored at meta/mesh. It changes only when the mesh migrates to another
+// storage engine.
 type Mesh struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
-	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // the label of gossip, too
+	Id          string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"` // the mesh's ID, which is also used as the gossip label
 	TrustDomain string                 `protobuf:"bytes,2,opt,name=trust_domain,json=trustDomain,proto3" json:"trust_domain,omitempty"`
 	CreatedAt   *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	// The first epoch of the engine that the mesh moved to last; 0: it never moved. An engine in an earlier epoch takes no more writes.
+	// The first epoch of the storage engine that the mesh last migrated to, or 0 if it has never migrated. An
+	// engine in an earlier epoch no longer accepts writes.
 	EngineEpoch   uint64 `protobuf:"varint,4,opt,name=engine_epoch,json=engineEpoch,proto3" json:"engine_epoch,omitempty"`
 	CreatedWith   string `protobuf:"bytes,5,opt,name=created_with,json=createdWith,proto3" json:"created_with,omitempty"` // the version of iapmesh that created the mesh; empty before release 0.5
 	unknownFields protoimpl.UnknownFields
@@ -2810,11 +2857,11 @@ func (x *Mesh) GetCreatedWith() string {
 	return ""
 }
 
-// LogReach lies at meta/log-reach: how far the logs of control nodes have certainly come. If the disk of one is put back to an earlier
-// state, the others know it by this.
+// LogReach records how far each control node's Raft log is known to have reached. The other control nodes use
+// it to detect that a node's disk was rolled back. It is stored at meta/log-reach.
 type LogReach struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         map[string]uint64      `protobuf:"bytes,1,rep,name=index,proto3" json:"index,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // by node id
+	Index         map[string]uint64      `protobuf:"bytes,1,rep,name=index,proto3" json:"index,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // the log index of each control node, keyed by node ID
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2856,11 +2903,13 @@ func (x *LogReach) GetIndex() map[string]uint64 {
 	return nil
 }
 
-// StateFormat lies at meta/format, from the first use of a feature on. A state without it has format 1 or 2.
+// StateFormat records the format of the replicated state and the features in use. It is stored at meta/format
+// once the first feature is used. A state without this record has format 1 or 2.
 type StateFormat struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint32                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`  // of the layout of the state: 3. A program that knows only lower ones stops
-	Features      []string               `protobuf:"bytes,2,rep,name=features,proto3" json:"features,omitempty"` // that were ever used, sorted; every trusted node must have them
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version of the state's layout, currently 3. A binary that supports only lower versions stops.
+	Version       uint32   `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Features      []string `protobuf:"bytes,2,rep,name=features,proto3" json:"features,omitempty"` // all features ever used, sorted; every trusted node must support them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2909,13 +2958,16 @@ func (x *StateFormat) GetFeatures() []string {
 	return nil
 }
 
-// NameIDDefaults lies at meta/name-id-defaults: how SAML providers without saml.name_id_format are asked. 0.2 asked for the format
-// unspecified, later releases ask for none, and the answer can have another id. See docs/decisions/0067.
+// NameIDDefaults records which NameID format is requested from SAML providers that do not set
+// saml.name_id_format. Release 0.2 requested the format "unspecified" and later releases request no format,
+// so a provider may return a different user ID after an upgrade. It is stored at meta/name-id-defaults. See
+// docs/decisions/0067.
 type NameIDDefaults struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
-	Unspecified []string               `protobuf:"bytes,1,rep,name=unspecified,proto3" json:"unspecified,omitempty"` // providers that are asked as 0.2 asked them, sorted
-	Upgrading   bool                   `protobuf:"varint,2,opt,name=upgrading,proto3" json:"upgrading,omitempty"`    // nodes of 0.2 are left, so all providers are asked in this way
-	// The mesh has run 0.3, and perhaps 0.2 before. Its ids may have changed before this time. Unset: they have not.
+	Unspecified []string               `protobuf:"bytes,1,rep,name=unspecified,proto3" json:"unspecified,omitempty"` // the providers that keep the default of release 0.2, sorted
+	Upgrading   bool                   `protobuf:"varint,2,opt,name=upgrading,proto3" json:"upgrading,omitempty"`    // true while nodes running release 0.2 remain, so all providers use its default
+	// Set if the mesh has run release 0.3, and possibly 0.2 before that. User IDs may have changed before this
+	// time. If unset, they have not changed.
 	UnknownBefore *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=unknown_before,json=unknownBefore,proto3" json:"unknown_before,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

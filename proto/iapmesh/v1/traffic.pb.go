@@ -25,9 +25,9 @@ const (
 
 type GetNodeTrafficRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`  // empty: one total for each route
-	Day           bool                   `protobuf:"varint,2,opt,name=day,proto3" json:"day,omitempty"`     // 48 intervals of 30 minutes instead of 60 intervals of one minute
-	Until         int64                  `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"` // a Unix time in the last interval
+	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`  // if empty, returns one total for each route
+	Day           bool                   `protobuf:"varint,2,opt,name=day,proto3" json:"day,omitempty"`     // returns 48 intervals of 30 minutes instead of 60 intervals of one minute
+	Until         int64                  `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"` // a Unix time that falls within the last interval to return
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -137,14 +137,16 @@ func (x *GetNodeTrafficResponse) GetCounts() []*TrafficCounts {
 
 // TrafficCounts counts the completed requests of one interval or one route.
 type TrafficCounts struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Route         string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`        // set if the request named no route
-	Interval      uint32                 `protobuf:"varint,2,opt,name=interval,proto3" json:"interval,omitempty"` // set otherwise; 0 is the oldest
-	Requests      uint64                 `protobuf:"varint,3,opt,name=requests,proto3" json:"requests,omitempty"`
-	Errors        uint64                 `protobuf:"varint,4,opt,name=errors,proto3" json:"errors,omitempty"`
-	Refused       uint64                 `protobuf:"varint,5,opt,name=refused,proto3" json:"refused,omitempty"`
-	RateLimited   uint64                 `protobuf:"varint,6,opt,name=rate_limited,json=rateLimited,proto3" json:"rate_limited,omitempty"`
-	Latency       []uint64               `protobuf:"varint,7,rep,packed,name=latency,proto3" json:"latency,omitempty"` // a histogram: bucket i counts durations below 2^(i/2) ms, and the last of 34 buckets has no upper bound
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Route       string                 `protobuf:"bytes,1,opt,name=route,proto3" json:"route,omitempty"`        // set only if the request did not specify a route
+	Interval    uint32                 `protobuf:"varint,2,opt,name=interval,proto3" json:"interval,omitempty"` // the interval's index, if the request specified a route; 0 is the oldest
+	Requests    uint64                 `protobuf:"varint,3,opt,name=requests,proto3" json:"requests,omitempty"`
+	Errors      uint64                 `protobuf:"varint,4,opt,name=errors,proto3" json:"errors,omitempty"`
+	Refused     uint64                 `protobuf:"varint,5,opt,name=refused,proto3" json:"refused,omitempty"`
+	RateLimited uint64                 `protobuf:"varint,6,opt,name=rate_limited,json=rateLimited,proto3" json:"rate_limited,omitempty"`
+	// A latency histogram with 34 buckets. Bucket i counts durations below 2^(i/2) ms, and the last bucket has
+	// no upper bound.
+	Latency       []uint64 `protobuf:"varint,7,rep,packed,name=latency,proto3" json:"latency,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
